@@ -219,7 +219,7 @@ def test_the_readme_has_the_figures_that_were_measured() -> None:
     puts, to_etcd = re.findall(r"100 clients: ([\d,]+) puts a second \(([\d.]+) times", measured)[0]
     fast, least, most = (round(int(puts.replace(",", "")) / by, -3) for by in (1, 1.5, 1.1))
 
-    assert f"{fast:,.0f} puts a second with 100 clients, {to_etcd} times what etcd" in README
+    assert f"in flight** gets {fast:,.0f} puts a second, {to_etcd} times etcd's rate" in README
     assert f"1.1 to 1.5 times. So expect {least:,.0f} to {most:,.0f} of" in README
     assert "service is back in 0.8 s" in README and "service is back in 0.8 s" in measured
 
