@@ -9,7 +9,7 @@
 
 services:
   redis:
-    image: shardkv:0.3.0
+    image: shardkv:0.4.0
     build:
       context: ../..
       dockerfile: deploy/Dockerfile

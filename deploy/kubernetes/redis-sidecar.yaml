@@ -21,7 +21,7 @@ spec:
       securityContext: {fsGroup: 65532}
       initContainers:
         - name: redis
-          image: "shardkv:0.3.0"
+          image: "shardkv:0.4.0"
           # So it is a sidecar: it listens before the program starts, and stops after it.
           restartPolicy: Always
           args: [redis, --listen, "127.0.0.1:6379", --http, "127.0.0.1:7402"]

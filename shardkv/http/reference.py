@@ -114,7 +114,7 @@ The `id` of a `log` event is its number, so a browser that comes back gets what 
 {"number": 17, "at": "2026-11-21T12:34:27.048Z", "by": "n1",
  "config": {"number": 2, "shards": 64, "groups": [1, 2]},
  "nodes": [{"node": "n1", "state": "running",           running | starting | stopping | silent
-            "last_seen_seconds": 0.0, "version": "0.3.0", "uptime_seconds": 12,
+            "last_seen_seconds": 0.0, "version": "0.4.0", "uptime_seconds": 12,
             "client": "127.0.0.1:7400", "http": "127.0.0.1:7402", "leads": [0, 1],
             "reads_per_second": 120.0, "writes_per_second": 40.0, "rejected_per_second": 0.0,
             "health": "alive",                             alive | suspect | dead, by the

@@ -32,6 +32,8 @@ THIRD = "5e3ae49"
 """The first one with transactions over several groups, and with keys that end."""
 BEFORE_USERS = "07cf536"
 """0.2.0, the last one of protocol version 1."""
+RELEASE_0_3 = "cc9cfa1"
+"""0.3.0, the first release with users, hinted writes and the Redis gateway."""
 _AS_IT_WAS = (
     "import runpy, sys; sys.path.insert(0, sys.argv.pop(1)); "
     "runpy.run_module('shardkv', run_name='__main__', alter_sys=True)"
