@@ -107,7 +107,7 @@ class ThroughLock:
         return Taken(Version(0))
 
     async def merge(self, *arguments: Any, **named: Any) -> Version:
-        return await merge(self._fenced.txn, *arguments, **named)
+        return await merge(self._fenced.txn, self._clerk.life, *arguments, **named)
 
     async def batch(
         self, operations: Iterable[BatchOperation], *, once: bytes | None = None

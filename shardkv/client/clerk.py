@@ -514,7 +514,7 @@ class Clerk:
         timeout: float | None = None,
     ) -> Version:
         """Write what was made of a key and its copies, and delete these, in one step; returns the
-        key's new version.
+        key's new version. The key keeps its TTL.
 
         Args:
             value: None: the key stays as it is, at version 0 in the answer, and the copies go.
@@ -526,7 +526,7 @@ class Clerk:
             VersionMismatch: The key has another version; nothing was done.
             And what `txn` raises.
         """
-        return await merge(self.txn, key_of(key), value, copies, if_version, timeout)
+        return await merge(self.txn, self.life, key_of(key), value, copies, if_version, timeout)
 
     async def write_or_keep(
         self, key: bytes | str, value: bytes | str | None, *, timeout: float | None = None

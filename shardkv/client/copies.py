@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable, VersionMismatch
 from shardkv.limits import TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.kept import original_of
+from shardkv.protocol.kv import Life
 from shardkv.protocol.lists import Listed
 from shardkv.text import quoted
 from shardkv.transactions import Checked, Done, Written
 from shardkv.transactions import Version as At
-from shardkv.types import Delete, Put, Row, Version
+from shardkv.types import KEEP, Delete, Put, Row, Version
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
@@ -108,6 +109,7 @@ async def merge_seen(
 
 async def merge(
     txn: Callable[..., Awaitable[Done]],
+    life: Callable[..., Awaitable[Life]],
     key: bytes,
     value: bytes | str | None,
     copies: Iterable[Listed],
@@ -128,6 +130,14 @@ async def merge(
         writes.append(Delete(copy.key))
     if not writes:
         return Version(0)
+    # KEEP needs feature level 4. Asking first keeps keys without a TTL mergeable below that level.
+    if value is not None:
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        if (await life(key, timeout=timeout)).left_ms is not None:
+            writes[0] = Put(key, value, if_version, KEEP)
+        if timeout is not None:
+            timeout -= loop.time() - began
     stays = [At(key, if_version)] if value is None and if_version is not None else []
     try:
         done = await txn([*checks, *stays], writes, timeout=timeout)

@@ -113,3 +113,21 @@ def test_by_typed_grpc_as_a_limited_user(tmp_path: Path) -> None:
             await late.copies(kv.CopiesRequest(key=b"cart/7"), 5)
 
     with_world(tmp_path, story)
+
+
+@pytest.mark.parametrize("ttl", [None, 3600])
+def test_a_merge_preserves_the_ttl(tmp_path: Path, ttl: int | None) -> None:
+    async def story(world: World) -> None:
+        http, (_, there) = world.http, await cut_off(world)
+        await http.put("/kv/cart/7?consistency=one", "milk")
+        await heal(world)
+        if ttl is not None:
+            await there.expire("cart/7", ttl)
+
+        seen = (await http.get("/copies/cart/7")).json()["seen"]
+        assert (await http.put(f"/copies/cart/7?seen={seen}", "both")).json()["merged"] == 1
+
+        living = await there.get_living("cart/7")
+        assert (living.value, living.remaining) == (b"both", pytest.approx(ttl, abs=10))
+
+    with_world(tmp_path, story)
