@@ -76,8 +76,11 @@ TITLES: Final = {
 }
 
 
-ASK: Final = ((b"www-authenticate", b"Bearer"),)
-"""It names no other way, so that browsers never ask for a password, nor store one."""
+_CHALLENGE: Final = b'Bearer realm="shardkv"'
+"""RFC 6750, section 3. Basic is not offered, so browsers never prompt for a password."""
+ASK: Final = ((b"www-authenticate", _CHALLENGE),)
+_INVALID_TOKEN: Final = ((b"www-authenticate", _CHALLENGE + b', error="invalid_token"'),)
+_INSUFFICIENT_SCOPE: Final = ((b"www-authenticate", _CHALLENGE + b', error="insufficient_scope"'),)
 ANY_SIZE: Final = "PUT /files/KEY takes any size"
 
 
@@ -202,11 +205,11 @@ def _problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:
         case OutcomeUnknown() | ChangeUnknown():
             return Problem(504, "outcome-unknown", f"{text}; look before you repeat it")
         case WrongLogin():
-            return Problem(401, "wrong-login", text, ASK)
+            return Problem(401, "wrong-login", text, _INVALID_TOKEN)
         case NotLoggedIn():
             return Problem(401, "login-required", text, ASK)
         case NotAllowed():
-            return Problem(403, "not-allowed", text)
+            return Problem(403, "not-allowed", text, _INSUFFICIENT_SCOPE)
         case ConfigChanged():
             return Problem(409, "configuration-changed", text)
         case ChangeRefused():

@@ -59,6 +59,7 @@ WRITES: dict[str, Example] = {
     "POST /set": ("/set?key=web/a&value=1", b""),
     "GET /set": ("/set?key=web/a&value=1", b""),
 }
+CHALLENGE = 'Bearer realm="shardkv"'
 LOGGED_IN = {WATCHER, OTHER, READER, WRITER, OPS}
 MAY = {
     Rule.OPEN: {NOBODY, *LOGGED_IN},
@@ -97,9 +98,11 @@ def test_each_route_is_for_those_who_have_its_right(tmp_path: Path) -> None:
             assert refused == {one.name for one in TABLE.users} - {one.name for one in may}, name
             for one in LOGGED_IN - may:
                 assert answers[one].problem == "not-allowed", name
+                challenge = answers[one].headers["www-authenticate"]
+                assert challenge == f'{CHALLENGE}, error="insufficient_scope"', name
             if NOBODY not in may:
                 assert answers[NOBODY].problem == "login-required", name
-                assert answers[NOBODY].headers["www-authenticate"] == "Bearer", name
+                assert answers[NOBODY].headers["www-authenticate"] == CHALLENGE, name
 
     with_world(tmp_path, story, table=TABLE, get_writes=True)
 
@@ -150,7 +153,8 @@ def test_a_password_and_a_certificate_say_who_it_is(tmp_path: Path) -> None:
         http, target = world.http, "/kv/a"
         assert (await http.get(target, **basic("ops", PASSWORD))).status == 404
         wrong = await http.get(target, **basic("ops", "wrong horse battery"))
-        assert (wrong.problem, wrong.headers["www-authenticate"]) == ("wrong-login", "Bearer")
+        assert wrong.problem == "wrong-login"
+        assert wrong.headers["www-authenticate"] == f'{CHALLENGE}, error="invalid_token"'
         for _ in range(9):
             await http.get(target, **basic("ops", "short"))
         slowed = await http.get(target, **basic("ops", PASSWORD))
