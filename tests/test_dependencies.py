@@ -21,3 +21,11 @@ def test_a_library_whose_insides_we_use_is_no_newer_than_the_one_that_is_tested(
 
     assert bound is not None, f"{library} has no upper bound"
     assert (bound[1], int(bound[2])) == (major, int(minor) + 1)
+
+
+def test_an_installation_without_extras_can_run_scripts() -> None:
+    """redis-py releases a lock with a script, and the README's `pip install` names no extra."""
+    project = tomllib.loads(PROJECT.read_text())["project"]
+
+    assert any(one.startswith("lupa") for one in project["dependencies"])
+    assert "redis" in project["optional-dependencies"], "older instructions name this extra"
