@@ -54,6 +54,7 @@ PRELUDE: Final = rb"""
 local host, libraries, null, version = ...
 local error, type, select, byte, concat = error, type, select, string.byte, table.concat
 local loadstring_, getinfo, clock = loadstring, debug.getinfo, os.clock
+local match, tonumber, modf, unpack_ = string.match, tonumber, math.modf, unpack
 local seen = {}
 for name in ([[_G _VERSION assert collectgarbage coroutine error getmetatable ipairs math next pairs
     pcall rawequal rawget rawset select setmetatable string table tonumber tostring type unpack
@@ -64,7 +65,12 @@ package = nil
 
 function loadstring(text, name)
     if type(text) ~= 'string' or byte(text) == 27 then return nil, 'text expected' end
-    return loadstring_(text, name)
+    if name ~= nil and type(name) ~= 'string' and type(name) ~= 'number' then
+        error("bad argument #2 to 'loadstring' (string expected, got " .. type(name) .. ")", 2)
+    end
+    -- The parser does not protect the chunk's name from the garbage collector (CVE-2025-49844).
+    -- Strings are interned, so passing exactly the name that it will use keeps that one alive.
+    return loadstring_(text, match(name or text, '^%Z*'))
 end
 function load(pieces, name)
     local all = {}
@@ -75,6 +81,29 @@ function load(pieces, name)
     return loadstring(concat(all), name)
 end
 os = {clock = clock}
+
+-- Lua 5.1 computes the number of results in a C int, which can overflow (CVE-2025-46817). The
+-- built-in function only receives plain numbers that were checked here.
+local RESULTS_MAX, INDEX_MAX = 8000, 2^31 - 2
+local function index(given, default, position)
+    if given == nil then return default end
+    local number = tonumber(given)
+    if number == nil or number ~= number then
+        error("bad argument #" .. position .. " to 'unpack' (number expected, got "
+            .. (number and 'nan' or type(given)) .. ")", 3)
+    end
+    return (modf(number))
+end
+function unpack(list, first, last)
+    if type(list) ~= 'table' then
+        error("bad argument #1 to 'unpack' (table expected, got " .. type(list) .. ")", 2)
+    end
+    first, last = index(first, 1, 2), index(last, #list, 3)
+    if first > last then return end
+    if last - first >= RESULTS_MAX then error('too many results to unpack', 2) end
+    if first < -INDEX_MAX or last > INDEX_MAX then error('index out of range in unpack', 2) end
+    return unpack_(list, first, last)
+end
 
 local pcall_, rawget = pcall, rawget
 local function caught(is_done, ...)  -- of a failed command its text, as in Redis 7.0

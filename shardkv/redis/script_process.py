@@ -2,6 +2,7 @@
 
 import resource
 import sys
+from contextlib import suppress
 from typing import Final
 
 from shardkv.limits import MIB
@@ -16,7 +17,9 @@ MEMORY_BYTES_MAX: Final = 1024 * MIB
 
 
 def main() -> None:
-    resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    # This fails on macOS, or if the limit is lower already. Lua's own memory limit still applies.
+    with suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
     requests, answers = sys.stdin.buffer, sys.stdout.buffer
     answers.write(b"!")
     answers.flush()

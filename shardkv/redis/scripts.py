@@ -3,6 +3,9 @@ takes all memory, can be killed, and nothing was done.
 
 The process carries out whole transactions, as `running.py` does for commands without scripts. It
 gets the commands and what was read, and tells the answers, what to check and what to write.
+
+A process only ever serves one user. A script that exploited a bug in the interpreter could stay in
+its process and read or alter later runs; those must not be another user's.
 """
 
 import asyncio
@@ -19,32 +22,42 @@ from shardkv.redis.replies import Refused
 from shardkv.redis.rows import Ran, Seen
 from shardkv.redis.script_frames import HEAD, decode_ran, encode_calls
 from shardkv.redis.table import Call
+from shardkv.settings import sources
 
 SECONDS_MAX: Final = 5.0
 """So long a script may run, with all that goes together with it."""
 AT_ONCE_MAX: Final = 2
 """Processes: so a slow script does not hold up the others."""
+IDLE_MAX: Final = 16
+"""Maximum number of idle processes, for all users together. The least recently used one ends."""
 RUNS_MAX: Final = 20_000
 """A process ends after so many runs, and gives its memory back."""
 TEXTS_BYTES_MAX: Final = 16 * MIB
 NO_LUA: Final = (
-    "scripts (EVAL) are not served, since the gateway lacks the extra `redis`: pip install lupa"
+    "scripts are unavailable because the Python package lupa (with Lua 5.1) is not installed, so "
+    "locks and job queues that use EVAL will fail; run `pip install lupa` in the gateway's "
+    "environment"
+)
+DISABLED: Final = (
+    "scripts are disabled on this gateway, so locks and job queues that use EVAL will fail; "
+    "restart it without --no-scripts to enable them"
 )
 SCRIPTS: Final = frozenset({"eval", "eval_ro", "evalsha", "evalsha_ro", "script"})
+_INHERITED: Final = ("LD_LIBRARY_PATH", "PYTHONHOME")
 
 
 class Scripts:
     """The scripts that one user's clients name by their hashes.
 
     Args:
-        helpers: Shared with other users, and their owner's to close; None: it has its own.
+        helpers: The gateway's process pool, which the caller closes; None creates a private one.
     """
 
     def __init__(self, helpers: "Helpers | None" = None) -> None:
         self._texts: OrderedDict[bytes, bytes] = OrderedDict()
         self._bytes = 0
         self._helpers = helpers or Helpers()
-        self._owns_helpers = helpers is None
+        self._user = _User()
 
     async def run(
         self,
@@ -59,7 +72,7 @@ class Scripts:
             Refused: they took too long, or are no commands of one transaction.
         """
         request = encode_calls([self._spelled(call) for call in calls], seen, now, watched)
-        return decode_ran(await self._helpers.ask(request))
+        return decode_ran(await self._helpers.ask(self._user, request))
 
     def _spelled(self, call: Call) -> Call:
         """The command with a script's text in the place of its hash."""
@@ -98,20 +111,43 @@ class Scripts:
             self._bytes -= len(gone)
 
     async def close(self) -> None:
-        if self._owns_helpers:
-            await self._helpers.close()
+        """End this user's processes."""
+        await self._helpers.release(self._user)
+
+
+def has_lua() -> bool:
+    """Return whether the interpreter is installed. Some builds of lupa omit Lua 5.1."""
+    return find_spec("lupa") is not None and find_spec("lupa.lua51") is not None
+
+
+class _User:
+    """The identity that a process is bound to for its whole life."""
+
+    is_gone = False
 
 
 class Helpers:
-    """The processes. Each run has an interpreter of its own, so it sees nothing of the last."""
+    """The pool of script processes. It bounds their number and never shares one between users.
 
-    def __init__(self) -> None:
-        self._idle: list[_Helper] = []
+    Args:
+        enabled: If false, every script is refused and no process is started.
+    """
+
+    def __init__(self, *, enabled: bool = True) -> None:
+        self._enabled = enabled
+        self._idle: list[_Helper] = []  # the least recently used comes first
         self._places = asyncio.Semaphore(AT_ONCE_MAX)
 
-    async def ask(self, request: bytes) -> bytes:
+    async def ask(self, user: _User, request: bytes) -> bytes:
+        """Send a request to one of the user's processes and return its answer.
+
+        Raises:
+            Refused: Scripts are unavailable, or this one exceeded a limit.
+        """
+        if not self._enabled:
+            raise Refused(f"ERR {DISABLED}")
         async with self._places:
-            helper = self._idle.pop() if self._idle else await _Helper.started()
+            helper = self._take_idle(user) or await _Helper.started(user)
             try:
                 async with asyncio.timeout(SECONDS_MAX):
                     answer = await helper.ask(request)
@@ -123,33 +159,52 @@ class Helpers:
             except (asyncio.IncompleteReadError, ConnectionError):
                 raise Refused("ERR script took too much memory; nothing was done") from None
             finally:
-                if helper.is_idle and helper.runs < RUNS_MAX:
-                    self._idle.append(helper)
-                else:
-                    await helper.kill()
+                await self._put_back(helper)
         return answer
 
-    async def close(self) -> None:
-        for helper in self._idle:
+    def _take_idle(self, user: _User) -> "_Helper | None":
+        for helper in reversed(self._idle):
+            if helper.user is user:
+                self._idle.remove(helper)
+                return helper
+        return None
+
+    async def _put_back(self, helper: "_Helper") -> None:
+        if not helper.is_idle or helper.runs >= RUNS_MAX or helper.user.is_gone:
             await helper.kill()
-        self._idle = []
+            return
+        self._idle.append(helper)
+        if len(self._idle) > IDLE_MAX:
+            await self._idle.pop(0).kill()
+
+    async def release(self, user: _User) -> None:
+        """End the user's idle processes now, and its busy ones when they finish."""
+        user.is_gone = True
+        while (helper := self._take_idle(user)) is not None:
+            await helper.kill()
+
+    async def close(self) -> None:
+        while self._idle:
+            await self._idle.pop().kill()
 
 
 class _Helper:
     """One process."""
 
-    def __init__(self, process: asyncio.subprocess.Process) -> None:
+    def __init__(self, process: asyncio.subprocess.Process, user: _User) -> None:
         assert process.stdin is not None and process.stdout is not None
         self._process = process
         self._to, self._from = process.stdin, process.stdout
+        self.user: Final = user
         self.is_idle = True
         self.runs = 0
 
     @classmethod
-    async def started(cls) -> "_Helper":
-        if find_spec("lupa") is None:
+    async def started(cls, user: _User) -> "_Helper":
+        if not has_lua():
             raise Refused(f"ERR {NO_LUA}")
-        # It gets no environment: a gateway may have secrets there.
+        # The gateway's environment may hold secrets, so only pass what Python needs to start.
+        needed = {name: text for name, text in sources.environment().items() if name in _INHERITED}
         process = await asyncio.create_subprocess_exec(
             sys.executable,
             "-P",
@@ -157,9 +212,9 @@ class _Helper:
             "shardkv.redis.script_process",
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
-            env={"PYTHONPATH": os.pathsep.join(sys.path)},
+            env={**needed, "PYTHONPATH": os.pathsep.join(sys.path)},
         )
-        helper = cls(process)
+        helper = cls(process, user)
         try:
             await helper._from.readexactly(1)  # it has begun
         except asyncio.IncompleteReadError:

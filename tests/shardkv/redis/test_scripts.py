@@ -1,6 +1,7 @@
 """Scripts: what they can do and what they see, and that one which never ends does no harm."""
 
 import asyncio
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -12,12 +13,17 @@ from shardkv import aio
 from shardkv.redis import running, scripts
 from shardkv.redis.gateway import serving
 from shardkv.redis.replies import Refused
+from shardkv.redis.table import Call
 from tests.support.redis_keys import Keys, told
 from tests.support.redis_wire import is_error, wired
 
 
 def evaluated(store: Keys, script: str, *args: str, keys: int = 0) -> str:
     return told(store.ask(b"EVAL", script.encode(), b"%d" % keys, *map(str.encode, args)))
+
+
+async def run_script(user: scripts.Scripts) -> None:
+    await user.run([Call("eval", [b"return 1", b"0"], 0)], {}, 0.0, {})
 
 
 @pytest.mark.parametrize(
@@ -105,7 +111,7 @@ def test_a_process_whose_client_goes_while_it_starts_is_ended(
 
     monkeypatch.setattr(asyncio, "create_subprocess_exec", noted)
     with pytest.raises(asyncio.CancelledError):
-        asyncio.run(scripts.Helpers().ask(b""))
+        asyncio.run(run_script(scripts.Scripts()))
 
     assert started[0].returncode is not None
 
@@ -163,11 +169,104 @@ def test_scripts_list_keys(tmp_path: Path) -> None:
     asyncio.run(use())
 
 
-def test_without_the_extra_it_is_said_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scripts, "find_spec", lambda name: None)
+@pytest.mark.parametrize("missing", ["lupa", "lupa.lua51"])
+def test_without_lua_the_error_says_what_to_install(
+    missing: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, missing, None)
 
-    with pytest.raises(Refused, match="extra `redis`"):
-        asyncio.run(scripts.Helpers().ask(b""))
+    with pytest.raises(Refused, match="pip install lupa"):
+        asyncio.run(run_script(scripts.Scripts()))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "answer"),
+    [
+        ("{1, 2, 3}", "[1, 2, 3]"),
+        ("{1, 2, 3}, 2", "[2, 3]"),
+        ("{1, 2, 3}, nil, 2", "[1, 2]"),
+        ("{1, 2, 3}, '2', 2.9", "[2]"),
+        ("{[-1] = 7, [0] = 8}, -1, 0", "[7, 8]"),
+        ("{1, 2, 3}, 3, 1", "[]"),
+        ("{}", "[]"),
+    ],
+)
+def test_unpack_returns_the_range(arguments: str, answer: str) -> None:
+    assert evaluated(Keys(), f"return {{unpack({arguments})}}") == answer
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [
+        ("{}, 1, 10000", "too many results to unpack"),
+        ("{}, 1, 1e12", "too many results to unpack"),
+        ("{}, '-1e12', 1", "too many results to unpack"),
+        ("{}, 1, math.huge", "too many results to unpack"),
+        ("{}, 1e12, 1e12", "index out of range in unpack"),
+        ("{}, math.huge, math.huge", "index out of range in unpack"),
+        ("{}, 0/0", "bad argument #2 to 'unpack' (number expected, got nan)"),
+        ("{}, 1, {}", "bad argument #3 to 'unpack' (number expected, got table)"),
+        ("'text'", "bad argument #1 to 'unpack' (table expected, got string)"),
+    ],
+)
+def test_unpack_refuses_arguments_out_of_range(arguments: str, error: str) -> None:
+    answer = evaluated(Keys(), f"return {{unpack({arguments})}}")
+
+    assert answer.startswith(f"ERR user_script:1: {error}")
+
+
+def test_unpack_takes_as_many_items_as_job_queues_pass() -> None:
+    assert evaluated(Keys(), "return select('#', unpack({}, 1, 7900))") == "7900"
+
+
+def test_loadstring_names_its_chunk() -> None:
+    failing = "return select(2, pcall(loadstring('error([[no]])'{})))"
+
+    assert evaluated(Keys(), failing.format(", '=mine'")) == '"mine:1: no"'
+    assert "error([[no]])" in evaluated(Keys(), failing.format(""))
+
+
+@pytest.fixture
+def processes(monkeypatch: pytest.MonkeyPatch) -> list[asyncio.subprocess.Process]:
+    """The script processes that were started, in order."""
+    start, started = asyncio.create_subprocess_exec, []
+
+    async def noted(*words: Any, **more: Any) -> Any:
+        started.append(await start(*words, **more))
+        return started[-1]
+
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", noted)
+    return started
+
+
+def test_a_process_serves_one_user_and_idle_processes_are_bounded(
+    processes: list[asyncio.subprocess.Process], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scripts, "IDLE_MAX", 2)
+
+    def running() -> list[bool]:
+        return [process.returncode is None for process in processes]
+
+    async def use() -> None:
+        pool = scripts.Helpers()
+        first, second, third = (scripts.Scripts(pool) for _ in range(3))
+        try:
+            for user in (first, second, first):
+                await run_script(user)
+            assert running() == [True, True]
+            await run_script(third)
+            assert running() == [True, False, True]
+            await first.close()
+            assert running() == [False, False, True]
+            in_flight = asyncio.ensure_future(run_script(third))
+            await asyncio.sleep(0)
+            await third.close()
+            await in_flight
+            assert running() == [False, False, False]
+        finally:
+            await pool.close()
+
+    asyncio.run(use())
 
 
 @pytest.mark.release
