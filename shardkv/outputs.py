@@ -24,6 +24,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Final, Self
 
+from shardkv import portable
 from shardkv.limits import KIB
 
 STANDARD_OUTPUT: Final = "-"
@@ -33,8 +34,9 @@ LINKS_MAX: Final = 40
 LOOK_SECONDS: Final = 0.1
 """Who waits for a reader looks so often whether it was given up."""
 GATHERED_BYTES: Final = 64 * KIB
-_OPEN_FILES: Final = re.compile(r"/proc/([0-9]+)(/task/[0-9]+)?/fd")
-"""The directories whose links are open files of a process. Where such a link leads is no path."""
+_OPEN_FILES: Final = re.compile(r"/proc/([0-9]+)(/task/[0-9]+)?/fd|/dev/fd")
+"""The directories whose links are open files of a process. Where such a link leads is no path.
+On macOS and the BSDs, `/dev/fd` is a real directory that lists this process's open files."""
 
 
 class Output(ABC):
@@ -92,7 +94,7 @@ def open_file(path: str | os.PathLike[str]) -> int | None:
         return 1
     place = _followed(Path(path))
     found = _OPEN_FILES.fullmatch(str(place.parent))
-    ours = found is not None and int(found[1]) == os.getpid()
+    ours = found is not None and (found[1] is None or int(found[1]) == os.getpid())
     return int(place.name) if ours and place.name.isdigit() else None
 
 
@@ -129,7 +131,6 @@ class _Stream(Output):
         self._handle = -1
         self._piece_bytes = 0
         self._gathered = bytearray()
-        self._poll = select.poll()
         self._lock = threading.Lock()  # held while the handle is used, and while it is closed
         self._given_up = False
         if isinstance(place, Path) and place.is_dir():
@@ -145,10 +146,10 @@ class _Stream(Output):
 
     def _hand_on(self) -> None:
         gathered, self._gathered = self._gathered, bytearray()
-        self._begin()
+        handle = self._begin()
         rest = memoryview(gathered)
         while rest:
-            if not self._poll.poll(LOOK_SECONDS * 1000):
+            if not portable.wait_writable(handle, LOOK_SECONDS):
                 self._expect_wanted()
                 continue
             with self._lock:
@@ -163,16 +164,18 @@ class _Stream(Output):
                 os.close(self._handle)
                 self._handle = -1
 
-    def _begin(self) -> None:
+    def _begin(self) -> int:
+        """Open the destination on first use, and return its descriptor."""
         if self._piece_bytes:
-            return
+            self._expect_wanted()
+            return self._handle
         handle = self._place if isinstance(self._place, int) else self._opened(self._place)
         with self._lock:
             self._handle = handle
         plain = stat.S_ISREG(os.fstat(handle).st_mode)
         # A pipe that can be written to has room for so much. More might wait for its reader.
         self._piece_bytes = GATHERED_BYTES if plain else select.PIPE_BUF
-        self._poll.register(handle, select.POLLOUT)
+        return handle
 
     def _opened(self, place: Path) -> int:
         kind = place.stat().st_mode
@@ -259,7 +262,7 @@ class _Replacement(Output):
             before = os.fstat(out.fileno()).st_size
             if size > before:
                 try:
-                    os.posix_fallocate(out.fileno(), 0, size)
+                    portable.allocate(out.fileno(), size)
                 except OSError:
                     out.truncate(before)
                     raise

@@ -74,6 +74,7 @@ EDGE: Final = (
     "shardkv/datadir/*",
     "shardkv/filesystem.py",
     "shardkv/outputs.py",
+    "shardkv/portable.py",
     "shardkv/process/*",
     "shardkv/cli/*",
     "shardkv/admin/founding.py",

@@ -64,7 +64,7 @@ class SystemLoop(asyncio.SelectorEventLoop):
     """An event loop for a thread of the system."""
 
     def __init__(self) -> None:
-        super().__init__(_Epoll())
+        super().__init__(_Poll())
 
     async def getaddrinfo(
         self,
@@ -99,34 +99,36 @@ class SystemLoop(asyncio.SelectorEventLoop):
         return await answer
 
 
-class _Epoll(selectors.BaseSelector):
-    """That of `selectors` is gone, or stands on what was exchanged."""
+class _Poll(selectors.BaseSelector):
+    """A selector on the unpatched `poll`; gevent and eventlet remove or patch the standard ones.
+
+    A client has few connections, so `poll` is fast enough, and unlike `epoll` it is portable.
+    """
 
     def __init__(self) -> None:
-        self._epoll = _original("select", "epoll")()
+        self._poll = _original("select", "poll")()
         self._keys: dict[int, selectors.SelectorKey] = {}
 
     def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
         number = fileobj if isinstance(fileobj, int) else fileobj.fileno()
-        wanted = select.EPOLLIN if events & selectors.EVENT_READ else 0
-        wanted |= select.EPOLLOUT if events & selectors.EVENT_WRITE else 0
-        self._epoll.register(number, wanted)
+        wanted = select.POLLIN if events & selectors.EVENT_READ else 0
+        wanted |= select.POLLOUT if events & selectors.EVENT_WRITE else 0
+        self._poll.register(number, wanted)
         key = self._keys[number] = selectors.SelectorKey(fileobj, number, events, data)
         return key
 
     def unregister(self, fileobj: Any) -> selectors.SelectorKey:
         key = self._keys.pop(fileobj if isinstance(fileobj, int) else fileobj.fileno())
-        with suppress(OSError):  # closed already
-            self._epoll.unregister(key.fd)
+        self._poll.unregister(key.fd)
         return key
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        seconds = -1 if timeout is None else max(0.0, ceil(timeout * 1000) / 1000)
+        milliseconds = None if timeout is None else max(0, ceil(timeout * 1000))
         found = []
-        for number, event in self._epoll.poll(seconds, max(1, len(self._keys))):
+        for number, event in self._poll.poll(milliseconds):
             if (key := self._keys.get(number)) is not None:
-                ready = selectors.EVENT_READ if event & ~select.EPOLLOUT else 0
-                ready |= selectors.EVENT_WRITE if event & ~select.EPOLLIN else 0
+                ready = selectors.EVENT_READ if event & ~select.POLLOUT else 0
+                ready |= selectors.EVENT_WRITE if event & ~select.POLLIN else 0
                 found.append((key, ready & key.events))
         return found
 
@@ -134,5 +136,4 @@ class _Epoll(selectors.BaseSelector):
         return self._keys
 
     def close(self) -> None:
-        self._epoll.close()
         self._keys.clear()

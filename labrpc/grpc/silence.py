@@ -6,6 +6,7 @@ off, says nothing at all. `TCP_USER_TIMEOUT` ends a connection in both cases, so
 """
 
 import socket
+import sys
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -16,6 +17,7 @@ ASKED_MIN: Final = 2
 LOOK_SECONDS: Final = 1.0
 """The longest pause between two looks at a connection on which something is under way."""
 
+_IS_LINUX: Final = sys.platform == "linux"
 _INFO: Final = Struct("=2x2B20x I 28x I 60x Q 16x I")
 """Of Linux's `tcp_info`: retransmits, probes; unacked; last_ack_recv; bytes_acked; notsent."""
 
@@ -44,7 +46,7 @@ class UnderWay(NamedTuple):
 
 def under_way(connection: socket.socket) -> UnderWay | None:
     """What is under way on a connection; None: nothing, or this system does not tell."""
-    if not hasattr(socket, "TCP_INFO"):
+    if not (_IS_LINUX and hasattr(socket, "TCP_INFO")):  # the BSDs use another layout
         return None
     info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)
     if len(info) < _INFO.size:  # an old kernel
@@ -64,6 +66,7 @@ def keep_alive(connection: socket.socket, seconds: int = 1) -> None:
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (
         ("TCP_KEEPIDLE", seconds),
+        ("TCP_KEEPALIVE", seconds),  # the name of TCP_KEEPIDLE on macOS
         ("TCP_KEEPINTVL", seconds),
         ("TCP_KEEPCNT", int(KEEPALIVE_ANSWER_SECONDS) - 1),
     ):

@@ -60,7 +60,10 @@ class FileSlot:
             written = os.pwrite(self._file, record, 0)
             if written != len(record):
                 raise OSError(f"only {written} of {len(record)} bytes were written")
-            os.fdatasync(self._file)
+            if hasattr(os, "fdatasync"):
+                os.fdatasync(self._file)
+            else:
+                os.fsync(self._file)
         except BaseException as error:
             self._failed = error
             told = failure(self.path, error)

@@ -49,6 +49,21 @@ def adopt_orphans() -> None:
         ctypes.CDLL(None).prctl(SUBREAPER, 1, 0, 0, 0)
 
 
+def new_group() -> int:
+    """Create a process group whose leader has exited. The group lasts until that is reaped."""
+    reading, writing = os.pipe()
+    leader = os.fork()
+    if not leader:
+        os.setpgid(0, 0)
+        os._exit(0)
+    os.close(writing)
+    os.read(reading, 1)  # returns when the leader exits
+    os.close(reading)
+    if hasattr(os, "waitid"):
+        os.waitid(os.P_PID, leader, os.WEXITED | os.WNOWAIT)
+    return leader
+
+
 def processes() -> Iterator[tuple[int, int, int]]:
     """Each process that runs, its parent and its group."""
     if LINUX:
@@ -180,14 +195,8 @@ class Guard:
         taken = [number for number in IGNORED if signal.getsignal(number) != signal.SIG_IGN]
         for number in taken:
             signal.signal(number, signal.SIG_IGN)
-        group, leader = self._job, 0
-        if not group:
-            # The command does not lead its group: only then `setsid` runs a program in its place.
-            leader = group = os.fork()
-            if not leader:
-                os.setpgid(0, 0)
-                os._exit(0)
-            os.waitid(os.P_PID, leader, os.WEXITED | os.WNOWAIT)  # a group lasts until then
+        # The command does not lead its group: only then `setsid` runs a program in its place.
+        group = self._job or new_group()
         usual = (*taken, signal.SIGCHLD, signal.SIGPIPE, signal.SIGXFSZ)  # Python ignores the last
         return os.posix_spawnp(
             command[0], tuple(command), os.environb, setpgroup=group, setsigdef=usual

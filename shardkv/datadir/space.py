@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from raft.host.background import end_tasks, keep_up
+from shardkv import portable
 from shardkv.limits import MIB
 
 log = logging.getLogger("shardkv.disk_space")
@@ -189,8 +190,8 @@ def make_ballast(directory: Path, size: int, space: Space, percent_min: float) -
         return 0
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
-        os.posix_fallocate(handle, 0, size)
-    except OSError as error:  # no room after all, or a file system that cannot: do without
+        portable.allocate(handle, size)
+    except OSError as error:  # not enough free space after all: continue without
         log.warning("no ballast of %d bytes: %s", size, error.strerror)
         path.unlink()
         return 0

@@ -5,6 +5,7 @@ must end. So the ports together get less than there are.
 """
 
 import resource
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from labrpc.limits import CONNECTIONS_MAX, RESERVED_CONNECTIONS, PortLimits
@@ -43,7 +44,8 @@ def allow_all() -> int:
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+        with suppress(ValueError, OSError):  # macOS and some sandboxes refuse; keep the limit
+            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     return allowed()
 
 

@@ -42,7 +42,7 @@ from raft.types import GroupId, NodeId
 from shardctrler import protocol as ctrl
 from shardctrler.codec import encode_access
 from shardctrler.types import NodeAddresses
-from shardkv import __version__
+from shardkv import __version__, portable
 from shardkv.access import who
 from shardkv.access.who import TABLE
 from shardkv.admin.operator import Operator
@@ -410,7 +410,7 @@ class Node:
             services=NodeServices(
                 meter=Meter(time.perf_counter),
                 roomy=lambda: self._space.roomy,
-                give_way=os.sched_yield,
+                give_way=portable.yield_cpu,
                 tracing=self._tracing,
             ),
         )

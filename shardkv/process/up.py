@@ -36,9 +36,11 @@ from typing import Any, Final
 
 from labrpc.errors import RpcError
 from labrpc.grpc.transport import GrpcTransport
+from raft.errors import DataInUse
 from raft.host.background import end_tasks
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
+from shardkv import portable
 from shardkv.admin.bootstrap import Wish
 from shardkv.admin.configuration import endpoints_of, groups_complete, join_founders
 from shardkv.admin.copies_wished import remember_founding
@@ -120,13 +122,27 @@ class FoundProcess(NodeProcess):
             ProcessLookupError: it has ended meanwhile.
         """
         super().__init__(name, place, shared)
-        self._handle = os.pidfd_open(pid)
+        self._pid = pid
+        self._handle = portable.process_descriptor(pid)
+        self._has_ended = False
 
     def end(self) -> str:
-        return "ended" if select.select([self._handle], [], [], 0)[0] else ""
+        self._has_ended = self._has_ended or not self._is_running()
+        return "ended" if self._has_ended else ""
+
+    def _is_running(self) -> bool:
+        if self._handle is not None:
+            return not select.select([self._handle], [], [], 0)[0]
+        # The node locks its directory while it runs. Unlike a probe by signal, the lock is not
+        # fooled by a zombie or a reused process ID.
+        try:
+            return node_directory.runner(Path(self.place.data)) == self._pid
+        except DataInUse:  # another process is starting there
+            return False
 
     def close(self) -> None:
-        os.close(self._handle)
+        if self._handle is not None:
+            os.close(self._handle)
 
 
 def _begun(command: list[str], lifeline: int, stdout: int) -> "subprocess.Popen[bytes]":

@@ -4,16 +4,15 @@ All of it comes from texts in memory. So what a process uses stays whole while t
 exchanged, and a good certificate can be kept where a bad one has taken its place on the disk.
 """
 
-import os
 import ssl
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from ipaddress import ip_address
 from math import inf
 from typing import Any, Final
 
 from labrpc.grpc.diagnosis import fault
 from labrpc.grpc.tls import Material
+from shardkv.portable import private_file
 
 X509_V_FLAG_NO_CHECK_TIME: Final = 0x200000
 """OpenSSL's; Python has no name for it."""
@@ -47,18 +46,8 @@ def listening(material: Material, *, ask: bool) -> ssl.SSLContext:
 
 def add_own(context: ssl.SSLContext, material: Material) -> None:
     """Have a context show the process's own certificate. Raises SSLError: it does not fit."""
-    with _as_file(material.certificate + material.key) as name:
+    with private_file(material.certificate + material.key) as name:  # `ssl` only takes a path
         context.load_cert_chain(name, password="")
-
-
-@contextmanager
-def _as_file(text: bytes) -> Iterator[str]:
-    """A text as a file, since OpenSSL takes nothing else here. It is in memory: no key is written
-    to a disk."""
-    with os.fdopen(os.memfd_create("tls", os.MFD_CLOEXEC), "wb") as stream:
-        stream.write(text)
-        stream.flush()
-        yield f"/proc/self/fd/{stream.fileno()}"
 
 
 def flaw(material: Material) -> str:
