@@ -71,6 +71,31 @@ it('gives no key for the cookie alone, as to another tab, and asks there', async
   await tab.close()
 })
 
+it('opens the key browser at the prefixes of a limited user, who can download files', async () => {
+  const file = join(cluster.data, 'shop.token')
+  cluster.command(['user', 'add', 'shop', '--read', 'billing/', '--write', 'shop/', '--token', file])
+  cluster.command(['files', 'put', '-', 'shop/list.txt'], 'tea')
+  const shop = await opened(browser, `${cluster.page('n2')}#/keys`)
+  await shop.getByLabel('Name', { exact: true }).fill('shop')
+  await shop.getByLabel('Password or token').fill(readFileSync(file, 'utf8').trim())
+  await shop.keyboard.press('Enter')
+  await shop.getByRole('option', { name: /billing\/7/ }).waitFor()
+  expect(await shop.getByRole('alert').count()).toBe(0)
+
+  await shop.getByRole('group', { name: 'Your prefixes' }).getByRole('button', { name: 'shop/' }).click()
+  await shop.getByRole('option', { name: /shop\/list.txt/ }).click()
+  const [download] = await Promise.all([shop.waitForEvent('download'), shop.getByRole('button', { name: 'Download' }).click()])
+  expect([download.suggestedFilename(), readFileSync(await download.path(), 'utf8')]).toEqual(['list.txt', 'tea'])
+  await sound(shop)
+  await shot(shop, 'login-prefixes')
+
+  await shop.getByLabel('Begins with').fill('')
+  await shop.getByRole('button', { name: 'List', exact: true }).click()
+  await shop.getByRole('option', { name: /billing\/7/ }).waitFor()
+  expect(shop.complaints).toEqual([])
+  await shop.context().close()
+})
+
 it('lets a user do what the rights say, until the user is removed', async () => {
   const file = join(cluster.data, 'web.token')
   cluster.command(['user', 'add', 'web', '--write', 'web/', '--token', file])

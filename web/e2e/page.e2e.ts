@@ -1,5 +1,6 @@
 // The page of real nodes, in a real browser.
 
+import { readFileSync } from 'node:fs'
 import type { Browser } from 'playwright-core'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { launched, opened, PATIENCE_MS, shot, sound, type Watched } from './browser'
@@ -60,6 +61,8 @@ describe('the overview', () => {
     ])
     expect(await groups.getByText('leader', { exact: true }).count()).toBe(3)
     expect(await page.getByRole('list', { name: 'Shards by group' }).getByRole('listitem').count()).toBe(16)
+    expect(await page.getByRole('table').first().getByText('ALIVE').count()).toBe(3)
+    expect(await page.locator('.figures > div').last().innerText()).toMatch(/^Shards\s+16 in configuration 1$/)
     await seen(/leads group 1 in term/)
     await shot(page, 'overview-light')
     await sound(page)
@@ -237,6 +240,98 @@ describe('keys', () => {
   })
 })
 
+describe('a key with a TTL', () => {
+  const ttlOf = async (key: string): Promise<number | null> => (await (await fetch(`${cluster.page('n2')}ttl/${key}`)).json()).ttl
+  const shownTtl = () => page.getByTestId('ttl').innerText()
+  const press = (name: string) => page.getByRole('button', { name, exact: true }).click()
+
+  async function create(key: string, value: string, ttl: string): Promise<void> {
+    await press('New key…')
+    await page.getByLabel('Key', { exact: true }).fill(key)
+    await page.getByLabel('Value, as text').fill(value)
+    await page.getByLabel('TTL', { exact: true }).fill(ttl)
+  }
+
+  it('is created, and keeps its TTL through a save, an append and an overwrite', async () => {
+    await create('session', 'one', 'soon')
+    await seen(/Enter the TTL in seconds or with a unit/)
+    await page.getByLabel('TTL', { exact: true }).fill('1h')
+    await shot(page, 'keys-new')
+    await press('Write')
+    await expect.poll(shownTtl, { timeout: PATIENCE_MS }).toMatch(/^(59 min|1 h)/)
+    await page.getByLabel('Value, as text').fill('two')
+    await press('Save')
+    await seen(/Written: version/)
+    expect(await ttlOf('session')).toBeGreaterThan(3400)
+    await page.getByLabel('Append').fill('!')
+    await press('Append')
+    await seen(/Appended: version/)
+    expect(await ttlOf('session')).toBeGreaterThan(3400)
+    await sound(page)
+    await shot(page, 'keys-ttl')
+    await create('session', 'three', '')
+    await page.getByText('Only if the key is absent').click()
+    await press('Write')
+    await page.getByRole('heading', { name: 'session' }).waitFor()
+    expect(await ttlOf('session')).toBeGreaterThan(3400)
+  })
+
+  it('has its TTL changed and removed without a new version', async () => {
+    const version = await page.getByTestId('version').innerText()
+    await page.getByLabel('New TTL').fill('10m')
+    await press('Set TTL')
+    await seen('TTL set.')
+    expect(await ttlOf('session')).toBeLessThanOrEqual(601)
+    await press('Remove TTL')
+    await seen('TTL removed.')
+    expect([await ttlOf('session'), await shownTtl()]).toEqual([null, 'none'])
+    expect(await (await fetch(`${cluster.page('n2')}kv/session`)).json()).toMatchObject({ value: 'three', version: Number(version) })
+  })
+
+  it('keeps a TTL that another client set during the edit', async () => {
+    await page.getByLabel('Value, as text').fill('four')
+    cluster.command(['expire', 'session', '30m'])
+    await press('Save')
+    await expect.poll(shownTtl, { timeout: PATIENCE_MS }).toMatch(/^(29|30) min/)
+    expect(await ttlOf('session')).toBeGreaterThan(1600)
+  })
+
+  it('is not recreated without a TTL after it disappears during an edit', async () => {
+    await page.getByLabel('Value, as text').fill('five')
+    await page.getByText(/^Only if it is still at version/).click()
+    await fetch(`${cluster.page('n2')}kv/session`, { method: 'DELETE' })
+    await press('Save')
+    await seen('Not done: the key has expired or was deleted.')
+    expect((await fetch(`${cluster.page('n2')}kv/session`)).status).toBe(404)
+    await sound(page)
+    await shot(page, 'keys-expired')
+    await press('Save yours')
+    await seen(/Written: version/)
+    expect(await ttlOf('session')).toBeGreaterThan(1600)
+  })
+})
+
+describe('a key that holds a file', () => {
+  it('is downloaded and deleted', async () => {
+    const content = Buffer.alloc(1_500_000, 'report ')
+    const url = `${cluster.page('n1')}files/reports/may.txt`
+    expect((await fetch(url, { method: 'PUT', body: content })).status).toBe(200)
+    await page.getByLabel('Begins with').fill('reports/')
+    await page.getByRole('button', { name: 'List' }).click()
+    await page.getByRole('option', { name: /may.txt/ }).click()
+    await seen('1.4 MiB')
+    const [download] = await Promise.all([page.waitForEvent('download'), page.getByRole('link', { name: 'Download' }).click()])
+    expect(download.suggestedFilename()).toBe('may.txt')
+    expect(readFileSync(await download.path()).equals(content)).toBe(true)
+    await sound(page)
+    await shot(page, 'keys-file')
+    await page.getByRole('button', { name: 'Delete…' }).click()
+    await page.getByRole('button', { name: 'Delete it' }).click()
+    await seen('No such key')
+    expect((await fetch(url)).status).toBe(404)
+  })
+})
+
 describe('the charts', () => {
   it('begin before the page was opened', async () => {
     const later = await opened(browser, cluster.page('n3'))
@@ -398,7 +493,7 @@ describe('when nodes end', () => {
     await view('Overview')
     cluster.kill('n3')
     await seen(/n3 does not answer/)
-    await page.getByRole('row', { name: /^n3 silent last seen/ }).waitFor()
+    await page.getByRole('row', { name: /^n3 (SUSPECT|DEAD) last seen/ }).waitFor()
     await until2Of3()
     await sound(page)
     await shot(page, 'node-silent')
@@ -447,6 +542,7 @@ describe('when nodes end', () => {
     await expect.poll(async () => (await (await fetch(`${cluster.page('n2')}copies`)).json()).count, { timeout: PATIENCE_MS }).toBe(1)
     await seen('3 nodes and 2 groups are well')
 
+    cluster.command(['expire', 'cart/7', '1h'])
     await view('Keys')
     await page.getByRole('button', { name: 'Find keys with copies' }).click()
     await page.getByRole('button', { name: 'cart/7' }).click()
@@ -456,6 +552,7 @@ describe('when nodes end', () => {
     await page.getByRole('button', { name: 'Merge', exact: true }).click()
     await page.getByRole('heading', { name: '1 copy' }).waitFor({ state: 'detached' })
     expect(await (await fetch(`${cluster.page('n2')}copies/cart/7`)).json()).toMatchObject({ own: { value: 'tea' }, copies: [] })
+    expect((await (await fetch(`${cluster.page('n2')}ttl/cart/7`)).json()).ttl).toBeGreaterThan(3000)
     await view('Overview')
   })
 

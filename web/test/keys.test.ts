@@ -2,7 +2,7 @@
 
 import { afterEach, expect, test, vi } from 'vitest'
 
-import { get, put } from '../src/api/keys'
+import { get, preservingTtl, put, type Value } from '../src/api/keys'
 import { bytesOf } from '../src/model/bytes'
 
 afterEach(() => vi.unstubAllGlobals())
@@ -17,7 +17,31 @@ test('a version goes back as it came', async () => {
   })
 
   const read = await get(bytesOf('key'))
-  await put(bytesOf('key'), bytesOf('other'), read?.version ?? null, 'name')
+  await put(bytesOf('key'), bytesOf('other'), (read as Value).version, null, 'name')
 
   expect(asked[1]?.get('if-match')).toBe(etag)
+})
+
+/** Makes the node answer successive requests for a TTL; `undefined` stands for a missing key. */
+function ttlsAre(...ttls: (number | null | undefined)[]): void {
+  vi.stubGlobal('sessionStorage', { getItem: () => null })
+  vi.stubGlobal('fetch', async () => {
+    const ttl = ttls.shift()
+    return ttl === undefined ? Response.json({ type: '/problems/key-not-found' }, { status: 404 }) : Response.json({ ttl })
+  })
+}
+
+test.each([
+  [60, 'keep'],
+  [null, null],
+])('a retry sends the same TTL as the first attempt (%s)', async (ttl, sent) => {
+  ttlsAre(ttl, ttl === null ? 60 : null)
+  const preserved = preservingTtl(bytesOf('key'), false)
+  expect([await preserved(), await preserved()]).toEqual([sent, sent])
+})
+
+test('a write does not recreate an expired key', async () => {
+  ttlsAre(undefined, undefined)
+  await expect(preservingTtl(bytesOf('key'), true)()).rejects.toMatchObject({ status: 412, sure: 'not-done' })
+  expect(await preservingTtl(bytesOf('key'), false)()).toBeNull()
 })

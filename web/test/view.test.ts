@@ -2,21 +2,31 @@ import { describe, expect, it } from 'vitest'
 import { consequences, incomplete } from '../src/model/consequences'
 import { bytes, duration, listed, milliseconds, rate, ranges } from '../src/model/format'
 import { moved } from '../src/model/grid'
-import { cellOf, groupBadge, groupColour, nextGid, nodeBadge, otherPages, shardsByGroup, standing, successors } from '../src/model/view'
+import { cellOf, groupBadge, groupColour, nextGid, nodeBadge, otherPages, shardsByGroup, standing, successors, troubleBadge } from '../src/model/view'
 import { viewOf } from '../src/model/places'
 import { cluster, group, held, node, serving, silent } from './documents'
 
 describe('nodes and groups', () => {
   it.each([
-    ['running', 'good', node('n1')],
-    ['silent', 'bad', silent('n1')],
-    ['starting', 'warn', node('n1', { state: 'starting' })],
-    ['suspect', 'warn', node('n1', { health: 'suspect' })],
-    ['disk full', 'bad', node('n1', { roomy: false })],
-    ['slow disk', 'warn', node('n1', { quick: false })],
-    ['running', 'good', node('n1', { health: null, roomy: null, quick: null })],
-  ])('a node is %s', (text, tone, given) => {
+    ['ALIVE', 'good', node('n1')],
+    ['ALIVE', 'good', node('n1', { state: 'starting' })],
+    ['ALIVE', 'good', node('n1', { health: 'dead' })],
+    ['SUSPECT', 'warn', silent('n1')],
+    ['SUSPECT', 'warn', { ...silent('n1'), health: null }],
+    ['DEAD', 'bad', { ...silent('n1'), health: 'dead' as const }],
+  ])('a node is %s, as in the CLI', (text, tone, given) => {
     expect(nodeBadge(given)).toMatchObject({ tone, text })
+  })
+
+  it.each([
+    ['starting', node('n1', { state: 'starting' })],
+    ['partitioned', node('n1', { health: 'suspect' })],
+    ['disk full', node('n1', { roomy: false })],
+    ['slow disk', node('n1', { quick: false })],
+    [undefined, node('n1', { health: null, roomy: null, quick: null })],
+    [undefined, silent('n1')],
+  ])('the trouble of a node is %s', (text, given) => {
+    expect(troubleBadge(given)?.text).toBe(text)
   })
 
   it('says when a silent node was seen last', () => {

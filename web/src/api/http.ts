@@ -27,9 +27,9 @@ export function own(): Record<string, string> {
 
 export async function ask(path: string, init: RequestInit = {}): Promise<Response> {
   let answer: Response
-  const writes = init.method !== undefined && init.method !== 'GET'
+  const writes = !['GET', 'HEAD'].includes(init.method ?? 'GET')
   try {
-    answer = await fetch(path, { ...init, headers: { ...init.headers, ...own() }, signal: AbortSignal.timeout(TIMEOUT_MS) })
+    answer = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS), ...init, headers: { ...init.headers, ...own() } })
   } catch {
     throw new Refused(
       0,

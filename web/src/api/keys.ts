@@ -22,13 +22,16 @@ export async function list(prefix: Uint8Array, token: string | null): Promise<Pa
   }
 }
 
-/** Null: the key is absent. */
-export async function get(key: Uint8Array): Promise<Value | null> {
+export const FILE = 'file'
+
+/** Returns null if the key does not exist, and FILE if it holds a file (see files.ts). */
+export async function get(key: Uint8Array): Promise<Value | typeof FILE | null> {
   try {
     const answer = await ask(at('/kv/', key), { headers: { accept: OCTETS }, cache: 'no-store' })
     return { value: new Uint8Array(await answer.arrayBuffer()), version: versionOf(answer) }
   } catch (error) {
     if (error instanceof Refused && error.status === 404) return null
+    if (error instanceof Refused && error.name === 'is-a-file') return FILE
     throw error
   }
 }
@@ -36,14 +39,52 @@ export async function get(key: Uint8Array): Promise<Value | null> {
 export const ABSENT = 'absent'
 export type Condition = string | null // the version that it must have, or ABSENT; null: any
 
-/** Returns the new version. `name`: the same for a request that is sent again. */
-export async function put(key: Uint8Array, value: Uint8Array, only: Condition, name: string): Promise<string> {
-  const answer = await ask(at('/kv/', key), { method: 'PUT', headers: headers(only, name), body: bodyOf(value) })
+/** Returns the remaining TTL in seconds, null if the key does not expire, or ABSENT. */
+export async function ttl(key: Uint8Array): Promise<number | null | typeof ABSENT> {
+  try {
+    return ((await (await ask(at('/ttl/', key), { cache: 'no-store' })).json()) as { ttl: number | null }).ttl
+  } catch (error) {
+    if (error instanceof Refused && error.status === 404) return ABSENT
+    throw error
+  }
+}
+
+/** Sets the TTL, or removes it if `seconds` is null. The value and version do not change. */
+export async function setTtl(key: Uint8Array, seconds: number | null): Promise<void> {
+  const body = JSON.stringify({ ttl: seconds })
+  await ask(at('/ttl/', key), seconds === null ? { method: 'DELETE' } : { method: 'PUT', headers: { 'content-type': 'application/json' }, body })
+}
+
+/** The TTL that a write sends: seconds, `keep`, or null, which removes any TTL. */
+export type WriteTtl = number | 'keep' | null
+
+/**
+ * Returns a function that chooses the TTL for one write, so that the write preserves the key's current TTL.
+ *
+ * It asks the node first, because a cluster with 0.2.0 nodes refuses `keep`, and keys without a TTL must
+ * stay writable there. It remembers its choice, because a retry must repeat the request exactly.
+ *
+ * If the key `hadTtl` and is gone, it throws a 412: the write would recreate the key without a TTL.
+ */
+export function preservingTtl(key: Uint8Array, hadTtl: boolean): () => Promise<WriteTtl> {
+  let chosen: WriteTtl | undefined
+  return async () => {
+    if (chosen !== undefined) return chosen
+    const current = await ttl(key)
+    if (current === ABSENT && hadTtl) throw new Refused(412, 'expired', 'the key has expired or was deleted.', 'not-done')
+    chosen = typeof current === 'number' ? 'keep' : null
+    return chosen
+  }
+}
+
+/** Returns the new version. `name` is the idempotency key, which a retry must reuse. */
+export async function put(key: Uint8Array, value: Uint8Array, only: Condition, ttl: WriteTtl, name: string): Promise<string> {
+  const answer = await ask(at('/kv/', key), { method: 'PUT', headers: headers(only, name, ttl), body: bodyOf(value) })
   return versionOf(answer)
 }
 
-export async function append(key: Uint8Array, value: Uint8Array, name: string): Promise<string> {
-  const answer = await ask(at('/append/', key), { method: 'POST', headers: headers(null, name), body: bodyOf(value) })
+export async function append(key: Uint8Array, value: Uint8Array, ttl: WriteTtl, name: string): Promise<string> {
+  const answer = await ask(at('/append/', key), { method: 'POST', headers: headers(null, name, ttl), body: bodyOf(value) })
   return versionOf(answer)
 }
 
@@ -66,7 +107,7 @@ export async function siblings(key: Uint8Array): Promise<Siblings> {
   return { own: valueOf(found.own), copies: found.copies.map((copy) => valueOf(copy) ?? new Uint8Array()), seen: found.seen }
 }
 
-/** Writes the key and deletes its copies, if all are as they were `seen`. Null: the key stays as it is. */
+/** Writes the key (unless `value` is null) and deletes its siblings, if none has changed since `seen`. The TTL is preserved. */
 export async function merge(key: Uint8Array, value: Uint8Array | null, seen: string): Promise<void> {
   const how = value === null ? { method: 'DELETE' } : { method: 'PUT', headers: { 'content-type': OCTETS }, body: bodyOf(value) }
   await ask(`${at('/copies/', key)}?seen=${seen}`, how)
@@ -81,16 +122,16 @@ function valueOf(row: Valued): Uint8Array | null {
   return row.value === undefined ? null : bytesOf(row.value)
 }
 
-function headers(only: Condition, name: string): Record<string, string> {
+function headers(only: Condition, name: string, ttl: WriteTtl = null): Record<string, string> {
   const condition = only === null ? {} : only === ABSENT ? { 'if-none-match': '*' } : { 'if-match': `"${only}"` }
-  return { 'content-type': OCTETS, accept: OCTETS, 'idempotency-key': name, ...condition }
+  return { 'content-type': OCTETS, accept: OCTETS, 'idempotency-key': name, ...condition, ...(ttl !== null && { 'shardkv-ttl': String(ttl) }) }
 }
 
 function bodyOf(value: Uint8Array): Blob {
   return new Blob([value as Uint8Array<ArrayBuffer>])
 }
 
-function at(route: string, key: Uint8Array): string {
+export function at(route: string, key: Uint8Array): string {
   const path = keyPath(key)
   if (path === null) throw new Refused(0, 'unaskable', 'Browsers take "." and ".." out of addresses: use the command line for this key.', 'not-done')
   return route + path

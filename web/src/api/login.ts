@@ -1,5 +1,6 @@
 // Logging in at the node of this page. A second secret stays in this tab: the cookie alone shows the cluster only.
 
+import type { UserDocument } from '../model/documents'
 import { ask, PAGE_SECRET } from './http'
 
 const KEPT = 'shardkv.user'
@@ -7,6 +8,11 @@ const KEPT = 'shardkv.user'
 /** Who has logged in in this tab; null: nobody. */
 export function user(): string | null {
   return sessionStorage.getItem(KEPT)
+}
+
+/** Returns the permissions of this tab's user, who is anonymous before a login. */
+export async function whoami(): Promise<UserDocument> {
+  return (await (await ask('/whoami')).json()) as UserDocument
 }
 
 /** Log in, and begin the page anew. Raises Refused. */

@@ -115,4 +115,7 @@ export type EventDocument = {
   config?: number
 }
 
+/** The response of /whoami. `read` and `write` list key prefixes. */
+export type UserDocument = { name: string; operate: boolean; read: string[]; write: string[] }
+
 export type ProblemDocument = { type: string; title: string; status: number; detail: string }

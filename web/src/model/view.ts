@@ -7,19 +7,24 @@ export type Tone = 'good' | 'warn' | 'bad' | 'idle'
 
 export type Badge = { tone: Tone; text: string; more?: string }
 
-/** How a node is, in a word or two. */
+/** A node's health, with the same words and rules as `shardkv status` (shardkv/cli/node_health.py). */
 export function nodeBadge(node: NodeDocument): Badge {
-  if (node.state === 'silent') {
-    const seen = node.last_seen_seconds
-    return { tone: 'bad', text: 'silent', more: seen === null ? 'it does not answer this node' : `last seen ${duration(seen)} ago` }
-  }
+  if (node.state !== 'silent') return { tone: 'good', text: 'ALIVE' }
+  const seen = node.last_seen_seconds
+  const more = seen === null ? 'it does not answer this node' : `last seen ${duration(seen)} ago`
+  return node.health === 'dead' ? { tone: 'bad', text: 'DEAD', more } : { tone: 'warn', text: 'SUSPECT', more }
+}
+
+/** What keeps a node that responds from serving normally, or null. */
+export function troubleBadge(node: NodeDocument): Badge | null {
+  if (node.state === 'silent') return null
   if (node.state !== 'running') return { tone: 'warn', text: node.state }
   if (node.health === 'suspect' || node.health === 'dead') {
-    return { tone: 'warn', text: node.health, more: 'the controller’s leader does not hear it' }
+    return { tone: 'warn', text: 'partitioned', more: 'the controller’s leader cannot reach it' }
   }
   if (node.roomy === false) return { tone: 'bad', text: 'disk full', more: 'it takes no writes until there is room' }
   if (node.quick === false) return { tone: 'warn', text: 'slow disk', more: 'it gives its leaderships away' }
-  return { tone: 'good', text: 'running' }
+  return null
 }
 
 /** The writes that only this node has; null: there are none. */
@@ -89,7 +94,6 @@ export function shardsByGroup(now: ClusterDocument): Map<number | null, number[]
 export function standing(now: ClusterDocument): Badge {
   const silent = now.nodes.filter((node) => node.state === 'silent').map((node) => node.node)
   const leaderless = now.groups.filter((group) => group.leader === null).map((group) => groupName(group.gid))
-  const ill = now.nodes.filter((node) => node.state !== 'silent' && nodeBadge(node).tone !== 'good')
   const stopped = now.groups.flatMap((group) =>
     group.replicas.filter((each) => each.role === 'stopped').map((each) => `${groupName(group.gid)} on ${each.node}`),
   )
@@ -97,7 +101,10 @@ export function standing(now: ClusterDocument): Badge {
   if (leaderless.length > 0) said.push(`${listed(leaderless)} ${leaderless.length === 1 ? 'has' : 'have'} no leader`)
   if (silent.length > 0) said.push(`${listed(silent)} ${silent.length === 1 ? 'does' : 'do'} not answer`)
   if (stopped.length > 0) said.push(`the replica of ${listed(stopped)} has stopped`)
-  for (const node of ill) said.push(`${node.node}: ${nodeBadge(node).text}`)
+  for (const node of now.nodes) {
+    const trouble = troubleBadge(node)
+    if (trouble !== null) said.push(`${node.node}: ${trouble.text}`)
+  }
   if (now.outage) said.push(now.outage)
   said.push(...(now.warnings ?? []))
   const healing = (now.healing ?? []).map((step) => `healing: ${step}`)

@@ -10,10 +10,10 @@ export function Figures() {
   const figures: [string, string, string][] = [
     ['Reads', known ? rate(rates.reads_per_second) : '–', 'a second'],
     ['Writes', known ? rate(rates.writes_per_second) : '–', 'a second'],
-    ['Read p99', milliseconds(rates.read_ms.p99), `p50 ${milliseconds(rates.read_ms.p50)}`],
-    ['Write p99', milliseconds(rates.write_ms.p99), `p50 ${milliseconds(rates.write_ms.p50)}`],
+    ['Read p99', milliseconds(rates.read_ms.p99), `(p50 ${milliseconds(rates.read_ms.p50)})`],
+    ['Write p99', milliseconds(rates.write_ms.p99), `(p50 ${milliseconds(rates.write_ms.p50)})`],
     ['Turned away', known ? rate(rates.rejected_per_second) : '–', 'a second'],
-    ['Configuration', count(now.config.number), moving > 0 ? `${moving} on the move` : `${now.config.shards} shards`],
+    ['Shards', count(now.config.shards), moving > 0 ? `(${moving} migrating)` : `in configuration ${now.config.number}`],
   ]
   return (
     <dl className="figures">

@@ -1,5 +1,5 @@
 import { type FormEvent, useCallback, useEffect, useRef, useState } from 'react'
-import { Button, Checkbox, Dialog, DialogTrigger, Heading, Modal, ModalOverlay } from 'react-aria-components'
+import { Button, Checkbox } from 'react-aria-components'
 import * as keys from '../api/keys'
 import { Refused } from '../api/http'
 import { complaint, escaped, hexLines, unescaped } from '../model/bytes'
@@ -7,10 +7,14 @@ import { bytesOfDraft, changed, type Draft, draftOf, tooLong } from '../model/dr
 import { bytes as size } from '../model/format'
 import { shardOf } from '../model/routing'
 import { shardsOf } from '../model/state'
+import { parseTtl } from '../model/ttl'
+import { ConfirmDelete } from './ConfirmDelete'
 import { Area, Field } from './fields'
+import { FileView } from './FileView'
 import type { Heard } from './Keys'
 import { GroupName, Mark, Panel } from './parts'
 import { useKnown } from './store'
+import { readNow, TtlCountdown, TtlField, TtlForm, type TtlReading, useTtl } from './Ttl'
 import { ValueField } from './ValueField'
 import { ifDropped, useUnsaved } from './views'
 import { OutcomeView, UnderWay, useWrite } from './writing'
@@ -20,32 +24,35 @@ const HEX_BYTES_MAX = 4096
 type EditorProps = { name: Uint8Array; heard: Heard; again: () => void; gone: () => void }
 
 export function KeyEditor({ name, heard, again, gone }: EditorProps) {
-  const [read, setRead] = useState<keys.Value | null | 'reading'>('reading')
+  const [read, setRead] = useState<keys.Value | typeof keys.FILE | null | 'reading'>('reading')
   const [draft, setDraft] = useState<Draft>({ form: 'text', content: '' })
   const [only, setOnly] = useState(true)
   const [theirs, setTheirs] = useState<keys.Value | null>(null) // after a conflict: what stands there now
   const [newer, setNewer] = useState(false) // somebody else has written it since it was read
+  const [ttl, setTtl, refreshTtl] = useTtl(name)
+  const [newTtl, setNewTtl] = useState('') // for recreating a key that disappeared during the edit
   const { busy, outcome, write, say } = useWrite()
   const title = escaped(name)
 
   const load = useCallback(async () => {
     try {
-      const found = await keys.get(name)
+      const [found, seconds] = await Promise.all([keys.get(name), keys.ttl(name)])
       setRead(found)
+      setTtl(readNow(seconds === keys.ABSENT ? null : seconds))
       setTheirs(null)
       setNewer(false)
-      if (found !== null) setDraft(draftOf(found.value))
+      if (found !== null && found !== keys.FILE) setDraft(draftOf(found.value))
     } catch (error) {
       if (!(error instanceof Refused)) throw error
       say({ tone: 'bad', words: error.message, again: () => void load() })
     }
-  }, [name, say])
+  }, [name, say, setTtl])
   useEffect(() => void load(), [load])
-  const isChanged = read !== 'reading' && read !== null && changed(draft, read.value)
+  const isChanged = typeof read === 'object' && read !== null && changed(draft, read.value)
   useUnsaved(isChanged)
 
   // A change of this key: what is merely read is read again; what is being edited stays, and the reader is told.
-  const version = read === 'reading' ? null : (read?.version ?? keys.ABSENT)
+  const version = read === 'reading' ? null : versionOf(read)
   const now = useRef({ version, isChanged, busy })
   now.current = { version, isChanged, busy }
   useEffect(() => {
@@ -53,7 +60,7 @@ export function KeyEditor({ name, heard, again, gone }: EditorProps) {
     let current = true
     keys.get(name).then(
       (found) => {
-        if (!current || now.current.busy || (found?.version ?? keys.ABSENT) === now.current.version) return
+        if (!current || now.current.busy || versionOf(found) === now.current.version) return
         if (now.current.isChanged) setNewer(true)
         else void load()
       },
@@ -66,6 +73,7 @@ export function KeyEditor({ name, heard, again, gone }: EditorProps) {
     }
   }, [heard, load, name, title])
 
+  if (read === keys.FILE) return <FileView name={name} heard={heard} gone={gone} />
   if (read === 'reading' || read === null) {
     return (
       <Panel title={title} id="key" className="key-panel">
@@ -84,22 +92,32 @@ export function KeyEditor({ name, heard, again, gone }: EditorProps) {
   const value = bytesOfDraft(draft)
   const wrong = typeof value === 'string' ? value : tooLong('value', value)
   const condition = only ? read.version : null
-  /** What was edited stays, and beside it stands what somebody else has written. */
+  const isGone = read.version === keys.ABSENT
+  const recreatedTtl = isGone ? parseTtl(newTtl) : null
+  /** Keeps the draft, and shows the key's current value beside it. */
   const compare = async () => {
-    const now = (await keys.get(name)) ?? { value: new Uint8Array(), version: keys.ABSENT }
+    const [found, seconds] = await Promise.all([keys.get(name), keys.ttl(name)])
+    if (found === keys.FILE) throw new Refused(412, 'is-a-file', 'the key now holds a file.', 'not-done')
+    const now = found ?? { value: new Uint8Array(), version: keys.ABSENT }
+    if (found === null && !isGone) setNewTtl(ttl.seconds === null ? '' : String(Math.max(1, Math.ceil(ttl.seconds))))
     setRead(now)
+    setTtl(readNow(seconds === keys.ABSENT ? null : seconds))
     setTheirs(now)
     setNewer(false)
     again()
   }
   const save = (event: FormEvent) => {
     event.preventDefault()
-    if (busy || wrong !== null || typeof value === 'string') return
+    if (busy || wrong !== null || typeof value === 'string' || typeof recreatedTtl === 'string') return
+    const preserved = keys.preservingTtl(name, ttl.seconds !== null)
     write(async (request) => {
       try {
-        const version = await keys.put(name, value, condition, request)
+        const sent = recreatedTtl ?? (await preserved())
+        const version = await keys.put(name, value, condition, sent, request)
         setRead({ value, version })
         setTheirs(null)
+        if (sent === 'keep') refreshTtl()
+        else setTtl(readNow(sent))
         again()
         return `Written: version ${version}.`
       } catch (error) {
@@ -108,19 +126,27 @@ export function KeyEditor({ name, heard, again, gone }: EditorProps) {
       }
     })
   }
+  const changeTtl = (seconds: number | null) =>
+    write(async () => {
+      await keys.setTtl(name, seconds)
+      setTtl(readNow(seconds))
+      return seconds === null ? 'TTL removed.' : 'TTL set.'
+    })
   const remove = () =>
     write(async (request) => {
       await keys.remove(name, condition, request)
       gone()
       return 'Deleted.'
     })
-  const append = (piece: Uint8Array) =>
+  const append = (piece: Uint8Array) => {
+    const preserved = keys.preservingTtl(name, ttl.seconds !== null)
     write(async (request) => {
-      const version = await keys.append(name, piece, request)
+      const version = await keys.append(name, piece, await preserved(), request)
       await load()
       again()
       return `Appended: version ${version}.`
     })
+  }
 
   return (
     <Panel
@@ -133,7 +159,7 @@ export function KeyEditor({ name, heard, again, gone }: EditorProps) {
         </Button>
       }
     >
-      <Facts name={name} value={read} />
+      <Facts name={name} value={read} ttl={ttl} />
       {newer && (
         <p className="soft" role="status">
           <Mark tone="warn" /> It has changed since you read it. Saving shows you both.
@@ -144,23 +170,32 @@ export function KeyEditor({ name, heard, again, gone }: EditorProps) {
           <ValueField draft={draft} change={setDraft} wrong={wrong} {...(theirs === null ? {} : { whose: 'Yours, not saved' })} />
           {theirs !== null && <Theirs value={theirs} take={() => { setDraft(draftOf(theirs.value)); setTheirs(null); say(null) }} />}
         </div>
+        {isGone && <TtlField label="TTL" value={newTtl} onChange={setNewTtl} hint="Saving recreates the key. Without a TTL it never expires." />}
         <Checkbox className="check" isSelected={only} onChange={setOnly}>
           <span className="check-box" aria-hidden="true" />
-          {read.version === keys.ABSENT ? 'Only if it is still absent' : `Only if it is still at version ${read.version}`}
+          {isGone ? 'Only if it is still absent' : `Only if it is still at version ${read.version}`}
         </Checkbox>
         <div className="buttons">
-          <Delete title={title} only={condition} remove={remove} />
+          <ConfirmDelete title={title} remove={remove}>
+            {condition === null ? 'The key is deleted whatever its version.' : `The key is deleted if it is still at version ${condition}.`}{' '}
+            If you create it again, its versions continue from a higher number.
+          </ConfirmDelete>
           <span className="spring" />
-          <Button type="submit" className="button primary" isDisabled={wrong !== null || (!isChanged && theirs === null)}>
+          <Button type="submit" className="button primary" isDisabled={wrong !== null || typeof recreatedTtl === 'string' || (!isChanged && theirs === null)}>
             {busy ? 'One moment…' : theirs === null ? 'Save' : 'Save yours'}
           </Button>
         </div>
       </form>
       <OutcomeView outcome={outcome} busy={busy} />
-      <Append append={append} busy={busy || isChanged} />
+      <Append append={append} busy={busy || isChanged || isGone} />
+      {!isGone && <TtlForm hasTtl={ttl.seconds !== null} busy={busy} change={changeTtl} />}
       {draft.form === 'base64' && <Hex value={read.value} />}
     </Panel>
   )
+}
+
+function versionOf(found: keys.Value | typeof keys.FILE | null): string {
+  return found === null ? keys.ABSENT : found === keys.FILE ? keys.FILE : found.version
 }
 
 function Theirs({ value, take }: { value: keys.Value; take: () => void }) {
@@ -169,7 +204,7 @@ function Theirs({ value, take }: { value: keys.Value; take: () => void }) {
   return (
     <div className="value">
       <div className="value-head">
-        <h3>{isGone ? 'It was deleted' : `Theirs, version ${value.version}`}</h3>
+        <h3>{isGone ? 'The key has expired or was deleted' : `Theirs, version ${value.version}`}</h3>
         {!isGone && (
           <Button className="button" onPress={take}>
             Take theirs
@@ -181,7 +216,7 @@ function Theirs({ value, take }: { value: keys.Value; take: () => void }) {
   )
 }
 
-function Facts({ name, value }: { name: Uint8Array; value: keys.Value }) {
+function Facts({ name, value, ttl }: { name: Uint8Array; value: keys.Value; ttl: TtlReading }) {
   const shards = useKnown(shardsOf)
   const shard = shards.length > 0 ? shardOf(name, shards.length) : null
   return (
@@ -193,6 +228,12 @@ function Facts({ name, value }: { name: Uint8Array; value: keys.Value }) {
       <div>
         <dt>Size</dt>
         <dd>{size(value.value.length)}</dd>
+      </div>
+      <div>
+        <dt>TTL</dt>
+        <dd data-testid="ttl">
+          <TtlCountdown reading={ttl} />
+        </dd>
       </div>
       {shard !== null && (
         <div>
@@ -210,7 +251,7 @@ function Append({ append, busy }: { append: (piece: Uint8Array) => void; busy: b
   const [text, setText] = useState('')
   const submit = (event: FormEvent) => {
     event.preventDefault()
-    if (complaint(text) !== null) return
+    if (busy || text === '' || complaint(text) !== null) return
     append(unescaped(text))
     setText('')
   }
@@ -221,38 +262,6 @@ function Append({ append, busy }: { append: (piece: Uint8Array) => void; busy: b
         Append
       </Button>
     </form>
-  )
-}
-
-function Delete({ title, only, remove }: { title: string; only: keys.Condition; remove: () => void }) {
-  return (
-    <DialogTrigger>
-      <Button className="button danger quiet">Delete…</Button>
-      <ModalOverlay className="overlay" isDismissable>
-        <Modal className="modal">
-          <Dialog className="dialog" role="alertdialog">
-            {({ close }) => (
-              <>
-                <Heading slot="title">Delete this key</Heading>
-                <p className="mono break">{title}</p>
-                <p>
-                  {only === null ? 'Whatever its version is now, its value is gone then.' : `If it is still at version ${only}, its value is gone then.`}{' '}
-                  A key made anew goes on with higher versions.
-                </p>
-                <div className="buttons">
-                  <Button className="button" onPress={close}>
-                    Cancel
-                  </Button>
-                  <Button className="button danger" onPress={() => { close(); remove() }}>
-                    Delete it
-                  </Button>
-                </div>
-              </>
-            )}
-          </Dialog>
-        </Modal>
-      </ModalOverlay>
-    </DialogTrigger>
   )
 }
 

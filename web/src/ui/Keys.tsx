@@ -2,9 +2,11 @@ import { type FormEvent, useEffect, useRef, useState } from 'react'
 import { Button, ListBox, ListBoxItem } from 'react-aria-components'
 import * as keys from '../api/keys'
 import { Refused } from '../api/http'
+import { whoami } from '../api/login'
 import { watch } from '../api/watch'
-import { complaint, escaped, unescaped } from '../model/bytes'
+import { bytesOf, complaint, escaped, unescaped } from '../model/bytes'
 import { plural } from '../model/format'
+import { narrowed, readablePrefixes } from '../model/permissions'
 import { shardOf } from '../model/routing'
 import { shardsOf } from '../model/state'
 import type { Open } from '../model/places'
@@ -18,9 +20,38 @@ import { open, openInstead, useOpen } from './views'
 
 const GATHERED_MS = 300 // many keys may change at once: the list is read again for all of them
 
+/** The key browser. It starts at the first prefix that the user may read. */
 export function Keys() {
-  const [prefix, setPrefix] = useState('')
-  const [asked, setAsked] = useState<Uint8Array>(new Uint8Array())
+  const [readable, setReadable] = useState<readonly string[] | null>(null)
+  useEffect(() => {
+    whoami().then(
+      (user) => setReadable(readablePrefixes(user).map((prefix) => escaped(bytesOf(prefix)))),
+      (error: unknown) => {
+        if (!(error instanceof Refused)) throw error
+        setReadable(['']) // the listing then reports what is wrong
+      },
+    )
+  }, [])
+  return (
+    <>
+      <h1 className="unseen">Keys</h1>
+      {readable?.length === 0 ? (
+        <Panel title="Keys" id="keys">
+          <p className="soft">
+            You do not have permission to read any keys. An operator can grant it with <code>shardkv user set</code>.
+          </p>
+        </Panel>
+      ) : (
+        readable !== null && <Browser readable={readable} />
+      )}
+    </>
+  )
+}
+
+/** `readable` holds the escaped prefixes that the user may read; there is at least one. */
+function Browser({ readable }: { readable: readonly string[] }) {
+  const [prefix, setPrefix] = useState(narrowed('', readable))
+  const [asked, setAsked] = useState(() => unescaped(prefix))
   const [tokens, setTokens] = useState<readonly (string | null)[]>([null])
   const [page, setPage] = useState<keys.Page | null>(null)
   const [refused, setRefused] = useState<string | null>(null)
@@ -80,6 +111,7 @@ export function Keys() {
         if (!(error instanceof Refused)) throw error
         if (!current) return
         setBusy(false)
+        setPage(null)
         setRefused(error.message)
       },
     )
@@ -88,56 +120,66 @@ export function Keys() {
     }
   }, [asked, token, round])
 
+  const show = (wanted: string) => {
+    setPrefix(wanted)
+    setTokens([null])
+    setAsked(unescaped(wanted))
+    setRound(round + 1)
+  }
   const search = (event: FormEvent) => {
     event.preventDefault()
-    if (wrong !== null) return
-    setTokens([null])
-    setAsked(unescaped(prefix))
-    setRound(round + 1)
+    if (wrong === null) show(narrowed(prefix, readable))
   }
   const again = () => setRound((before) => before + 1)
 
   return (
-    <>
-      <h1 className="unseen">Keys</h1>
-      <div className="keys-view">
-        <Panel
-          title="Keys"
-          id="keys"
-          aside={
-            <Button className="button" onPress={() => open({ kind: 'new' })}>
-              New key…
-            </Button>
-          }
-        >
-          <form className="find" role="search" onSubmit={search}>
-            <Field label="Begins with" value={prefix} onChange={setPrefix} placeholder="any key" wrong={wrong} mono />
-            <Button type="submit" className="button">
-              List
-            </Button>
-          </form>
-          {refused !== null && (
-            <p className="refused" role="alert">
-              <Mark tone="bad" /> {refused}
-            </p>
-          )}
-          {page !== null && <KeyList page={page} shown={shown} heard={heard.keys} />}
-          <div className="pager">
-            <Button className="button" isDisabled={tokens.length < 2} onPress={() => setTokens(tokens.slice(0, -1))}>
-              Previous
-            </Button>
-            <span className="soft small" role="status">
-              {busy ? 'Looking…' : page === null ? '' : page.rows.length === 0 ? 'No such key' : `Page ${tokens.length}, ${plural(page.rows.length, 'key')}`}
-            </span>
-            <Button className="button" isDisabled={!page?.token} onPress={() => setTokens([...tokens, page?.token ?? null])}>
-              Next
-            </Button>
+    <div className="keys-view">
+      <Panel
+        title="Keys"
+        id="keys"
+        aside={
+          <Button className="button" onPress={() => open({ kind: 'new' })}>
+            New key…
+          </Button>
+        }
+      >
+        <form className="find" role="search" onSubmit={search}>
+          <Field label="Begins with" value={prefix} onChange={setPrefix} placeholder="any key" wrong={wrong} mono />
+          <Button type="submit" className="button">
+            List
+          </Button>
+        </form>
+        {!readable.includes('') && (
+          <div className="prefixes" role="group" aria-label="Your prefixes">
+            <span className="soft small">Your prefixes</span>
+            {readable.map((each) => (
+              <Button key={each} className="button mono" onPress={() => show(each)}>
+                {each}
+              </Button>
+            ))}
           </div>
-          <KeysWithCopies prefix={asked} merged={merged} />
-        </Panel>
-        <Side shown={shown} again={again} heard={heard} merges={merged.length} merged={(key) => setMerged([...merged, key])} />
-      </div>
-    </>
+        )}
+        {refused !== null && (
+          <p className="refused" role="alert">
+            <Mark tone="bad" /> {refused}
+          </p>
+        )}
+        {page !== null && <KeyList page={page} shown={shown} heard={heard.keys} />}
+        <div className="pager">
+          <Button className="button" isDisabled={tokens.length < 2} onPress={() => setTokens(tokens.slice(0, -1))}>
+            Previous
+          </Button>
+          <span className="soft small" role="status">
+            {busy ? 'Looking…' : page === null ? '' : page.rows.length === 0 ? 'No such key' : `Page ${tokens.length}, ${plural(page.rows.length, 'key')}`}
+          </span>
+          <Button className="button" isDisabled={!page?.token} onPress={() => setTokens([...tokens, page?.token ?? null])}>
+            Next
+          </Button>
+        </div>
+        <KeysWithCopies prefix={asked} merged={merged} />
+      </Panel>
+      <Side shown={shown} again={again} heard={heard} merges={merged.length} merged={(key) => setMerged([...merged, key])} />
+    </div>
   )
 }
 

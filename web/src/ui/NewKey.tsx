@@ -4,8 +4,10 @@ import * as keys from '../api/keys'
 import { Refused } from '../api/http'
 import { complaint, unescaped } from '../model/bytes'
 import { bytesOfDraft, type Draft, tooLong } from '../model/draft'
+import { parseTtl } from '../model/ttl'
 import { Field } from './fields'
 import { Panel } from './parts'
+import { TtlField } from './Ttl'
 import { ValueField } from './ValueField'
 import { useUnsaved } from './views'
 import { OutcomeView, useWrite } from './writing'
@@ -15,6 +17,7 @@ export function NewKey({ made, cancel }: { made: (key: Uint8Array) => void; canc
   const [name, setName] = useState('')
   const [draft, setDraft] = useState<Draft>({ form: 'text', content: '' })
   const [only, setOnly] = useState(true)
+  const [ttlTyped, setTtlTyped] = useState('')
   const { busy, outcome, write } = useWrite()
   useUnsaved(name !== '' || draft.content !== '')
   const bad = complaint(name)
@@ -22,12 +25,15 @@ export function NewKey({ made, cancel }: { made: (key: Uint8Array) => void; canc
   const wrongKey = bad ?? (key !== null ? tooLong('key', key) : null)
   const value = bytesOfDraft(draft)
   const wrong = typeof value === 'string' ? value : tooLong('value', value)
+  const ttl = parseTtl(ttlTyped)
   const submit = (event: FormEvent) => {
     event.preventDefault()
     if (busy || key === null || key.length === 0 || wrongKey !== null || wrong !== null || typeof value === 'string') return
+    if (typeof ttl === 'string') return
+    const preserved = keys.preservingTtl(key, false)
     write(async (request) => {
       try {
-        await keys.put(key, value, only ? 'absent' : null, request)
+        await keys.put(key, value, only ? keys.ABSENT : null, ttl ?? (only ? null : await preserved()), request)
       } catch (error) {
         if (error instanceof Refused && error.status === 412) {
           throw new Refused(409, error.name, 'the key is there already: open it from the list, or take the mark away.', 'not-done')
@@ -43,6 +49,12 @@ export function NewKey({ made, cancel }: { made: (key: Uint8Array) => void; canc
       <form onSubmit={submit}>
         <Field label="Key" value={name} onChange={setName} wrong={wrongKey} hint="A byte that is no text: \x00; a backslash: \\" mono />
         <ValueField draft={draft} change={setDraft} wrong={wrong} />
+        <TtlField
+          label="TTL"
+          value={ttlTyped}
+          onChange={setTtlTyped}
+          hint={only ? 'Optional. Without a TTL the key never expires.' : 'Optional. If you leave it empty, an existing key keeps its TTL.'}
+        />
         <Checkbox className="check" isSelected={only} onChange={setOnly}>
           <span className="check-box" aria-hidden="true" />
           Only if the key is absent
@@ -51,7 +63,7 @@ export function NewKey({ made, cancel }: { made: (key: Uint8Array) => void; canc
           <Button className="button" onPress={cancel}>
             Cancel
           </Button>
-          <Button type="submit" className="button primary" isDisabled={name === '' || wrongKey !== null || wrong !== null}>
+          <Button type="submit" className="button primary" isDisabled={name === '' || wrongKey !== null || wrong !== null || typeof ttl === 'string'}>
             {busy ? 'One moment…' : 'Write'}
           </Button>
         </div>

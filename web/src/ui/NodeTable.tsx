@@ -1,6 +1,6 @@
 import type { NodeDocument } from '../model/documents'
 import { count, duration, milliseconds, rate } from '../model/format'
-import { groupColour, groupName, keptBadge, nodeBadge } from '../model/view'
+import { groupColour, groupName, keptBadge, nodeBadge, troubleBadge } from '../model/view'
 import { BadgeView, Scroller } from './parts'
 import { useKnown } from './store'
 
@@ -12,7 +12,7 @@ export function NodeTable({ nodes, by }: { nodes: readonly NodeDocument[]; by: s
         <thead>
           <tr>
             <th scope="col">Node</th>
-            <th scope="col">State</th>
+            <th scope="col">Health</th>
             <th scope="col">Leads</th>
             <th scope="col" className="number">Reads/s</th>
             <th scope="col" className="number">Writes/s</th>
@@ -33,6 +33,7 @@ export function NodeTable({ nodes, by }: { nodes: readonly NodeDocument[]; by: s
 }
 
 function Row({ node, own, http }: { node: NodeDocument; own: boolean; http: string | undefined }) {
+  const trouble = troubleBadge(node)
   const kept = keptBadge(node)
   return (
     <tr className={node.state === 'silent' ? 'row-bad' : undefined}>
@@ -42,6 +43,7 @@ function Row({ node, own, http }: { node: NodeDocument; own: boolean; http: stri
       </th>
       <td>
         <BadgeView badge={nodeBadge(node)} />
+        {trouble !== null && <div><BadgeView badge={trouble} /></div>}
         {kept !== null && <div><BadgeView badge={kept} /></div>}
       </td>
       <td>

@@ -24,11 +24,11 @@ export function useWrite() {
           if (!(error instanceof Refused)) throw error
           const again = () => write(send, name)
           setOutcome(
-            error.status === 412
+            error.status === 412 && error.name !== 'expired'
               ? { tone: 'warn', words: 'Not done: somebody else was faster, the key has another version now.' }
               : error.sure === 'unknown'
                 ? { tone: 'warn', words: `It may have been done. ${error.message}`, again }
-                : { tone: 'bad', words: `Not done: ${error.message}`, ...(error.status !== 403 && { again }) },
+                : { tone: 'bad', words: `Not done: ${error.message}`, ...(![403, 404, 412].includes(error.status) && { again }) },
           )
         },
       )
