@@ -2,8 +2,8 @@
 
 import asyncio
 import math
-from collections.abc import Iterable
-from typing import Any, TypeVar
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, TypeVar
 
 from shardkv.client.operation import Pending
 from shardkv.client.read_session import ReadSession
@@ -22,6 +22,9 @@ from shardkv.protocol.files import HEAD
 from shardkv.types import KEEP, Version
 
 Key = TypeVar("Key", bound=bytes | str)
+T = TypeVar("T")
+
+_STRINGS: Final = (str, bytes, bytearray, memoryview)
 
 
 def write(
@@ -99,12 +102,39 @@ def key_of(key: object) -> bytes:
     return data
 
 
-def several(keys: Iterable[Key]) -> tuple[Key, ...]:
-    """Keys that are asked about together. A single text is refused: it would be taken for as many
-    keys as it has characters."""
-    if isinstance(keys, str | bytes | bytearray | memoryview):
-        raise InvalidArgument("keys must be several, as in [key], not one text")
-    return tuple(keys)
+def several(items: Iterable[T], what: str = "keys", example: str = "[key]") -> tuple[T, ...]:
+    """Return the items of an argument that must be a collection.
+
+    Args:
+        what: The argument's name, for the error message.
+        example: A valid argument, for the error message.
+
+    Raises:
+        InvalidArgument: It is not iterable, or it is a single string, which would be read as one
+            item per character.
+    """
+    if isinstance(items, _STRINGS) or not _is_iterable(items):
+        raise InvalidArgument(
+            f"{what} must be a collection such as {example}, not a single {type(items).__name__}"
+        )
+    return tuple(items)
+
+
+def mapping(given: Mapping[Key, T], what: str, example: str) -> dict[Key, T]:
+    """Return a mapping, or an iterable of pairs, as a dict. The arguments are as in `several`."""
+    if hasattr(given, "keys"):
+        return dict(given)
+    pairs: list[Any] = [
+        several(pair, f"each item of {what}", "(key, value)")
+        for pair in several(given, what, example)
+    ]
+    if any(len(pair) != 2 for pair in pairs):
+        raise InvalidArgument(f"{what} must be a mapping such as {example}, or a list of pairs")
+    return dict(pairs)
+
+
+def _is_iterable(given: object) -> bool:
+    return isinstance(given, Iterable) or hasattr(given, "__getitem__")
 
 
 def named(once: object) -> IdempotencyKey | None:

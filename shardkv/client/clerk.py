@@ -21,6 +21,7 @@ from shardctrler.types import ShardConfig, ShardId
 from shardkv.client.arguments import (
     key_of,
     life_ms,
+    mapping,
     named,
     no_time,
     no_value,
@@ -398,7 +399,7 @@ class Clerk:
                 key, consistency=consistency, max_age=max_age, session=session, timeout=timeout
             )
 
-        found, failure = await each_of(one, [*keys])
+        found, failure = await each_of(one, several(keys))
         if failure is not None:
             raise failure
         return found
@@ -420,7 +421,7 @@ class Clerk:
             the same, and a note in the error says how many.
         """
 
-        asked = dict(values)
+        asked = mapping(values, "values", "{key: value}")
 
         async def one(key: Key) -> Version:
             return await self.put(key, asked[key], session=session, timeout=timeout)
@@ -458,7 +459,8 @@ class Clerk:
                 which, from 0. Nothing of the batch was done.
             And what `put` raises.
         """
-        writes = tuple([_batch_write(at, each) for at, each in enumerate(operations)])
+        given = listed(operations, "operations")
+        writes = tuple([_batch_write(at, each) for at, each in enumerate(given)])
         check_batch(writes)
         if any(write.ttl_ms is not None for write in writes):
             return await self._write_ending(writes, session, once, timeout)
@@ -803,8 +805,8 @@ class Clerk:
         return await self._live(key_of(key), 0, timeout)
 
     async def renew(
-        self, keys: Mapping[bytes, Version], *, timeout: float | None = None
-    ) -> Sequence[bytes]:
+        self, keys: Mapping[Key, Version], *, timeout: float | None = None
+    ) -> Sequence[Key]:
         """Let keys live for their whole ttl again, each if it still has this version.
 
         Returns:
@@ -813,9 +815,13 @@ class Clerk:
         Raises:
             What `get` raises, of the first shard that did not answer.
         """
-        return await self._by_shard(
-            keys, PROLONG_KEYS_MAX, timeout, lambda part, left: self.prolong(part, left)
+        asked = mapping(keys, "keys", "{key: version}")
+        given = {key_of(key): key for key in asked}
+        versions = {name: asked[key] for name, key in given.items()}
+        gone = await self._by_shard(
+            versions, PROLONG_KEYS_MAX, timeout, lambda part, left: self.prolong(part, left)
         )
+        return [given[name] for name in gone]
 
     # What programs agree by, and files
 

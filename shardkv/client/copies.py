@@ -10,6 +10,7 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
+from shardkv.client.arguments import several
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable, VersionMismatch
 from shardkv.limits import TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.kept import original_of
@@ -123,7 +124,7 @@ async def merge(
     """
     checks: list[Checked] = []
     writes: list[Written] = [] if value is None else [Put(key, value, if_version)]
-    for copy in copies:
+    for copy in several(copies, "copies", "kv.copies(key)"):
         if not isinstance(copy, Listed) or original_of(copy.key) != key:
             raise InvalidArgument(f"copies must be what copies({quoted(key)}) returns")
         checks.append(At(copy.key, copy.version))

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from shardkv.client.files import Files, PutHead
 from shardkv.client.optimistic import Transaction, transact
+from shardkv.client.transaction import listed
 from shardkv.errors import CheckFailed, LockLost, ShardKVError
 from shardkv.transactions import Add, Checked, Done, Version, Written
 from shardkv.types import Append, BatchOperation, Delete, Keep, Put
@@ -51,9 +52,9 @@ class Fenced:
             LockLost: It is not; nothing was done.
         """
         self.check()
-        named = Version(self.claim, self.token)
+        asked = (Version(self.claim, self.token), *listed(checks, "checks"))
         try:
-            return await self._clerk.txn_at(self.claim, (named, *checks), tuple(writes), timeout)
+            return await self._clerk.txn_at(self.claim, asked, listed(writes, "writes"), timeout)
         except CheckFailed as error:
             if error.check == 0:
                 self.lose()

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from raft.types import GroupId
 from shardctrler.types import ShardConfig, ShardId
-from shardkv.client.arguments import no_value, octets, ttl_ms, version
+from shardkv.client.arguments import no_value, octets, several, ttl_ms, version
 from shardkv.client.operation import NO_SHARD, Pending
 from shardkv.client.read_session import ReadSession
 from shardkv.errors import InvalidArgument, ShardKVError
@@ -324,10 +324,16 @@ _SINGLE: Final = (Version, Value, AtLeast, Put, Append, Delete, Add)
 
 
 def listed(given: Iterable[T], what: str) -> tuple[T, ...]:
-    """All of them. A single check or write is refused: it is a tuple, and would be taken apart."""
-    if type(given) is not list and isinstance(given, _SINGLE):
+    """Return the checks or writes in a collection.
+
+    Raises:
+        InvalidArgument: It is a single string, check or write, which would be taken apart.
+    """
+    if type(given) is list:
+        return tuple(given)
+    if isinstance(given, _SINGLE):
         raise InvalidArgument(f"{what} must be several, as in [{type(given).__name__}(...)]")
-    return tuple(given)
+    return several(given, what, "[Version(...)]" if what == "checks" else "[Put(...)]")
 
 
 def checked(at: int, check: Checked) -> Check:
