@@ -1,7 +1,8 @@
 """Ports: what consensus needs of the world, as Protocols. Adapters satisfy them structurally.
 
-Disk adapters: `raft/disk/leveldb.py` (production) and `labrpc/sim/disk.py` (simulated); one
-conformance suite, `tests/conformance/`, runs on both. Record formats live above the port.
+Disk adapters: `raft/disk/leveldb.py` (production), `raft/disk/memory.py` (in-memory stores) and
+`labrpc/sim/disk.py` (simulated). One conformance suite, `tests/conformance/`, runs on all of them.
+Record formats live above the port.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""What every disk keeps to: the simulated one and LevelDB.
+"""What every disk keeps to: the simulated one, the in-memory one and LevelDB.
 
 To add an adapter, write a `Bench` for it and give it a line in `BENCHES`.
 """
@@ -15,6 +15,7 @@ import pytest
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.loop import run
 from raft.disk.leveldb import LevelDB
+from raft.disk.memory import MemoryDisk, MemorySlot
 from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
 from raft.ports import Disk, Slot, TakesLateRows
@@ -55,6 +56,23 @@ class SimBench:
         pass
 
 
+class MemoryBench:
+    def __init__(self, directory: Path) -> None:
+        self._disk, self._slot = MemoryDisk(), MemorySlot()
+
+    def run(self, main: Coroutine[Any, Any, None]) -> None:
+        asyncio.run(main)
+
+    def open(self) -> Disk:
+        return self._disk
+
+    def slot(self) -> Slot:
+        return self._slot
+
+    def dispose(self) -> None:
+        pass
+
+
 class LevelDBBench:
     """Real files. The map trusts its write-ahead log, as one whose writes are all synced may."""
 
@@ -86,6 +104,7 @@ class LevelDBBench:
 
 BENCHES: dict[str, Callable[[Path], Bench]] = {
     "sim": SimBench,
+    "memory": MemoryBench,
     "leveldb": LevelDBBench,
 }
 
