@@ -185,7 +185,7 @@ def test_a_snapshot_names_each_key_as_it_was_asked_for(kv: shardkv.Store) -> Non
     assert kv.snapshot([]) == {}
     with pytest.raises(shardkv.InvalidArgument, match="1 to 512"):
         kv.snapshot([str(number) for number in range(513)])
-    with pytest.raises(shardkv.InvalidArgument, match="several"):
+    with pytest.raises(shardkv.InvalidArgument, match="not a single str"):
         kv.snapshot("there")
 
 
