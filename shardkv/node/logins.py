@@ -1,60 +1,19 @@
 """Who shows a token or a password to HTTP, to typed gRPC or to the web page.
 
-A password is a way to compute a token, and our own clients compute it. These send the password
-itself, so the node has to: for a fifth of a second of processor time and 16 MiB, in a thread, one
-at a time. What came of it is remembered, so each program pays for that once and not per request.
-
-Tokens cannot be guessed, so they are never held up, and nobody can lock a program out. Wrong
-passwords are counted for each pair of user and address, and past a bound such are refused unread,
-also right ones: else a guess would cost nothing for as long as the right one is remembered.
+shardkv's own clients derive a token from a password. These clients send the password itself, so the
+node derives the token and throttles guessing (`passwords.py`). Tokens cannot be guessed, so they
+are never throttled.
 """
 
-import asyncio
 import binascii
-import hmac
 from base64 import b64decode
-from collections.abc import Awaitable, Callable, Sequence
-from ipaddress import ip_address, ip_network
-from typing import Final
+from collections.abc import Callable, Sequence
 
 from shardkv.access import tokens
 from shardkv.access.table import User
-from shardkv.access.tokens import Credential
-from shardkv.errors import InvalidArgument, NotLoggedIn, Overloaded, TooManyLogins, WrongLogin
+from shardkv.errors import InvalidArgument, NotLoggedIn, TooManyLogins, WrongLogin
 from shardkv.node.doorkeeper import Doorkeeper
-
-TRIES_MAX: Final = 10
-"""Wrong passwords for one user from one address, all at once; then ..."""
-TRY_SECONDS: Final = 6.0
-"""... one after each so many seconds."""
-PAIRS_MAX: Final = 4096
-WAITING_MAX: Final = 16
-REMEMBERED_MAX: Final = 1024
-
-Aside = Callable[[Callable[[], Credential]], Awaitable[Credential]]
-
-
-class Tries:
-    """Counts wrong passwords for each pair of user and address (pure)."""
-
-    def __init__(self) -> None:
-        self._spent: dict[tuple[str, str], tuple[float, float]] = {}  # how many, and when
-
-    def wait(self, user: str, address: str, now: float) -> float:
-        """How many seconds until the next try; 0: it may be now."""
-        return max(0.0, self._left((user, address), now) - (TRIES_MAX - 1)) * TRY_SECONDS
-
-    def wrong(self, user: str, address: str, now: float) -> None:
-        pair = (user, address)
-        spent = self._left(pair, now) + 1
-        self._spent.pop(pair, None)
-        if len(self._spent) >= PAIRS_MAX:
-            del self._spent[next(iter(self._spent))]  # the one that was wrong longest ago
-        self._spent[pair] = (spent, now)
-
-    def _left(self, pair: tuple[str, str], now: float) -> float:
-        spent, at = self._spent.get(pair, (0.0, now))
-        return max(0.0, spent - (now - at) / TRY_SECONDS)
+from shardkv.node.passwords import Aside, PasswordChecker
 
 
 class Logins:
@@ -74,13 +33,7 @@ class Logins:
         draw: Callable[[int], bytes],
     ) -> None:
         self.keeper, self.now, self.draw = keeper, now, draw
-        self._aside = aside
-        self._key = draw(32)
-        """Passwords are remembered under a hash with it."""
-        self._tries = Tries()
-        self._remembered: dict[bytes, Credential] = {}
-        self._under_way: dict[tuple[bytes, str], asyncio.Task[User]] = {}
-        self._turn = asyncio.Lock()
+        self._passwords = PasswordChecker(aside, now, draw(32))
 
     async def who(
         self, authorization: Sequence[bytes], address: str, certificate: Sequence[str] = ()
@@ -136,54 +89,10 @@ class Logins:
             if shown.name != name:
                 raise WrongLogin
             return await self.keeper.who(shown)
-        if not self.keeper.users.table.salt:  # so nobody has a password
+        salt = self.keeper.users.table.salt
+        if not salt:  # No user has a password.
             return await self.keeper.who(None)
-        place = network_of(address)
-        self._expect_try(name, place)
-        tag = hmac.digest(self._key, f"{name}\0{secret}".encode(), "sha256")
-        known = self._remembered.get(tag)
-        if known is not None and (user := self.keeper.users.shown(known)) is not None:
-            return user
-        work = self._under_way.get((tag, place))  # others may just have shown the same
-        if work is None:
-            if len(self._under_way) > WAITING_MAX:
-                raise Overloaded(f"{WAITING_MAX} passwords wait to be looked at")
-            work = asyncio.get_running_loop().create_task(self._judged(name, secret, place, tag))
-            self._under_way[tag, place] = work
-            work.add_done_callback(lambda done: self._done((tag, place), done))
-        return await asyncio.shield(work)
-
-    def _done(self, at: tuple[bytes, str], work: asyncio.Task[User]) -> None:
-        del self._under_way[at]
-        if not work.cancelled():
-            work.exception()  # whoever asked may have left
-
-    def _expect_try(self, name: str, place: str) -> None:
-        if seconds := self._tries.wait(name, place, self.now()):
-            raise TooManyLogins(name, place, max(1.0, round(seconds)))
-
-    async def _judged(self, name: str, secret: str, place: str, tag: bytes) -> User:
-        """Whose password it is. Raises WrongLogin, and counts that."""
-        async with self._turn:
-            self._expect_try(name, place)  # others may have been wrong while this one waited
-            salt = self.keeper.users.table.salt
-            try:
-                tokens.check_name(name)
-                tokens.check_password(secret)
-                credential = await self._aside(lambda: tokens.of_password(name, secret, salt))
-                user = await self.keeper.who(credential)
-            except (WrongLogin, InvalidArgument):
-                self._tries.wrong(name, place, self.now())
-                raise WrongLogin from None
-            self._remember(tag, credential)
-            return user
-
-    def _remember(self, tag: bytes, credential: Credential) -> None:
-        """What a password stands for. Whether it is still a user's is looked at each time."""
-        self._remembered.pop(tag, None)
-        if len(self._remembered) >= REMEMBERED_MAX:
-            del self._remembered[next(iter(self._remembered))]
-        self._remembered[tag] = credential
+        return await self._passwords.check(name, secret, salt, address, self.keeper.who)
 
 
 def _basic(encoded: bytes) -> tuple[str, str]:
@@ -195,15 +104,3 @@ def _basic(encoded: bytes) -> tuple[str, str]:
     if not colon:
         raise WrongLogin
     return name, secret
-
-
-def network_of(address: str) -> str:
-    """Whose guesses count together: of IPv6 addresses a customer has at least a /64."""
-    try:
-        ip = ip_address(address.partition("%")[0])
-    except ValueError:
-        return address
-    if ip.version == 4:
-        return str(ip)
-    mapped = ip.ipv4_mapped
-    return str(mapped or ip_network((ip, 64), strict=False))

@@ -7,12 +7,11 @@ that one user has read is shown to another, and no write is committed under anot
 Who shows nothing is `anybody`, and that clerk says so. If it showed nothing the nodes would go by
 the gateway's certificate, and every client would have the rights of that.
 
-Passwords are treated as the nodes treat them (`node/logins.py`): computed aside, one at a time,
-remembered, and refused unread after too many wrong ones. Tokens are never held up by them.
+Passwords are checked and throttled as on the nodes (`node/passwords.py`). Tokens are never
+throttled.
 """
 
 import asyncio
-import hmac
 import logging
 import math
 from collections.abc import Awaitable, Callable
@@ -27,7 +26,6 @@ from shardkv.access.tokens import Credential
 from shardkv.access.who import Who
 from shardkv.client.clerk import Clerk
 from shardkv.errors import (
-    InvalidArgument,
     NotLoggedIn,
     Overloaded,
     ShardKVError,
@@ -36,7 +34,7 @@ from shardkv.errors import (
     WrongLogin,
 )
 from shardkv.node.doorkeeper import REMEMBERED_SECONDS
-from shardkv.node.logins import REMEMBERED_MAX, WAITING_MAX, Aside, Tries, network_of
+from shardkv.node.passwords import Aside, PasswordChecker, is_possible
 from shardkv.redis.pubsub import Audience, Channels
 from shardkv.redis.remembered import REMEMBERED_BYTES_MAX
 from shardkv.redis.rounds import Rounds
@@ -126,7 +124,7 @@ class Accounts:
     """
 
     def __init__(self, store: Store, clock: Callable[[], float], rng: Random, aside: Aside) -> None:
-        self._store, self._clock, self._rng, self._aside = store, clock, rng, aside
+        self._store, self._clock, self._rng = store, clock, rng
         self.anybody: Account | None = None
         self.trouble: ShardKVError | None = Unavailable("the cluster has not been asked yet")
         self.logins = dict.fromkeys(("ok", "wrong", "slowed"), 0)
@@ -135,11 +133,7 @@ class Accounts:
         self._keepers: dict[asyncio.Task[None], None] = {}
         self._helpers = Helpers()
         self._audience = Audience()
-        self._key = rng.randbytes(32)  # passwords are remembered under a hash with it
-        self._passwords: dict[bytes, Credential] = {}
-        self._tries = Tries()
-        self._turn = asyncio.Lock()
-        self._waiting: dict[bytes, int] = {}  # how many clients have shown each password
+        self._passwords = PasswordChecker(aside, _now, rng.randbytes(32))
 
     def __len__(self) -> int:
         return len(self._open)
@@ -175,7 +169,7 @@ class Accounts:
         try:
             token = tokens.read_token(secret)
             if token is None:
-                found = await self._by_password(name or DEFAULT_USER, secret, network_of(address))
+                found = await self._by_password(name or DEFAULT_USER, secret, address)
             elif name in (None, DEFAULT_USER, token.name) and token.name != ANYBODY:
                 found = await self._account(token)  # clients say `default` where they have no name
             else:
@@ -191,56 +185,16 @@ class Accounts:
         self.logins["ok"] += 1
         return found
 
-    async def _by_password(self, name: str, password: str, place: str) -> Account | None:
-        self._expect_try(name, place)
-        tag = hmac.digest(self._key, f"{name}\0{password}".encode(), "sha256")
-        if (known := self._passwords.get(tag)) is not None and known in self._open:
-            return self._open[known]
+    async def _by_password(self, name: str, password: str, address: str) -> Account | None:
         salt = await self._store.salt()
         if not salt:
             return None
-        if not _may_be(name, password):
-            if self.anybody is not None and self.anybody.who.operates:
-                return None
-            self._tries.wrong(name, place, _now())
-            raise WrongLogin
-        if tag not in self._waiting and len(self._waiting) > WAITING_MAX:
-            raise Overloaded(f"{WAITING_MAX} passwords wait to be looked at")
-        self._waiting[tag] = self._waiting.get(tag, 0) + 1
-        # Shielded: else a client that hangs up would make room for the next computation at once.
-        work = asyncio.ensure_future(self._judged(name, password, salt, place, tag))
-        work.add_done_callback(_seen)
-        return await asyncio.shield(work)
-
-    async def _judged(
-        self, name: str, password: str, salt: bytes, place: str, tag: bytes
-    ) -> Account | None:
-        try:
-            async with self._turn:
-                self._expect_try(name, place)  # others may have been wrong while this one waited
-                known = self._passwords.pop(tag, None)
-                try:
-                    credential = known or await self._aside(
-                        lambda: tokens.of_password(name, password, salt)
-                    )
-                    found = await self._account(credential)
-                except NotLoggedIn:
-                    self._tries.wrong(name, place, _now())
-                    raise
-                if found is None and known is None:  # `ACL WHOAMI` tells a guesser as much
-                    self._tries.wrong(name, place, _now())
-                if len(self._passwords) >= REMEMBERED_MAX:
-                    del self._passwords[next(iter(self._passwords))]
-                self._passwords[tag] = credential
-                return found
-        finally:
-            self._waiting[tag] -= 1
-            if not self._waiting[tag]:
-                del self._waiting[tag]
-
-    def _expect_try(self, name: str, place: str) -> None:
-        if seconds := self._tries.wait(name, place, _now()):
-            raise TooManyLogins(name, place, max(1.0, round(seconds)))
+        is_open = self.anybody is not None and self.anybody.who.operates
+        if is_open and not is_possible(name, password):
+            return None
+        # An open cluster ignores a wrong password, but `ACL WHOAMI` reveals that it was wrong. So
+        # the checker counts the result None as a guess.
+        return await self._passwords.check(name, password, salt, address, self._account)
 
     async def _account(self, credential: Credential) -> Account | None:
         """The one that is open, or a new one. See `login`."""
@@ -334,15 +288,6 @@ async def _sent_away(account: Account) -> None:
         await asyncio.sleep(PARTING_SECONDS)
     for connection in [*account.connections]:
         connection.end()
-
-
-def _may_be(name: str, password: str) -> bool:
-    """Whether any user can have these."""
-    try:
-        tokens.check_password(password)
-        return tokens.check_name(name) != ANYBODY
-    except InvalidArgument:
-        return False
 
 
 def _now() -> float:

@@ -1,5 +1,6 @@
 """A gateway before a cluster with users and TLS: it has no rights, and users share nothing."""
 
+import itertools
 import json
 import ssl
 import subprocess
@@ -161,9 +162,11 @@ def test_wrong_passwords_are_slowed_and_tokens_are_not(door: Door) -> None:
         with door.client(username="ada", password=PASSWORD + "!") as guesser:
             assert not answers(guesser, "PING")
 
+        guesses = itertools.count()
+
         def refusal() -> str:
             with pytest.raises(redis.RedisError) as said:
-                by_token.execute_command("AUTH", "ada", "short")
+                by_token.execute_command("AUTH", "ada", f"guess {next(guesses)}")
             return str(said.value)
 
         wait_for(lambda: "too many wrong passwords" in refusal(), "a refusal unread")

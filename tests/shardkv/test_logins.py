@@ -11,7 +11,8 @@ from shardkv.access.table import OPEN, Users
 from shardkv.access.tokens import Credential, of_password
 from shardkv.errors import InvalidArgument, NotLoggedIn, Overloaded, TooManyLogins, WrongLogin
 from shardkv.node.doorkeeper import Doorkeeper
-from shardkv.node.logins import PAIRS_MAX, TRIES_MAX, TRY_SECONDS, WAITING_MAX, Logins, Tries
+from shardkv.node.logins import Logins
+from shardkv.node.passwords import GUESS_SECONDS, GUESSES_MAX, WAITING_MAX
 from tests.support.people import OPS, PASSWORD, SALT, TABLE, secret, with_password
 
 HERE, THERE = "10.0.0.7", "10.0.0.8"
@@ -76,8 +77,8 @@ def test_guessing_a_password_is_slow_and_harms_nobody_else() -> None:
     async def play() -> None:
         door = Door()
         assert await door.ask() == "ops"
-        for _ in range(TRIES_MAX):
-            assert await door.ask(WRONG) == "WrongLogin"
+        for number in range(GUESSES_MAX):
+            assert await door.ask(f"{WRONG} {number}") == "WrongLogin"
         computed = door.computed
 
         # Even the right one is refused, though it is remembered: else a guess would be free.
@@ -86,7 +87,7 @@ def test_guessing_a_password_is_slow_and_harms_nobody_else() -> None:
         assert await door.ask(address=THERE) == "ops"
         assert await door.ask(secret("ops").token) == "ops", "tokens cannot be guessed"
 
-        await asyncio.sleep(TRY_SECONDS)
+        await asyncio.sleep(GUESS_SECONDS)
         assert [await door.ask(WRONG), await door.ask(WRONG)] == ["WrongLogin", "TooManyLogins"]
 
     story(play)
@@ -97,7 +98,9 @@ def test_guesses_at_a_time_are_no_more_than_one_after_the_other() -> None:
         door = Door()
         guesses = [door.ask(f"{WRONG} {number}") for number in range(WAITING_MAX)]
         said = await asyncio.gather(*guesses)
-        assert said == ["WrongLogin"] * TRIES_MAX + ["TooManyLogins"] * (WAITING_MAX - TRIES_MAX)
+        assert said == ["WrongLogin"] * GUESSES_MAX + ["TooManyLogins"] * (
+            WAITING_MAX - GUESSES_MAX
+        )
 
     story(play)
 
@@ -115,24 +118,12 @@ def test_a_flood_of_logins_fills_no_queue() -> None:
 def test_a_customer_s_ipv6_addresses_guess_together() -> None:
     async def play() -> None:
         door = Door()
-        for number in range(TRIES_MAX):
-            await door.ask(WRONG, f"2001:db8:1:2::{number:x}")
+        for number in range(GUESSES_MAX):
+            await door.ask(f"{WRONG} {number}", f"2001:db8:1:2::{number:x}")
         assert await door.ask(WRONG, "2001:db8:1:2:ffff::1") == "TooManyLogins"
         assert await door.ask(WRONG, "2001:db8:1:3::1") == "WrongLogin"
 
     story(play)
-
-
-def test_what_is_counted_of_guesses_is_bounded() -> None:
-    tries = Tries()
-    for _ in range(TRIES_MAX):
-        tries.wrong("ops", HERE, 0.0)
-    assert tries.wait("ops", HERE, 0.0) == TRY_SECONDS
-
-    for number in range(2 * PAIRS_MAX):
-        tries.wrong("ops", str(number), 0.0)
-
-    assert len(tries._spent) == PAIRS_MAX
 
 
 def test_a_header_says_who_it_is_in_two_ways() -> None:

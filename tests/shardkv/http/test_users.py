@@ -155,8 +155,8 @@ def test_a_password_and_a_certificate_say_who_it_is(tmp_path: Path) -> None:
         wrong = await http.get(target, **basic("ops", "wrong horse battery"))
         assert wrong.problem == "wrong-login"
         assert wrong.headers["www-authenticate"] == f'{CHALLENGE}, error="invalid_token"'
-        for _ in range(9):
-            await http.get(target, **basic("ops", "short"))
+        for number in range(9):
+            await http.get(target, **basic("ops", f"guess {number}"))
         slowed = await http.get(target, **basic("ops", PASSWORD))
         assert (slowed.problem, slowed.headers["retry-after"]) == ("too-many-logins", "6")
 

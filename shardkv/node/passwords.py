@@ -1,0 +1,215 @@
+"""Password checks for nodes and the Redis gateway: hashing, caching and throttling.
+
+A password is turned into a credential with scrypt, which takes 0.2 s of CPU time and 16 MiB. That
+runs in a thread, for one password at a time, and the result is cached.
+
+The throttle maintains these invariants:
+
+- *Every new guess is counted before it is answered.* That includes a guess that is rejected because
+  the queue is full. Otherwise an immediate rejection would tell a guesser, at no cost, that the
+  guess is not the cached correct password. A password that turns out to be correct is refunded.
+- *A repeated password is not a new guess.* It is counted once per address, so a program that
+  retries an old password locks nobody out.
+- *Past the limit every password is rejected unchecked*, including cached ones, for the same reason
+  as in the first point.
+- *The verdict is never cached*, only the credential. A password starts and stops working as soon as
+  the user's password changes.
+- *Memory is bounded and holds no plain text.* Passwords and user names (which may be passwords
+  typed into the wrong field) are stored as HMACs under a key that never leaves the process.
+"""
+
+import asyncio
+import hmac
+from collections.abc import Awaitable, Callable
+from functools import partial
+from ipaddress import ip_address, ip_network
+from typing import Final, TypeVar
+
+from shardkv.access import tokens
+from shardkv.access.table import ANYBODY
+from shardkv.access.tokens import Credential
+from shardkv.errors import InvalidArgument, NotLoggedIn, Overloaded, TooManyLogins, WrongLogin
+
+GUESSES_MAX: Final = 10
+"""Number of different wrong passwords allowed in a burst, per user and address."""
+GUESS_SECONDS: Final = 6.0
+"""After a burst, one more guess is allowed per this many seconds."""
+SOURCES_MAX: Final = 4096
+"""Maximum number of (user, address) pairs that have a guess counter."""
+COUNTED_MAX: Final = 16_384
+"""Maximum number of (password, address) pairs that are recognized when they are repeated."""
+WAITING_MAX: Final = 16
+"""Maximum number of passwords that wait while another one is hashed."""
+CACHED_MAX: Final = 1024
+"""Maximum number of credentials in each of the two caches."""
+
+Aside = Callable[[Callable[[], Credential]], Awaitable[Credential]]
+Source = tuple[bytes, str]
+"""The HMAC of a user name, and the network that guesses for this user come from."""
+
+T = TypeVar("T")
+K = TypeVar("K")
+
+
+class PasswordChecker:
+    """Check passwords at a bounded cost, and throttle guessing.
+
+    Args:
+        aside: Runs a function in a thread.
+        now: Returns monotonic time in seconds.
+        key: Random bytes for the HMACs.
+    """
+
+    def __init__(self, aside: Aside, now: Callable[[], float], key: bytes) -> None:
+        self._aside, self._now, self._key = aside, now, key
+        self._guesses = GuessCounters()
+        self._counted: dict[tuple[bytes, str], None] = {}
+        # There are two caches so that a flood of wrong passwords cannot evict the correct ones.
+        self._confirmed: dict[bytes, Credential] = {}
+        self._unconfirmed: dict[bytes, Credential] = {}
+        self._hashing: dict[bytes, asyncio.Task[Credential]] = {}
+        self._turn = asyncio.Lock()
+
+    async def check(
+        self,
+        name: str,
+        password: str,
+        salt: bytes,
+        address: str,
+        verify: Callable[[Credential], Awaitable[T]],
+    ) -> T:
+        """Derive the password's credential and return the result of `verify` for it.
+
+        Args:
+            salt: The cluster's salt.
+            address: The client's IP address.
+            verify: Raises `NotLoggedIn` if the credential is wrong. It may return None instead, to
+                admit the client without confirming the password, which then counts as a guess.
+
+        Raises:
+            WrongLogin: No user can have this name and password.
+            TooManyLogins: The address sent too many wrong passwords; this one was not checked.
+            Overloaded: Too many passwords are waiting to be hashed.
+        """
+        user, network = self._digest(name.encode()), network_of(address)
+        source = user, network
+        if seconds := self._guesses.wait(source, self._now()):
+            raise TooManyLogins(name, network, max(1.0, round(seconds)))
+        tag = self._digest(user + self._digest(salt) + password.encode())
+        credential = self._confirmed.get(tag)
+        if credential is None:
+            self._count(source, tag)
+            if not is_possible(name, password):
+                raise WrongLogin
+            credential = self._unconfirmed.get(tag) or await self._hashed(tag, name, password, salt)
+        try:
+            result = await verify(credential)
+        except NotLoggedIn:
+            self._reject(source, tag, credential)
+            raise
+        if result is None:
+            self._reject(source, tag, credential)
+        else:
+            self._confirm(source, tag, credential)
+        return result
+
+    def _digest(self, data: bytes) -> bytes:
+        return hmac.digest(self._key, data, "sha256")
+
+    def _count(self, source: Source, tag: bytes) -> None:
+        attempt = tag, source[1]
+        if attempt not in self._counted:
+            self._guesses.add(source, self._now())
+        _store(self._counted, attempt, None, COUNTED_MAX)
+
+    def _reject(self, source: Source, tag: bytes, credential: Credential) -> None:
+        self._count(source, tag)
+        self._confirmed.pop(tag, None)
+        _store(self._unconfirmed, tag, credential, CACHED_MAX)
+
+    def _confirm(self, source: Source, tag: bytes, credential: Credential) -> None:
+        attempt = tag, source[1]
+        if attempt in self._counted:
+            del self._counted[attempt]
+            self._guesses.refund(source)
+        self._unconfirmed.pop(tag, None)
+        _store(self._confirmed, tag, credential, CACHED_MAX)
+
+    async def _hashed(self, tag: bytes, name: str, password: str, salt: bytes) -> Credential:
+        """Derive a credential. Concurrent requests with the same password share the work."""
+        work = self._hashing.get(tag)
+        if work is None:
+            if len(self._hashing) > WAITING_MAX:
+                raise Overloaded(f"{WAITING_MAX} passwords are already waiting to be checked")
+            work = self._hashing[tag] = asyncio.create_task(self._hash(tag, name, password, salt))
+            work.add_done_callback(partial(self._hash_done, tag))
+        # Without the shield, a client that disconnects would let the next hash start at once.
+        return await asyncio.shield(work)
+
+    async def _hash(self, tag: bytes, name: str, password: str, salt: bytes) -> Credential:
+        async with self._turn:
+            credential = await self._aside(lambda: tokens.of_password(name, password, salt))
+        _store(self._unconfirmed, tag, credential, CACHED_MAX)
+        return credential
+
+    def _hash_done(self, tag: bytes, work: asyncio.Task[Credential]) -> None:
+        del self._hashing[tag]
+        if not work.cancelled():
+            work.exception()  # Mark it as retrieved: every waiting client may have disconnected.
+
+
+class GuessCounters:
+    """A leaky bucket of guesses for each source (pure)."""
+
+    def __init__(self) -> None:
+        self._empty_at: dict[Source, float] = {}
+
+    def __len__(self) -> int:
+        return len(self._empty_at)
+
+    def wait(self, source: Source, now: float) -> float:
+        """Return the seconds until the next guess is allowed, or 0 if it is allowed now."""
+        backlog = self._empty_at.get(source, now) - now
+        return max(0.0, backlog - (GUESSES_MAX - 1) * GUESS_SECONDS)
+
+    def add(self, source: Source, now: float) -> None:
+        """Count one guess."""
+        empty_at = self._empty_at
+        if source not in empty_at and len(empty_at) >= SOURCES_MAX:
+            # Evicting the oldest bucket would let a guesser reset its own by trying other names.
+            del empty_at[min(empty_at, key=empty_at.__getitem__)]
+        empty_at[source] = max(empty_at.get(source, now), now) + GUESS_SECONDS
+
+    def refund(self, source: Source) -> None:
+        """Take back one guess."""
+        if source in self._empty_at:
+            self._empty_at[source] -= GUESS_SECONDS
+
+
+def is_possible(name: str, password: str) -> bool:
+    """Return whether a user could have this name and password."""
+    try:
+        tokens.check_password(password)
+        return tokens.check_name(name) != ANYBODY
+    except InvalidArgument:
+        return False
+
+
+def network_of(address: str) -> str:
+    """Return the network whose guesses count together: an IPv4 address, or an IPv6 /64."""
+    try:
+        ip = ip_address(address.partition("%")[0])
+    except ValueError:
+        return address
+    if ip.version == 4:
+        return str(ip)
+    mapped = ip.ipv4_mapped
+    return str(mapped or ip_network((ip, 64), strict=False))
+
+
+def _store(cache: dict[K, T], key: K, value: T, size_max: int) -> None:
+    """Insert or refresh an entry, and evict the least recently used one if the cache is full."""
+    cache.pop(key, None)
+    if len(cache) >= size_max:
+        del cache[next(iter(cache))]
+    cache[key] = value
