@@ -219,6 +219,9 @@ async def connected(
     if login is not None:
         login.check(addresses, secured)
     found = await find_cluster(addresses, timeout=timeout, tls=secured, again=again)
+    if login is not None:
+        seconds = min(timeout, WHO_SECONDS)
+        login = await credentials.with_stored_spelling(login, found, secured, addresses, seconds)
     shown = await credentials.shown_by(login, found, secured)
 
     def dialling() -> GrpcTransport:

@@ -15,6 +15,8 @@ from os import PathLike
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from shardkv import text_files
+
 HIDDEN: Final = "(a text that is not shown)"
 CERTIFICATE: Final = "CERTIFICATE"
 KEY: Final = "PRIVATE KEY"
@@ -28,6 +30,8 @@ _TO_HIDE: Final = re.compile(
 )
 _BARE: Final = re.compile(r"[A-Za-z0-9+/=]{100,}", re.ASCII)
 """What a key looks like whose first and last line were cut off, or that was encoded once more."""
+_TOKEN: Final = re.compile(r"(skv1\.[a-z0-9_-]+\.)[A-Za-z0-9_-]{8,}")
+"""A user's token (`access/tokens.py`), also if a message has cut it short."""
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -54,7 +58,7 @@ def text_of(source: Source) -> str | None:
     if isinstance(source, Pem):
         return source.text
     if isinstance(source, bytes):
-        return source.decode("utf-8", "replace")
+        return text_files.decode_leniently(source)
     if isinstance(source, str) and is_text(source):
         return source
     return None
@@ -69,9 +73,19 @@ def source_of(text: str, path_of: Callable[[str], Path | None]) -> Path | Pem | 
     return Pem(text)
 
 
+def has_token(text: str) -> bool:
+    """Return whether a text contains a user's token."""
+    return _TOKEN.search(text) is not None
+
+
+def without_tokens(text: str) -> str:
+    """Return a text with the secret part of every token replaced by asterisks."""
+    return _TOKEN.sub(r"\1***", text)
+
+
 def without_texts(message: str) -> str:
-    """A message in which nothing is left of a key or certificate that came into it, in one piece
-    or word by word."""
+    """Return a message without the tokens, keys and certificates that it quotes, even in part."""
+    message = without_tokens(message)
     if "-----" not in message:
         return message
     return _TO_HIDE.sub(HIDDEN, message)
@@ -87,6 +101,8 @@ def blocks(text: str) -> list[tuple[str, str]]:
 def _block(label: str, body: str) -> tuple[str, str]:
     if "ENCRYPTED" in body:  # as keys with a passphrase were marked long ago
         label = ENCRYPTED
-    data = "".join(body.split())
+    # Pasting can add invisible characters. Other foreign ones must fail as bad base64 in OpenSSL.
+    visible = "".join(filter(str.isprintable, body)).replace(" ", "")
+    data = visible.encode("ascii", "replace").decode()
     lines = [data[at : at + LINE_CHARACTERS] for at in range(0, len(data), LINE_CHARACTERS)]
     return label, "\n".join([f"-----BEGIN {label}-----", *lines, f"-----END {label}-----", ""])

@@ -15,7 +15,10 @@ import re
 import unicodedata
 from typing import Final, NamedTuple
 
+from shardkv import text_files
 from shardkv.errors import InvalidArgument
+from shardkv.pem import without_tokens
+from shardkv.text_files import BOM
 
 SECRET_BYTES: Final = 32
 SALT_BYTES: Final = 16
@@ -63,14 +66,14 @@ def check_name(name: str) -> str:
     if _NAME.fullmatch(name) is None:
         raise InvalidArgument(
             f"a user's name has 1 to {NAME_CHARACTERS_MAX} of a-z, 0-9, _ and -, "
-            f"unlike {name!r:.80}"
+            f"unlike {without_tokens(name)!r:.80}"
         )
     return name
 
 
 def read_token(text: str) -> Credential | None:
     """What a token says; None: it is none. (No error, since an error might be logged with it.)"""
-    mark, _, rest = text.strip().partition(".")
+    mark, _, rest = text.lstrip(BOM).strip().partition(".")
     name, _, encoded = rest.partition(".")
     if mark != _MARK or _NAME.fullmatch(name) is None:
         return None
@@ -79,6 +82,47 @@ def read_token(text: str) -> Credential | None:
     except (ValueError, binascii.Error):
         return None
     return Credential(name, secret) if len(secret) == SECRET_BYTES else None
+
+
+def why_no_token(text: str) -> str:
+    """Explain why `read_token` refuses a text, without quoting it."""
+    text = text.lstrip(BOM).strip()
+    if text.startswith(f"{_MARK}."):
+        return "the token is truncated, or other characters are in it or follow it"
+    if f"{_MARK}." in text:
+        return "there is other text before the token, such as a quote, `Bearer` or `NAME=`"
+    return f"a token is one line that begins with {_MARK}."
+
+
+def plain_node_secret(secret: bytes) -> bytes:
+    """Return a node secret as a clean UTF-8 file would hold it. A binary secret is unchanged."""
+    for whole in (secret, secret + b"\n"):  # stripping big-endian text cuts its last character
+        try:
+            return text_files.decode(whole).encode().strip()
+        except text_files.BadEncoding:
+            continue
+    return secret
+
+
+def node_secret_spellings(secret: bytes) -> tuple[bytes, ...]:
+    """Return the forms that a node secret takes when its file is saved in different ways.
+
+    A node proves itself with the bytes of its own file, because that is all that a 0.3.0 node with
+    the same file accepts. The receiver accepts every form, so the files may differ in encoding.
+    Each form contains the whole secret, so none is easier to guess.
+    """
+    plain = plain_node_secret(secret)
+    try:
+        text = plain.decode()
+    except UnicodeDecodeError:
+        return (secret,)
+    saved = (
+        (mark + text + end).encode(encoding).strip()
+        for encoding in ("utf-8", *text_files.WIDE_ENCODINGS)
+        for mark in ("", BOM)
+        for end in ("", "\n", "\r\n")
+    )
+    return tuple(dict.fromkeys((secret, *saved))) if plain else (secret,)
 
 
 def node_shown(secret: bytes, cluster: bytes, sender: str, target: str) -> bytes:
@@ -100,6 +144,16 @@ def of_password(name: str, password: str, salt: bytes) -> Credential:
     typed = unicodedata.normalize("NFC", password).encode()
     secret = hashlib.scrypt(typed, salt=salt + name.encode(), dklen=SECRET_BYTES, **_SCRYPT)
     return Credential(name, secret)
+
+
+def password_spellings(password: str) -> tuple[str, ...]:
+    """Return the passwords to try, in order, for a text that may have been read from a file.
+
+    No stored password ends with a line break. One that 0.3.0 took from a file with a BOM begins
+    with that BOM, so a text that has one is tried both without and with it.
+    """
+    line = password.rstrip("\r\n")
+    return tuple(dict.fromkeys((line.lstrip(BOM), line)))
 
 
 def check_password(password: str) -> str:

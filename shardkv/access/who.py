@@ -7,6 +7,8 @@ Method `access.who` tells a client who it is there, `access.callers` an operator
 import hashlib
 from typing import Final, NamedTuple
 
+from shardkv.access.tokens import plain_node_secret
+
 WHO: Final = "access.who"
 CALLERS: Final = "access.callers"
 VERSION: Final = "access.version"
@@ -59,4 +61,4 @@ class Heard(NamedTuple):
 
 def mark_of(secret: bytes) -> bytes:
     """What tells whether two nodes have the same secret, and nothing else; empty: there is none."""
-    return hashlib.sha256(secret).digest()[:_MARK_BYTES] if secret else b""
+    return hashlib.sha256(plain_node_secret(secret)).digest()[:_MARK_BYTES] if secret else b""

@@ -6,6 +6,7 @@ the operator `admin` before the first configuration. Until then its nodes let no
 """
 
 import asyncio
+import logging
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -21,8 +22,10 @@ from shardkv.access.rules import refusal_of
 from shardkv.access.table import ANYBODY, SecretKind, StoredSecret, Table, User, encode_table
 from shardkv.access.who import TABLE
 from shardkv.errors import InvalidArgument
+from shardkv.settings import secret_files
 from shardkv.settings.values import ConfigError
 
+log = logging.getLogger("shardkv.access")
 ADMIN: Final = "admin"
 ASK_SECONDS: Final = 2.0
 NO_NODE: Final = (
@@ -33,15 +36,14 @@ NO_NODE: Final = (
 
 
 def admin_password(file: Path) -> str:
-    """What the file says, without the end of its line. Raises ConfigError, without a word of it."""
+    """Return the password in `admin_password_file`. Raises ConfigError, which never quotes it."""
     try:
-        return tokens.check_password(file.read_text(encoding="utf-8").rstrip("\r\n"))
-    except OSError as error:
-        raise ConfigError(f"admin_password_file: {file}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise ConfigError(f"admin_password_file: {file} is no text") from None
+        return tokens.check_password(secret_files.read_line(file, "admin_password_file"))
+    except ConfigError:
+        raise
     except InvalidArgument as error:
-        raise ConfigError(f"admin_password_file: {file}: {error}") from None
+        why = str(error)
+    raise ConfigError(f"admin_password_file: {secret_files.name_of(file)}: {why}")
 
 
 async def protect_new(
@@ -64,6 +66,8 @@ async def protect_new(
     if view.config.number or (await client.access(timeout=deadline - loop.time())).version:
         return
     salt = draw(tokens.SALT_BYTES)
+    if invisible := secret_files.invisible_part(admin_password(file)):
+        log.warning("admin_password_file: %s", invisible)
     made = await loop.run_in_executor(None, tokens.of_password, ADMIN, admin_password(file), salt)
     stored = StoredSecret(SecretKind.PASSWORD, tokens.digest_of(made.secret))
     table = Table(salt, (User(ANYBODY), User(ADMIN, operates=True, secrets=(stored,))))

@@ -22,7 +22,7 @@ from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardkv.access.rules import refusal, refusal_of
 from shardkv.access.who import Who
 from shardkv.cli.request import Request, all_down, known_homes
-from shardkv.client.credentials import Login, see_who, shown_by
+from shardkv.client.credentials import Login, see_who, shown_by, with_stored_spelling
 from shardkv.client.discovery import find_cluster
 from shardkv.datadir import node_secret
 from shardkv.diagnosis.survey import STATUS_SECONDS, Survey, ask_all, survey
@@ -152,7 +152,8 @@ async def reach(request: Request, name: str, login: Login | None = None) -> Asyn
     if asker.login is not None and (secret := _secret_instead(asker.login, found)):
         asker = asker._replace(login=None, node_secret=secret)
     if asker.login is not None:
-        shown = await shown_by(asker.login, found, tls)
+        login = await with_stored_spelling(asker.login, found, tls, addresses, STATUS_SECONDS)
+        shown = await shown_by(login, found, tls)
     else:
         shown = node_secret.proof(asker.node_secret, found.cluster, asker.name)
     transport = GrpcTransport(found.cluster, asker.name, tls=tls, credential=shown)

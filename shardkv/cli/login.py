@@ -5,6 +5,8 @@ A login is kept for each cluster, as the token that the password stands for. The
 
 import getpass
 import sys
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -15,13 +17,15 @@ from shardkv.access.tokens import Credential, check_name, of_password, read_toke
 from shardkv.access.who import Who
 from shardkv.cli.connection import find, reach
 from shardkv.cli.failures import misused, refused
-from shardkv.cli.request import Request, run, say_done, talks
+from shardkv.cli.request import Place, Request, run, say_done, talks
 from shardkv.client import credentials
 from shardkv.client.credentials import Login, see_who
 from shardkv.datadir.cluster_file import replace_file
 from shardkv.errors import Unavailable, WrongLogin
 from shardkv.settings import sources
+from shardkv.settings.secret_files import Typed, read_stream
 from shardkv.text import shown
+from shardkv.text_files import BOM
 
 NO_USERS: Final = "this cluster has no users: `shardkv user add NAME --operate --password`"
 
@@ -64,20 +68,33 @@ def login(request: Request, name: str | None) -> None:
     if not found.salt:
         raise refused(NO_USERS)
     if request.token_file is not None:
-        token = credentials.read_file(Path(request.token_file).expanduser())
+        tokens = [credentials.read_file(Place().convert(request.token_file, None, None))]
     else:
         assert name is not None
         typed = read_password(f"Password of {check_name(name)}: ")
-        token = read_token(typed) or of_password(name, typed, found.salt)
-    if name not in (None, token.name):
-        raise misused(f"that is a token of {token.name}")
-    clear = credentials.may_be_seen(sources.environment())
-    who = run(who_asks(request, Login(token, may_be_seen=clear)))
-    if who.name != token.name:  # an open cluster passes a wrong secret over
-        raise WrongLogin
+        if (token := read_token(typed.text)) is not None:
+            tokens = [token]
+        else:
+            tokens = [of_password(name, spelling, found.salt) for spelling in dict.fromkeys(typed)]
+    if name not in (None, tokens[0].name):
+        raise misused(f"that is a token of {tokens[0].name}")
+    token, who = _accepted(request, tokens)
+    if token != tokens[0]:
+        click.echo(f"warning: {credentials.STORED_WITH_BOM.format(name=name)}", err=True)
     keep(found.cluster, token)
     say_done(request, facts_of(who), f"logged in as {who.name}, who may {rights_text(who)}\n")
     _warn_of_environment()
+
+
+def _accepted(request: Request, tokens: Sequence[Credential]) -> tuple[Credential, Who]:
+    """Return the first token that the cluster accepts, and its user. Raises WrongLogin."""
+    clear = credentials.may_be_seen(sources.environment())
+    for token in tokens:
+        with suppress(WrongLogin):
+            who = run(who_asks(request, Login(token, may_be_seen=clear)))
+            if who.name == token.name:  # an open cluster ignores a wrong secret
+                return token, who
+    raise WrongLogin
 
 
 @click.command(epilog="Example: shardkv logout")
@@ -112,17 +129,21 @@ async def who_asks(request: Request, login: Login | None = None) -> Who:
     return who
 
 
-def read_password(prompt: str) -> str:
-    """From the terminal, without showing it; else a line of standard input."""
+def read_password(prompt: str) -> Typed:
+    """Read a password from the terminal without echo, or else from standard input."""
     if sys.stdin is not None and sys.stdin.isatty():
         try:
-            return getpass.getpass(prompt)
+            text = getpass.getpass(prompt)
+            text.encode()
         except EOFError:
             raise click.Abort from None
-    line = sys.stdin.readline() if sys.stdin is not None else ""
-    if not line:
+        except UnicodeError:
+            raise misused("the terminal sent text that is not UTF-8; check its encoding") from None
+        return Typed(text.lstrip(BOM), text)
+    typed = None if sys.stdin is None else read_stream(sys.stdin.buffer, sys.stdin.encoding)
+    if typed is None:
         raise misused("no password: type it at a terminal, or give it as a line of standard input")
-    return line.rstrip("\r\n")
+    return typed
 
 
 def kept_file(cluster: bytes) -> Path:

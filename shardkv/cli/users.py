@@ -34,6 +34,8 @@ from shardkv.cli.options import escaped_option, key_bytes, single_option
 from shardkv.cli.request import Place, Request, print_json, run, say_done, talks
 from shardkv.client.credentials import read_file
 from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.pem import has_token
+from shardkv.settings.secret_files import invisible_part
 from shardkv.settings.values import ConfigError
 from shardkv.text import quoted, shown
 
@@ -547,13 +549,15 @@ def _new_password(name: str) -> str:
     if name == ANYBODY:
         raise refused(f"{ANYBODY} is who shows nothing, and so has no secret")
     least = tokens.PASSWORD_CHARACTERS_MIN
-    typed = read_password(f"New password of {name} ({least} characters or more): ")
+    typed = read_password(f"New password of {name} ({least} characters or more): ").text
     try:
         tokens.check_password(typed)
     except InvalidArgument as error:
         raise misused(f"nothing was changed: {error}") from None
-    if sys.stdin.isatty() and read_password("Once more: ") != typed:
+    if sys.stdin.isatty() and read_password("Once more: ").text != typed:
         raise misused("nothing was changed: the two passwords differ")
+    if invisible := invisible_part(typed):
+        _warn(invisible)
     return typed
 
 
@@ -580,6 +584,8 @@ def _log_in(request: Request, done: _Done, name: str, typed: str) -> list[str]:
 def _token_file(file: Path | None, token: Credential) -> Iterator[Callable[[], None]]:
     """Gives what writes a token into a new file. That comes before the change, so that no token
     holds that nobody has. The file goes again if the change was certainly not made."""
+    if file is not None and has_token(str(file)):
+        raise misused("give the name of a new file, not a token; the token is generated for you")
     if file is not None and (str(file) == "-" or os.path.lexists(file)):
         raise misused(f"{shown(str(file))}: a token goes into a new file, and nowhere else")
     made: list[Path] = []

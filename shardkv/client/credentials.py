@@ -9,9 +9,10 @@ it before they raise: whoever formats a traceback may print all variables.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from os import PathLike
 from pathlib import Path
@@ -23,18 +24,32 @@ from labrpc.grpc.discovery import Found
 from labrpc.grpc.tls import Tls
 from labrpc.transport import Transport
 from shardkv.access.rules import refusal_of, refused
-from shardkv.access.tokens import Credential, check_name, of_password, read_token
+from shardkv.access.tokens import (
+    Credential,
+    check_name,
+    of_password,
+    password_spellings,
+    read_token,
+    why_no_token,
+)
 from shardkv.access.who import WHO, Who
 from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.errors import InvalidArgument, NotLoggedIn
+from shardkv.pem import has_token
 from shardkv.protocol.admin import BadAdmin
+from shardkv.settings import secret_files
 from shardkv.settings.values import ConfigError, host_of, is_loopback
 
+log = logging.getLogger("shardkv.access")
 TOKEN_FILE: Final = "SHARDKV_TOKEN_FILE"  # noqa: S105 - names of variables
 TOKEN: Final = "SHARDKV_TOKEN"  # noqa: S105
 USER: Final = "SHARDKV_USER"
 PASSWORD: Final = "SHARDKV_PASSWORD"  # noqa: S105
 CLEAR: Final = "SHARDKV_CLEAR_LOGIN"
+STORED_WITH_BOM: Final = (
+    "the password of {name} was stored with invisible bytes from its file, such as a byte order "
+    "mark, so it does not work when typed; set it again with `shardkv user password {name}`"
+)
 _VERSION: Final = 2
 """Of the protocol: the first in which clients show who they are."""
 _IN_THE_CLEAR: Final = (
@@ -59,7 +74,8 @@ class Login:
     """Finds the file for a cluster, by its id. If there is none, nothing is shown."""
 
     def __repr__(self) -> str:
-        who = self.token.name if self.token is not None else self.name or self.file or "as kept"
+        file = None if self.file is None else secret_files.name_of(self.file)
+        who = self.token.name if self.token is not None else self.name or file or "as kept"
         return f"Login({who}, ***)"
 
     def __reduce_ex__(self, protocol: object) -> NoReturn:
@@ -105,6 +121,34 @@ def _made(login: Login, salt: bytes) -> Credential:
     return of_password(login.name, login.password, salt)
 
 
+async def with_stored_spelling(
+    login: Login, found: Found, tls: Tls | None, addresses: Sequence[str], seconds: float
+) -> Login:
+    """Return the login with the form of its password that the cluster knows.
+
+    The cluster is only asked if the password begins with a BOM (see `password_spellings`).
+    """
+    clean, *others = (replace(login, password=one) for one in password_spellings(login.password))
+    if not others or not found.salt:
+        return clean
+    from labrpc.grpc.transport import GrpcTransport  # slow to import
+
+    for one in (clean, *others):
+        shown = await one.shown(found, tls)
+        transport = GrpcTransport(found.cluster, "login", tls=tls, credential=shown)
+        try:
+            who = await see_who(transport, addresses, seconds)
+        except NotLoggedIn:
+            continue
+        finally:
+            await transport.close()
+        if who is not None and who.name == login.name:  # an open cluster ignores a wrong password
+            if one is not clean:
+                log.warning("%s", STORED_WITH_BOM.format(name=login.name))
+            return one
+    return clean
+
+
 async def shown_by(
     login: Login | None, found: Found, tls: Tls | None
 ) -> Callable[[str], bytes] | None:
@@ -147,15 +191,13 @@ def _shows(show: Callable[[str], bytes]) -> bool:
 
 
 def read_file(file: Path) -> Credential:
-    """The token in a file. Raises ConfigError, without a word of what it says."""
-    try:
-        found = read_token(file.read_text(encoding="utf-8"))
-    except (OSError, UnicodeDecodeError) as error:
-        why = error.strerror if isinstance(error, OSError) else "it is no text"
-        raise ConfigError(f"{file}: {why}: it should have a token") from None
-    if found is None:
-        raise ConfigError(f"{file} has no token: one line that begins with skv1.")
-    return found
+    """Return the token in a file. Raises ConfigError, which never quotes the file's contents."""
+    line = secret_files.read_line(file, "token file")
+    if (found := read_token(line)) is not None:
+        return found
+    why = why_no_token(line)
+    del line
+    raise ConfigError(f"{secret_files.name_of(file)} has no token: {why}")
 
 
 E = TypeVar("E")
@@ -196,19 +238,32 @@ def given(
             if user is not None or password is not None:
                 raise InvalidArgument("a token says by itself who shows it: give no user= with it")
             if not isinstance(token, str):
+                if has_token(Path(token).name) and not Path(token).exists():
+                    raise InvalidArgument(
+                        "token= got a token as a Path; pass the token as a str, or its file's Path"
+                    )
                 return Login(file=Path(token).absolute(), may_be_seen=clear_login)
             if (found := read_token(token)) is None:
                 raise InvalidArgument(
-                    "token= is a token itself, which begins with skv1., or the Path of a file"
+                    f"token= takes a token or the Path of its file: {why_no_token(token)}"
                 )
             return Login(found, may_be_seen=clear_login)
         if user is None and password is None:
             return None
         if not user or not password:
             raise InvalidArgument("user= and password= belong together")
+        if not _is_text(password):
+            raise InvalidArgument(
+                "the password is not valid text; if it comes from a file, save that as UTF-8"
+            )
         return Login(name=check_name(user), password=password, may_be_seen=clear_login)
     finally:
         token = password = None
+
+
+def _is_text(password: object) -> bool:
+    """Python keeps undecodable bytes of the environment as lone surrogates."""
+    return isinstance(password, str) and not any("\ud800" <= one <= "\udfff" for one in password)
 
 
 def parted(endpoints: E, *, clear_login: bool = False) -> tuple[Login | None, E]:

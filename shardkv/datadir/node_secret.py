@@ -12,6 +12,7 @@ from typing import Final
 
 from shardkv.access.tokens import node_shown
 from shardkv.datadir.cluster_file import replace_file
+from shardkv.settings import secret_files
 from shardkv.settings.values import ConfigError
 
 FILE: Final = "node.secret"
@@ -28,20 +29,26 @@ def read(directory: Path, elsewhere: Path | None = None) -> bytes:
         ConfigError: the file cannot be read, or what it says could be guessed.
     """
     file = elsewhere or directory / FILE
-    try:
-        found = file.read_bytes().strip()
-    except FileNotFoundError:
-        if elsewhere is None:
-            return b""
-        raise ConfigError(f"node_secret_file: {file} is not there") from None
-    except OSError as error:
-        raise ConfigError(f"{file}: {error.strerror}") from error
+    if elsewhere is None and _is_absent(file):
+        return b""
+    # The bytes are not decoded here: see `node_secret_spellings`.
+    found = secret_files.read_bytes(
+        file, "node_secret_file" if elsewhere else "node secret"
+    ).strip()
     if len(found) < BYTES_MIN:
         raise ConfigError(
             f"{file}: {len(found)} characters are too few, since others could guess them: "
             f"`openssl rand -hex {BYTES_MIN}` makes a secret"
         )
     return found
+
+
+def _is_absent(file: Path) -> bool:
+    try:
+        file.stat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+    return False
 
 
 def shared_by(directories: Iterable[Path]) -> bytes:

@@ -92,6 +92,7 @@ class Callers:
         keys: Keys = lambda: None,
     ) -> None:
         self._doorkeeper, self._cluster, self._secret = doorkeeper, cluster, secret
+        self._spellings = tokens.node_secret_spellings(secret)
         self._known, self._only_nodes, self._keys = known, only_nodes, keys
         self.listen = doorkeeper.listen
         self.denied: Callable[[Partner, NotAllowed], None] = lambda *_: None
@@ -173,8 +174,8 @@ class Callers:
             return False  # who shows a secret is judged by that alone
         if self._secret and shown.startswith(tokens.NODE_SHOWN):
             of = self._cluster, partner.sender, partner.target
-            proof = tokens.node_shown(self._secret, *of)
-            if hmac.compare_digest(shown, proof):
+            proofs = (tokens.node_shown(secret, *of) for secret in self._spellings)
+            if any(hmac.compare_digest(shown, proof) for proof in proofs):
                 return True
         return self._known is not None and is_node(partner.sender, partner.names, self._known)
 

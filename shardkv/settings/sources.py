@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from shardkv.settings.table import TABLE, Key, NodeConfig, quotation
+from shardkv.settings.table import SECRET_FILE, TABLE, Key, NodeConfig, quotation
 from shardkv.settings.values import OFF, did_you_mean
 from shardkv.settings.values import ConfigError as ConfigError
 from shardkv.text import quoted
@@ -113,6 +113,8 @@ def _read(key: Key, given: Given) -> Any:
         return key.read(given.text)
     except ValueError as error:
         text = given.text if isinstance(given.text, str) else ",".join(given.text)
+        if key.kind is SECRET_FILE:  # the text may be the secret itself
+            raise ConfigError(f"{given.where}: the path {error}") from None
         raise ConfigError(f"{given.where}: {quotation(text)} {error}") from error
 
 

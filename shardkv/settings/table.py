@@ -53,6 +53,8 @@ def pem_or_off(text: str) -> Path | Pem | None:
 
 
 PEM_OR_OFF: Final = Kind("path, PEM text or off", pem_or_off)
+SECRET_FILE: Final = Kind(*PATH_OR_OFF)
+"""A path that messages do not quote."""
 
 
 class Key(NamedTuple):
@@ -172,12 +174,12 @@ class NodeConfig:
             "in; at least 5, or 0: for ever", default=0, low=0, high=31_536_000, unit="s")
     )  # fmt: skip
     node_secret_file: Path | None = _key(  # noqa: RUF009
-        Key(PATH_OR_OFF, "a file with what the nodes of the cluster share, by which they know each "
+        Key(SECRET_FILE, "a file with what the nodes of the cluster share, by which they know each "
             "other where no certificate is asked for: the same 32 characters or more for all; off: "
             "node.secret in the node's directory")
     )  # fmt: skip
     admin_password_file: Path | None = _key(  # noqa: RUF009
-        Key(PATH_OR_OFF, "a file with a password of 12 characters or more: a new cluster then asks "
+        Key(SECRET_FILE, "a file with a password of 12 characters or more: a new cluster then asks "
             "everybody who they are from its first moment, and has the operator admin; it changes "
             "nothing once the cluster is founded")
     )  # fmt: skip

@@ -12,13 +12,13 @@ from stat import S_IMODE, S_IRWXO
 from typing import Final
 
 from labrpc.grpc.tls import Material
-from shardkv import pem
+from shardkv import pem, text_files
 from shardkv.pem import Source
+from shardkv.settings import secret_files
 from shardkv.settings.table import ConfigError
 from shardkv.settings.tls_contexts import add_own
 from shardkv.text import one_line
 
-PEM_BYTES_MAX: Final = 1024 * 1024
 PATH_CHARACTERS_MAX: Final = 4096
 OTHERS: Final = S_IRWXO
 """The rights that nobody else may have on a key: one that anybody on the machine may read is
@@ -70,27 +70,12 @@ def _read(setting: str, source: Source) -> bytes:
     """What is there, whatever it is."""
     text = pem.text_of(source)
     if text is not None:
-        return text.encode()
-    try:
-        with Path(_path(source)).open("rb") as stream:
-            data = stream.read(PEM_BYTES_MAX + 1)
-    except PermissionError as error:
-        raise ConfigError(
-            f"{setting}: {place(source)}: cannot be read: {error.strerror}: it must be readable "
-            f"for the user who runs this, whose number is {os.geteuid()}"
-        ) from error
-    except (OSError, ValueError) as error:
-        why = error.strerror if isinstance(error, OSError) else str(error)
-        raise ConfigError(f"{setting}: {place(source)}: cannot be read: {why}") from error
-    if len(data) > PEM_BYTES_MAX:
-        raise ConfigError(f"{setting}: {place(source)}: longer than {PEM_BYTES_MAX} bytes")
-    if data.startswith((b"\xff\xfe", b"\xfe\xff")):  # as some shells of Windows write files
-        return data.decode("utf-16", "replace").encode()
-    return data
+        return text.encode(errors="replace")
+    return secret_files.read_bytes(Path(_path(source)), setting, is_public=setting != "tls_key")
 
 
 def _found(data: bytes) -> list[tuple[str, str]]:
-    return pem.blocks(data.decode("utf-8", "replace"))
+    return pem.blocks(text_files.decode_leniently(data))
 
 
 def _holds_certificate(data: bytes) -> bool:
@@ -131,7 +116,7 @@ def _refusal(setting: str, source: Source, data: bytes, wanted: str, tool: str) 
         reason = f"holds no {wanted} but: {', '.join(dict.fromkeys(held))}"
         if "certificate request" in held:
             reason += ". A request becomes a certificate when the CA signs it"
-    elif not data.strip():
+    elif not text_files.decode_leniently(data).strip():
         reason = "is empty"
     elif data[:1] == b"\x30" and PKCS12 in data[:8]:
         reason = f"is PKCS #12, not PEM: `openssl pkcs12 -in {file} -nodes -out all.pem`"

@@ -14,13 +14,13 @@ from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 from ruamel.yaml.reader import ReaderError
 
+from shardkv import text_files
 from shardkv.settings.values import ConfigError as ConfigError
 from shardkv.text import quoted, shown
 
 T = TypeVar("T")
 
 FILE_BYTES_MAX: Final = 1024 * 1024
-_UTF_16: Final = (b"\xff\xfe", b"\xfe\xff")
 _TEMPLATE: Final = "; is `{{ ... }}` a place in a template that nobody filled in?"
 
 
@@ -151,12 +151,7 @@ def read(file: Path) -> Value:
 
 
 def _decoded(file: Path, data: bytes) -> str:
-    if data.startswith(_UTF_16) or b"\0" in data[:4]:
-        raise ConfigError(
-            f"{file}: is saved as UTF-16, as some editors and PowerShell do: save it as UTF-8"
-        )
     try:
-        return data.decode("utf-8-sig")
-    except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"{file} line {line}: is no UTF-8: save the file as UTF-8") from error
+        return text_files.decode(data)
+    except text_files.BadEncoding as error:
+        raise ConfigError(f"{file} line {error.line}: {error}") from error

@@ -113,7 +113,7 @@ def test_a_missing_file_a_directory_and_bytes_are_refused_with_their_path(tmp_pa
     cases = {
         "absent": "cannot be read: No such file",
         ".": "is a directory",
-        "bytes": "line 1: is no UTF-8",
+        "bytes": "line 1: is not UTF-8",
     }
     for name, said in cases.items():
         with pytest.raises(ConfigError) as caught:
@@ -127,15 +127,11 @@ def test_a_huge_file_is_refused_before_it_is_parsed(tmp_path: Path) -> None:
 
 
 def test_a_file_that_notepad_saved(tmp_path: Path) -> None:
-    """With a byte-order mark it is read; as UTF-16 it is refused in words, not in a decoder's."""
     file = tmp_path / "node.yaml"
-    file.write_text("node: n1\r\n", encoding="utf-8-sig")
-    assert load(file=file).config.node == "n1"
 
-    for encoding in ("utf-16", "utf-16-le"):
+    for encoding in ("utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"):
         file.write_text("node: n1\r\n", encoding=encoding)
-        with pytest.raises(ConfigError, match=r"saved as UTF-16, .* save it as UTF-8"):
-            load(file=file)
+        assert load(file=file).config.node == "n1", encoding
 
 
 def test_a_wrong_flag_and_a_wrong_variable_are_named_as_they_were_given() -> None:

@@ -219,7 +219,7 @@ def test_nodes_share_a_secret_that_only_they_may_read(tmp_path: Path) -> None:
     file.write_text("secret")
     with pytest.raises(ConfigError, match="6 characters are too few"):
         node_secret.read(tmp_path / "n1")
-    with pytest.raises(ConfigError, match="is not there"):
+    with pytest.raises(ConfigError, match="absent: cannot be read: No such file"):
         node_secret.read(tmp_path / "n1", tmp_path / "absent")
 
 

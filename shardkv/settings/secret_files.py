@@ -1,0 +1,155 @@
+"""Read passwords, tokens and keys from files and standard input.
+
+A BOM, UTF-16, any line ending and empty lines around a secret do not change it. Everything else
+that is wrong raises an error that names the cause. No message quotes a secret, even if the secret
+was given in place of its file's name.
+"""
+
+import os
+import re
+import unicodedata
+from pathlib import Path
+from typing import BinaryIO, Final, NamedTuple
+
+from shardkv import pem, text_files
+from shardkv.settings.values import PATH_CHARACTERS_MAX, ConfigError
+from shardkv.text import one_line
+
+FILE_BYTES_MAX: Final = 1024 * 1024
+HIDDEN_NAME: Final = "(name hidden because it may be the secret itself)"
+_LINE_END: Final = re.compile(r"\r\n?|\n")
+_SUFFIXES: Final = frozenset(
+    {".token", ".tok", ".secret", ".password", ".pass", ".pw", ".txt", ".new", ".old"}
+    | {".pem", ".key", ".crt", ".cer"}
+)
+
+
+class Typed(NamedTuple):
+    """A secret from standard input."""
+
+    text: str
+    verbatim: str
+    """The first line with its BOM, as version 0.3.0 read it. A stored password may be this."""
+
+    def __repr__(self) -> str:
+        return "Typed(***)"
+
+
+def name_of(file: Path) -> str:
+    """Return a secret file's name for a message, unless the name may be the secret itself.
+
+    A password looks like any other relative path. So the name of a missing file is shown only if it
+    has a usual suffix or points into a directory that exists.
+    """
+    name = os.fspath(file)
+    if os.path.lexists(name):
+        return one_line(name, PATH_CHARACTERS_MAX)
+    if pem.is_text(name) or pem.has_token(name):
+        return HIDDEN_NAME
+    directory = file.parent
+    is_implied = directory in (Path(), Path(file.anchor)) or _is_current(directory)
+    if file.suffix in _SUFFIXES or (not is_implied and os.path.isdir(directory)):  # noqa: PTH112
+        return one_line(name, PATH_CHARACTERS_MAX)
+    return HIDDEN_NAME
+
+
+def _is_current(directory: Path) -> bool:
+    try:
+        return directory.samefile(".")
+    except (OSError, ValueError):
+        return False
+
+
+def read_bytes(file: Path, label: str, *, is_public: bool = False) -> bytes:
+    """Return the contents of a secret's file.
+
+    Args:
+        label: What messages call the file, such as `token file` or the name of its setting.
+        is_public: Whether the file holds no secret, as a certificate does. Its name is then shown.
+
+    Raises:
+        ConfigError: The file cannot be read or is too large.
+    """
+    try:
+        with file.open("rb") as stream:
+            data = stream.read(FILE_BYTES_MAX + 1)
+    except (OSError, ValueError) as error:
+        why = f"cannot be read: {getattr(error, 'strerror', None) or 'the path is not valid'}"
+        if isinstance(error, PermissionError):
+            why += f"; make it readable for the user who runs this (UID {os.geteuid()})"
+        elif not is_public and name_of(file) == HIDDEN_NAME:
+            why += "; give the path of a file that contains the secret"
+    else:
+        if len(data) <= FILE_BYTES_MAX:
+            return data
+        del data
+        why = f"longer than {FILE_BYTES_MAX} bytes"
+    name = one_line(os.fspath(file), PATH_CHARACTERS_MAX) if is_public else name_of(file)
+    raise ConfigError(f"{label}: {name}: {why}")  # outside the handler: an OSError has the name
+
+
+def read_line(file: Path, label: str) -> str:
+    """Return the only line of a secret's file. Spaces around the text are kept.
+
+    Raises:
+        ConfigError: The file cannot be read or decoded, or does not have exactly one line.
+    """
+    try:
+        lines = _lines(text_files.decode(read_bytes(file, label)))
+    except text_files.BadEncoding as error:
+        why = str(error)
+    else:
+        if len(lines) == 1:
+            return lines[0]
+        why = f"has {len(lines)} lines; it must contain only the secret" if lines else "is empty"
+        del lines
+    raise ConfigError(f"{label}: {name_of(file)}: {why}")
+
+
+def read_stream(stream: BinaryIO, locale_encoding: str) -> Typed | None:
+    """Return the first line of standard input that is not empty, or None if there is none.
+
+    Further lines are ignored, as password managers print notes there. UTF-8 input is not read
+    beyond that line, so the writer may keep the pipe open.
+
+    Args:
+        locale_encoding: Used for input that is not Unicode.
+
+    Raises:
+        ConfigError: The input cannot be decoded or is too large.
+    """
+    data = first = stream.readline(FILE_BYTES_MAX + 1)
+    if text_files.encoding_of(first) != "utf-8" or b"\0" in first:
+        data += stream.read(FILE_BYTES_MAX + 1)  # the byte 0A can be half of a wide character
+    while len(data) <= FILE_BYTES_MAX and not _lines(text_files.decode_leniently(data)):
+        if not (more := stream.readline(FILE_BYTES_MAX + 1)):
+            return None
+        data += more
+    if len(data) > FILE_BYTES_MAX:
+        raise ConfigError(f"standard input is longer than {FILE_BYTES_MAX} bytes")
+    try:
+        verbatim = first.decode(locale_encoding).rstrip("\r\n")
+    except UnicodeDecodeError:
+        verbatim = ""
+    try:
+        text = _lines(text_files.decode(data))[0]
+    except text_files.BadEncoding as error:
+        if not verbatim or text_files.encoding_of(data) != "utf-8":
+            raise ConfigError(f"standard input {error}") from None
+        text = verbatim
+    return Typed(text, verbatim or text)
+
+
+def _lines(text: str) -> list[str]:
+    return [line for line in _LINE_END.split(text) if line.strip()]
+
+
+def invisible_part(password: str) -> str:
+    """Describe what a person who reads a new password would overlook; "" if there is nothing."""
+    for character in password:
+        if character != " " and unicodedata.category(character) in ("Cc", "Cf", "Zs", "Zl", "Zp"):
+            name = unicodedata.name(character, "control character").lower()
+            return f"the password includes an invisible character (U+{ord(character):04X}, {name})"
+    if password != password.strip():
+        return "the password begins or ends with a space, which counts as part of it"
+    return ""
