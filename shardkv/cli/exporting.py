@@ -27,6 +27,7 @@ import asyncio
 import base64
 import binascii
 import contextlib
+import io
 import json
 import os
 import secrets
@@ -35,11 +36,13 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import redirect_stdout
 from hashlib import blake2b
+from json import JSONDecodeError
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
 import click
 
+from shardkv import text_files
 from shardkv.cli import output
 from shardkv.cli.copying import PIECE_BYTES
 from shardkv.cli.failures import misused, refused
@@ -73,10 +76,10 @@ def is_export(path: Path) -> bool:
     """Whether a file begins as an export does. The rest of it is not read."""
     try:
         with path.open("rb") as file:
-            first = json.loads(file.readline(LINE_BYTES_MAX))
-    except (OSError, ValueError):
+            number, line = next(_lines(file), (1, ""))
+            return _fields(line, number).get("shardkv") == _KIND
+    except (OSError, BadExport):
         return False
-    return isinstance(first, dict) and first.get("shardkv") == _KIND
 
 
 class ExportRow(NamedTuple):
@@ -274,23 +277,19 @@ def read_export(file: BinaryIO) -> Iterator[ExportRow | FilePart]:
         BadExport: it is not an export, or was cut or changed.
     """
     digest = blake2b(digest_size=16)
-    number = rows = 0
+    rows = 0
     part: FilePart | None = None  # of a file that is not complete yet
     lines = _lines(file)
+    digest.update(_line(_header(next(lines, None))))
     for number, line in lines:
         fields = _fields(line, number)
-        if number == 1:
-            if fields.get("shardkv") != _KIND:
-                raise NoExport("the first line is not that of an export of shardkv")
-            if fields.get("format") != FORMAT:
-                raise BadExport(f"an export of format {fields.get('format')!r:.20}; this reads 1")
-        elif "end" in fields:
+        if "end" in fields:
             if fields.get("rows") != rows or fields.get("digest") != digest.hexdigest():
                 raise BadExport("the file was changed: its rows do not match its last line")
             if next(lines, None) is not None:
                 raise BadExport("something follows the last line")
             return
-        elif "at" in fields:
+        if "at" in fields:
             part = _part(fields, number, part)
             rows += not part.at
             yield part
@@ -302,32 +301,71 @@ def read_export(file: BinaryIO) -> Iterator[ExportRow | FilePart]:
             rows += 1
             yield _row(fields, number)
         digest.update(_line(fields))
-    if number == 0:
-        raise NoExport("it is empty")
     raise BadExport("the file was cut: its last line is missing")
 
 
-def _lines(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
-    """Each line with its number, but for empty ones after the first."""
+def _lines(file: BinaryIO) -> Iterator[tuple[int, str]]:
+    """Yield each line that is not empty, with its number. Any Unicode encoding is accepted."""
     file.seek(0)
-    if file.read(2) in (b"\xff\xfe", b"\xfe\xff"):
-        raise NoExport("it is saved as UTF-16: save it as UTF-8")
+    encoding = text_files.encoding_of(file.read(text_files.HEAD_BYTES))
     file.seek(0)
-    for number, line in enumerate(iter(lambda: file.readline(LINE_BYTES_MAX), b""), 1):
-        if number == 1:
-            yield number, line.removeprefix(b"\xef\xbb\xbf")
-        elif line.strip():
-            yield number, line
-
-
-def _fields(line: bytes, number: int) -> dict[str, Any]:
-    problem = NoExport if number == 1 else BadExport
+    errors = "surrogateescape" if encoding == "utf-8" else "replace"
+    text = io.TextIOWrapper(file, encoding, errors)
     try:
+        for number, line in enumerate(iter(lambda: text.readline(LINE_BYTES_MAX), ""), 1):
+            if content := line.lstrip(text_files.BOM).strip():
+                yield number, content
+    finally:
+        if not file.closed:
+            text.detach()  # the caller reads the file again
+
+
+def _header(first: tuple[int, str] | None) -> dict[str, Any]:
+    """Return the fields of an export's first line. Raises BadExport with what the file is."""
+    if first is None:
+        raise NoExport("it is empty")
+    number, line = first
+    try:
+        fields = _fields(line, number)
+    except BadExport as error:
+        raise NoExport(_other_format(line) or str(error)) from None
+    if fields.get("shardkv") != _KIND:
+        raise NoExport(
+            'it lacks the header line {"shardkv":"export",...}; plain JSON rows cannot be imported'
+        )
+    if fields.get("format") != FORMAT:
+        raise BadExport(f"an export of format {fields.get('format')!r:.20}; this reads 1")
+    return fields
+
+
+def _other_format(line: str) -> str:
+    """Name the format of a file whose first line is no JSON object; "" if it is not recognized."""
+    if line.startswith("\udc8b\x08"):  # `strip` has removed the byte 1F
+        return "it is compressed with gzip; use `gunzip -c FILE | shardkv import -`"
+    if line.startswith("PK\x03\x04"):
+        return "it is a ZIP archive or a spreadsheet, which cannot be imported"
+    if "\0" in line:
+        return "it is binary"
+    if line == "{" or line.startswith("["):
+        return "it is a JSON array or indented JSON, but an export has one object on each line"
+    if line.startswith(("#", "//")):
+        return "it begins with a comment, which an export must not have"
+    if not line.startswith("{") and any(separator in line for separator in ",;\t"):
+        return "it looks like CSV or TSV, which cannot be imported"
+    return ""
+
+
+def _fields(line: str, number: int) -> dict[str, Any]:
+    try:
+        line.encode()
         fields = json.loads(line)
-    except (ValueError, RecursionError):
-        raise problem(f"line {number} is not JSON, or was cut") from None
+    except UnicodeEncodeError:
+        raise BadExport(f"line {number} {text_files.BadEncoding('utf-8', number)}") from None
+    except (ValueError, RecursionError) as error:
+        why = f" ({error.msg}, column {error.colno})" if isinstance(error, JSONDecodeError) else ""
+        raise BadExport(f"line {number} is not JSON, or was cut{why}") from None
     if not isinstance(fields, dict):
-        raise problem(f"line {number} is not a JSON object")
+        raise BadExport(f"line {number} is not a JSON object")
     return fields
 
 

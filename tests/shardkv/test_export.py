@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import gzip
 import json
 import os
 from pathlib import Path
@@ -163,6 +164,8 @@ def test_an_export_that_was_saved_again_is_the_same(tmp_path: Path) -> None:
     for what, data in {
         "line ends": text.replace("\n", "\r\n").encode(),
         "a byte-order mark": b"\xef\xbb\xbf" + text.encode(),
+        "UTF-16, as PowerShell redirects it": text.replace("\n", "\r\n").encode("utf-16"),
+        "an empty line at the start": b"\n" + text.encode(),
         "an empty line at the end": text.encode() + b"\r\n",
         "no line end at the end": text.rstrip().encode(),
         "no escapes": "\n".join(json.dumps(line, ensure_ascii=False) for line in lines).encode(),
@@ -170,6 +173,26 @@ def test_an_export_that_was_saved_again_is_the_same(tmp_path: Path) -> None:
     }.items():
         file.write_bytes(data)
         assert read(file) == rows, what
+        assert _written_by_export(file.parent) == file, what
+
+
+@pytest.mark.parametrize(
+    ("data", "cause"),
+    [
+        (b"key,value\na,1\n", "looks like CSV"),
+        ("key\tvalue\r\n".encode("utf-16"), "looks like CSV or TSV"),
+        (b'{"key":"a","value":"1"}\n', "lacks the header line"),
+        (b'[{"key":"a"}]', "JSON array"),
+        (b'{\n  "shardkv": "export"\n}', "indented JSON"),
+        (gzip.compress(b"{}", mtime=0), "gunzip"),
+        (b'{"shardkv":"export","format":1}\n{"key":"\xe4"}', "line 2 is not UTF-8"),
+    ],
+)
+def test_the_refusal_of_another_format_names_it(tmp_path: Path, data: bytes, cause: str) -> None:
+    (tmp_path / "file").write_bytes(data)
+
+    with pytest.raises(BadExport, match=cause):
+        read(tmp_path / "file")
 
 
 @pytest.mark.parametrize("data", [b"\xff\xd8\xff\xe0\x00\x10JFIF", b"", b"a,b\n", b'{"a": 1}\n'])
