@@ -26,6 +26,7 @@ from shardctrler.commands import JoiningGroup
 from shardctrler.types import CONTROLLER, GroupMember, ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.healing.planner import HealPolicy
+from shardkv.server.cluster_level import record_first_level
 from shardkv.server.group import GroupServer
 from shardkv.statemachine.phases import SETTLED, Phase
 from shardkv.statemachine.store_machine import StoreMachine
@@ -152,7 +153,14 @@ class SimCluster:
     async def begin(self) -> tuple[Clerk, ControllerClient]:
         """The same, and every group joins; returns a first client."""
         await self.start()
+        return await self.join_all()
+
+    async def join_all(self) -> tuple[Clerk, ControllerClient]:
+        """Finish the bootstrap as production does: record the feature level, then join."""
         clerk, controller = self.client()
+        transport = self.nodes[self.controllers[0]].transport
+        assert transport is not None
+        await record_first_level(controller, transport, {name: name for name in self.nodes})
         await controller.join([self.joining(gid) for gid in self.gids])
         return clerk, controller
 

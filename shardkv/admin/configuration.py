@@ -28,6 +28,7 @@ from shardkv.errors import ShardKVError, Unfinished
 from shardkv.limits import COPIES
 from shardkv.protocol import fields
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen, leader_of
+from shardkv.server.cluster_level import record_first_level
 from shardkv.settings.table import ConfigError
 from shardkv.text import quoted
 
@@ -77,6 +78,7 @@ async def join_founders(
     seen = await operator.grow(founders, deadline=deadline)
     groups = [joining(wish, seen, operator.nodes) for wish in founders]
     await client.let_grow(True, timeout=deadline - asyncio.get_running_loop().time())
+    await record_first_level(client, operator.transport, operator.nodes)
     try:
         await client.join(groups, expect=ConfigNumber(0), timeout=left)
     except ConfigChanged:

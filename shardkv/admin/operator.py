@@ -97,6 +97,11 @@ class Operator:
         self.nodes = dict(nodes)
         self._seen: dict[str, NodeStatus | None] = dict.fromkeys(nodes)
 
+    @property
+    def transport(self) -> Transport:
+        """The transport through which this operator reaches the nodes."""
+        return self._transport
+
     def with_nodes(self, more: Mapping[str, str]) -> "Operator":
         """An operator that asks these nodes too."""
         return Operator(self._transport, {**more, **self.nodes})

@@ -70,11 +70,11 @@ from shardkv.backup.taking import BackupFailed
 from shardkv.datadir import access_file, cluster_file, node_directory, node_secret
 from shardkv.datadir.cluster_file import ClusterFile
 from shardkv.errors import InvalidArgument
+from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.statemachine.epochs import EPOCH, beginning
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import (
     CONFIG_KEY,
-    LEVEL_MIN,
     RECORDS,
     SESSIONS,
     VERSIONS,
@@ -327,8 +327,10 @@ def rewrite_group(rows: Rows, config: ShardConfig) -> None:
     at different places, which are drawn from the groups' new uuids.
     """
     before = rows.get(CONFIG_KEY)
-    level = LEVEL_MIN if before is None else level_in(before)  # its rows may need it
-    rows.put(CONFIG_KEY, encode_config_row(encode_config(config), level))
+    if before is not None:
+        level_in(before)  # rejects rows of a newer format than this version reads
+    # This version creates every node of the new cluster, so all of them read the newest format.
+    rows.put(CONFIG_KEY, encode_config_row(encode_config(config), NEWEST_FORMAT))
     drawn = int.from_bytes(blake2b(encode_config(config), digest_size=8).digest()) % (EPOCH // 2)
     begins = beginning(config.number) + EPOCH + drawn
     for key, row in list(rows.range(*RECORDS)):

@@ -64,6 +64,10 @@ class Groups(Protocol):
         """Start the replica of a group that was just created on disk."""
         ...
 
+    async def check_new_members(self, gid: GroupId, nodes: Sequence[str]) -> None:
+        """Raise `Refused` unless these nodes read the feature level of a group led here."""
+        ...
+
     def config_number(self, gid: GroupId) -> int:
         """Of the configuration that a store group has applied; 0 if none."""
         ...
@@ -180,6 +184,9 @@ class AdminService:
         A change is refused without any effect: with FAILED_PRECONDITION if it must not be, with
         ABORTED if it has to wait.
         """
+        if command.add:
+            nodes = [node for node, _ in command.add]
+            await self._groups.check_new_members(GroupId(command.gid), nodes)
         replica = self._replica(command.gid, command.uuid)
         if not replica.leads:
             raise Refused("ABORTED", str(NotLeader(replica.leader)))

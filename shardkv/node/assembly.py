@@ -47,6 +47,7 @@ from shardkv.recovery.service import RecoveryService
 from shardkv.routing import Routing, SlotRouting
 from shardkv.server.abandoned_transactions import Settling
 from shardkv.server.chunk_owners import ChunkOwners
+from shardkv.server.cluster_level import ClusterLevel
 from shardkv.server.config_feed import ConfigFeed
 from shardkv.server.group import GroupServer
 from shardkv.server.group_machine import GroupStateMachine
@@ -82,12 +83,13 @@ class _Group(NamedTuple):
     sessions: SessionExpiry
 
     async def close(self) -> None:
-        if self.server.levels is not None:
-            self.server.levels.close()
         self.server.keeper.close()
-        await asyncio.gather(
-            self.migration.close(), self.settling.close(), self.files.close(), self.sessions.close()
-        )
+        closing = [
+            part.close() for part in (self.migration, self.settling, self.files, self.sessions)
+        ]
+        if self.server.levels is not None:
+            closing.append(self.server.levels.close())
+        await asyncio.gather(*closing)
 
 
 class Assembly:
@@ -124,6 +126,9 @@ class Assembly:
         self.nshards = nshards
         self.client = ControllerClient(transport, endpoints, rng)
         self.feed = ConfigFeed(self.client, rng)
+        self.cluster_level = ClusterLevel(
+            self.client, transport, self.feed, self._leads_a_group, rng
+        )
         self.service = StoreService(transport, services := services or NodeServices())
         self.reads = ReadService(transport, self.service, lambda: self.feed.view, self.page)
         self.news = NewsService(transport, self.service)
@@ -163,6 +168,7 @@ class Assembly:
         self.recovery.serve(self.transport)
         self.feed.start()
         self._reporter.start()
+        self.cluster_level.start()
 
     async def start(self, gid: GroupId) -> None:
         """Start one replica that is on disk."""
@@ -187,7 +193,7 @@ class Assembly:
             self.feed,
             self._routing,
             roomy=lambda: services.roomy() and host.has_room(gid),
-            levels=Levels(host.node, replica, rsm, machine, self.transport, self.client.newest),
+            levels=Levels(replica, rsm, machine, self.cluster_level),
             services=services,
         )
         rsm.listen(partial(self._put_up_sign, machine))
@@ -201,6 +207,15 @@ class Assembly:
             SessionExpiry(server),
         )
         self.service.groups[gid] = server
+
+    async def check_new_members(self, gid: GroupId, nodes: Sequence[str]) -> None:
+        """See `shardkv.node.admin_service.Groups`."""
+        server = self.service.groups.get(gid)
+        if server is not None and server.levels is not None and server.replica.leads:
+            await server.levels.check_new_members(nodes)
+
+    def _leads_a_group(self) -> bool:
+        return any(replica.leads for replica in self.host.replicas.values())
 
     def keep_writes(
         self,
@@ -313,6 +328,7 @@ class Assembly:
         self.news.close()
         await asyncio.gather(
             self._reporter.close(),
+            self.cluster_level.close(),
             self.recovery.close(),
             self.feed.close(),
             *[group.close() for group in self.groups.values()],

@@ -40,6 +40,8 @@ from shardkv.datadir.space import space_of
 from shardkv.errors import DataUnusable, InvalidArgument, StoreInUse, Unavailable
 from shardkv.limits import SHARDS_DEFAULT, SHARDS_MAX
 from shardkv.node.assembly import Assembly
+from shardkv.protocol.command_codec import NEWEST_FORMAT
+from shardkv.server.group import GroupServer
 from shardkv.server.node_services import NodeServices
 from shardkv.settings import sources, table
 from shardkv.settings.sources import Settings
@@ -53,6 +55,7 @@ BIRTH_SECONDS: Final = 30.0
 END_SECONDS: Final = 1.0
 """How long opening may take to end keys whose time was over while the store was closed. The others
 end soon after."""
+LEVEL_POLL_SECONDS: Final = 0.002
 PUT_BACK: Final = (
     "The store cannot be used as it is: put back a copy of its whole directory, or open a new one."
 )
@@ -159,6 +162,7 @@ async def _opened(directory: Path, shards: int | None, timeout: float) -> AsyncI
             await assembly.open()
             await _join(assembly, host, transport.address)
             group = assembly.groups[GROUP]
+            await _raise_level(group.server)
             closing.push_async_callback(group.server.keeper.say)
             closing.push_async_callback(group.sessions.say)
             await group.server.keeper.end_all(END_SECONDS)
@@ -273,6 +277,20 @@ def _assembly(
 def _check_shards(directory: Path, wished: int | None, nshards: int | None) -> None:
     if None not in (wished, nshards) and wished != nshards:
         raise InvalidArgument(f"{directory} was made with {nshards} shards, not {wished}")
+
+
+async def _raise_level(server: GroupServer) -> None:
+    """Bring the group to the newest feature level before the store is used.
+
+    The store also opens if that fails. The node keeps trying, and a call that needs the level
+    reports what holds it back.
+    """
+    assert server.levels is not None
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + END_SECONDS
+    while (trouble := await server.levels.reach(NEWEST_FORMAT)) and loop.time() < deadline:
+        log.debug("the store is not at the newest feature level yet: %s", trouble)
+        await asyncio.sleep(LEVEL_POLL_SECONDS)
 
 
 async def _join(assembly: Assembly, host: Host, address: Address) -> None:

@@ -72,7 +72,7 @@ from shardkv.server.group_machine import GroupStateMachine
 from shardkv.server.key_expiry import Keeper
 from shardkv.server.levels import Levels
 from shardkv.server.node_services import NodeServices, always
-from shardkv.statemachine.store_machine import LATE_BIRTH_LEVEL, StoreMachine
+from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import LOCKED, NO_COPY, Answer, Code, Row
 
 _BAD_COMMAND = Answer(Code.BAD_COMMAND)
@@ -243,7 +243,7 @@ class GroupServer:
         routing: Key to shard, the same as every clerk's.
         roomy: Whether this node's disk, and those of a majority of the group's voters, have room
             for what clients write; deletes are taken anyway.
-        levels: Lets the group take transactions when the first one comes; None: it never does.
+        levels: Raises the group's feature level. If None, the level never rises.
         services: The node's, for its clocks; None: as they are by default.
     """
 
@@ -389,9 +389,6 @@ class GroupServer:
         Raises:
             RaftError: this replica does not lead, or cannot know it.
         """
-        prepares = any(type(proposal.command) is Prepare for proposal in proposals)
-        if prepares and self.levels is not None and self.machine.level < LATE_BIRTH_LEVEL:
-            await self.levels.rise(LATE_BIRTH_LEVEL)
         await self.keeper.ready()
         if kept := [key for proposal in proposals for key in keys_kept(proposal.command)]:
             await self.keeper.end_if_due(kept)

@@ -32,6 +32,7 @@ class GroupStateMachine(ReplicatedStateMachine):
         super().__init__(machine, late_seconds=LATE_SECONDS, give_way=give_way, tracer=tracer)
         self._store = machine
         self._level = machine.level  # as listeners know it
+        self._is_configured = False  # likewise
         self._meter = services.meter
         self._listeners: list[Callable[[], None]] = []
         self._times: list[Callable[[], None]] = []
@@ -58,8 +59,9 @@ class GroupStateMachine(ReplicatedStateMachine):
         begun = self._meter.clock()
         super().apply(entries, rows)
         self._meter.apply.observe(self._meter.clock() - begun)
-        if self._store.level != self._level:
-            self._level = self._store.level
+        is_configured = self._store.config is not None
+        if self._store.level != self._level or is_configured != self._is_configured:
+            self._level, self._is_configured = self._store.level, is_configured
             self.changed()
         if self._store.said or self._store.came:
             self._tell_time()

@@ -1,163 +1,182 @@
-"""How a group comes to take new commands: every node must know them first.
+"""Raise a group's feature level to that of the cluster, and keep older nodes out of the group.
 
-An older program stops its replica at a command that it does not know. So no group may log one while
-a member runs such a program, or may come to run one. A group's *level* is the newest format of
-commands that it takes (`OwnedShards.level`): 2 for transactions within one group; 3 for those over
-several, and for keys that end; 4 for writes that keep a key's end, for ttls below a second, and for
-ttls that begin when a transaction over several groups is finished. It is raised when the first such
-command comes, and not before: a store that never had one may still be opened by an older program.
+A group's *feature level* is the newest command format that it accepts (`OwnedShards.level`); see
+docs/design/commands.md for the formats. A replica stops at a command that it cannot read.
 
-The leader then asks every registered node, and every member of the group, what it reads. A program
-of the first version does not know the question. If all have said that they read the format it
-proposes `Raise`. So whoever does not answer holds such commands back, also a node that is gone for
-good, until `shardkv ctl forget` takes it off the list. What is held back is these commands alone.
+Invariant: every member of a group reads the group's level. Two rules maintain it.
 
-A shard may come from a group that is at a higher level. Then every node that was registered when
-that one was raised reads the format, and nodes that do not answer hold nothing back: or a shard
-could not leave for a new group while any node is down.
+1. The leader proposes `Raise` up to the cluster's level (`cluster_level.py`). Every node that was
+   registered when that level was recorded reads it, so members that are down hold nothing back. A
+   member that answers with an older format does: it was downgraded, or an older leader added it.
+2. The leader adds a member only after that node has reported that it reads both the group's level
+   and the cluster's. This covers the nodes that registered after the level was recorded.
 
-A node that is started with an older program *afterwards* stops the replicas that it has of such a
-group: their rows say the level. And a shard whose rows need a level goes only to a group that has
-it (`protocol/commands.py`, `Chunk`).
+A shard may arrive from a group whose level is above the cluster's: that group was restored from a
+backup, or an older version raised it after asking every node. The receiving group then follows
+unless some node answers with an older format. Otherwise, no shard could migrate while a node is
+down. A shard whose rows need a level is only accepted at that level (`Chunk`).
+
+A node that is downgraded afterwards stops its replicas of the group, whose rows record the level.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import logging
+from collections.abc import Sequence
 from typing import Final
 
-from labrpc.errors import Refused, Unknown, Unreachable
-from labrpc.transport import Address, Transport
+from labrpc.errors import Refused
 from raft.core.membership import members
-from raft.host.background import begin_chore
+from raft.host.background import begin_chore, end_tasks, keep_up
 from raft.host.replica import Replica
-from raft.host.rsm import ReplicatedStateMachine
-from raft.types import NodeId
-from shardctrler.errors import ShardCtrlerError
-from shardctrler.types import View
-from shardkv.protocol.command_codec import NEWEST_FORMAT, encode
+from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Raise
-from shardkv.protocol.fields import whole
-from shardkv.protocol.kv import BadFrame, message, pack
+from shardkv.server import cluster_level
+from shardkv.server.cluster_level import (
+    RETRY_SECONDS,
+    ClusterLevel,
+    formats_of,
+    held_back_by,
+    nodes_in,
+)
+from shardkv.server.group_machine import GroupStateMachine
+from shardkv.statemachine.rows import LEVEL_MIN
 from shardkv.statemachine.store_machine import StoreMachine
 
-SPEAKS: Final = "admin.speaks"
-"""Asks a node for the newest format of commands that it reads."""
-_newest: Final = message(int, whole("format"))
-ASK_SECONDS: Final = 0.5
-AGAIN_SECONDS: Final = 60.0
-"""How long a group goes on at a lower level, where that is enough, before it tries again."""
+log = logging.getLogger("shardkv.levels")
+
+SPEAKS: Final = cluster_level.SPEAKS
 REACH_SECONDS: Final = 0.5
-"""How long a frame waits for the level. Its client counts on an answer within a second."""
-_OLDER: Final = "runs an older version"
-
-
-async def speaks(_: bytes) -> bytes:
-    """The answer to `SPEAKS`."""
-    return pack((1, NEWEST_FORMAT))
+"""How long a request waits for the level. Its client expects an answer within a second."""
+CONFIRM_SECONDS: Final = REACH_SECONDS / 2
+"""How long the leader waits for members whose silence holds nothing back."""
+_IN_PROGRESS: Final = "the feature level is being raised; retry"
 
 
 class Levels:
-    """Raises one group's level, on its leader.
-
-    Args:
-        node: This node.
-        newest: Asks the controller who is there, linearizably.
-    """
+    """Raises one group's feature level while this replica leads the group."""
 
     def __init__(
-        self,
-        node: NodeId,
-        replica: Replica,
-        rsm: ReplicatedStateMachine,
-        machine: StoreMachine,
-        transport: Transport,
-        newest: Callable[[], Awaitable[View]],
+        self, replica: Replica, rsm: GroupStateMachine, machine: StoreMachine, cluster: ClusterLevel
     ) -> None:
-        self._node = node
         self._replica = replica
         self._rsm = rsm
         self._machine = machine
-        self._transport = transport
-        self._newest = newest
-        self._raising: dict[tuple[int, bool], asyncio.Task[None]] = {}  # by what `reach` was asked
-        self._trouble = "nobody has answered yet"
-        self._tried = float("-inf")  # when `rise` did so last
+        self._cluster = cluster
+        self._raising: dict[tuple[int, bool], asyncio.Task[None]] = {}  # by `reach`'s arguments
+        self._trouble = _IN_PROGRESS
+        self._proposed = LEVEL_MIN  # the highest level that this replica has proposed
+        self._following: asyncio.Task[None] | None = None
+        self._closed = False
+        rsm.listen(self._follow_if_behind)
+        cluster.feed.listen(self._follow_if_behind)
+        self._follow_if_behind()
 
     async def reach(self, level: int, *, is_known: bool = False) -> str:
-        """Return once the group is at this level: "". Or after a while why it is not.
+        """Return "" once the group is at `level`, or after `REACH_SECONDS` the reason it is not.
 
         Args:
-            is_known: Another group is at this level, so that only an older node that answers holds
-                it back.
+            is_known: Another group is at this level, so nodes that are down do not hold it back.
         """
         if self._machine.level >= level:
             return ""
-        raising = self._raising.get((level, is_known))
-        if raising is None or raising.done():
-            raising = begin_chore(
-                self._raise(level, is_known), f"the group does not reach level {level}"
-            )
-            self._raising[level, is_known] = raising
+        if self._machine.config is None:
+            return "the group has no configuration yet"
         try:
             async with asyncio.timeout(REACH_SECONDS):
-                await asyncio.shield(raising)
+                await asyncio.shield(self._attempt(level, is_known))
         except TimeoutError:
-            pass  # it goes on, and the client comes again
+            pass  # the attempt continues, and the client retries
         return "" if self._machine.level >= level else self._trouble
 
-    async def rise(self, level: int) -> None:
-        """Reach this level if all nodes know it; what is asked for is done at any level, and better
-        at this one. So while a node is old this waits once a minute only."""
-        now = asyncio.get_running_loop().time()
-        if self._machine.level < level and now >= self._tried + AGAIN_SECONDS:
-            self._tried = now
-            await self.reach(level)
+    async def check_new_members(self, nodes: Sequence[str]) -> None:
+        """Check that these nodes may become members. Add them without awaiting anything else.
 
-    def close(self) -> None:
-        for raising in self._raising.values():
-            raising.cancel()
+        Raises:
+            Refused: FAILED_PRECONDITION if a node is too old, ABORTED if its version is unknown.
+        """
+        view = self._cluster.view
+        if not nodes or (self._machine.config is None and (view is None or not view.config.number)):
+            return  # during a bootstrap, the level is chosen afterwards to suit all nodes
+        known = {} if view is None else nodes_in(view)
+        for node in nodes:
+            if node not in known:
+                raise Refused("ABORTED", f"{node} has not registered with the controller yet")
+        formats = await formats_of(self._cluster.transport, {node: known[node] for node in nodes})
+        needed = max(self._machine.level, self._proposed, self._cluster.level)
+        for node, found in formats.items():
+            if found is None and needed > LEVEL_MIN:
+                raise Refused("ABORTED", f"{node} is down or unreachable; retry when it is back")
+            if found is not None and found < needed:
+                raise Refused(
+                    "FAILED_PRECONDITION",
+                    f"{node} runs an older version, which cannot hold a replica at feature level "
+                    f"{needed}: upgrade it first",
+                )
 
-    async def _raise(self, level: int, is_known: bool) -> None:
-        if self._machine.config is None:
-            self._trouble = "the group has no configuration yet"
-            return
-        try:
-            view = await self._newest()
-        except ShardCtrlerError as error:
-            self._trouble = f"the controller does not say which nodes there are: {error}"
-            return
-        nodes = {node: addresses.client for node, addresses in view.directory.nodes.items()}
-        for member in members(self._replica.core.membership).values():
-            nodes.setdefault(member.node, "")
-        others = [(node, address) for node, address in nodes.items() if node != self._node]
-        answers = await asyncio.gather(
-            *[self._ask(Address(address), level) for _, address in others]
+    async def close(self) -> None:
+        if not self._closed:
+            self._closed = True
+            self._cluster.feed.unlisten(self._follow_if_behind)
+        await end_tasks(self._following, *self._raising.values())
+
+    def _is_behind(self) -> bool:
+        machine = self._machine
+        return (
+            self._rsm.leads and machine.config is not None and machine.level < self._cluster.level
         )
-        held_back = [
-            f"{node} {trouble}"
-            for (node, _), trouble in zip(others, answers, strict=True)
-            if trouble and (trouble == _OLDER or not is_known)
-        ]
-        if held_back:
-            self._trouble = (
-                f"every node must know them, and {', '.join(held_back)}. Upgrade the old ones; "
-                "`shardkv ctl forget` those that are gone for good"
-            )
-            return
-        outcomes = await self._rsm.submit_frame([encode(Raise(level))])
-        self._trouble = f"the group does not get on: {outcomes[0]}"
 
-    async def _ask(self, address: Address, level: int) -> str:
-        """Why a node holds the level back; "": it reads that format."""
-        if not address:
-            return "is not registered"
-        try:
-            body = await self._transport.call(address, SPEAKS, b"", timeout=ASK_SECONDS)
-            if _newest(body) >= level:
-                return ""
-        except Refused as refusal:
-            if refusal.code != "UNIMPLEMENTED":
-                return "does not answer yet"
-        except (Unreachable, Unknown, BadFrame):
-            return "does not answer"
-        return _OLDER
+    def _follow_if_behind(self) -> None:
+        idle = not self._closed and (self._following is None or self._following.done())
+        if idle and self._is_behind():
+            self._following = keep_up(self._follow, "the group's feature level does not rise")
+
+    async def _follow(self) -> None:
+        while self._is_behind():
+            level = self._cluster.level
+            await asyncio.shield(self._attempt(level, False))
+            if self._machine.level < level:
+                await asyncio.sleep(RETRY_SECONDS)
+
+    def _attempt(self, level: int, is_known: bool) -> "asyncio.Task[None]":
+        """Start an attempt to reach `level`, unless the same attempt is in progress."""
+        attempt = self._raising.get((level, is_known))
+        if attempt is None or attempt.done():
+            attempt = self._raising[level, is_known] = begin_chore(
+                self._try(level, is_known), f"the group does not reach feature level {level}"
+            )
+        return attempt
+
+    async def _try(self, level: int, is_known: bool) -> None:
+        self._trouble = await self._raise(level, is_known) or _IN_PROGRESS
+
+    def _members(self) -> list[str]:
+        return [str(member.node) for member in members(self._replica.core.membership).values()]
+
+    async def _raise(self, level: int, is_known: bool) -> str:
+        """Propose `level` if that is safe. Return why the group did not reach it, or ""."""
+        cluster = self._cluster
+        if cluster.level < level and not is_known and (trouble := await cluster.reach(level)):
+            return trouble
+        view = cluster.view
+        if view is None:
+            return "this node has not heard from the controller yet"
+        nodes, group = nodes_in(view), self._members()
+        for node in group:
+            if node not in nodes:
+                return f"{node} has not registered with the controller yet"
+        if cluster.level >= level:
+            nodes = {node: nodes[node] for node in group}
+        formats = await formats_of(cluster.transport, nodes, CONFIRM_SECONDS)
+        answered = {node: found for node, found in formats.items() if found is not None}
+        if trouble := held_back_by(answered, level):
+            return trouble
+        if any(node not in nodes for node in self._members()):
+            return "the group's members are changing; retry"
+        if self._machine.level >= level:
+            return ""
+        self._proposed = max(self._proposed, level)
+        outcomes = await self._rsm.submit_frame([encode(Raise(level))])
+        if self._machine.level < level:
+            return f"the group could not commit its new feature level: {outcomes[0]}"
+        log.info("group %d is at feature level %d", self._machine.gid, level)
+        return ""

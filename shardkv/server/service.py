@@ -26,8 +26,8 @@ from shardkv.protocol.kv import (
     decode_frame,
     encode_reply,
 )
+from shardkv.server.cluster_level import SPEAKS, speaks
 from shardkv.server.group import GroupServer
-from shardkv.server.levels import SPEAKS, speaks
 from shardkv.server.node_services import NodeServices
 from shardkv.types import Code
 
@@ -35,8 +35,8 @@ LEVELS: Final = {KV_2: 2, KV_3: 3, KV_4: 4}
 """Which level a group needs for what travels by a method."""
 _TAKEN: Final = {
     KV_2: "transactions",
-    KV_3: "transactions over several groups, nor keys that end,",
-    KV_4: "writes that keep a key's end, nor ttls below a second,",
+    KV_3: "TTLs, locks and transactions over several groups",
+    KV_4: "writes that keep a key's TTL and TTLs below a second",
 }
 INVALID: Final = "INVALID_ARGUMENT"
 
@@ -123,7 +123,7 @@ class StoreService:
         if server.levels is not None and server.rsm.leads and _is_for(server, frame):
             trouble = await server.levels.reach(LEVELS[method])
             if trouble:
-                raise Refused(TOO_EARLY, f"no {_TAKEN[method]} yet: {trouble}")
+                raise Refused(TOO_EARLY, f"{_TAKEN[method]} are not enabled yet: {trouble}")
 
     def _count(self, frame: Frame, reply: Reply, begun: float) -> None:
         """Count the operations that the group's state answered; those in `Trouble` were not."""

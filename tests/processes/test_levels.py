@@ -24,7 +24,7 @@ from shardkv.protocol.commands import (
 from shardkv.protocol.kv import KV_3, Status, decode_reply, encode_frame
 from shardkv.routing import SlotRouting
 from shardkv.types import Answer, Code, SessionId
-from tests.processes.test_transactions import begin_again
+from tests.processes.test_transactions import begin_again, bootstrapped_by
 from tests.support.processes import Cluster, run, running
 from tests.support.versions import FIRST, SECOND, version_of
 
@@ -92,14 +92,14 @@ def test_each_kind_of_transaction_waits_for_the_nodes_that_lack_it(tmp_path: Pat
     """One of the first version holds back all, one of the second those over several groups. Plain
     writes notice nothing, and all replicas are alike. Afterwards an older program leaves the
     directory alone, and says what to do."""
-    first, second = (version_of(c, tmp_path / c) for c in (FIRST, SECOND))
+    _, second = (version_of(c, tmp_path / c) for c in (FIRST, SECOND))
     keys = [f"{number} account" for number in range(12)]
 
     async def scenario(cluster: Cluster) -> None:
         async with cluster.eyes() as eyes, aio.connect(cluster.endpoints) as kv:
             await eyes.whole()
             await begin_again(cluster, eyes, "n2", second)
-            await begin_again(cluster, eyes, "n3", first)
+            await begin_again(cluster, eyes, "n1", None)
             await plain(kv)
             config = kv.config
             assert config is not None
@@ -153,5 +153,5 @@ def test_each_kind_of_transaction_waits_for_the_nodes_that_lack_it(tmp_path: Pat
             await kv.put(f"plain {number}", str(number))
             assert time.monotonic() - began < 2.0
 
-    with running(tmp_path / "cluster", groups=2, settings={"SHARDKV_HEAL": "false"}) as cluster:
+    with bootstrapped_by(tmp_path / FIRST, tmp_path / "cluster", groups=2) as cluster:
         run(scenario(cluster), 300)

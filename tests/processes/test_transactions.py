@@ -3,6 +3,8 @@
 import asyncio
 import signal
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -23,13 +25,22 @@ async def begin_again(
     await eyes.whole(60)
 
 
+@contextmanager
+def bootstrapped_by(sources: Path, directory: Path, *, groups: int = 1) -> Iterator[Cluster]:
+    """Run a cluster of the older version in `sources`. Its nodes restart as this version."""
+    settings = {"SHARDKV_HEAL": "false", "PYTHONPATH": str(sources)}
+    with running(directory, groups=groups, settings=settings) as cluster:
+        del cluster.settings["PYTHONPATH"]
+        yield cluster
+
+
 @pytest.mark.release
 def test_a_node_of_the_first_version_holds_transactions_back_and_nothing_else(
     tmp_path: Path,
 ) -> None:
     """Whether it follows or leads. A second after its upgrade they work, and its replicas have all
     that the others have."""
-    old = first_version(tmp_path / "first")
+    first_version(tmp_path / "first")
 
     async def refused(kv: aio.Clerk, says: str) -> None:
         with pytest.raises(shardkv.Unavailable, match=says):
@@ -43,7 +54,8 @@ def test_a_node_of_the_first_version_holds_transactions_back_and_nothing_else(
     async def scenario(cluster: Cluster) -> None:
         async with cluster.eyes() as eyes, aio.connect(cluster.endpoints) as kv:
             await eyes.whole()
-            await begin_again(cluster, eyes, "n3", old)
+            for name in ("n1", "n2"):
+                await begin_again(cluster, eyes, name, None)
             led = await asyncio.to_thread(cluster.cli, "ctl", "transfer", "1", "n1")
             assert led.status == 0, led
             await refused(kv, "n3 runs an older version")
@@ -67,5 +79,5 @@ def test_a_node_of_the_first_version_holds_transactions_back_and_nothing_else(
             same = await asyncio.to_thread(cluster.cli, "ctl", "verify")
             assert same.status == 0, same
 
-    with running(tmp_path / "cluster", settings={"SHARDKV_HEAL": "false"}) as cluster:
+    with bootstrapped_by(tmp_path / "first", tmp_path / "cluster") as cluster:
         run(scenario(cluster), 200)

@@ -81,6 +81,9 @@ class FakeHost:
     async def start(self, gid: GroupId) -> None:
         self.did.append("started")
 
+    async def check_new_members(self, gid: GroupId, nodes: object) -> None:
+        """Every node runs this version."""
+
 
 def service_of(host: FakeHost) -> AdminService:
     return AdminService(lambda: None, BOOT, host, host, Random(1))  # type: ignore[arg-type, return-value]

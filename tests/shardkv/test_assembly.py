@@ -388,7 +388,7 @@ def test_replicas_that_come_and_go_leave_nothing_in_memory() -> None:
             record = ReplicaRecord(TWO, cluster.uuids[TWO], ReplicaId(number), number)
             await host.create_replica(record)
             await assembly.start(TWO)
-            assert len(assembly.feed._listeners) == listeners + 1
+            assert len(assembly.feed._listeners) == listeners + 2  # its migration and its level
             cluster.watchers[TWO].dropped("n4")
             await assembly.retire(TWO)
 

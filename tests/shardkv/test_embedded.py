@@ -24,6 +24,9 @@ from shardkv.client import loop_thread
 from shardkv.client.clerk import Clerk
 from shardkv.datadir import node_directory
 from shardkv.limits import SHARDS_MAX
+from shardkv.node import embedded
+from shardkv.node.assembly import Assembly
+from shardkv.protocol.command_codec import NEWEST_FORMAT
 
 
 def test_what_was_written_is_there_after_closing(tmp_path: Path) -> None:
@@ -39,6 +42,26 @@ def test_what_was_written_is_there_after_closing(tmp_path: Path) -> None:
         assert kv.get_row(b"a") == (b"12", 2)
         assert kv.get("gone") is None
         assert kv.put("gone", "y", if_version=0) == 2
+
+
+def test_a_new_store_is_at_the_newest_feature_level_when_it_opens(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assemblies: list[Assembly] = []
+    open_assembly = Assembly.open
+
+    async def remembered(assembly: Assembly) -> None:
+        assemblies.append(assembly)
+        await open_assembly(assembly)
+
+    async def level() -> int:
+        async with aio.open(tmp_path / "store"):
+            return assemblies[0].groups[embedded.GROUP].server.machine.level
+
+    monkeypatch.setattr(Assembly, "open", remembered)
+    monkeypatch.setattr(embedded, "END_SECONDS", 30.0)  # the machine may be busy
+
+    assert asyncio.run(level()) == NEWEST_FORMAT
 
 
 def test_a_store_that_was_closed_keeps_no_file_open(tmp_path: Path) -> None:

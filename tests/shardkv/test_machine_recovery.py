@@ -12,7 +12,7 @@ from shardctrler.machine import SESSIONS_SKIPPED
 from shardctrler.types import NO_GROUP, ConfigNumber, GroupInfo, ShardConfig, ShardId
 from shardkv.backup.restoring import rewrite_group
 from shardkv.migration.plan import Ask, Pull, todo
-from shardkv.protocol.command_codec import encode
+from shardkv.protocol.command_codec import NEWEST_FORMAT, encode
 from shardkv.protocol.commands import (
     Abandoned,
     At,
@@ -563,7 +563,7 @@ def test_a_group_put_back_gives_no_session_number_and_no_version_again() -> None
     group.machine.reload(group.rows)
 
     assert group.machine.config == of_today
-    assert group.machine.level == 3, "its rows may need it"
+    assert group.machine.level == NEWEST_FORMAT
     assert group.get(b"k") == row(b"v", 1)
     for shard in (S0, S1):
         assert group.open(shard) > SESSIONS_SKIPPED

@@ -1,25 +1,214 @@
-"""Shards whose rows need a level, on their way to a group that has yet to reach it."""
+"""Feature levels: where new clusters and groups start, when levels rise, and what holds them."""
 
 import asyncio
+from collections.abc import Callable, Mapping
 
 import pytest
 
+from labrpc.errors import Refused
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
-from raft.types import GroupId
+from labrpc.transport import Address
+from raft.types import GroupId, NodeId
+from shardctrler.client import ControllerClient
+from shardctrler.feature_level import cluster_level
+from shardctrler.types import CONTROLLER, NodeAddresses
+from shardkv.admin.bootstrap import Wish
+from shardkv.admin.configuration import join_founders
+from shardkv.admin.operator import Operator
+from shardkv.client.clerk import Clerk
+from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.errors import NotOneShard, Unavailable
-from shardkv.protocol.kv import KV_2, KV_3, KV_4, pack
+from shardkv.healing.planner import HealPolicy
+from shardkv.protocol import admin as calls
+from shardkv.protocol.command_codec import NEWEST_FORMAT
+from shardkv.protocol.kv import pack
 from shardkv.routing import SlotRouting
-from shardkv.server.levels import AGAIN_SECONDS, SPEAKS
+from shardkv.server.cluster_level import SPEAKS, raise_cluster_level
 from shardkv.transactions import Add
 from shardkv.types import KEEP, Put
 from simulator.cluster import SimCluster
+from tests.support.older_nodes import run_as_older
 
 ONE, TWO, THREE = GroupId(1), GroupId(2), GroupId(3)
+FIRST_NODES = ["n1", "n2", "n3"]
+KEYS = [f"{number} account" for number in range(12)]
+NO_HEALING = HealPolicy(heal=False)
+
+
+def levels(cluster: SimCluster, *gids: GroupId) -> set[int]:
+    return {machine.level for gid in gids for machine in cluster.machines(gid)}
+
+
+def with_spares(seed: str, nodes: int) -> SimCluster:
+    """A cluster whose controller and first group are on n1 to n3. Its nodes serve admin calls."""
+    placement = {CONTROLLER: FIRST_NODES, ONE: FIRST_NODES}
+    return SimCluster(Chance(seed), nodes=nodes, groups=2, placement=placement, heal=NO_HEALING)
+
+
+async def mixed(
+    cluster: SimCluster, older: Mapping[str, int]
+) -> tuple[Clerk, ControllerClient, dict[str, Callable[[], None]]]:
+    """Bootstrap a cluster in which some nodes read only older formats. Return their upgrades."""
+    await cluster.start()
+    upgrades = {name: run_as_older(cluster.nodes[name], found) for name, found in older.items()}
+    return *await cluster.join_all(), upgrades
+
+
+async def use_every_feature(clerk: Clerk) -> None:
+    await clerk.txn([], [Put(key, "1", ttl=600.0) for key in KEYS], timeout=10.0)
+    for key in KEYS:
+        assert await clerk.add(key, ttl=KEEP, timeout=10.0) == 2
+    async with clerk.lock("job", wait=10.0):
+        await clerk.put("brief", "v", ttl=0.5, timeout=10.0)
+
+
+@pytest.mark.parametrize("lost", FIRST_NODES)
+def test_every_feature_works_if_a_node_dies_as_the_bootstrap_ends(lost: str) -> None:
+    async def main() -> None:
+        cluster = with_spares("bootstrap", 3)
+        await cluster.start()
+        clerk, admin = cluster.client()
+        operator = Operator(
+            cluster.network.transport(Address("up")), {name: name for name in FIRST_NODES}
+        )
+        wishes = [Wish(gid, tuple(FIRST_NODES)) for gid in (ONE, TWO)]
+        deadline = asyncio.get_running_loop().time() + 30.0
+        await join_founders(admin, operator, wishes, deadline=deadline)
+        cluster.nodes[lost].crash()
+
+        await use_every_feature(clerk)
+        assert levels(cluster, ONE, TWO) == {NEWEST_FORMAT}
+
+    run(main(), seed="bootstrap")
+
+
+def test_a_new_group_starts_at_the_newest_level_while_another_node_is_down() -> None:
+    async def main() -> None:
+        cluster = with_spares("new group", 6)
+        await cluster.begin()
+        await asyncio.sleep(2.0)
+        cluster.nodes["n3"].crash()
+        await cluster._grow(TWO, cluster.placement.setdefault(TWO, ["n4", "n5", "n6"]))
+        await asyncio.sleep(3.0)
+
+        assert levels(cluster, TWO) == {NEWEST_FORMAT}, "although it has received no shard"
+
+    run(main(), seed="new group")
+
+
+def test_the_level_follows_the_oldest_node_without_any_request() -> None:
+    async def main() -> None:
+        cluster = SimCluster(Chance("upgrade"), nodes=4, groups=2)
+        _, _, upgrades = await mixed(cluster, {"n2": 1, "n4": NEWEST_FORMAT - 1})
+        await asyncio.sleep(5.0)
+        assert levels(cluster, ONE, TWO) == {1}
+
+        upgrades["n2"]()
+        await asyncio.sleep(2.5)
+        assert levels(cluster, ONE, TWO) == {NEWEST_FORMAT - 1}
+
+        upgrades["n4"]()
+        await asyncio.sleep(2.5)
+        assert levels(cluster, ONE, TWO) == {NEWEST_FORMAT}
+        cluster.observer.finish()
+
+    run(main(), seed="upgrade")
+
+
+def test_nodes_that_raise_the_level_at_the_same_time_do_not_starve_each_other() -> None:
+    async def main() -> None:
+        cluster = SimCluster(Chance("contention"), nodes=6, groups=1)
+        await cluster.start()
+        await asyncio.sleep(2.0)
+        racing = [node.assembly.cluster_level for node in cluster.nodes.values() if node.assembly]
+
+        async with asyncio.timeout(2.0):
+            troubles = await asyncio.gather(*[one.reach(NEWEST_FORMAT) for one in racing * 2])
+        assert set(troubles) == {""}
+
+    run(main(), seed="contention")
+
+
+def test_the_error_tells_a_node_that_is_down_from_an_older_one() -> None:
+    async def main() -> None:
+        cluster = with_spares("held back", 5)
+        clerk, admin, upgrades = await mixed(cluster, {"n4": 1, "n5": 1})
+        await asyncio.sleep(2.0)
+        cluster.nodes["n5"].crash()
+
+        with pytest.raises(Unavailable) as both:
+            await clerk.put("k", "v", ttl=60, timeout=3.0)
+        assert "n4 runs an older version: upgrade it" in str(both.value)
+        assert "n5 is down or unreachable" in str(both.value)
+
+        upgrades["n4"]()
+        with pytest.raises(Unavailable, match="shardkv ctl forget n5") as down:
+            await clerk.put("k", "v", ttl=60, timeout=3.0)
+        assert "older" not in str(down.value)
+        assert levels(cluster, ONE) == {1}, "n5 may come back with its older version"
+
+        await admin.forget_node(NodeId("n5"))
+        await asyncio.sleep(2.5)
+        assert levels(cluster, ONE) == {NEWEST_FORMAT}
+
+    run(main(), seed="held back")
+
+
+def test_an_older_node_that_joins_later_becomes_a_member_only_after_its_upgrade() -> None:
+    async def main() -> None:
+        cluster = with_spares("late", 3)
+        _, admin = await cluster.begin()
+        upgrade = run_as_older(await cluster.add_node(), NEWEST_FORMAT - 1)
+        await asyncio.sleep(2.0)
+        transport, leader = cluster.network.transport(Address("ctl")), cluster.leader(ONE)
+        assert leader is not None
+
+        async def add(node: str) -> calls.MembersChanging:
+            change = calls.ChangeMembers(ONE, cluster.uuids[ONE], ((node, node),), (), 0)
+            return await answer_of(
+                transport, leader.name, calls.CHANGE_MEMBERS, calls.MembersChanging, change,
+                seconds=5.0,
+            )  # fmt: skip
+
+        with pytest.raises(Refused, match="FAILED_PRECONDITION: n4 runs an older version"):
+            await add("n4")
+        with pytest.raises(Refused, match="ABORTED: n5 has not registered"):
+            await add("n5")
+        await admin.register_node(NodeId("n5"), NodeAddresses("n5", "n5"))
+        await asyncio.sleep(1.0)
+        with pytest.raises(Refused, match="ABORTED: n5 is down"):
+            await add("n5")
+        upgrade()
+        assert len((await add("n4")).replicas) == 1
+
+    run(main(), seed="late")
+
+
+def test_a_node_that_registers_while_the_others_are_asked_is_asked_too() -> None:
+    async def main() -> None:
+        cluster = SimCluster(Chance("race"), nodes=3, groups=1)
+        await cluster.start()
+        await asyncio.sleep(2.0)
+        _, admin = cluster.client()
+        _, other = cluster.client()
+        transport = cluster.nodes["n1"].transport
+        assert transport is not None
+
+        async def speaks_after_a_registration(_: bytes) -> bytes:
+            await other.register_node(NodeId("n4"), NodeAddresses("n4", "n4"))
+            return pack((1, NEWEST_FORMAT))
+
+        transport.serve(SPEAKS, speaks_after_a_registration)
+        view, formats = await raise_cluster_level(admin, transport, {})
+
+        assert (cluster_level(view.directory), formats["n4"]) == (1, None)
+
+    run(main(), seed="race")
 
 
 def test_a_shard_waits_for_its_next_owner_to_know_all_of_its_rows() -> None:
-    """While a node runs an older version the group cannot take it. Its old owner serves on."""
+    """A group with a downgraded member cannot take the shard, so the old owner keeps serving it."""
 
     async def main() -> None:
         names = [f"n{number}" for number in range(1, 7)]
@@ -27,115 +216,81 @@ def test_a_shard_waits_for_its_next_owner_to_know_all_of_its_rows() -> None:
         cluster = SimCluster(Chance("levels"), nodes=6, groups=3, placement=placement)
         await cluster.start()
         clerk, admin = cluster.client()
+        transport = cluster.network.transport(Address("up"))
+        await raise_cluster_level(admin, transport, {name: name for name in names})
+        upgrade = run_as_older(cluster.nodes["n6"], 1)
         await admin.join([cluster.joining(ONE), cluster.joining(TWO)])
-        keys = [f"account {number}" for number in range(12)]
-        done = await clerk.txn([], [Add(key) for key in keys])
-        assert set(done.numbers) == {1}
-        assert {machine.level for gid in (ONE, TWO) for machine in cluster.machines(gid)} == {3}
-        old = cluster.nodes[cluster.placement[THREE][-1]]
-        assert old.transport is not None
-        handlers = old.transport._handlers
-        known = {method: handlers.pop(method) for method in (SPEAKS, KV_3)}
+        assert set((await clerk.txn([], [Add(key) for key in KEYS])).numbers) == {1}
 
-        view = await admin.join([cluster.joining(THREE)])
+        await admin.join([cluster.joining(THREE)])
         await asyncio.sleep(5.0)
 
-        config = (await admin.newest()).config
-        assert view is None or config.shards_of(THREE)
-        assert {machine.level for machine in cluster.machines(THREE)} == {1}
+        assert (await admin.newest()).config.shards_of(THREE)
+        assert levels(cluster, THREE) == {1}
         loop = asyncio.get_running_loop()
-        for key in keys:
+        for key in KEYS:
             began = loop.time()
             assert await clerk.get(key) == b"1"
             await clerk.put(f"beside {key}", "x")
-            assert loop.time() - began < 0.1, "its owner before serves it"
-        newer, _ = cluster.client()  # goes by the newest configuration, and is sent back
-        assert set((await newer.txn([], [Add(key) for key in keys])).numbers) == {2}
+            assert loop.time() - began < 0.1, "its previous owner serves it"
+        newer, _ = cluster.client()  # routes by the newest configuration, and is redirected
+        assert set((await newer.txn([], [Add(key) for key in KEYS])).numbers) == {2}
 
-        handlers.update(known)
+        upgrade()
         await asyncio.sleep(10.0)
         assert not any(machine.unsettled for machine in cluster.machines(THREE))
-        assert {machine.level for machine in cluster.machines(THREE)} == {3}
-        assert set((await clerk.txn([], [Add(key) for key in keys])).numbers) == {3}
+        assert levels(cluster, THREE) == {NEWEST_FORMAT}
+        assert set((await clerk.txn([], [Add(key) for key in KEYS])).numbers) == {3}
         cluster.observer.finish()
 
     run(main(), seed="levels")
 
 
 def test_each_kind_of_transaction_waits_for_the_nodes_that_lack_it() -> None:
-    """A node of the first version holds back all, one of the second those over several groups. (The
-    real programs: `tests/processes/test_levels.py`.)"""
+    """Format 1 holds back all transactions, and format 2 those over several groups."""
 
     async def main() -> None:
         cluster = SimCluster(Chance("three versions"), nodes=3, groups=2)
-        await cluster.start()
-        clerk, admin = cluster.client()
-        await admin.join([cluster.joining(ONE), cluster.joining(TWO)])
+        clerk, _, upgrades = await mixed(cluster, {"n2": 2, "n3": 1})
         await clerk.put("warm", "")
         config = clerk.config
         assert config is not None
         routing = SlotRouting(len(config.shards))
-        keys = [f"{number} account" for number in range(12)]
-        owner = config.owner(routing(keys[0].encode()))
-        ours = [key for key in keys if config.owner(routing(key.encode())) == owner]
-        assert 1 < len(ours) < len(keys)
-        handlers = [cluster.nodes[name].transport._handlers for name in ("n2", "n3")]  # type: ignore[union-attr]
-        second, first = handlers
-        of_second, of_first = dict(second), dict(first)
-
-        async def speaks(_: bytes) -> bytes:
-            return pack((1, 2))
-
-        second[SPEAKS] = speaks
-        for handler, methods in ((second, (KV_3,)), (first, (SPEAKS, KV_2, KV_3))):
-            for method in methods:
-                del handler[method]
+        owner = config.owner(routing(KEYS[0].encode()))
+        ours = [key for key in KEYS if config.owner(routing(key.encode())) == owner]
+        assert 1 < len(ours) < len(KEYS)
 
         with pytest.raises(Unavailable, match="older version"):
             await clerk.txn([], [Add(key) for key in ours], timeout=3.0)
-        first.update(of_first)
+        upgrades["n3"]()
         assert set((await clerk.txn([], [Add(key) for key in ours])).numbers) == {1}
-        assert {machine.level for machine in cluster.machines(owner)} == {2}
+        assert levels(cluster, owner) == {2}
         with pytest.raises(NotOneShard, match="older version"):
-            await clerk.txn([], [Add(key) for key in keys], timeout=3.0)
-        second.update(of_second)
+            await clerk.txn([], [Add(key) for key in KEYS], timeout=3.0)
+        upgrades["n2"]()
         await asyncio.sleep(2.0)
-        done = await clerk.txn([], [Add(key) for key in keys])
-        assert sum(number or 0 for number in done.numbers) == len(keys) + len(ours)
+        done = await clerk.txn([], [Add(key) for key in KEYS])
+        assert sum(number or 0 for number in done.numbers) == len(KEYS) + len(ours)
         cluster.observer.finish()
 
     run(main(), seed="three versions")
 
 
 def test_what_only_the_newest_nodes_know_waits_alone() -> None:
-    """A node that reads format 3 holds back writes that keep an end. Other keys that end, and those
-    of transactions over several groups, go on, at the level that there was."""
+    """A node that reads format 3 holds back writes that keep a TTL, but no other use of TTLs."""
 
     async def main() -> None:
         cluster = SimCluster(Chance("format 4"), nodes=3, groups=2)
-        clerk, _ = await cluster.begin()
-        transport = cluster.nodes["n2"].transport
-        assert transport is not None
-        handlers, newest = transport._handlers, dict(transport._handlers)
+        clerk, _, upgrades = await mixed(cluster, {"n2": 3})
 
-        async def speaks(_: bytes) -> bytes:
-            return pack((1, 3))
-
-        handlers[SPEAKS] = speaks
-        del handlers[KV_4]
-        keys = [f"{number} session" for number in range(12)]
-
-        await clerk.txn([], [Put(key, "1", ttl=600.0) for key in keys], timeout=3.0)
+        await clerk.txn([], [Put(key, "1", ttl=600.0) for key in KEYS], timeout=3.0)
         with pytest.raises(Unavailable, match="older version"):
-            await clerk.add(keys[0], ttl=KEEP, timeout=3.0)
-        assert {machine.level for gid in (ONE, TWO) for machine in cluster.machines(gid)} == {3}
+            await clerk.add(KEYS[0], ttl=KEEP, timeout=3.0)
+        assert levels(cluster, ONE, TWO) == {3}
 
-        handlers.update(newest)
-        assert await clerk.add(keys[0], ttl=KEEP) == 2
-        await asyncio.sleep(AGAIN_SECONDS)
-        await clerk.txn([], [Put(key, "1", ttl=600.0) for key in keys])
-        assert 4 in {machine.level for gid in (ONE, TWO) for machine in cluster.machines(gid)}
-        left = await clerk.remaining(keys[0])
+        upgrades["n2"]()
+        assert await clerk.add(KEYS[0], ttl=KEEP) == 2
+        left = await clerk.remaining(KEYS[0])
         assert left is not None and left > 590
         cluster.observer.finish()
 

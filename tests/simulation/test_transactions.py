@@ -18,9 +18,7 @@ from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotOneShard, Unavailable
 from shardkv.protocol.commands import Commit, Part
-from shardkv.protocol.kv import KV_2, KV_3, pack
 from shardkv.routing import SlotRouting
-from shardkv.server.levels import SPEAKS
 from shardkv.statemachine import transactions
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.transactions import Add, Version
@@ -31,6 +29,7 @@ from simulator.nemesis import Nemesis
 from simulator.observer import InvariantBroken
 from simulator.rest import everything_ends
 from simulator.transfers import Heirs, Transfers
+from tests.support.older_nodes import run_as_older
 from tests.support.seeds import some
 
 SETTLED_SECONDS = 2.0 + 20 * RaftConfig().election_seconds_max
@@ -207,10 +206,17 @@ def test_a_history_without_an_order_is_found(
 # What a cluster does with older nodes, and with keys of several groups
 
 
-def told(story: Callable[[SimCluster, Clerk], Awaitable[T]], *, groups: int = 1) -> T:
+def told(
+    story: Callable[[SimCluster, Clerk], Awaitable[T]],
+    *,
+    groups: int = 1,
+    before_join: Callable[[SimCluster], None] = lambda _: None,
+) -> T:
     async def main() -> T:
         cluster = SimCluster(Chance("transactions"), nodes=3, groups=groups)
-        clerk, _ = await cluster.begin()
+        await cluster.start()
+        before_join(cluster)
+        clerk, _ = await cluster.join_all()
         await clerk.put("warm", "")
         result = await story(cluster, clerk)
         cluster.observer.finish()
@@ -221,16 +227,19 @@ def told(story: Callable[[SimCluster, Clerk], Awaitable[T]], *, groups: int = 1)
 
 @pytest.mark.parametrize("leads", [False, True], ids=["a follower", "the leader"])
 def test_an_older_node_holds_transactions_back_until_its_upgrade(leads: bool) -> None:
-    async def story(cluster: SimCluster, clerk: Clerk) -> None:
+    upgrades: dict[str, Callable[[], None]] = {}
+
+    def downgrade(cluster: SimCluster) -> None:
         leader = cluster.leader(ONE)
         assert leader is not None
         old = leader if leads else next(n for n in cluster.nodes.values() if n is not leader)
-        assert old.transport is not None
-        handlers = old.transport._handlers
-        known = {method: handlers.pop(method) for method in (SPEAKS, KV_2)}
+        upgrades[old.name] = run_as_older(old, 1)
+
+    async def story(cluster: SimCluster, clerk: Clerk) -> None:
+        ((old, upgrade),) = upgrades.items()
         loop = asyncio.get_running_loop()
 
-        with pytest.raises(Unavailable, match=f"{old.name} runs an older version"):
+        with pytest.raises(Unavailable, match=f"{old} runs an older version"):
             await clerk.add("visits", timeout=3.0)
         began = loop.time()
         await clerk.put("plain", "1")
@@ -240,12 +249,12 @@ def test_an_older_node_holds_transactions_back_until_its_upgrade(leads: bool) ->
         waiting = asyncio.ensure_future(clerk.add("visits", timeout=10.0))
         await asyncio.sleep(2.0)
         assert not waiting.done()
-        handlers.update(known)
+        upgrade()
         began = loop.time()
         assert await waiting == 1
         assert loop.time() - began < 1.0
 
-    told(story)
+    told(story, before_join=downgrade)
 
 
 def test_a_session_sees_its_transactions_on_any_replica() -> None:
@@ -265,14 +274,14 @@ def test_a_session_sees_its_transactions_on_any_replica() -> None:
 
 def test_a_node_of_the_version_before_holds_back_only_transactions_over_groups() -> None:
     """It knows those within one group. After its upgrade the others work, too."""
+    upgrades: dict[str, Callable[[], None]] = {}
+
+    def downgrade(cluster: SimCluster) -> None:
+        old = next(node for node in cluster.nodes.values() if node is not cluster.leader(ONE))
+        upgrades[old.name] = run_as_older(old, 2)
 
     async def story(cluster: SimCluster, clerk: Clerk) -> None:
-        old = next(node for node in cluster.nodes.values() if node is not cluster.leader(ONE))
-        assert old.transport is not None
-        handlers = old.transport._handlers
-        known = {method: handlers[method] for method in (SPEAKS, KV_3)}
-        del handlers[KV_3]
-        handlers[SPEAKS] = speaks_2
+        ((old, upgrade),) = upgrades.items()
         keys = [b"key %d" % number for number in range(40)]
         routing = SlotRouting(cluster.nshards)
         config = clerk.config
@@ -280,17 +289,17 @@ def test_a_node_of_the_version_before_holds_back_only_transactions_over_groups()
         ours = [key for key in keys if config.owner(routing(key)) == ONE]
         assert len({routing(key) for key in ours}) > 1
 
-        with pytest.raises(NotOneShard, match=f"{old.name} runs an older version"):
+        with pytest.raises(NotOneShard, match=f"{old} runs an older version"):
             await clerk.txn([Version(keys[0], 0)], [Add(key) for key in keys])
         assert (await clerk.txn([], [Add(key) for key in ours])).numbers == (1,) * len(ours)
         assert all(machine.level < 3 for gid in (ONE, TWO) for machine in cluster.machines(gid))
 
-        handlers.update(known)
+        upgrade()
         await asyncio.sleep(2.0)  # the client has taken note of the refusal for so long
         await clerk.batch([Put(key, b"5") for key in keys])
         assert (await clerk.txn([], [Add(key) for key in keys])).numbers == (6,) * len(keys)
 
-    told(story, groups=2)
+    told(story, groups=2, before_join=downgrade)
 
 
 def test_shards_leave_for_a_new_group_although_a_node_is_down() -> None:
@@ -302,7 +311,6 @@ def test_shards_leave_for_a_new_group_although_a_node_is_down() -> None:
         _, admin = cluster.client()
         await admin.leave([three])
         await clerk.txn([], [Add(key) for key in keys])
-        assert all(machine.level < 3 for machine in cluster.machines(three))
         down = next(node for node in cluster.nodes.values() if node is not cluster.leader(three))
         down.crash()
 
@@ -336,7 +344,3 @@ def test_a_disk_that_stands_still_keeps_no_node_from_its_end(
 
     monkeypatch.setattr(Host, "put_up_sign", never)
     run(main())
-
-
-async def speaks_2(_: bytes) -> bytes:
-    return pack((1, 2))

@@ -1,0 +1,35 @@
+"""The cluster's feature level: the newest command format that every node was seen to read.
+
+It is stored in a reserved directory record, as the replication factors are (`copies.py`), so that
+controller replicas of every version can apply the change. `shardkv/server/cluster_level.py` decides
+when it rises.
+"""
+
+from typing import Final
+
+from raft.types import GroupId
+from shardctrler.commands import Adopt
+from shardctrler.copies import NOTE
+from shardctrler.types import RETIRED, Directory, GroupRecord, View
+
+_LEVEL: Final = GroupId(NOTE + 64)
+_LOWEST: Final = 1
+
+
+def cluster_level(directory: Directory) -> int:
+    """Return the recorded level, or the lowest one if none was recorded."""
+    record = directory.groups.get(_LEVEL)
+    return _LOWEST if record is None else record.version
+
+
+def raising(view: View, level: int) -> Adopt:
+    """Return the next command on the way to `level`. Read the view again to see its effect.
+
+    The level must not rise if a node has registered since `view` was read. `Adopt` replaces an
+    existing record only if the directory is unchanged, but it adds a new record in any case. The
+    first command therefore only creates the record, at the lowest level.
+    """
+    config, directory = view
+    record = GroupRecord(RETIRED, level if _LEVEL in directory.groups else _LOWEST, ())
+    groups = {**directory.groups, _LEVEL: record}
+    return Adopt(View(config, Directory(directory.version, groups, directory.nodes)))

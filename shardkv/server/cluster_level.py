@@ -1,0 +1,239 @@
+"""Raise the cluster's feature level once every node reads a newer command format.
+
+The controller records the level (`shardctrler/feature_level.py`), and each group follows it
+(`levels.py`). Because it is recorded, a group can follow while some nodes are down.
+
+Invariant: every node that was registered when level L was recorded had reported that it reads
+format L. The record is written with a compare-and-swap on the directory, so a node either was asked
+or registered afterwards. In the second case, every view that lists the node also carries the level.
+
+The process that bootstraps a cluster records the level before the first configuration, while all
+nodes are known to be up. Nodes leave the level alone until that configuration exists, because an
+older node may not have registered yet. From then on, they raise it after an upgrade.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from random import Random
+from typing import Final
+
+from labrpc.errors import Refused, Unknown, Unreachable
+from labrpc.transport import Address, Transport
+from raft.host.background import end_tasks, keep_up
+from shardctrler.client import ControllerClient
+from shardctrler.errors import ConfigChanged, ShardCtrlerError
+from shardctrler.feature_level import cluster_level, raising
+from shardctrler.types import View
+from shardkv.pacing import Backoff
+from shardkv.protocol.command_codec import NEWEST_FORMAT
+from shardkv.protocol.fields import whole
+from shardkv.protocol.kv import BadFrame, message, pack
+from shardkv.server.config_feed import ConfigFeed
+from shardkv.statemachine.rows import LEVEL_MIN
+
+log = logging.getLogger("shardkv.levels")
+
+SPEAKS: Final = "admin.speaks"
+"""Asks a node for the newest command format that it reads."""
+_newest: Final = message(int, whole("format"))
+ASK_SECONDS: Final = 0.5
+RETRY_SECONDS: Final = 1.0
+"""The pause between two attempts to raise a level that is held back."""
+BOOTSTRAP_SECONDS: Final = 10.0
+"""How long a bootstrap waits for a node that does not report its format."""
+_ATTEMPTS_WITHOUT_CONFLICT: Final = 2
+"""One attempt creates the record and the next one raises it."""
+
+Formats = Mapping[str, int | None]
+"""The newest format that each node reads, or None if the node did not answer."""
+
+
+async def speaks(_: bytes) -> bytes:
+    """Answer `SPEAKS`."""
+    return pack((1, NEWEST_FORMAT))
+
+
+async def formats_of(
+    transport: Transport, nodes: Mapping[str, str], seconds: float = ASK_SECONDS
+) -> Formats:
+    """Ask nodes, given by name and client address, which format they read."""
+    asked = [_format_at(transport, Address(address), seconds) for address in nodes.values()]
+    return dict(zip(nodes, await asyncio.gather(*asked), strict=True))
+
+
+async def _format_at(transport: Transport, address: Address, seconds: float) -> int | None:
+    if not address:
+        return None
+    try:
+        return _newest(await transport.call(address, SPEAKS, b"", timeout=seconds))
+    except Refused as refusal:
+        return LEVEL_MIN if refusal.code == "UNIMPLEMENTED" else None  # 0.1.0 lacks the method
+    except (Unreachable, Unknown, BadFrame):
+        return None
+
+
+def held_back_by(formats: Formats, level: int) -> str:
+    """Describe the nodes that hold back `level` and what to do about them; "" if none does."""
+    return "; ".join(
+        f"{node} is down or unreachable, so its version is unknown: start it, or run "
+        f"`shardkv ctl forget {node}` if it is permanently lost"
+        if found is None
+        else f"{node} runs an older version: upgrade it"
+        for node, found in formats.items()
+        if found is None or found < level
+    )
+
+
+def nodes_in(view: View) -> dict[str, str]:
+    """Return the client address of every node that is registered or is a member of a group."""
+    directory = view.directory
+    nodes = {
+        str(member.node): member.address
+        for record in directory.groups.values()
+        for member in record.members
+    }
+    return nodes | {str(node): found.client for node, found in directory.nodes.items()}
+
+
+async def raise_cluster_level(
+    client: ControllerClient,
+    transport: Transport,
+    unregistered: Mapping[str, str],
+    pause: Callable[[], float] = lambda: 0.0,
+) -> tuple[View, Formats]:
+    """Record the newest format that every node reads, provided that every node answers.
+
+    Args:
+        unregistered: Nodes to ask in addition to those that the controller knows.
+        pause: Returns the seconds to wait after a conflict. A failed compare-and-swap also changes
+            the directory, so concurrent callers need random pauses to let one of them succeed.
+
+    Returns:
+        The resulting view, and the answers that keep its level below `NEWEST_FORMAT`, if any do.
+
+    Raises:
+        ShardCtrlerError: The controller is unavailable.
+    """
+    attempts = 0
+    while True:
+        if attempts > _ATTEMPTS_WITHOUT_CONFLICT:
+            await asyncio.sleep(pause())
+        attempts += 1
+        view = await client.newest()
+        recorded = cluster_level(view.directory)
+        if recorded >= NEWEST_FORMAT:
+            return view, {}
+        formats = await formats_of(transport, {**unregistered, **nodes_in(view)})
+        common = min([found or LEVEL_MIN for found in formats.values()], default=LEVEL_MIN)
+        level = min(common, NEWEST_FORMAT)
+        if level <= recorded:
+            return view, formats
+        try:
+            await client.change(raising(view, level))
+        except ConfigChanged as changed:
+            log.debug("retrying the feature level after a configuration change: %s", changed)
+
+
+async def record_first_level(
+    client: ControllerClient, transport: Transport, nodes: Mapping[str, str]
+) -> None:
+    """Record the level of a new cluster with these nodes, before its first configuration.
+
+    Raises:
+        ShardCtrlerError: The controller is unavailable.
+    """
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + BOOTSTRAP_SECONDS
+    while True:
+        _, formats = await raise_cluster_level(client, transport, nodes)
+        if None not in formats.values() or loop.time() >= deadline:
+            return  # the nodes report and retry whatever is still held back
+        await asyncio.sleep(ASK_SECONDS)
+
+
+class ClusterLevel:
+    """One node's knowledge of the cluster's level, and its task that raises the level.
+
+    Args:
+        leads: Whether this node leads any group. Other nodes leave the polling to those that do.
+    """
+
+    def __init__(
+        self,
+        client: ControllerClient,
+        transport: Transport,
+        feed: ConfigFeed,
+        leads: Callable[[], bool],
+        rng: Random,
+    ) -> None:
+        self.transport = transport
+        self.feed = feed
+        self._client = client
+        self._leads = leads
+        self._rng = rng
+        self._one_attempt = asyncio.Lock()
+        self._read: View | None = None  # by the last attempt; it may be ahead of the feed
+        self._formats: Formats = {}
+        self._logged = ""
+        self._closed = False
+        self._task: asyncio.Task[None] | None = None
+
+    @property
+    def view(self) -> View | None:
+        """The view with the newest directory that this node has seen."""
+        views = [view for view in (self.feed.view, self._read) if view is not None]
+        return max(views, key=lambda view: view.directory.version, default=None)
+
+    @property
+    def level(self) -> int:
+        """The recorded level, limited to what this node reads."""
+        view = self.view
+        return LEVEL_MIN if view is None else min(cluster_level(view.directory), NEWEST_FORMAT)
+
+    def start(self) -> None:
+        """Raise the level in the background until it is `NEWEST_FORMAT`."""
+        self.feed.listen(self._start_if_behind)
+        self._start_if_behind()
+
+    async def close(self) -> None:
+        self._closed = True
+        await end_tasks(self._task)
+
+    async def reach(self, level: int) -> str:
+        """Try once to raise the cluster's level. Return why it is below `level`, or ""."""
+        try:
+            async with self._one_attempt:
+                self._read, self._formats = await raise_cluster_level(
+                    self._client, self.transport, {}, Backoff(self._rng).next
+                )
+        except ShardCtrlerError as error:
+            return f"the controller, which records the feature level, is unavailable: {error}"
+        if self.level >= level:
+            return ""
+        return held_back_by(self._formats, level) or "no node has registered yet; retry"
+
+    def _start_if_behind(self) -> None:
+        idle = not self._closed and (self._task is None or self._task.done())
+        if idle and self.feed.number > 0 and self.level < NEWEST_FORMAT:
+            self._task = keep_up(self._run, "the cluster's feature level does not rise")
+
+    async def _run(self) -> None:
+        while self.level < NEWEST_FORMAT:
+            if self._leads() and not await self._is_still_held_back():
+                trouble = await self.reach(NEWEST_FORMAT)
+                if not trouble:
+                    return
+                if trouble != self._logged:
+                    self._logged = trouble
+                    log.info("the cluster stays at feature level %d: %s", self.level, trouble)
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def _is_still_held_back(self) -> bool:
+        """Poll one node that held the level back, so that a long upgrade costs few calls."""
+        view = self.view
+        nodes = {} if view is None else nodes_in(view)
+        for node, found in self._formats.items():
+            if node in nodes and (found or LEVEL_MIN) <= self.level:
+                return (await formats_of(self.transport, {node: nodes[node]}))[node] == found
+        return False

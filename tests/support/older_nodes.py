@@ -1,0 +1,23 @@
+"""Make simulated nodes answer as an older version does."""
+
+from collections.abc import Callable
+
+from shardkv.protocol.kv import pack
+from shardkv.server.cluster_level import SPEAKS
+from shardkv.server.service import LEVELS
+from simulator.node import SimNode
+
+
+def run_as_older(node: SimNode, newest: int) -> Callable[[], None]:
+    """Let a running node read no format above `newest`. Return the function that upgrades it."""
+    assert node.transport is not None
+    handlers = node.transport._handlers
+    lacking = [SPEAKS, *[method for method, level in LEVELS.items() if level > newest]]
+    removed = {method: handlers.pop(method) for method in lacking}
+
+    async def speaks(_: bytes) -> bytes:
+        return pack((1, newest))
+
+    if newest > 1:
+        handlers[SPEAKS] = speaks
+    return lambda: handlers.update(removed)
