@@ -4,6 +4,7 @@ Each handler reads the request, asks the clerk once, and answers what became of 
 wrong with the request itself is found before the clerk is asked.
 """
 
+import json
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final, Protocol, TypeVar
@@ -44,6 +45,7 @@ from shardkv.http.replies import (
 from shardkv.http.requests import (
     JSON,
     OCTETS,
+    SETS_TTL,
     Asked,
     header,
     how_of,
@@ -66,6 +68,10 @@ T = TypeVar("T")
 
 SESSION: Final = b"shardkv-session"
 """`new`, or an earlier answer's token: reads show at least what the session has seen."""
+
+_FORM: Final = "application/x-www-form-urlencoded"
+_DEFAULT_TYPES: Final = (_FORM, "text/plain", "")
+"""What `curl -d`, `fetch` and `curl -T` send when the user chooses no media type."""
 
 
 class Another(Protocol):
@@ -255,10 +261,11 @@ def _wait_of(
 
 def _wants_life(query: Mapping[str, bytes], session: ReadSession | None) -> bool:
     """Whether a read is to tell how long the key still lives. Raises Bad."""
-    if "ttl" not in query:
+    asked = query.get("ttl", b"false").lower()
+    if asked == b"false":
         return False
-    if query["ttl"] != b"true":
-        raise Bad("ttl must be `true`, or left out")
+    if asked != b"true":
+        raise Bad(f"on a read, ttl must be true or false; {SETS_TTL}")
     if session is not None or not {"consistency", "max_age", "wait"}.isdisjoint(query):
         raise Bad("with ttl the leader answers at once: no session, consistency or wait")
     return True
@@ -288,7 +295,8 @@ def _write_of(asked: Asked, *more: str) -> tuple[bytes, float, Condition, bool]:
     """
     key = key_of(asked.rest)
     query = query_of(asked.query, "timeout", *more)
-    is_one = "consistency" in query and may_be_kept(text_of(query["consistency"], "consistency"))
+    level = query.get("consistency")
+    is_one = level is not None and may_be_kept(text_of(level.lower(), "consistency"))
     return key, timeout_of(query), condition_of(asked.headers), is_one
 
 
@@ -346,13 +354,48 @@ async def _on_terms(
 
 
 async def value_of(asked: Asked) -> tuple[bytes, str]:
-    """The value that a write brings, and the media type that it came as."""
+    """Return the value in the body of a write, and its form: `JSON` or `OCTETS`.
+
+    Raises:
+        Problem: 415, if the media type does not say how to read the body.
+    """
     kind = media_type(asked.headers)
     if kind == OCTETS:
         return await asked.body.read(RAW_BODY_BYTES_MAX), kind
     if kind == JSON:
         return put_value(await asked.body.read(JSON_BODY_BYTES_MAX)), kind
-    raise Problem(415, "unsupported-media-type", f"a value comes as {JSON} or {OCTETS}")
+    # Any web page can POST these types to another origin. A PUT needs a CORS preflight, which this
+    # server never grants. So they are accepted for PUT only, in addition to the origin checks.
+    if kind not in _DEFAULT_TYPES or asked.method != "PUT":
+        raise _unsupported("this request does not accept that Content-Type")
+    body = await asked.body.read(RAW_BODY_BYTES_MAX)
+    if not kind and not body:
+        raise _unsupported("the request has neither a body nor a Content-Type")
+    if _is_wrapped(body, kind):
+        raise _unsupported("the body may be the value itself, or a document that contains it")
+    return body, OCTETS
+
+
+def _is_wrapped(body: bytes, kind: str) -> bool:
+    """Return whether the client probably meant only the body's `value` field to be stored."""
+    if kind == _FORM and body.startswith(b"value="):
+        return True
+    if b'"value"' not in body:
+        return False
+    try:
+        document = json.loads(body)
+    except (ValueError, RecursionError):
+        return False
+    return type(document) is dict and "value" in document and document.keys() <= {"value", "ttl"}
+
+
+def _unsupported(reason: str) -> Problem:
+    return Problem(
+        415,
+        "unsupported-media-type",
+        f"{reason}. Send the value itself with -H 'Content-Type: {OCTETS}' --data-binary VALUE, "
+        f"""or send {{"value": "TEXT"}} with -H 'Content-Type: {JSON}'""",
+    )
 
 
 def _write_form(headers: Headers, sent: str) -> str:

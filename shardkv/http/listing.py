@@ -147,7 +147,7 @@ def _line(document: dict[str, Any]) -> bytes:
 
 def truth(query: Mapping[str, bytes], name: str) -> bool:
     """A query parameter that is a flag; false where it is absent."""
-    raw = query.get(name, b"false")
+    raw = query.get(name, b"false").lower()
     if raw not in {b"true", b"false"}:
         raise Bad(f"{name} must be true or false")
     return raw == b"true"

@@ -43,6 +43,24 @@ _WHOLE: Final = re.compile(r"0|[1-9][0-9]{0,18}", re.ASCII)
 
 Headers = Iterable[tuple[bytes, bytes]]
 
+SETS_TTL: Final = (
+    "to write a value with a TTL, send a header such as `Shardkv-Ttl: 60` (seconds); to change a "
+    'TTL, PUT {"ttl": 60} to /ttl/KEY; /add, /batch and /txn take the JSON field "ttl"'
+)
+_SENT_ELSEWHERE: Final = {
+    **dict.fromkeys(("ttl", "ex", "expire", "expires"), SETS_TTL),
+    **dict.fromkeys(
+        ("if_version", "version", "cas"),
+        'to make a write to /kv/KEY conditional, send a header such as `If-Match: "3"`',
+    ),
+    **dict.fromkeys(
+        ("once", "request_id", "idempotency_key"),
+        "to make a write to /kv/KEY idempotent, send the header `Idempotency-Key: NAME`",
+    ),
+    "value": "send the value as the request body",
+}
+"""Hints for query parameters and JSON fields that this API takes in another form."""
+
 
 class How(NamedTuple):
     """How a read is to be done."""
@@ -101,7 +119,8 @@ def query_of(raw: bytes, *known: str) -> dict[str, bytes]:
         name = percent_decoded(left, "the query").decode("utf-8", "replace")
         if name not in known:
             names = ", ".join(known) or "nothing"
-            raise Bad(f"unknown query parameter {quoted(name)}; here it may be: {names}")
+            hint = _SENT_ELSEWHERE.get(name, f"here it may be: {names}")
+            raise Bad(f"unknown query parameter {quoted(name)}; {hint}")
         if name in found:
             raise Bad(f"query parameter {quoted(name)} is given twice")
         found[name] = percent_decoded(right, f"query parameter {name}")
@@ -142,7 +161,7 @@ def how_of(query: Mapping[str, bytes]) -> How:
     timeout = timeout_of(query)
     age = query.get("max_age")
     max_age = None if age is None else seconds_in(age, "max_age")
-    name = text_of(query.get("consistency", b"linearizable"), "consistency")
+    name = text_of(query.get("consistency", b"linearizable").lower(), "consistency")
     try:
         chosen = reading(name, max_age)
     except InvalidArgument as error:
@@ -241,7 +260,8 @@ def _range(part: str) -> tuple[str, float]:
 def expect_json(headers: Headers) -> None:
     """Raises Problem if the body is of another type."""
     if media_type(headers) != JSON:
-        raise Problem(415, "unsupported-media-type", f"the body must be {JSON}")
+        words = f"the body must be JSON and declared as such: curl -H 'Content-Type: {JSON}'"
+        raise Problem(415, "unsupported-media-type", words)
 
 
 def json_of(
@@ -275,7 +295,7 @@ def json_of(
         place = f": {error}" if isinstance(error, json.JSONDecodeError) else ""
         raise Bad(f"the body is no JSON{place}") from None
     if type(document) is not dict:
-        raise Bad("the JSON body must be an object")
+        raise Bad("the JSON body must be an object" + (needed and f' with the field "{needed}"'))
     given = json_fields(document, fields)
     if needed and needed not in given:
         raise Bad(f'the JSON body must have the field "{needed}"')
@@ -289,7 +309,10 @@ def json_fields(
     for name in document:
         if name not in fields:
             known = ", ".join(fields)
-            raise Bad(f"unknown field {quoted(name)} in the JSON body; it may have: {known}")
+            hint = f"it may have: {known}"
+            if known == "value" and name in _SENT_ELSEWHERE:  # the body of a single write
+                hint = _SENT_ELSEWHERE[name]
+            raise Bad(f"unknown field {quoted(name)} in the JSON body; {hint}")
     return {name: fields[name](value, name) for name, value in document.items()}
 
 
@@ -320,7 +343,11 @@ def json_flag(value: object, what: str) -> bool:
 
 def put_value(body: bytes) -> bytes:
     """The value in a body such as `{"value": "hello"}`."""
-    value: str = json_of(body, {"value": json_text}, "value")["value"]
+    try:
+        value: str = json_of(body, {"value": json_text}, "value")["value"]
+    except Bad as error:
+        hint = f"To store the body itself, send it as {OCTETS}"
+        raise Bad(f"{error.detail}. {hint}") from None
     return value.encode()
 
 

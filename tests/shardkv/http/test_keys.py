@@ -218,8 +218,8 @@ BAD = {
     "another form of number": ("GET", "/kv/a?timeout=1e3", {}, b"", 400),
     "an unknown parameter": ("GET", "/kv/a?x=1", {}, b"", 400),
     "one twice": ("GET", "/kv/a?timeout=1&timeout=2", {}, b"", 400),
-    "no content type": ("PUT", "/kv/a", {}, b"x", 415),
-    "another one": ("PUT", "/kv/a", {"content-type": "text/plain"}, b"x", 415),
+    "no content type": ("POST", "/append/a", {}, b"x", 415),
+    "another one": ("PUT", "/kv/a", {"content-type": "image/png"}, b"x", 415),
     "compressed": ("PUT", "/kv/a", OCTETS | {"content-encoding": "gzip"}, b"x", 415),
     "another charset": (
         "PUT",

@@ -1,0 +1,73 @@
+"""The requests that people try first either work or get an error that names the right form."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.http import World, with_world
+
+FORM = {"content-type": "application/x-www-form-urlencoded"}
+TEXT = {"content-type": "text/plain;charset=UTF-8"}
+JSON = {"content-type": "application/json"}
+OCTETS = {"content-type": "application/octet-stream"}
+
+
+@pytest.mark.parametrize("headers", [FORM, TEXT, {}])
+def test_put_stores_a_plain_body_unchanged(tmp_path: Path, headers: dict[str, str]) -> None:
+    async def story(world: World) -> None:
+        for body in (b"hello", b"a=1&b=x+y%20", b'{"name": "Ada"}', b'{"value": 1, "b": 2}'):
+            assert (await world.http.ask("PUT", "/kv/a", body, headers)).status == 204
+            assert (await world.http.get("/kv/a")).json()["value"] == body.decode()
+
+    with_world(tmp_path, story)
+
+
+def test_a_refused_request_names_the_form_that_works(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        multipart = {"content-type": "multipart/form-data; boundary=x"}
+        for method, target, body, headers, status, named in (
+            ("PUT", "/kv/a", b'{"value": "x"}', FORM, 415, "Content-Type: application/json"),
+            ("PUT", "/kv/a", b"value=x", FORM, 415, "Content-Type: application/octet-stream"),
+            ("PUT", "/kv/a", b"--x", multipart, 415, "--data-binary"),
+            ("PUT", "/kv/a", b"", {}, 415, "Content-Type: application/octet-stream"),
+            ("PUT", "/kv/a", b'{"name": "Ada"}', JSON, 400, "application/octet-stream"),
+            ("PUT", "/kv/a", b'{"value": "x", "ttl": 5}', JSON, 400, "Shardkv-Ttl"),
+            ("PUT", "/kv/a?ttl=5", b"x", FORM, 400, "Shardkv-Ttl"),
+            ("PUT", "/kv/a?if_version=1", b"x", FORM, 400, "If-Match"),
+            ("PUT", "/kv/a?once=job", b"x", FORM, 400, "Idempotency-Key"),
+            ("POST", "/append/a?ttl=5", b"x", OCTETS, 400, "Shardkv-Ttl"),
+            ("POST", "/set?key=a&value=x&ttl=5", b"", {}, 400, "Shardkv-Ttl"),
+            ("GET", "/kv/a?ttl=5", b"", {}, 400, "Shardkv-Ttl"),
+            ("PUT", "/ttl/a?ttl=5", b"", {}, 400, '{"ttl": 60}'),
+            ("PUT", "/ttl/a", b"5", JSON, 400, '"ttl"'),
+            ("POST", "/add", b'{"key": "a"}', FORM, 415, "-H 'Content-Type: application/json'"),
+        ):
+            answer = await world.http.ask(method, target, body, headers)
+            assert answer.status == status and named in answer.json()["detail"], (target, answer)
+        assert (await world.http.get("/kv/a")).status == 404
+
+    with_world(tmp_path, story)
+
+
+def test_what_an_html_form_can_send_writes_nothing(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        foreign = {"origin": "http://other.example", "sec-fetch-site": "cross-site"}
+        for headers in (FORM, TEXT, {}):
+            assert (await world.http.ask("POST", "/append/a", b"x", headers)).status == 415
+            assert (await world.http.ask("POST", "/kv/a", b"x", headers)).status == 405
+            assert (await world.http.ask("PUT", "/kv/a", b"x", headers | foreign)).status == 403
+        assert (await world.http.get("/kv/a")).status == 404
+
+    with_world(tmp_path, story)
+
+
+def test_booleans_and_consistency_ignore_case(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        http = world.http
+        assert (await http.put("/kv/a?consistency=QUORUM", "x")).status == 200
+        assert (await http.get("/kv/a?consistency=Spread")).json()["value"] == "x"
+        assert (await http.get("/kv?values=True")).json()["keys"][0]["value"] == "x"
+        assert "ttl" in (await http.get("/kv/a?ttl=True")).json()
+        assert "ttl" not in (await http.get("/kv/a?ttl=False")).json()
+
+    with_world(tmp_path, story)
