@@ -64,6 +64,7 @@ DEV_DATA ?= data
 DEV := $(VENV)/dev-cluster
 dev-cluster: $(STAMP)  ## a cluster of 3 processes in the background, kept in ./data
 	@! kill -0 $$(cat $(DEV).pid 2>/dev/null) 2>/dev/null || { echo 'it runs already; make stop-cluster' >&2; exit 1; }
+	@test ! -e $(DEV_DATA)/node.yaml || { echo '$(DEV_DATA) holds a single node, such as `shardkv server` creates. Move it away, or run: make dev-cluster DEV_DATA=$(DEV_DATA)-cluster' >&2; exit 1; }
 	@echo 'starting nodes in ./$(DEV_DATA) ...'
 	@$(BIN)/shardkv up --data $(DEV_DATA) > $(DEV).log 2>&1 & up=$$!; echo $$up > $(DEV).pid; \
 	until grep -q '^ready' $(DEV).log; do \

@@ -7,6 +7,7 @@ down first, then each node is made, and the file of the cluster comes last.
 import errno
 import fcntl
 import secrets
+import shlex
 import socket
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
@@ -219,8 +220,9 @@ def check_vacant(directory: Path) -> None:
     """
     if node_directory.exists(directory):
         raise DataUnusable(
-            f"{directory}: holds one node, which `shardkv node --data {directory}` runs; `up` "
-            "runs a whole cluster, in a directory of its own"
+            f"{directory}: holds one node, but a cluster needs a directory of its own. Start the "
+            "cluster with `shardkv up --data NEW_DIRECTORY`, or run that node with "
+            f"`shardkv node --data {shlex.quote(str(directory))}`"
         )
     foreign = sorted(p.name for p in directory.iterdir() if p.name not in (LOCK, f"{FOUNDING}.new"))
     if foreign:
@@ -254,7 +256,7 @@ def _as_set(place: NodePlace) -> NodePlace:
         texts = {key: str(given[key].text) for key in ("client", "peer", "http") if key in given}
         return replace(
             place,
-            **{key: values.address(text) for key, text in texts.items() if text != values.OFF},
+            **{key: values.address(text) for key, text in texts.items() if not values.is_off(text)},
         )
     except (ConfigError, ValueError):
         return place

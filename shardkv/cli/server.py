@@ -10,10 +10,11 @@ from typing import Final
 
 import click
 
+from raft.errors import DataUnusable
 from shardkv.admin.founding import REPLICAS_DEFAULT, REPLICAS_MAX
 from shardkv.cli.options import ports_chosen
 from shardkv.cli.request import Place, Whole, parse_endpoints, short
-from shardkv.datadir import node_directory, room
+from shardkv.datadir import cluster_file, node_directory, room
 from shardkv.process.standard_streams import never_wait
 from shardkv.settings import sources, values
 from shardkv.settings.table import ConfigError
@@ -117,11 +118,16 @@ def server(
             "--seed-nodes"
         )
     room.check(data_dir, new=not node_directory.exists(data_dir))
+    if (data_dir / cluster_file.NAME).exists() and not node_directory.exists(data_dir):
+        raise DataUnusable(
+            f"{data_dir}: holds a cluster that `shardkv up` created. Give this node a directory of "
+            "its own with --data-dir=NEW_DIRECTORY"
+        )
 
     from shardkv.process.auto import Founding, run  # it takes a moment: mistakes are told first
 
     never_wait()
-    at = "" if place["http"] == values.OFF else f", page http://{place['http']}/"
+    at = "" if values.is_off(place["http"]) else f", page http://{place['http']}/"
     for line in (f"clients at {address}{at}, data and log in {short(str(data_dir))}", *notes):
         click.echo(f"{node_id}: {line}", err=True)
     flags = {"node": node_id, "seeds": ",".join(seeds), **place}

@@ -156,7 +156,10 @@ def create(
         if exists(directory):
             raise DataUnusable(f"{directory}: a node is there already; nothing was changed")
         if directory.exists() and any(directory.iterdir()):
-            raise DataUnusable(f"{directory}: not empty, and no node; nothing was changed")
+            raise DataUnusable(
+                f"{directory}: not empty, and no node; nothing was changed. Use a new or empty "
+                "directory"
+            )
         aside = directory.with_name(f".{directory.name}{MAKING}")  # by a name that is only ours
         if aside.exists():  # an earlier attempt died
             shutil.rmtree(aside)
