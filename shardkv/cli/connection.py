@@ -31,7 +31,7 @@ from shardkv.protocol import admin
 from shardkv.protocol.admin import LOAD, NodeLoad, NodeStatus
 from shardkv.settings import sources
 from shardkv.settings.tls import TlsFiles
-from shardkv.settings.values import OFF, ConfigError
+from shardkv.settings.values import OFF, ConfigError, is_off
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +111,7 @@ def _secret_instead(login: Login, found: Found) -> bytes:
     Raises ConfigError.
     """
     file = sources.environment().get(sources.variable("node_secret_file"), OFF)
-    if file == OFF or login.kept is None or login.kept(found.cluster).exists():
+    if is_off(file) or login.kept is None or login.kept(found.cluster).exists():
         return b""
     return node_secret.read(Path(), Path(file))
 

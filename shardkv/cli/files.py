@@ -61,6 +61,12 @@ COMMANDS: Final = {
     "files",
     cls=Commands,
     table=COMMANDS,
+    meant={
+        **dict.fromkeys(("delete", "del", "remove"), "rm"),
+        **dict.fromkeys(("cat", "download"), "get"),
+        "list": "ls",
+        "upload": "put",
+    },
     epilog="""\b
 Examples:
   shardkv files put a.mp4 video/

@@ -84,7 +84,8 @@ class Ttl(LifeSeconds):
     ) -> Any:
         from shardkv.types import KEEP
 
-        return KEEP if value in (KEEP, KEEP.value) else super().convert(value, param, ctx)
+        is_keep = value is KEEP or str(value).lower() == KEEP.value
+        return KEEP if is_keep else super().convert(value, param, ctx)
 
 
 ttl_option = single_option(
@@ -239,7 +240,7 @@ def get(
     if shows_all:
         if shows_life or how["consistency"] != "linearizable":
             raise click.UsageError("--all asks the leader: it takes no --consistency, and no --ttl")
-        _print_all(request, name, f"{'--escaped ' * escaped}{shlex.quote(key)}")
+        _print_all(request, name, _as_typed(key, escaped))
         return
 
     async def work() -> Row | Living:
@@ -269,7 +270,7 @@ def get(
         click.echo("\n".join(made_by))
     else:  # it could leave the terminal unusable
         size = f"{len(row.value)} bytes that are no text"
-        click.echo(f"shardkv get: {size}: `shardkv get {shlex.quote(key)} > FILE`", err=True)
+        click.echo(f"shardkv get: {size}: `shardkv get {_as_typed(key, escaped)} > FILE`", err=True)
     sys.stdout.buffer.flush()
 
 
@@ -294,9 +295,14 @@ def _print_all(request: Request, name: bytes, typed: str) -> None:
         _print(row, as_json=False)
     if found.copies:
         sys.stdout.flush()
-        click.echo(
-            f"make one of them with: shardkv merge {typed} VALUE --seen {found.seen}", err=True
-        )
+        seen = f"--seen {found.seen}"
+        words = f"{seen} {typed} VALUE" if name.startswith(b"-") else f"{typed} VALUE {seen}"
+        click.echo(f"make one of them with: shardkv merge {words}", err=True)
+
+
+def _as_typed(key: str, escaped: bool) -> str:
+    """Return the words that name the same key in a suggested command."""
+    return "--escaped " * escaped + "-- " * key.startswith("-") + shlex.quote(key)
 
 
 def _is_text(value: bytes) -> bool:

@@ -105,9 +105,14 @@ class RunsCommand(click.Command):
             click.echo(f"{ctx.command_path}: took {', '.join(taken)} itself; {_BEHIND}", err=True)
         return rest
 
+    @property
+    def own_arguments(self) -> int:
+        """The number of arguments that precede the other program's command line."""
+        return sum(isinstance(one, click.Argument) and one.nargs == 1 for one in self.params)
+
     def _taken(self, args: list[str]) -> list[str]:
         """Options that stand behind the first word of the other command line."""
-        own = sum(isinstance(one, click.Argument) and one.nargs == 1 for one in self.params)
+        own = self.own_arguments
         options = {name: one for one in self.params for name in one.opts if name.startswith("-")}
         words, taken = 0, []
         waiting = iter(args)
@@ -178,7 +183,7 @@ def reads(command: Callable[..., Any]) -> Callable[..., Any]:
 
     @click.option(
         "--consistency",
-        type=click.Choice((*OWN, *REPLICAS)),
+        type=click.Choice((*OWN, *REPLICAS), case_sensitive=False),
         default=OWN[0],
         show_default=True,
         help=READS_HELP,
@@ -200,15 +205,14 @@ def reads(command: Callable[..., Any]) -> Callable[..., Any]:
     return reading
 
 
-keeps_option: Final = click.option(
-    "--consistency", type=click.Choice(tuple(REPLICAS)), help=KEEPS_HELP
-)
+_OF_A_WRITE: Final = click.Choice(tuple(REPLICAS), case_sensitive=False)
+keeps_option: Final = click.option("--consistency", type=_OF_A_WRITE, help=KEEPS_HELP)
 
 
 def writes(command: Callable[..., Any]) -> Callable[..., Any]:
     """Give a command that writes `--consistency`, which is accepted and ignored."""
 
-    @click.option("--consistency", type=click.Choice(tuple(REPLICAS)), help=WRITES_HELP)
+    @click.option("--consistency", type=_OF_A_WRITE, help=WRITES_HELP)
     @wraps(command)
     def writing(*args: Any, consistency: str | None, **kwargs: Any) -> Any:
         return command(*args, **kwargs)

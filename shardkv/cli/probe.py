@@ -27,7 +27,7 @@ Examples:
   HEALTHCHECK CMD ["shardkv", "probe", "ready"]       # in a Dockerfile
 """
 )
-@click.argument("what", type=click.Choice(tuple(PATHS)))
+@click.argument("what", type=click.Choice(tuple(PATHS), case_sensitive=False))
 @click.option("--http", metavar="HOST:PORT", help="Whom to ask. [default: see above]")
 @click.option("--timeout", type=Seconds(), default=PROBE_SECONDS, show_default=True)
 def probe(what: str, http: str | None, timeout: float) -> None:
@@ -38,7 +38,7 @@ def probe(what: str, http: str | None, timeout: float) -> None:
     """
     environment = sources.environment()
     address = _address(http)
-    tls = environment.get(variable("tls_cert"), values.OFF) != values.OFF
+    tls = not values.is_off(environment.get(variable("tls_cert"), values.OFF))
     try:
         status, body = _ask(address, PATHS[what], timeout, tls=tls)
     except (OSError, HTTPException) as error:
@@ -55,7 +55,7 @@ def _address(given: str | None) -> str:
     text = given if given is not None else environment.get(variable("http"))
     client = environment.get(variable("client"))
     listen = environment.get(variable("listen_host"), values.OFF)
-    if text == values.OFF:
+    if text is not None and values.is_off(text):
         raise ConfigError(f"{variable('http')} is off, and probes are answered over HTTP alone")
     try:
         if text is None and client is not None:
@@ -64,7 +64,7 @@ def _address(given: str | None) -> str:
         address = values.address(text if text is not None else "127.0.0.1:7402")
     except ValueError as error:
         raise ConfigError(f"--http or {variable('http')}: {error}") from error
-    if given is None and listen != values.OFF:
+    if given is None and not values.is_off(listen):
         here = "127.0.0.1" if listen in EVERYWHERE else listen
         address = f"[{here}]" if ":" in here else here
         address += f":{(text or ':7402').rpartition(':')[2]}"

@@ -50,7 +50,8 @@ _FATE: Final = ("refused", "stays")
     meant={
         **dict.fromkeys(("create", "new"), "add"),
         **dict.fromkeys(("delete", "del", "rm"), "remove"),
-        **dict.fromkeys(("grant", "revoke"), "set"),
+        **dict.fromkeys(("grant", "revoke"), "'set', which replaces the user's permissions"),
+        "passwd": "password",
         **dict.fromkeys(("ls", "get", "show"), "list"),
     },
     epilog="""\b

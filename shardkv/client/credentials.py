@@ -38,7 +38,7 @@ from shardkv.errors import InvalidArgument, NotLoggedIn
 from shardkv.pem import has_token
 from shardkv.protocol.admin import BadAdmin
 from shardkv.settings import secret_files
-from shardkv.settings.values import ConfigError, host_of, is_loopback
+from shardkv.settings.values import ConfigError, boolean, host_of, is_loopback
 
 log = logging.getLogger("shardkv.access")
 TOKEN_FILE: Final = "SHARDKV_TOKEN_FILE"  # noqa: S105 - names of variables
@@ -322,7 +322,7 @@ def without_logins(environment: Mapping[str, str]) -> dict[str, str]:
 
 def may_be_seen(environment: Mapping[str, str]) -> bool:
     """Whether the environment lets a login go in the clear."""
-    return environment.get(CLEAR, "").lower() == "true"
+    return boolean(environment.get(CLEAR, "")) is True
 
 
 def as_kept(environment: Mapping[str, str]) -> Login:

@@ -32,6 +32,8 @@ from shardkv.settings.values import (
     WHOLE,
     WORD,
     Kind,
+    boolean,
+    choice,
     host_of,
     is_loopback,
     path_or_off,
@@ -82,9 +84,7 @@ class Key(NamedTuple):
         value = self.kind.read(text)
         if self.low is not None and self.high is not None and not self.low <= value <= self.high:
             raise ValueError(f"must be from {self.low} to {self.high}{self.spaced_unit}")
-        if self.choices and value not in self.choices:
-            raise ValueError(f"must be one of {', '.join(self.choices)}")
-        return value
+        return choice(value, self.choices) if self.choices else value
 
     @property
     def spaced_unit(self) -> str:
@@ -328,6 +328,12 @@ class NodeConfig:
             warnings.append(
                 f"tls_client_auth is off: whoever reaches the client or HTTP port {PROTECT}"
             )
+        warnings += [
+            f"keep_writes takes key prefixes, so {quoted(prefix)} selects the keys that begin with "
+            "that text. Use * for every key, or remove the setting for none"
+            for prefix in self.keep_writes
+            if len(prefix) > 1 and boolean(prefix) is not None
+        ]
         if self.election_min_ms < 5 * self.heartbeat_ms:
             warnings.append(
                 f"election_min_ms ({self.election_min_ms}) is below the recommended 5 x "

@@ -2,7 +2,7 @@
 
 import difflib
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -15,6 +15,11 @@ HOST_CHARACTERS_MAX: Final = 253
 PREFIX_CHARACTERS_MAX: Final = 256
 OFF: Final = "off"
 EVERY_KEY: Final = "*"
+_BOOLEANS: Final = {
+    **dict.fromkeys(("true", "t", "yes", "y", "on", "1"), True),
+    **dict.fromkeys(("false", "f", "no", "n", "off", "0"), False),
+}
+_SYNONYMS: Final = {OFF: (OFF, "none"), "none": (OFF,), "warn": ("warning",)}
 _WHOLE: Final = re.compile(r"-?(0|[1-9][0-9]*)", re.ASCII)
 _DIGITS_MAX: Final = 19  # as many as 2^63 - 1 has
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,62}", re.ASCII)
@@ -56,7 +61,7 @@ def name(text: str) -> str:
 def location_or_off(text: str) -> str:
     """Where a node is, from general to particular: `eu/zone-a/host-7`; or `off`. Nothing is `off`,
     too: an orchestrator hands in a label that not every machine has."""
-    if not text:
+    if not text or (is_off(text) and text.lower() != "no"):  # `no` is also a country code
         return OFF
     if not _LOCATION.fullmatch(text):
         raise ValueError("must be up to 7 names, the most general first, such as eu/zone-a/host-7")
@@ -103,20 +108,22 @@ def is_loopback(host: str) -> bool:
 
 def address_or_off(text: str) -> str:
     """As `address`; or `off`."""
-    return text if text == OFF else address(text)
+    return OFF if is_off(text) else address(text)
 
 
 def url_or_off(text: str) -> str:
     """`http://HOST:PORT`, https too; or `off`."""
-    if text != OFF and not _URL.fullmatch(text):
+    if is_off(text):
+        return OFF
+    if not _URL.fullmatch(text):
         raise ValueError("must be http://HOST:PORT, https://HOST:PORT, or off")
     return text
 
 
 def host_or_off(text: str) -> str:
     """A host or an address of this machine, IPv6 with or without brackets; or `off`."""
-    if text == OFF:
-        return text
+    if is_off(text):
+        return OFF
     bare = text.removeprefix("[").removesuffix("]")
     if _V6.fullmatch(bare) and ":" in bare:
         return bare
@@ -137,14 +144,34 @@ def path(text: str) -> Path:
 
 def path_or_off(text: str) -> Path | None:
     """As `path`; or `off`."""
-    return None if text == OFF else path(text)
+    return None if is_off(text) else path(text)
+
+
+def boolean(text: str) -> bool | None:
+    """Return the boolean that a text spells in YAML, Go or a shell, or None if it spells none."""
+    return _BOOLEANS.get(text.strip().lower())
 
 
 def truth(text: str) -> bool:
-    """`true` or `false`, nothing else."""
-    if text not in {"true", "false"}:
-        raise ValueError("must be true or false")
-    return text == "true"
+    """Parse a boolean. Raises ValueError."""
+    value = boolean(text)
+    if value is None:
+        raise ValueError("must be true or false (or yes/no, on/off, 1/0)")
+    return value
+
+
+def is_off(text: str) -> bool:
+    """Return whether a text disables a setting. YAML 1.1 tools rewrite `off` as `false`."""
+    return text.strip().lower() in (OFF, "false", "no")
+
+
+def choice(text: str, choices: Sequence[str]) -> str:
+    """Return the choice that a text names, ignoring case. Raises ValueError."""
+    word = text.strip().lower()
+    for spelling in (word, *_SYNONYMS.get(OFF if is_off(word) else word, ())):
+        if spelling in choices:
+            return spelling
+    raise ValueError(f"must be one of {', '.join(choices)}")
 
 
 def key_prefix(text: str) -> str:

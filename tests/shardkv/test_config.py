@@ -72,7 +72,7 @@ def test_a_flag_wins_over_the_environment_that_over_the_file_that_over_the_defau
         pytest.param("heal_suspect_seconds: 31", "must not be above heal_dead_seconds (30)",
                      id="dead before it is suspect"),
         pytest.param("log_level: loud", "must be one of debug, info", id="no such level"),
-        pytest.param("insecure_listen: yes", "must be true or false", id="yes"),
+        pytest.param("insecure_listen: maybe", "must be true or false", id="no boolean"),
         pytest.param("client: 127.0.0.1:7401", "three different addresses", id="peer's port"),
         pytest.param("client: 0.0.0.0:7400", "no TLS", id="public without TLS"),
         pytest.param("peer: 10.0.0.1:7401", "without TLS", id="a public peer port"),
