@@ -97,13 +97,15 @@ def drew(directory: Path) -> bool:
 
 
 def secret_beside(directory: Path, cluster: bytes) -> bytes:
-    """What the nodes of a cluster share, if one of them has its directory beside this one, which
-    need not be there yet; else nothing."""
-    try:
-        others = sorted(directory.absolute().parent.iterdir())
-    except OSError:
-        return b""
-    for other in others:
+    """Return the cluster's node secret from a neighbouring node directory, or nothing.
+
+    For `DIR/kv-1/node`, which need not exist yet, the neighbours are `DIR/kv-1/*` and `DIR/*/node`.
+    The latter must belong to this user: `DIR` may be a place such as `/tmp`, where anyone could
+    plant a secret.
+    """
+    directory = directory.absolute()
+    cousins = (other / directory.name for other in _entries(directory.parent.parent))
+    for other in (*_entries(directory.parent), *filter(_is_ours, cousins)):
         try:
             secret = node_secret.read(other) if exists(other) else b""
             if secret and identity(other).cluster == cluster:
@@ -111,6 +113,20 @@ def secret_beside(directory: Path, cluster: bytes) -> bytes:
         except (DataUnusable, ConfigError):
             continue  # another's, or damaged: it says so itself
     return b""
+
+
+def _entries(directory: Path) -> list[Path]:
+    try:
+        return sorted(directory.iterdir())
+    except OSError:
+        return []
+
+
+def _is_ours(directory: Path) -> bool:
+    try:
+        return all(path.lstat().st_uid == os.geteuid() for path in (directory.parent, directory))
+    except OSError:
+        return False
 
 
 class Newness:
