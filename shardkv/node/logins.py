@@ -56,7 +56,7 @@ class Logins:
         kind, _, rest = authorization[0].strip().partition(b" ")
         match kind.lower():
             case b"bearer":
-                return await self.token(rest.decode("latin-1"))
+                return await self.token(rest.decode(errors="replace"))
             case b"basic":
                 name, secret = _basic(rest.strip())
                 return await self.password(name, secret, address)

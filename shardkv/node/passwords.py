@@ -21,6 +21,7 @@ The throttle maintains these invariants:
 import asyncio
 import hmac
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address, ip_network
 from typing import Final, TypeVar
@@ -91,6 +92,21 @@ class PasswordChecker:
             TooManyLogins: The address sent too many wrong passwords; this one was not checked.
             Overloaded: Too many passwords are waiting to be hashed.
         """
+        *earlier, last = tokens.password_spellings(password)
+        for spelling in earlier:
+            with suppress(NotLoggedIn):
+                if (result := await self._check(name, spelling, salt, address, verify)) is not None:
+                    return result
+        return await self._check(name, last, salt, address, verify)
+
+    async def _check(
+        self,
+        name: str,
+        password: str,
+        salt: bytes,
+        address: str,
+        verify: Callable[[Credential], Awaitable[T]],
+    ) -> T:
         user, network = self._digest(name.encode()), network_of(address)
         source = user, network
         if seconds := self._guesses.wait(source, self._now()):

@@ -49,7 +49,7 @@ def test_a_password_file_with_a_bom_logs_in_whichever_version_stored_it(
             with shardkv.connect(endpoints, user=name, password=WITH_BOM) as kv:
                 kv.put(name, "here")
             assert ("byte order mark" in caplog.text) == is_legacy
-            assert http_status(cluster, name, WITH_BOM[not is_legacy : -2]) == 200
+            assert http_status(cluster, name, WITH_BOM[:-1]) == 200
         with pytest.raises(WrongLogin):
             shardkv.connect(endpoints, user="early", password="\ufeffanother long password")
         assert cluster.cli("login", "early", stdin=PASSWORD.encode()).status == 1

@@ -60,6 +60,17 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.access.tokens.of_password", computed)
 
 
+def test_secrets_from_a_file_with_a_bom_and_crlf_are_accepted() -> None:
+    async def play() -> None:
+        door = Door()
+        assert await door.ask(f"\ufeff{PASSWORD}\r") == "ops"
+        assert await door.ask(f"\ufeff{WRONG}\r") == "WrongLogin"
+        header = f"Bearer \ufeff{RIGHT.token}".encode()
+        assert (await door.logins.who([header], HERE)).name == "ops"
+
+    story(play)
+
+
 def test_a_program_pays_for_its_password_once() -> None:
     async def play() -> None:
         door = Door()
