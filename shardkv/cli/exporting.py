@@ -285,7 +285,10 @@ def read_export(file: BinaryIO) -> Iterator[ExportRow | FilePart]:
         fields = _fields(line, number)
         if "end" in fields:
             if fields.get("rows") != rows or fields.get("digest") != digest.hexdigest():
-                raise BadExport("the file was changed: its rows do not match its last line")
+                raise BadExport(
+                    "the file was changed: its rows do not match the checksum in its last line; "
+                    "import the export unedited, and change keys afterwards"
+                )
             if next(lines, None) is not None:
                 raise BadExport("something follows the last line")
             return
@@ -348,8 +351,8 @@ def _other_format(line: str) -> str:
         return "it is binary"
     if line == "{" or line.startswith("["):
         return "it is a JSON array or indented JSON, but an export has one object on each line"
-    if line.startswith(("#", "//")):
-        return "it begins with a comment, which an export must not have"
+    if line.startswith(("#", "//", "```")):
+        return "it begins with a comment or a Markdown code fence, which an export must not have"
     if not line.startswith("{") and any(separator in line for separator in ",;\t"):
         return "it looks like CSV or TSV, which cannot be imported"
     return ""

@@ -4,6 +4,7 @@ Nothing in a file is turned into objects: a value is text, a list or a mapping, 
 one says what it means. So every error names the file, the line and the key.
 """
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +22,11 @@ from shardkv.text import quoted, shown
 T = TypeVar("T")
 
 FILE_BYTES_MAX: Final = 1024 * 1024
+_ACCIDENTS: Final = (
+    (re.compile(r"\s*```"), "is a Markdown code fence: delete it"),
+    (re.compile(r" *\t\s*[^\s#]"), "is indented with a tab: use spaces"),
+    (re.compile(r"[^#'\"]*\xa0"), "contains a no-break space (U+00A0): replace it with a space"),
+)
 _TEMPLATE: Final = "; is `{{ ... }}` a place in a template that nobody filled in?"
 
 
@@ -142,12 +148,21 @@ def read(file: Path) -> Value:
         if mark is not None and mark.line >= last - 1 and error.context_mark is not None:
             mark = error.context_mark  # something does not end: say where it begins
         line = f" line {min(mark.line + 1, last)}" if mark else ""
-        raise ConfigError(f"{file}{line}: no YAML: {problem}") from error
+        raise ConfigError(f"{file}{line}: no YAML: {problem}{_likely_cause(text)}") from error
     except ReaderError as error:
         line = f" line {text.count(chr(10), 0, error.position) + 1}"
         raise ConfigError(f"{file}{line}: no YAML: {error.reason}") from error
     except YAMLError as error:
         raise ConfigError(f"{file}: no YAML: {quoted(str(error))}") from error
+
+
+def _likely_cause(text: str) -> str:
+    """Return a hint for a syntax error that pasting or an editor caused, or "" if none applies."""
+    for number, line in enumerate(text.splitlines(), 1):
+        for pattern, cause in _ACCIDENTS:
+            if pattern.match(line):
+                return f"; line {number} {cause}"
+    return ""
 
 
 def _decoded(file: Path, data: bytes) -> str:

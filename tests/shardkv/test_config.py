@@ -134,6 +134,18 @@ def test_a_file_that_notepad_saved(tmp_path: Path) -> None:
         assert load(file=file).config.node == "n1", encoding
 
 
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("```yaml\nnode: n1\n```\n", "line 1 is a Markdown code fence"),
+        ("node: n1\nseeds:\n\t- a:1\n", "line 3 is indented with a tab"),
+        ("node:\xa0n1\nheal: false\n", "line 1 contains a no-break space"),
+    ],
+)
+def test_a_syntax_error_from_pasting_names_its_cause(tmp_path: Path, text: str, cause: str) -> None:
+    assert cause in refused(tmp_path, text)
+
+
 def test_a_wrong_flag_and_a_wrong_variable_are_named_as_they_were_given() -> None:
     with pytest.raises(ConfigError, match=r"^--heartbeat-ms: 'x' must be a whole number"):
         load(flags={"node": "n1", "heartbeat_ms": "x"})
