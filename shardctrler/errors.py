@@ -9,6 +9,7 @@ ShardCtrlerError
 ├── NoSuchConfig        the history is not that long yet
 ├── SessionRefused      the controller will not take this request of this session
 ├── Unavailable         nobody could take the request in time: it certainly was not done
+│   └── Rejected        the nodes belong to another cluster, or speak another protocol version
 └── OutcomeUnknown      it was sent, and whether it was done cannot be known
 """
 
@@ -73,6 +74,12 @@ class Unavailable(ShardCtrlerError):
     """Nobody could take the request in time. It was certainly not done."""
 
     retriable = True
+
+
+class Rejected(Unavailable):
+    """The nodes keep rejecting this client's handshake. The request was not done."""
+
+    retriable = False
 
 
 class OutcomeUnknown(ShardCtrlerError):

@@ -26,6 +26,7 @@ ShardKVError
 ├── DiskFull               the disks of the shard's group are below their watermark, the leader's or
 │                          most voters': nothing was written; free some space, or add a node
 ├── Unavailable            nobody could take the request in time: it certainly was not done
+│   ├── IncompatibleCluster  another cluster runs at these addresses now: connect again
 │   └── Unfinished         the nodes answer, and what an operator waits for is not so yet
 ├── TooStale               no replica's state is known to be as new as a stale read asks for
 ├── OutcomeUnknown         it was sent, and whether it was done cannot be known
@@ -368,6 +369,21 @@ def nobody_answers(troubles: Mapping[str, str]) -> Unavailable:
     error = Unavailable(f"no node answers: {reasons}")
     error.silent = dict(troubles)
     return error
+
+
+class IncompatibleCluster(Unavailable):
+    """The nodes have another cluster ID or protocol version than when this client connected.
+
+    A restore from a backup creates a new cluster ID. Retrying with the same client cannot help.
+    """
+
+    retriable = False
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(
+            f"the cluster was replaced, restored or upgraded since this client connected ({reason})"
+            "; open a new connection"
+        )
 
 
 class Unfinished(Unavailable):

@@ -9,9 +9,12 @@ What holds, and why:
   key then differs from what the watch knows, and is told.
 - **No key goes back.** A key has one read at a time, and what a watch tells only drops a value.
 - **Its own writes are seen.** A write drops the value, and spoils the read that is under way.
+- **An error is not remembered.** When the watch fails, the cache drops all values. The next read
+  starts a new watch, and raises the error only if it still applies.
 """
 
 import asyncio
+import logging
 from collections import OrderedDict
 from collections.abc import Generator
 from contextlib import suppress
@@ -28,6 +31,8 @@ from shardkv.types import Keep, Row, Version
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
+
+log = logging.getLogger("shardkv.cache")
 
 Default = TypeVar("Default")
 
@@ -76,7 +81,9 @@ class Cache:
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
         self._reads: dict[bytes, _Read] = {}
         self._following: asyncio.Task[None] | None = None
-        self._end: ShardKVError | None = None
+        self._starting = asyncio.Lock()
+        self._is_live = False  # Whether the watch has started and has not ended.
+        self._is_closed = False
         self.hits = self.misses = 0
 
     async def get(
@@ -92,6 +99,7 @@ class Cache:
         Raises:
             InvalidArgument: The key does not begin with the prefix.
             Closed: The cache has ended.
+            NotAllowed: The user may not watch the prefix at the moment.
             And what `kv.get` raises.
         """
         name = self.name_of(key)
@@ -125,20 +133,31 @@ class Cache:
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> "Cache":
-        await self._watch
-        if self._following is None:
-            self._following = asyncio.create_task(self._follow())
+        await self._start()
         return self
+
+    async def _start(self) -> None:
+        """Start the watch unless it is running."""
+        async with self._starting:
+            if self._is_closed:
+                raise Closed()
+            if self._is_live:
+                return
+            if self._following is not None:  # The previous watch has failed.
+                self._watch, self._following = self._clerk.watch(self._prefix), None
+            await self._watch
+            self._is_live = True
+            self._following = asyncio.create_task(self._follow(self._watch))
 
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
 
     async def aclose(self) -> None:
         """End it. To call it again does nothing."""
+        self._is_closed = True
         await self._watch.aclose()
         if self._following is not None:
             await self._following
-        self._end = self._end or Closed()
 
     # What `BlockingCache` asks besides
 
@@ -162,12 +181,15 @@ class Cache:
 
     async def read(self, name: bytes, timeout: float | None) -> Row:
         """From the store. Callers that want one key at once share a read."""
-        await self.__aenter__()
         self.misses += 1
         trials, called = self._clerk.trials(timeout), self._clerk.clock()
         while trials.left > 0:
-            if self._end is not None:
-                raise self._end
+            if not self._is_live:
+                try:
+                    async with asyncio.timeout(trials.left):
+                        await self._start()
+                except TimeoutError:
+                    break
             read = self._reads.get(name)
             if read is None:
                 return await self._read_anew(name, trials.left)
@@ -188,7 +210,7 @@ class Cache:
         finally:
             del self._reads[name]
             read.ended.set()
-        if not read.is_spoiled and self._watch.knows(name, row.version):
+        if not read.is_spoiled and self._is_live and self._watch.knows(name, row.version):
             self._keep(name, _Entry(row, until, ENTRY_BYTES + len(name) + len(row.value or b"")))
         return row
 
@@ -215,18 +237,22 @@ class Cache:
         if name in self._reads:
             self._reads[name].is_spoiled = True
 
-    async def _follow(self) -> None:
+    async def _follow(self, watch: Watch) -> None:
         try:
-            while changes := await self._watch.some(CHANGES_AT_ONCE):
+            while changes := await watch.some(CHANGES_AT_ONCE):
                 for key, _, version in changes:
                     entry = self._entries.get(key)
                     if entry is not None and entry.row.version != version:
                         self._drop(key)
-        except ShardKVError as error:  # a right was taken away, say: the next `get` tells it
-            self._end = error
+        except ShardKVError as error:
+            log.warning("the cache of '%s' was emptied: %s", shown(self._prefix), error)
+        else:
+            self._is_closed = True
         finally:
-            self._end = self._end or Closed()
-            self._entries.clear()
+            self._is_live = False
+            for name in list(self._entries):
+                self._drop(name)
+        await watch.aclose()
 
 
 class BlockingCache:

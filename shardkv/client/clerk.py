@@ -13,6 +13,7 @@ What carries them out:
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from random import Random
 from typing import TYPE_CHECKING, Final, TypeVar, overload
 
@@ -54,6 +55,7 @@ from shardkv.consistency import (
 from shardkv.coordination import Holder
 from shardkv.errors import (
     InvalidArgument,
+    NotAllowed,
     NotOneShard,
     ShardKVError,
     Unavailable,
@@ -847,6 +849,7 @@ class Clerk:
             InvalidArgument: A limit is broken, or there are more than a million keys.
             Unavailable: It did not begin in time.
             Closed: The store was closed.
+            NotAllowed, IncompatibleCluster: These also end a running watch.
         """
         self._operations.expect_open()
         if self._watches is None:
@@ -938,25 +941,35 @@ class Clerk:
 
     # What leases, locks and files ask besides
 
+    async def check_cluster(self) -> None:
+        """Ask the controller whether this client's cluster still runs at its addresses.
+
+        Raises:
+            IncompatibleCluster: The nodes have been rejecting this client for some seconds.
+        """
+        with suppress(NotAllowed):  # Only the client's own cluster checks its permissions.
+            await self._operations.network.view(True, False)
+
     async def row_of(self, key: bytes, timeout: float | None = None) -> Row:
         """As `get_row`, also where the key is a file: then the value is the file's head."""
-        row: Row = await self._operations.run(Pending(self._loop.create_future(), key), timeout)
+        pending = Pending(self._loop.create_future(), key_of(key))
+        row: Row = await self._operations.run(pending, timeout)
         return row
 
     async def near_row_of(self, key: bytes, timeout: float | None = None) -> Row:
         """As `row_of`, by any replica, which may be behind: for keys that are written once."""
-        pending = ReadPending(self._loop.create_future(), key, _ANY_AGE, None)
+        pending = ReadPending(self._loop.create_future(), key_of(key), _ANY_AGE, None)
         row: Row = await self._operations.run(pending, timeout)
         return row
 
     def asked(self, key: bytes) -> "asyncio.Future[LivingRow]":
         """As `get_living`, also where the key is a file, for gateways: they have many questions at
         once, and no task for each. The future must not be cancelled."""
-        return self._fine_ttl_client().ask_living(key)
+        return self._fine_ttl_client().ask_living(key_of(key))
 
     def asked_life(self, key: bytes) -> "asyncio.Future[Life]":
         """The same for `life`."""
-        return self._ttl_client().ask_life(key)
+        return self._ttl_client().ask_life(key_of(key))
 
     def asked_put(self, key: bytes, value: bytes) -> "asyncio.Future[Version]":
         """The same for `put`."""

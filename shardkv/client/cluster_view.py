@@ -14,12 +14,12 @@ from typing import Final, Protocol
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.errors import NotAllowed as ControllerRefused
-from shardctrler.errors import ShardCtrlerError
+from shardctrler.errors import Rejected, ShardCtrlerError
 from shardctrler.types import CONTROLLER, ShardConfig, View
 from shardkv.access.rules import denial_of
 from shardkv.diagnosis.ask_nodes import GRACE_SECONDS, ask_around
 from shardkv.diagnosis.waiting import Diagnosis
-from shardkv.errors import Closed, NotAllowed, Unavailable, unavailable
+from shardkv.errors import Closed, IncompatibleCluster, ShardKVError, Unavailable, unavailable
 from shardkv.pacing import Backoff
 from shardkv.routing import Routing, SlotRouting
 
@@ -49,7 +49,7 @@ class ClusterView:
         routing: Key to shard; None: the store's own, for as many shards as the configuration has.
         waiting: The operations that wait for answers. While there are none, nothing is asked.
         heard: Told each view that comes in; it calls `take`.
-        denied: Told that this client may have no view at all.
+        denied: Called with the reason when the cluster rejects this client permanently.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class ClusterView:
         routing: Routing | None,
         waiting: Sized,
         heard: Callable[[View], None],
-        denied: Callable[[NotAllowed], None],
+        denied: Callable[[ShardKVError], None],
     ) -> None:
         self.view: View | None = None
         self.routing = routing
@@ -103,6 +103,7 @@ class ClusterView:
         if self.routing is None:
             self.routing = SlotRouting(len(view.config.shards))
         self.view = view
+        self.trouble = ""
         return True
 
     def members(self, gid: GroupId) -> tuple[Address, ...]:
@@ -139,8 +140,11 @@ class ClusterView:
                 return  # nobody waits for it any more
             await asyncio.sleep(backoff.next())
 
-    def _denial(self, error: ShardCtrlerError) -> NotAllowed | None:
-        """Why waiting is of no use. A client that has a view hears that from the groups."""
+    def _denial(self, error: ShardCtrlerError) -> ShardKVError | None:
+        """Return the error to raise if retrying cannot help, and None otherwise."""
+        if isinstance(error, Rejected):
+            return IncompatibleCluster(str(error))
+        # A client that has a view learns about missing permissions from the groups.
         is_final = isinstance(error, ControllerRefused) and self.view is None
         return denial_of(str(error)) if is_final else None
 
@@ -171,6 +175,7 @@ class ClusterView:
         Raises:
             Closed: nobody is asked any more.
             NotAllowed: this client is told none.
+            IncompatibleCluster: Another cluster has replaced this client's.
         """
         if self._closed:
             raise Closed()

@@ -15,7 +15,7 @@ from raft.types import GroupId
 from shardkv.access.rules import refusal_of
 from shardkv.client.link import FRAME_HEAD_BYTES, Link, Router
 from shardkv.client.operation import Pending
-from shardkv.errors import OF_A_TRANSACTION, OF_AN_OPERATION
+from shardkv.errors import OF_A_TRANSACTION, OF_AN_OPERATION, InvalidArgument
 from shardkv.limits import FRAME_BYTES_MAX, KIB, RETRY_SECONDS
 from shardkv.protocol.kv import (
     KV,
@@ -93,11 +93,16 @@ class LeaderLink(Link[Pending]):
         self._fit = FRAME_OPERATIONS  # operations of a frame whose values had room in one reply
         self._frames = 0
         self._room = ROOM_MAX
+        self._held_back = 0  # The number of batches that wait for free disk space.
 
     @property
     def leader(self) -> Address | None:
         """Who led at the last answer; None if that is not known."""
         return self._leader
+
+    def led_by(self, leader: Address) -> None:
+        """Send the next frames to this node, which another request found to be the leader."""
+        self._leader = leader
 
     def members_are(self, members: Sequence[Address], config_number: int) -> None:
         """Where the group's members take clients' calls, by the newest configuration."""
@@ -142,6 +147,11 @@ class LeaderLink(Link[Pending]):
     def _frame_ended(self, to: Address) -> None:
         self._frames -= 1
 
+    def _send_apart(self, to: Address, batch: list[Pending]) -> None:
+        self._frames += 1
+        # Subclasses extend `_exchange` only to account for batches that came from `_next_batch`.
+        self._send(to, LeaderLink._exchange(self, to, batch))
+
     # One frame
 
     async def _exchange(self, to: Address, batch: list[Pending]) -> None:
@@ -150,6 +160,11 @@ class LeaderLink(Link[Pending]):
         batch = [pending for pending in batch if not pending.future.done()]
         if not batch:
             return
+        try:
+            operations = [pending.wire() for pending in batch]
+        except (InvalidArgument, OverflowError, TypeError, ValueError) as unencodable:
+            self._isolate(to, batch, f"the request cannot be encoded: {unencodable}")
+            return
         marks = False
         self._away += len(batch)
         for pending in batch:
@@ -157,7 +172,6 @@ class LeaderLink(Link[Pending]):
             pending.in_flight = True
             if pending.marks is not None:
                 marks = True
-        operations = [pending.wire() for pending in batch]
         traces = traced(batch, self._contexts) if self._contexts else ()
         frame = encode_frame(self.gid, self.config_number, operations, marks=marks, traces=traces)
         reply: Reply | None = None
@@ -176,7 +190,6 @@ class LeaderLink(Link[Pending]):
             self.trouble = f"{to}: {unreachable}"
         except Refused as refusal:
             refused = refusal
-            self.trouble = f"{to}: {refusal}"
         except (Unknown, BadFrame) as error:
             reply = None
             for pending in batch:
@@ -254,6 +267,7 @@ class LeaderLink(Link[Pending]):
             busy = busy or result is Trouble.BUSY
         if later:
             self.trouble = f"{to}: the disks of group {self.gid} are full"
+            self._held_back += 1
             self._loop.call_later(RETRY_SECONDS, self._put_back, later)
         self._again(again)
         self._note_room(len(batch), crowded)
@@ -268,6 +282,8 @@ class LeaderLink(Link[Pending]):
             self._wait(RETRY_SECONDS)
         else:
             self._backoff.reset()
+            if not self._held_back:
+                self._trouble = ""
 
     def _marked(self, batch: Sequence[Pending]) -> int:
         """How many shards the reply to a frame tells the epochs of."""
@@ -280,6 +296,7 @@ class LeaderLink(Link[Pending]):
                 pending.marks.note(pending.shard, epoch, reply.applied)
 
     def _put_back(self, batch: list[Pending]) -> None:
+        self._held_back -= 1
         self._again(batch)
         self._kick()
 
@@ -292,7 +309,10 @@ class LeaderLink(Link[Pending]):
             self._fit = min(self._fit + self._fit // 4 + 1, FRAME_OPERATIONS)
 
     def _on_refused(self, to: Address, batch: list[Pending], refusal: Refused) -> None:
-        if refusal.code in ("INVALID_ARGUMENT", "UNIMPLEMENTED"):
+        if refusal.code == "INVALID_ARGUMENT":
+            self._isolate(to, batch, refusal.message)
+            return
+        if refusal.code == "UNIMPLEMENTED":
             for pending in batch:
                 self._router.refused(pending, refusal.message)
             return
@@ -300,6 +320,7 @@ class LeaderLink(Link[Pending]):
             for pending in batch:
                 self._router.denied(pending, error)
             return
+        self.trouble = f"{to}: {refusal}"
         if refusal.code not in _DEFINITE:
             for pending in batch:  # its handler failed, perhaps after it had proposed
                 pending.doubtful = True

@@ -23,6 +23,7 @@ from shardkv.client.blocking import Ask, blocking
 from shardkv.errors import (
     Closed,
     Forked,
+    IncompatibleCluster,
     InvalidArgument,
     NotAllowed,
     ShardKVError,
@@ -104,8 +105,8 @@ class Lease:
     """Keys that live as long as this process does. Made by `lease()`; use it in `async with`.
 
     Attributes:
-        lost: Set when one of the keys was deleted, or written by somebody else, or if the user may
-            no longer renew it.
+        lost: Set when one of the keys was deleted, or written by another client, if the user may
+            no longer renew it, or if another cluster has replaced this one.
     """
 
     def __init__(self, clerk: "Clerk", ttl: float) -> None:
@@ -202,10 +203,13 @@ class Lease:
     async def _prolong(self, keys: dict[bytes, Version]) -> None:
         try:
             gone = await self._clerk.prolong(keys, self._ttl)
+        except (NotAllowed, IncompatibleCluster) as error:
+            # Renewals continue, so the keys survive if the permission is restored in time.
+            log.warning("%d keys of a lease cannot be renewed: %s", len(keys), error)
+            self.lost.set()
+            return
         except ShardKVError as error:
             log.debug("%d keys of a lease were not renewed: %s", len(keys), error)
-            if isinstance(error, NotAllowed):  # nor will they be
-                self.lost.set()
             return
         if self._held.lost(keys, gone):
             self.lost.set()

@@ -33,6 +33,8 @@ the rest it would ring at once, again and again."""
 FRAME_HEAD_BYTES: Final = 64
 QUEUED_MIN: Final = 1_024
 """While no more than this wait, those that have ended are left among them."""
+TROUBLE_SECONDS: Final = 10.0
+"""How long a failure is quoted in timeout errors, unless a successful reply clears it earlier."""
 
 P = TypeVar("P", bound=Pending)
 
@@ -67,8 +69,8 @@ class Link(Generic[P]):
     ) -> None:
         self.gid = gid
         self.config_number = 0  # the number that this clerk routes by
-        self.trouble = ""
-        """What went wrong last, for the error of an operation that ran out of time."""
+        self._trouble = ""
+        self._trouble_at = 0.0
         self._transport = transport
         self._router = router
         self._answered = router.answered  # of all of them the one that each operation needs
@@ -85,6 +87,16 @@ class Link(Generic[P]):
         self._linger: asyncio.TimerHandle | None = None
         self._pause: asyncio.TimerHandle | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
+
+    @property
+    def trouble(self) -> str:
+        """The latest failure, for the error of an operation that times out; "" if it is old."""
+        return self._trouble if self._loop.time() - self._trouble_at < TROUBLE_SECONDS else ""
+
+    @trouble.setter
+    def trouble(self, text: str) -> None:
+        self._trouble = text
+        self._trouble_at = self._loop.time()
 
     def put(self, pending: P) -> None:
         """Send the operation soon."""
@@ -171,6 +183,24 @@ class Link(Generic[P]):
         """Before all that waits; it leaves when this frame is over, or the pause."""
         stay = [p for p in batch if not p.future.done() and not self._router.rerouted(self.gid, p)]
         self._queue.extendleft(reversed(stay))
+
+    def _send_apart(self, to: Address, batch: list[P]) -> None:
+        """Send these operations now, in a frame of their own."""
+        raise NotImplementedError
+
+    def _isolate(self, to: Address, batch: list[P], reason: str) -> None:
+        """Handle a frame that was refused as invalid, so that only the invalid operations fail.
+
+        The refusal does not say which operation caused it, so the halves are sent separately until
+        that operation is alone. This is safe because nothing of a refused frame was done, and each
+        write keeps its sequence number.
+        """
+        if len(batch) == 1:
+            self._router.refused(batch[0], reason)
+            return
+        middle = len(batch) // 2
+        self._send_apart(to, batch[:middle])
+        self._send_apart(to, batch[middle:])
 
     def _tell_of_round(self) -> None:
         """Every member was asked in vain."""

@@ -36,6 +36,7 @@ from shardkv.coordination import Holder
 from shardkv.errors import (
     Closed,
     Forked,
+    IncompatibleCluster,
     InvalidArgument,
     LockLost,
     LockTimeout,
@@ -289,7 +290,9 @@ class Lock:
                     return await claim.is_surely_there()
                 if not await self._has_gone(claims[at - 1], until):
                     raise await self._late(claims[0])
-            except Unavailable as error:  # the claim lives on, or is lost
+            except ShardKVError as error:  # the claim lives on, or is lost
+                if not error.retriable:
+                    raise
                 if self._loop.time() >= until:
                     raise LockTimeout(f"nobody says who holds the lock: {error}") from None
                 await asyncio.sleep(backoff.next())
@@ -407,6 +410,9 @@ class Claim:
         try:
             gone = await self._clerk.prolong({self.key: self.token}, seconds)
         except Closed:
+            self.lose()
+        except IncompatibleCluster as error:
+            log.warning("a lock is lost: %s", error)
             self.lose()
         except ShardKVError as error:
             log.debug("a lock was not renewed: %s", error)

@@ -15,6 +15,10 @@ from shardkv.client.redirects import Next, Redirects
 from shardkv.types import Answer, Code
 
 
+def _ignore_leader(gid: GroupId, leader: Address) -> None:
+    """The default of `Network.led_by`."""
+
+
 class Network(NamedTuple):
     """How they ask, and what they know of the cluster: all of it is the clerk's."""
 
@@ -27,6 +31,8 @@ class Network(NamedTuple):
     leader: Callable[[GroupId], Address | None]
     outage: Callable[[], str] = str
     """Called whenever nobody gave a page: which nodes are missing, "" if that is not known."""
+    led_by: Callable[[GroupId, Address], None] = _ignore_leader
+    """Tells the clerk who leads a group, so that its next request does not go to a hung node."""
 
 
 class Route:

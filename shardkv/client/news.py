@@ -19,6 +19,7 @@ from typing import Final, TypeAlias
 
 from labrpc.transport import Address, Transport
 from shardctrler.types import ShardId
+from shardkv.client.leader_monitor import LeaderMonitor, Target
 from shardkv.coordination import Change
 from shardkv.protocol.kv import Status
 from shardkv.protocol.marks import Mark
@@ -99,24 +100,37 @@ class Questions:
     """Asks what the watches of one clerk want to know."""
 
     def __init__(self, transport: Transport) -> None:
-        self._transport = transport
+        self._monitor = LeaderMonitor(transport)
         self._loop = asyncio.get_running_loop()
         self._convoys: dict[tuple[Address, bytes], list[_Towed]] = {}
         """Of each question that waits for news: for whom, beside the one who asks it."""
 
-    async def ask(self, to: Address, question: NewsQuestion, timeout: float) -> Heard:
+    async def close(self) -> None:
+        await asyncio.gather(*self._monitor.close(), return_exceptions=True)
+
+    async def ask(
+        self, to: Address, question: NewsQuestion, timeout: float, members: Sequence[Address] = ()
+    ) -> Heard:
         """Ask by itself: the answer holds what was acknowledged before, if it does not wait.
+
+        Args:
+            members: The group's members, which are asked for the new leader if `to` hangs.
 
         Raises:
             RpcError, BadFrame: There is no answer.
         """
-        return await self._ask(to, encode_news(question), timeout)
+        return await self._ask(to, encode_news(question), timeout, _target(question, members))
 
-    async def _ask(self, to: Address, body: bytes, timeout: float) -> Heard:
-        return Heard(decode_news_reply(await self._transport.call(to, NEWS, body, timeout=timeout)))
+    async def _ask(self, to: Address, body: bytes, timeout: float, target: Target) -> Heard:
+        return Heard(decode_news_reply(await self._monitor.poll(to, NEWS, body, timeout, target)))
 
     async def follow(
-        self, to: Address, question: NewsQuestion, timeout: float, take: Take
+        self,
+        to: Address,
+        question: NewsQuestion,
+        timeout: float,
+        take: Take,
+        members: Sequence[Address] = (),
     ) -> Heard | None:
         """Ask for news on and on, behind each answer that is taken. Returns the first that is not;
         None: who asked has left, and it is to be asked anew, behind what was taken.
@@ -125,13 +139,14 @@ class Questions:
             RpcError, BadFrame: There is no answer.
         """
         key = to, encode_news(question)
+        target = _target(question, members)
         others: list[_Towed] = []
         try:
             while (convoy := self._convoys.get(key)) is None:
                 self._convoys[key] = others
                 try:
                     await asyncio.sleep(0)  # the programs have their turn with the last answer
-                    heard = await self._ask(*key, timeout)
+                    heard = await self._ask(*key, timeout, target)
                 finally:
                     del self._convoys[key]
                 goes_on = take(heard)
@@ -156,3 +171,8 @@ class Questions:
             for towed in others:
                 if not towed.end.done():
                     towed.end.set_result(None)
+
+
+def _target(question: NewsQuestion, members: Sequence[Address]) -> Target:
+    shard = question.places[0].shards[0]
+    return Target(question.gid, members, shard, question.prefix, question.whole)

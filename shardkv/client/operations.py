@@ -146,7 +146,13 @@ class Operations:
         self._links: dict[GroupId, LeaderLink] = {}
         self._reads = ReplicaLinks(self._new_read_link, self._members)
         self.network = Network(
-            transport, rng, self._current, members_of, self._leader, self._known.outage_of_any
+            transport,
+            rng,
+            self._current,
+            members_of,
+            self._leader,
+            self._known.outage_of_any,
+            self._led_by,
         )
         self._sessions: dict[ShardId, ShardSessions] = {}
         self._parked: dict[ShardId, _Parked] = {}
@@ -289,6 +295,7 @@ class Operations:
             return
         opening = sessions.opening = Pending(self._loop.create_future(), None)
         opening.shard = shard
+        sessions.trouble = ""
         self._route(opening)
 
     def _sessions_changed(self, shard: ShardId, sessions: ShardSessions) -> None:
@@ -516,10 +523,13 @@ class Operations:
         else:
             self._fail(pending, error)
 
-    def _deny_all(self, error: NotAllowed) -> None:
-        """This client is told no configuration, so nothing has left it."""
+    def _deny_all(self, error: ShardKVError) -> None:
+        """Fail all operations, because the cluster rejects this client."""
         for pending in list(self._pending):
-            self._fail(pending, error)
+            if pending.unknown:
+                self._fail(pending, OutcomeUnknown(f"the write may have been done: {error}"))
+            else:
+                self._fail(pending, error)
 
     # Shards that nobody serves just now
 
@@ -602,6 +612,10 @@ class Operations:
 
     def _leader(self, gid: GroupId) -> Address | None:
         return self._links[gid].leader if gid in self._links else None
+
+    def _led_by(self, gid: GroupId, leader: Address) -> None:
+        if not self._closed:
+            (self._links.get(gid) or self._new_link(gid)).led_by(leader)
 
     def _new_read_link(self, gid: GroupId) -> ReplicaLink:
         return ReplicaLink(gid, self._transport, self._rng, self._router)

@@ -109,8 +109,11 @@ class ReplicaLink(Link[ReadPending]):
             if to is None:
                 return
             if batch := self._next_batch():
-                self._frames[to] = self._frames.get(to, 0) + 1
-                self._send(to, self._exchange(to, batch))
+                self._send_apart(to, batch)
+
+    def _send_apart(self, to: Address, batch: list[ReadPending]) -> None:
+        self._frames[to] = self._frames.get(to, 0) + 1
+        self._send(to, self._exchange(to, batch))
 
     def _may_send(self) -> bool:
         """A frame is not sent beside another one, unless many operations wait or that one is slow.
@@ -182,8 +185,7 @@ class ReplicaLink(Link[ReadPending]):
         except Refused as refusal:
             self._heard = True
             if refusal.code == "INVALID_ARGUMENT":
-                for pending in batch:
-                    self._router.refused(pending, refusal.message)
+                self._isolate(to, batch, refusal.message)
                 return
             if error := refusal_of(refusal):
                 for pending in batch:
@@ -230,6 +232,7 @@ class ReplicaLink(Link[ReadPending]):
         else:
             self._passed_over.pop(to, None)
             self._backoff.reset()
+            self._trouble = ""
 
     def _is_behind(self, pending: ReadPending, answer: Answer) -> bool:
         """Whether perhaps only this replica has yet to hear that its group owns the shard: for a

@@ -20,7 +20,9 @@ from typing import Any, Final
 
 from labrpc.errors import Refused
 from labrpc.transport import Address
+from shardctrler.rejections import is_rejection
 from shardkv.client.leader_link import FRAME_OPERATIONS, LeaderLink, tells_of_keys
+from shardkv.client.link import TROUBLE_SECONDS
 from shardkv.client.operation import Pending
 from shardkv.client.transaction import CommitPending, FinishPending, shards_of
 from shardkv.limits import RETRY_SECONDS
@@ -43,6 +45,12 @@ class TransactionLink(LeaderLink):
         """Why the group takes no such frames at all. (`trouble` changes with each redirection.)"""
         self.takes = False
         """Whether it has taken one."""
+        self._held_up_at = 0.0
+
+    @property
+    def recently_held_up(self) -> str:
+        """`held_up` if the group said so recently enough to explain a timeout, and "" otherwise."""
+        return self.held_up if self._loop.time() - self._held_up_at < TROUBLE_SECONDS else ""
 
     def _leaves_beside(self) -> bool:
         """What others wait for must not be held up by whatever came before."""
@@ -58,7 +66,8 @@ class TransactionLink(LeaderLink):
         super()._on_results(to, batch, reply)
 
     def _on_refused(self, to: Address, batch: list[Pending], refusal: Refused) -> None:
-        if refusal.code == TOO_EARLY:
+        # A rejected handshake has the same code, but calls for another member.
+        if refusal.code == TOO_EARLY and not is_rejection(refusal):
             self.trouble = refusal.message
         elif refusal.code == "UNIMPLEMENTED":
             self.trouble = f"{to} runs an older version, which does not know this: upgrade it"
@@ -66,6 +75,7 @@ class TransactionLink(LeaderLink):
             super()._on_refused(to, batch, refusal)
             return
         self.held_up = self.trouble
+        self._held_up_at = self._loop.time()
         self._again(batch)
         if refusal.code == TOO_EARLY:  # of the leader: nobody else would say anything else
             self._wait(RETRY_SECONDS)

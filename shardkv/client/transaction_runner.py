@@ -165,7 +165,7 @@ class Errands(Operations):
             await question.future
         except ShardKVError as error:
             link = self._link(home)
-            if link is None or not link.held_up:
+            if link is None or not link.recently_held_up:
                 return error
             self._too_early[link.gid] = self._loop.time() + OLD_SECONDS
             return link.held_up
@@ -181,7 +181,7 @@ class Errands(Operations):
 
     def _held_up(self, shard: ShardId) -> str:
         link = self._link(shard)
-        return "" if link is None else link.held_up
+        return "" if link is None else link.recently_held_up
 
     # What is different from other operations
 

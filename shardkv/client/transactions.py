@@ -222,6 +222,6 @@ class Transactions(Operations):
         config = self.config
         if config is not None and pending.shard != NO_SHARD:
             link = self._links.get(self._redirects.group(config, pending.shard))
-            if isinstance(link, TransactionLink) and link.held_up:
+            if isinstance(link, TransactionLink) and link.recently_held_up:
                 return link.held_up
         return super()._trouble(pending)

@@ -15,6 +15,7 @@ from labrpc.errors import Refused, RpcError, Unknown
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ShardId
+from shardkv.client.leader_monitor import LeaderMonitor, LeaderMoved, Target
 from shardkv.client.operation import Pending
 from shardkv.client.read_session import ReadSession
 from shardkv.client.transaction import TransactionPending
@@ -26,6 +27,7 @@ from shardkv.protocol.commands import BatchWrite, Commit, IdempotencyKey, Op, Pr
 from shardkv.protocol.kv import (
     KV_3,
     KV_4,
+    TOO_EARLY,
     BadFrame,
     GetLife,
     GetLiving,
@@ -47,8 +49,7 @@ from shardkv.transactions import Done
 from shardkv.types import Answer, Code, Version
 
 QUEUE_SECONDS: Final = 5.0
-"""How long a leader keeps a question whose answer is not yet to come. One that has fallen silent is
-noticed after that."""
+"""How long a leader keeps a question whose answer is not yet to come."""
 ANSWER_SECONDS: Final = 2.0
 """What an answer may take besides."""
 LATE_SECONDS: Final = 15.0
@@ -214,6 +215,12 @@ class TtlLink(TransactionLink):
                 if isinstance(pending, LifePending):
                     self._answered(self.gid, pending, NO_LIFE)
             batch = [pending for pending in batch if not pending.future.done()]
+        elif refusal.code == TOO_EARLY:
+            # Only writes need the feature level. Reads must not wait because they shared the frame.
+            reads = [each for each in batch if isinstance(each, LifePending | LivingPending)]
+            if 0 < len(reads) < len(batch):
+                self._send_apart(to, list(reads))
+                batch = [each for each in batch if each not in reads]
         super()._on_refused(to, batch, refusal)
 
 
@@ -223,6 +230,12 @@ class TtlClient(Transactions):
     _method = KV_3
     _link_kind = TtlLink
     _queueing = 0  # questions that wait
+    _monitor: LeaderMonitor | None = None
+
+    def stop(self) -> None:
+        super().stop()
+        if self._monitor is not None:
+            self._ending += self._monitor.close()
 
     def shard_of(self, key: bytes) -> ShardId:
         """Of a key that was written by this client."""
@@ -272,18 +285,28 @@ class TtlClient(Transactions):
         view, routing = self._known.view, self._known.routing
         if view is None or routing is None or self._queueing >= QUEUEING_MAX:
             return Standing.UNKNOWN
-        gid = self._redirects.group(view.config, routing(key))
+        shard = routing(key)
+        gid = self._redirects.group(view.config, shard)
         leader = self._leader(gid)
-        if leader is None:
-            return Standing.UNKNOWN
-        wait_ms = int(min(max(seconds, 0.0), QUEUE_SECONDS) * 1000)
-        question = QueueQuestion(gid, view.config.number, wait_ms, prefix, key)
-        timeout = wait_ms / 1000 + ANSWER_SECONDS
+        if self._monitor is None:
+            self._monitor = LeaderMonitor(self._transport)
+        target = Target(gid, self._known.members(gid), shard, prefix, False)
+        until = self._loop.time() + seconds
         self._queueing += 1
         try:
-            body = encode_queue(question)
-            return decode_standing(await self._transport.call(leader, QUEUE, body, timeout=timeout))
-        except (RpcError, BadFrame):
+            while leader is not None:
+                wait_ms = int(min(max(until - self._loop.time(), 0.0), QUEUE_SECONDS) * 1000)
+                body = encode_queue(QueueQuestion(gid, view.config.number, wait_ms, prefix, key))
+                timeout = wait_ms / 1000 + ANSWER_SECONDS
+                try:
+                    reply = await self._monitor.poll(leader, QUEUE, body, timeout, target)
+                    return decode_standing(reply)
+                except LeaderMoved as moved:
+                    leader = moved.leader if self._loop.time() < until else None
+                    if leader is not None:
+                        self._led_by(gid, leader)
+                except (RpcError, BadFrame):
+                    break
             return Standing.UNKNOWN
         finally:
             self._queueing -= 1

@@ -2,8 +2,9 @@
 
 What is due for a shard, and why nothing is missed, is in `watch_state.py`. Here it is done: a
 question to each group that has shards of the watch, a list where the leader has forgotten them. A
-group that does not answer is asked again, for ever: a watch goes on when the group does. It ends
-only if it is closed, or its clerk is.
+watch retries transient errors indefinitely, and `leader_monitor.py` moves it off a hung leader. It
+ends when it or its clerk is closed, or with a permanent error: the user lacks the permission, the
+request is invalid, or another cluster has replaced this one.
 
 What its program has not taken yet waits here, the newest state of each key alone. While that is
 much, nothing more is asked. So a slow program costs no memory, here or on a server: it skips states
@@ -37,6 +38,7 @@ from shardctrler.types import ShardId, View
 from shardkv.access.rules import refusal_of
 from shardkv.client.arguments import key_of, no_time, octets, seconds_of
 from shardkv.client.blocking import Ask
+from shardkv.client.leader_monitor import LeaderMoved
 from shardkv.client.lists import Pages, Way, _check_prefix, pinned_shard, visible
 from shardkv.client.network import Network, Route
 from shardkv.client.news import Heard, Questions
@@ -425,7 +427,9 @@ class Feed:
         while True:
             try:
                 return await self._means.read(key)
-            except Unavailable as error:
+            except ShardKVError as error:
+                if not error.retriable:
+                    raise
                 self._route.trouble = str(error)
                 await asyncio.sleep(backoff.next())
 
@@ -440,20 +444,32 @@ class Feed:
         key, whole, _ = self._wanted
         places = following.places(shards)
         question = NewsQuestion(gid, self._route.number, int(seconds * 1000), key, whole, places)
+        timeout = seconds + CALL_SECONDS
         try:
             if stage is Stage.FOLLOW:
                 take = partial(self._takes, following, gid, to, shards)
-                heard = await self._questions.follow(to, question, seconds + CALL_SECONDS, take)
+                heard = await self._questions.follow(to, question, timeout, take, members)
                 if heard is None:
                     return None
             else:
-                heard = await self._questions.ask(to, question, seconds + CALL_SECONDS)
+                heard = await self._questions.ask(to, question, timeout, members)
             reply = heard.reply
             if reply.status is Status.ANSWERED and not _names(reply, shards):
                 raise BadFrame("the answer is about other shards")
+        except LeaderMoved as moved:
+            self._route.trouble = f"{to}: {moved}"
+            if moved.leader is not None:
+                self._route.led_by(gid, moved.leader)
+            if moved.leader not in members:
+                await self._means.network.view(True, False)
+            if moved.leader is None:
+                await self._in_vain(view, gid, shards, to, members)
+            return None
         except (RpcError, BadFrame) as error:
             if isinstance(error, Refused) and (denied := refusal_of(error)):
                 raise denied from None
+            if isinstance(error, Refused) and error.code == "INVALID_ARGUMENT":
+                raise InvalidArgument(error.message) from None
             self._route.trouble = f"{to}: {error or 'no answer in time'}"
             if isinstance(error, Refused) and error.code == "UNIMPLEMENTED":
                 self._route.trouble = f"{to} runs a version without watches"
@@ -462,6 +478,9 @@ class Feed:
         if reply.status is Status.ANSWERED:
             self._route.led_by(gid, to)
             self._backoff(gid).reset()
+            self._route.trouble = ""
+            if stage is Stage.LOST:  # A list and reads follow; they must not try the old leader.
+                self._means.network.led_by(gid, to)
             return heard
         self._route.trouble = f"{to} does not lead group {gid}"
         leader = Address(reply.leader)
@@ -506,8 +525,11 @@ class Feed:
                 if told:
                     self._tell(map(following.changed, rows))
                     await self._room.wait()
-        except Unavailable as error:  # all of it once more
-            self._route.trouble = str(error)
+        except ShardKVError as error:
+            if not error.retriable:
+                raise
+            self._route.trouble = str(error)  # The whole list is retried after the pause.
+            await asyncio.sleep(self._means.rng.uniform(0, AGAIN_SECONDS))
             return
         finally:
             self._listing = False
@@ -712,6 +734,7 @@ class Watches:
         for feed in self._feeds:
             feed.stop()
         await asyncio.gather(*[feed.finished() for feed in self._feeds])
+        await self._questions.close()
         if self._own is not None:
             await self._own.close()
 

@@ -137,6 +137,8 @@ class AccessFeed:
         self._news.set()
 
     async def _follow(self) -> None:
+        if self._is_behind:  # After an error, such as a failed write, retry the interrupted update.
+            self._news.set()
         while True:
             if self._news.is_set():
                 self._news.clear()

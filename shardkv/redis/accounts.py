@@ -26,6 +26,7 @@ from shardkv.access.tokens import Credential
 from shardkv.access.who import Who
 from shardkv.client.clerk import Clerk
 from shardkv.errors import (
+    IncompatibleCluster,
     NotLoggedIn,
     Overloaded,
     ShardKVError,
@@ -253,7 +254,7 @@ class Accounts:
             each.runner.remembered.resize(REMEMBERED_BYTES_MAX // len(self._open))
 
     async def _while_it_holds(self, account: Account) -> None:
-        """Returns when its secret is nobody's any more, or nobody has used it for long."""
+        """Return when the account's secret is revoked, it is idle, or its cluster is replaced."""
         used, served = _now(), -math.inf
         while True:
             await asyncio.sleep(LOOK_SECONDS)
@@ -264,7 +265,16 @@ class Accounts:
             if account.was_used or any(each.was_served for each in account.connections):
                 served, account.was_used = _now(), False
             try:
-                who = await account.ask_who(_now() - served < REMEMBERED_SECONDS) or account.who
+                who = await account.ask_who(_now() - served < REMEMBERED_SECONDS)
+                if who is None:
+                    await account.kv.check_cluster()
+                    continue
+            except IncompatibleCluster as error:
+                # Clients reconnect, and their new account connects to the new cluster.
+                log.warning("closing the connections of %s: %s", account.who.name, error)
+                if account is self.anybody:
+                    self.trouble = error
+                return
             except NotLoggedIn as error:
                 log.info("the login of %s has ended: %s", account.who.name, error)
                 return

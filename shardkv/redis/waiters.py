@@ -177,8 +177,10 @@ class Waiters:
             waiter.is_due = False
             try:
                 found = await self._look(waiter)
-            except (Unavailable, Overloaded):  # nothing was done, and it has time
+            except ShardKVError as error:
                 waiter.is_due = True
+                if not (isinstance(error, Unavailable | Overloaded) and error.retriable):
+                    raise
                 await asyncio.sleep(POLL_SECONDS)
                 continue
             except BaseException:
@@ -281,7 +283,8 @@ class Waiters:
                 async for _ in watch:
                     self._changed([name])
             raise Closed()
-        except (Unavailable, Overloaded):
-            return
+        except (Unavailable, Overloaded) as error:
+            if not error.retriable:
+                raise
         finally:
             self._watches -= 1

@@ -79,6 +79,7 @@ from shardkv.protocol.reads import Result as ReadResult
 from shardkv.protocol.reads import Trouble as ReadTrouble
 from shardkv.server.chunk_owners import NO_FILE, ChunkOwners
 from shardkv.server.group import GroupServer, marked_shards
+from shardkv.server.invalid_operations import answer_valid_part, valid_part
 from shardkv.server.read_service import ReadService
 from shardkv.server.service import INVALID, LEVELS, StoreService
 from shardkv.server.session_owners import Session, SessionOwners
@@ -145,7 +146,8 @@ class LimitedService:
         try:
             frame = decode_frame(body, method)
         except BadFrame as error:
-            raise Refused(INVALID, str(error)) from None
+            handler = partial(self._kv, asker, method)
+            return await answer_valid_part(method, body, str(error), handler)
         said, open_, chunks = self._judge(asker, frame.operations)
         if chunks:
             said |= await self._chunks(asker, chunks, ABSENT, Trouble.BUSY)
@@ -270,7 +272,10 @@ class LimitedService:
         return encode_reply(reply._replace(results=results, epochs=tuple(epochs)))
 
     async def _read(self, asker: Asker, body: bytes) -> bytes:
-        frame = _decoded(decode_read, body)
+        try:
+            frame = decode_read(body)
+        except BadFrame as error:
+            return await answer_valid_part(READ, body, str(error), partial(self._read, asker))
         said: dict[int, ReadResult] = {}
         own = asker.reads
         if others := [at for at, (key, _) in enumerate(frame.questions) if not key.startswith(own)]:
@@ -295,6 +300,8 @@ def what_is_left(asker: Asker, method: str, body: bytes, answer: bytes) -> bytes
     Raises:
         NotAllowed, Refused: nothing of it may.
     """
+    if (method in FRAMES or method == READ) and (part := valid_part(method, body)):
+        return part.full_reply(what_is_left(asker, method, part.body, part.own_reply(answer)))
     if method in FRAMES:
         operations = decode_frame(body, method).operations
         reply = decode_reply(answer, _marks(operations))

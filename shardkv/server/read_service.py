@@ -9,6 +9,7 @@ from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import LIST, ListReply, decode_list, encode_list_reply
 from shardkv.protocol.reads import READ, ReadFrame, ReadReply, decode_read, encode_read_reply
 from shardkv.protocol.views import PAGE, VIEW, Page, decode_page_request, encode_last, encode_page
+from shardkv.server.invalid_operations import answer_valid_part
 from shardkv.server.reads import ReplicaReads, answer_list
 from shardkv.server.service import INVALID, StoreService
 
@@ -55,8 +56,10 @@ class ReadService:
         try:
             frame = decode_read(body)
         except BadFrame as error:
-            raise Refused(INVALID, str(error)) from None
-        return await self.answer(frame)
+            invalid = str(error)
+        else:
+            return await self.answer(frame)
+        return await answer_valid_part(READ, body, invalid, self.read)
 
     async def answer(self, frame: ReadFrame) -> bytes:
         """As `read`, of a frame that is decoded."""

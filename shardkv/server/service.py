@@ -28,6 +28,7 @@ from shardkv.protocol.kv import (
 )
 from shardkv.server.cluster_level import SPEAKS, speaks
 from shardkv.server.group import GroupServer
+from shardkv.server.invalid_operations import answer_valid_part
 from shardkv.server.node_services import NodeServices
 from shardkv.types import Code
 
@@ -87,7 +88,9 @@ class StoreService:
             try:
                 frame = decode_frame(body, method)
             except BadFrame as error:
-                raise Refused(INVALID, str(error)) from None
+                invalid = str(error)
+        if frame is None:
+            return await answer_valid_part(method, body, invalid, partial(self.kv, method=method))
         server = self.groups.get(frame.gid)
         if server is None:
             return encode_reply(Reply(Status.NO_SUCH_GROUP))

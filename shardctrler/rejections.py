@@ -1,0 +1,66 @@
+"""Decide when a client's cluster has been replaced by one that it cannot talk to (pure).
+
+A node rejects the handshake of a client with another cluster ID or protocol version. One rejection
+proves little, because an address can be reused by a node of another cluster. The rejection is
+permanent only if it persists while no node of the client's own cluster responds.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from labrpc.errors import Refused
+from labrpc.transport import Address
+
+MAJORITY_SECONDS: Final = 3.0
+"""How long rejections by a majority of the endpoints must persist."""
+MINORITY_SECONDS: Final = 30.0
+"""How long rejections by fewer endpoints must persist. The others may just be restarting."""
+FORGET_SECONDS: Final = 15.0
+"""Observations are discarded after this long without an attempt."""
+_REASONS: Final = ("cluster id mismatch", "protocol version mismatch")
+"""These texts are wire format; see `labrpc.grpc.handshake.Identity.mismatch`."""
+
+
+class Rejections:
+    """The outcome of the last attempt at each endpoint, since the cluster last responded."""
+
+    def __init__(self) -> None:
+        self._reasons: dict[Address, str] = {}  # An empty reason means that there was no response.
+        self._first_at = 0.0
+        self._last_at = 0.0
+
+    def responded(self) -> None:
+        """Record that a node of the client's cluster responded."""
+        self._reasons.clear()
+
+    def silent(self, endpoint: Address, now: float) -> None:
+        """Record that an endpoint did not respond."""
+        self._record(endpoint, "", now)
+
+    def refused(self, endpoint: Address, refusal: Refused, now: float) -> None:
+        """Record a refusal, which may or may not be a rejected handshake."""
+        if is_rejection(refusal):
+            self._record(endpoint, f"{endpoint}: {refusal.message}", now)
+        else:
+            self.responded()
+
+    def permanent(self, endpoints: Sequence[Address], now: float) -> str:
+        """Return the reason if the client is rejected permanently, and "" otherwise."""
+        if not all(endpoint in self._reasons for endpoint in endpoints):
+            return ""
+        reasons = [self._reasons[endpoint] for endpoint in endpoints if self._reasons[endpoint]]
+        seconds = MAJORITY_SECONDS if 2 * len(reasons) > len(endpoints) else MINORITY_SECONDS
+        return reasons[0] if reasons and now - self._first_at >= seconds else ""
+
+    def _record(self, endpoint: Address, reason: str, now: float) -> None:
+        if now - self._last_at > FORGET_SECONDS:
+            self._reasons.clear()
+        if not any(self._reasons.values()):
+            self._first_at = now
+        self._reasons[endpoint] = reason
+        self._last_at = now
+
+
+def is_rejection(refusal: Refused) -> bool:
+    """Return whether a call was refused because the handshake failed."""
+    return refusal.code == "FAILED_PRECONDITION" and refusal.message.startswith(_REASONS)

@@ -1,0 +1,157 @@
+"""An invalid operation fails alone, whatever shares its frame."""
+
+import asyncio
+from typing import Any, NoReturn
+
+import pytest
+
+from labrpc.errors import Refused
+from raft.types import GroupId
+from shardkv.access.table import User
+from shardkv.client.operation import Pending
+from shardkv.client.replica_link import ReadPending
+from shardkv.consistency import reading
+from shardkv.errors import InvalidArgument, Unavailable
+from shardkv.protocol import kv, reads
+from shardkv.protocol.marks import NOTHING
+from shardkv.server import invalid_operations
+from shardkv.types import KEEP, Answer, Code, Version
+from tests.support.limited import Judged, key_in, with_users
+from tests.support.people import OPS, WRITER
+from tests.support.redis_cluster import Error, World, played
+
+BAD = Answer(Code.BAD_COMMAND)
+LONG = "k" * 5000
+
+
+@pytest.fixture(params=["current nodes", "older nodes"])
+def any_nodes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nodes before 0.4.0 refuse the whole frame."""
+    if request.param == "older nodes":
+        monkeypatch.setattr(invalid_operations, "valid_part", lambda *_: None)
+
+
+@pytest.mark.usefixtures("any_nodes")
+def test_a_bad_key_at_the_gateway_fails_no_other_command() -> None:
+    commands = ["GET ?", "TTL ?", "EXISTS ?", "SET ? v", "INCR ?", "DEL ?", "EXPIRE ? 5"]
+    commands += ["MGET good ?", "MSET good other ? v", "LPUSH ? v", "BLPOP ? 1", "RENAME good ?"]
+
+    async def story(world: World) -> None:
+        careless, innocent = world.client(), world.client()
+        await innocent.ask("SET good value")
+        for command in commands:
+            for key in ("", LONG):
+                careless.send(
+                    [key if word == "?" else word for word in command.split()], "GET good"
+                )
+                innocent.send("GET good", "TTL good", "SET good value")
+                error = await careless.next()
+                assert isinstance(error, Error) and "key must be 1 to" in error, command
+                assert await careless.next() == "value", command
+                assert [await innocent.next() for _ in range(3)] == ["value", -1, "OK"], command
+
+    played(story, gateways=1)
+
+
+@pytest.mark.usefixtures("any_nodes")
+@pytest.mark.parametrize("consistency", ["linearizable", "spread"])
+def test_a_read_that_only_the_node_rejects_fails_alone(consistency: str) -> None:
+    async def story(world: Judged) -> None:
+        clerk, key = world.ops, b"{a}good"
+        await clerk.put(key, "")
+
+        def unchecked(key: bytes) -> Any:
+            future = asyncio.get_running_loop().create_future()
+            spread = ReadPending(future, key, reading("spread", None), None)
+            pending = spread if consistency == "spread" else Pending(future, key)
+            return clerk._operations.run(pending, None)
+
+        calls = [unchecked(key + LONG.encode() * (number % 7 == 3)) for number in range(20)]
+        appends = [clerk.append(key, "x") for _ in range(10)]
+        results = await asyncio.gather(*calls, *appends, return_exceptions=True)
+        failed = {at: error for at, error in enumerate(results) if isinstance(error, Exception)}
+        assert list(failed) == [3, 10, 17]
+        assert all(isinstance(error, InvalidArgument) for error in failed.values())
+        assert await clerk.get(key) == b"x" * 10
+
+    with_users(story)
+
+
+@pytest.mark.usefixtures("any_nodes")
+@pytest.mark.parametrize("version", [-1, 2**64 - 1, 2**70])
+def test_a_bad_renewal_fails_alone(version: int) -> None:
+    async def story(world: Judged) -> None:
+        clerk = world.ops
+        good = await clerk.put("a", "1", ttl=60)
+        bad, renewed, written = await asyncio.gather(
+            clerk.prolong({b"a": Version(version)}),
+            clerk.prolong({b"a": good}),
+            clerk.put("{a}b", "1", ttl=60, session=clerk.session()),
+            return_exceptions=True,
+        )
+        assert isinstance(bad, InvalidArgument)
+        assert renewed == [] and isinstance(written, int)
+
+    with_users(story)
+
+
+@pytest.mark.parametrize("user", [OPS, WRITER], ids=lambda user: user.name)
+@pytest.mark.parametrize("permissions_change", [False, True])
+def test_a_node_answers_the_valid_operations_of_a_frame(
+    user: User, permissions_change: bool
+) -> None:
+    """Clients before 0.4.0 send such frames and do not split them when they are refused."""
+
+    async def story(world: Judged) -> None:
+        mine, theirs = key_in(0, b"web/"), key_in(0, b"other/")
+        await world.ops.put_many({mine: "1", theirs: "2"})
+        number, leader = world.leader_of(0)
+        gid, keys = GroupId(number), [b"", mine, LONG.encode(), theirs]
+
+        async def call(method: str, body: bytes) -> bytes:
+            calling = asyncio.ensure_future(
+                world.connections(user).call(leader, method, body, timeout=5)
+            )
+            while permissions_change and not calling.done():
+                world.change(user)
+                await asyncio.sleep(0.0001)
+            return await calling
+
+        def check(results: Any, value_of: Any) -> None:
+            assert (results[0], value_of(results[1]), results[2]) == (BAD, b"1", BAD)
+            is_withheld = isinstance(results[3], kv.Denied | kv.Trouble)
+            assert is_withheld if user is WRITER else value_of(results[3]) == b"2"
+
+        for method, make in ((kv.KV, kv.Get), (kv.KV_4, kv.GetLiving)):
+            frame = kv.encode_frame(gid, 0, map(make, keys), marks=True)
+            reply = kv.decode_reply(await call(method, frame))
+            check(reply.results, lambda row: row.value)
+            assert reply.epochs[0] == 0 < reply.epochs[1]
+        questions = tuple(reads.Question(key, NOTHING) for key in keys)
+        frame = reads.encode_read(reads.ReadFrame(gid, 0, False, 0, questions))
+        read = reads.decode_read_reply(await call(reads.READ, frame))
+        check(read.results, lambda served: served.row.value)
+
+        with pytest.raises(Refused, match="key must be 1 to"):
+            await call(kv.KV, kv.encode_frame(gid, 0, [kv.Get(b"")]))
+
+    with_users(story)
+
+
+def test_reads_do_not_wait_for_a_write_that_needs_an_upgrade() -> None:
+    async def too_early(*_: object) -> NoReturn:
+        raise Refused(kv.TOO_EARLY, "a node runs an older version")
+
+    async def story(world: Judged) -> None:
+        clerk = world.ops
+        await clerk.put("a", "1", ttl=KEEP)
+        for node in world.cluster.nodes.values():
+            assert node.assembly is not None
+            node.assembly.service._see_that_it_takes = too_early  # type: ignore[method-assign]
+        write = asyncio.ensure_future(clerk.put("a", "2", ttl=KEEP, timeout=5))
+        for _ in range(3):
+            assert (await asyncio.ensure_future(clerk.get_living("a", timeout=2))).value == b"1"
+        with pytest.raises(Unavailable, match="older version"):
+            await write
+
+    with_users(story)
