@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterable, Sequen
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from os import PathLike
-from pathlib import Path
 from random import SystemRandom
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
@@ -90,10 +89,12 @@ def clerk_maker(tracer_provider: "TracerProvider | None") -> Callable[..., Clerk
 def open(  # as the builtin: it opens a store
     path: str | PathLike[str], *, shards: int | None = None, timeout: float = TIMEOUT_SECONDS
 ) -> Opening:
-    """The whole store inside this process, on one directory, which is made when it is missing.
+    """Open a store that runs inside this process, on a directory or in memory.
 
     Args:
-        path: The store's directory.
+        path: The store's directory, which is created if it is missing. `":memory:"` opens a new,
+            private store that uses no files and is discarded when it is closed. If a non-empty
+            directory named `:memory:` exists, it is opened instead, and a warning is logged.
         shards: How many shards a new store has; 64 where not given.
         timeout: Seconds that an operation may take where its caller names none.
 
@@ -102,12 +103,10 @@ def open(  # as the builtin: it opens a store
         DataUnusable: Something else is there, or the data is damaged; nothing was changed.
         InvalidArgument: The number of shards is out of range, or not the store's.
     """
-    from shardkv.node.embedded import (
-        open_store,  # the servers and LevelDB: only where they are needed
-    )
+    from shardkv.node import embedded  # loads the servers and LevelDB, which clients do not need
 
-    whole = Path(path).absolute()  # the process may change its directory while the store is open
-    return Opening(open_store(whole, shards=shards, timeout=_usual(timeout)))
+    directory = embedded.directory_of(path)
+    return Opening(embedded.open_store(directory, shards=shards, timeout=_usual(timeout)))
 
 
 def awake_or_asleep() -> float:

@@ -51,11 +51,14 @@ MEANT: Final = {
     **dict.fromkeys(("exists", "has", "has_key"), "key in kv"),
     **dict.fromkeys(("remove", "rm", "unlink", "unset", "pop"), "delete"),
     **dict.fromkeys(("keys", "items", "values", "scan", "scan_iter", "range", "iterate"), "list"),
-    **dict.fromkeys(("incr", "incrby", "increment", "decr", "decrby", "decrement"), "add"),
+    **dict.fromkeys(("incr", "incrby", "increment"), "add"),
+    **dict.fromkeys(("decr", "decrby", "decrement"), "add(key, -n)"),
     **dict.fromkeys(("mget", "get_all"), "get_many"),
     **dict.fromkeys(("mset", "mput", "put_all", "set_many"), "put_many"),
     **dict.fromkeys(("transaction", "multi", "cas"), "txn"),
     **dict.fromkeys(("pipeline", "write_batch"), "batch"),
+    **dict.fromkeys(("delete_prefix", "delete_range", "delete_all", "unlock", "release"), ""),
+    "get_prefix": "list",
     **dict.fromkeys(("ttl", "pttl"), "remaining"),
     **dict.fromkeys(("subscribe", "follow", "pubsub"), "watch"),
     **dict.fromkeys(("open", "file", "upload"), "files.open"),
@@ -313,10 +316,12 @@ CALLS: Final = [name for name in vars(Store) if not name.startswith("_")]
 def open(
     path: str | PathLike[str], *, shards: int | None = None, timeout: float = TIMEOUT_SECONDS
 ) -> Store:
-    """The whole store inside this process, on one directory, which is made when it is missing.
+    """Open a store that runs inside this process, on a directory or in memory.
 
     Args:
-        path: The store's directory.
+        path: The store's directory, which is created if it is missing. `":memory:"` opens a new,
+            private store that uses no files and is discarded when it is closed. If a non-empty
+            directory named `:memory:` exists, it is opened instead, and a warning is logged.
         shards: How many shards a new store has; 64 where not given.
         timeout: Seconds that an operation may take where its caller names none.
 

@@ -266,6 +266,9 @@ class Place(click.Path):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
         if isinstance(value, Path):
             return value
+        if value == ":memory:" and not Path(value).exists():
+            rule = 'only `shardkv.open(":memory:")` in Python runs in memory; name a directory'
+            self.fail(rule, param, ctx)
         try:
             return values.path(os.fspath(value))
         except ValueError as error:

@@ -1,4 +1,4 @@
-"""The whole store inside the calling process, on one directory: no server, no network, no setup.
+"""The embedded store: a whole node inside the calling process, on a directory or in memory.
 
 It is one node with the controller and one group, each with one voter, behind the same servers and
 the same clerk as in a cluster. So what is promised of a cluster holds here too: every write is
@@ -12,22 +12,25 @@ import logging
 import os
 import secrets
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from os import PathLike
 from pathlib import Path
 from random import Random
-from typing import Final
+from typing import Final, NamedTuple
 
 import raft.errors
 from labrpc.inproc import InprocTransport
 from labrpc.transport import Address
 from raft.core.config import RaftConfig
+from raft.disk.log_store import LogStore
+from raft.disk.memory import MemoryDisk, MemorySlot
 from raft.disk.records import START_AGAIN, NodeIdentity
 from raft.errors import DataInUse, StorageFailed
 from raft.host.frames import FrameCodec
-from raft.host.host import Host
+from raft.host.host import CompactionConfig, Host
 from raft.host.sender import FrameSender
+from raft.ports import Disk
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.commands import JoiningGroup
 from shardctrler.errors import ShardCtrlerError
@@ -42,7 +45,7 @@ from shardkv.limits import SHARDS_DEFAULT, SHARDS_MAX
 from shardkv.node.assembly import Assembly
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.server.group import GroupServer
-from shardkv.server.node_services import NodeServices
+from shardkv.server.node_services import NodeServices, always
 from shardkv.settings import sources, table
 from shardkv.settings.sources import Settings
 
@@ -50,6 +53,10 @@ log = logging.getLogger("shardkv.embedded")
 
 NODE: Final = NodeId("embedded")
 """The node's name. The directory of a cluster's node has another name in it, and is refused."""
+MEMORY: Final = ":memory:"
+"""The path that selects an in-memory store, as in SQLite."""
+MEMORY_COMPACTION: Final = CompactionConfig(log_bytes_max=1024 * 1024, keep_entries=0)
+"""An in-memory store keeps its Raft log short: flushes are free, and there are no followers."""
 GROUP: Final = GroupId(1)
 BIRTH_SECONDS: Final = 30.0
 END_SECONDS: Final = 1.0
@@ -63,7 +70,7 @@ PUT_BACK: Final = (
 
 @asynccontextmanager
 async def open_store(
-    path: str | PathLike[str],
+    path: str | PathLike[str] | None,
     *,
     shards: int | None = None,
     timeout: float = TIMEOUT_SECONDS,
@@ -71,7 +78,7 @@ async def open_store(
     """Open the store in a directory, which is made if it is missing or empty.
 
     Args:
-        path: The store's directory.
+        path: The store's directory, or None for a new store in memory.
         shards: How many shards a new store has (64 if not given). For an existing store it must be
             the number that it was made with.
         timeout: Seconds that an operation may take if its caller names none.
@@ -88,10 +95,54 @@ async def open_store(
     if shards is not None and not (type(shards) is int and 1 <= shards <= SHARDS_MAX):
         raise InvalidArgument(f"shards must be 1 to {SHARDS_MAX}, not {shards!r:.40}")
     try:
-        async with _locked(Path(path), shards, timeout) as clerk:
+        opening = (
+            _in_memory(shards, timeout) if path is None else _locked(Path(path), shards, timeout)
+        )
+        async with opening as clerk:
             yield clerk
     except (raft.errors.DataUnusable, table.ConfigError) as error:
         raise DataUnusable(_advice(error)) from error
+
+
+def directory_of(path: str | PathLike[str]) -> Path | None:
+    """Return the absolute directory that a path names, or None if it asks for an in-memory store.
+
+    Before 0.4.0, `:memory:` was an ordinary directory name. A non-empty directory of that name
+    therefore takes precedence, so that its owner never gets an empty store in its place.
+    """
+    if os.fspath(path) != MEMORY:
+        return Path(path).absolute()  # the process may change its directory while the store is open
+    if not os.path.isdir(MEMORY):  # noqa: PTH112 - Path.is_dir raises in an unreadable directory
+        return None
+    if os.access(MEMORY, os.R_OK) and not any(Path(MEMORY).iterdir()):
+        return None
+    directory = Path(MEMORY).absolute()
+    log.warning(
+        "opening the existing directory %s, so this store is on disk and not in memory. Move or "
+        "delete the directory to get an in-memory store, or open './%s' to keep using it",
+        directory,
+        MEMORY,
+    )
+    return directory
+
+
+@asynccontextmanager
+async def _in_memory(shards: int | None, timeout: float) -> AsyncIterator[Clerk]:
+    identity = NodeIdentity(secrets.token_bytes(16), NODE)
+    log_store = await LogStore.create(MemoryDisk(), (MemorySlot(), MemorySlot()), identity)
+    closing = AsyncExitStack()
+    closing.push_async_callback(log_store.close)
+    try:
+        storage = _Storage(
+            identity,
+            log_store,
+            MemoryDisk(),
+            shards or SHARDS_DEFAULT,
+            compaction=MEMORY_COMPACTION,
+        )
+        yield await _start(storage, timeout, _EndOfStorage(), closing)
+    finally:
+        await to_the_end(closing.aclose())
 
 
 def _advice(error: BaseException) -> str:
@@ -152,29 +203,53 @@ async def _opened(directory: Path, shards: int | None, timeout: float) -> AsyncI
             )
             closing.push_async_callback(databases.close)
             nshards = await _count_shards(directory, settings, databases, shards)
-            transport, rng = InprocTransport(Address(str(NODE))), Random(secrets.randbits(128))
-            host = end.host = _host(identity, databases, transport, rng)
-            closing.callback(host.stop, "the store was closed")
-            closing.push_async_callback(transport.close)
-            await _found_groups(host)
-            assembly = _assembly(directory, host, transport, nshards, rng)
-            closing.push_async_callback(assembly.close)
-            await assembly.open()
-            await _join(assembly, host, transport.address)
-            group = assembly.groups[GROUP]
-            await _raise_level(group.server)
-            closing.push_async_callback(group.server.keeper.say)
-            closing.push_async_callback(group.sessions.say)
-            await group.server.keeper.end_all(END_SECONDS)
-            await group.sessions.forget_all()
-            clerk = end.clerk = Clerk(
-                transport, assembly.client, rng=rng, timeout=timeout, cluster=identity.cluster
-            )
-        closing.push_async_callback(clerk.close)
-        closing.push_async_callback(end.over)
+            clock = asyncio.get_running_loop().time
+            roomy = RoomToOpen(directory, lambda: space_of(directory), clock)
+            storage = _Storage(identity, databases.log_store, databases.data_disk, nshards, roomy)
+            clerk = await _start(storage, timeout, end, closing)
         yield clerk
     finally:
         await to_the_end(closing.aclose())  # half closed, it could not be opened again
+
+
+class _Storage(NamedTuple):
+    """The open storage that a store runs on, in a directory or in memory."""
+
+    identity: NodeIdentity
+    log_store: LogStore
+    data_disk: Disk
+    nshards: int
+    roomy: Callable[[], bool] = always
+    """Returns whether there is enough free space for writes."""
+    compaction: CompactionConfig = CompactionConfig()
+
+
+async def _start(
+    storage: _Storage, timeout: float, end: "_EndOfStorage", closing: AsyncExitStack
+) -> Clerk:
+    """Start the node and return its client. `closing` receives the callbacks that stop them."""
+    identity, nshards = storage.identity, storage.nshards
+    transport, rng = InprocTransport(Address(str(NODE))), Random(secrets.randbits(128))
+    host = end.host = _host(storage, transport, rng)
+    closing.callback(host.stop, "the store was closed")
+    closing.push_async_callback(transport.close)
+    await _found_groups(host)
+    assembly = _assembly(storage.roomy, host, transport, nshards, rng)
+    closing.push_async_callback(assembly.close)
+    await assembly.open()
+    await _join(assembly, host, transport.address)
+    group = assembly.groups[GROUP]
+    await _raise_level(group.server)
+    closing.push_async_callback(group.server.keeper.say)
+    closing.push_async_callback(group.sessions.say)
+    await group.server.keeper.end_all(END_SECONDS)
+    await group.sessions.forget_all()
+    clerk = end.clerk = Clerk(
+        transport, assembly.client, rng=rng, timeout=timeout, cluster=identity.cluster
+    )
+    closing.push_async_callback(clerk.close)
+    closing.push_async_callback(end.over)
+    return clerk
 
 
 class _EndOfStorage:
@@ -225,23 +300,19 @@ async def _count_shards(
     return counted.nshards
 
 
-def _host(
-    identity: NodeIdentity,
-    databases: node_directory.Opened,
-    transport: InprocTransport,
-    rng: Random,
-) -> Host:
-    codec = FrameCodec(identity.cluster, NODE, transport.address)
+def _host(storage: _Storage, transport: InprocTransport, rng: Random) -> Host:
+    codec = FrameCodec(storage.identity.cluster, NODE, transport.address)
     host = Host(
         node=NODE,
         address=transport.address,
-        log_store=databases.log_store,
-        data_disk=databases.data_disk,
+        log_store=storage.log_store,
+        data_disk=storage.data_disk,
         courier=FrameSender(lambda to, bulk: transport.channel(Address(to), bulk=bulk), codec),
         codec=codec,
         config=RaftConfig(),
         rng=rng,
-        boot=databases.log_store.boot,
+        boot=storage.log_store.boot,
+        compaction=storage.compaction,
     )
     transport.listen(host.receive)
     return host
@@ -257,9 +328,9 @@ async def _found_groups(host: Host) -> None:
 
 
 def _assembly(
-    directory: Path, host: Host, transport: InprocTransport, nshards: int, rng: Random
+    roomy: Callable[[], bool], host: Host, transport: InprocTransport, nshards: int, rng: Random
 ) -> Assembly:
-    address, clock = transport.address, asyncio.get_running_loop().time
+    address = transport.address
     return Assembly(
         host,
         transport,
@@ -268,7 +339,7 @@ def _assembly(
         endpoints=[address],
         rng=rng,
         services=NodeServices(
-            roomy=RoomToOpen(directory, lambda: space_of(directory), clock),
+            roomy=roomy,
             wall=lambda: time.time_ns() // 1_000_000,
         ),
     )

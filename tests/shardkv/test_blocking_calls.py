@@ -1,6 +1,7 @@
 """The calls of the blocking store are those of the asyncio one: types, words and behaviour."""
 
 import inspect
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, assert_type
@@ -44,8 +45,9 @@ def test_dir_shows_what_a_program_with_asyncio_calls() -> None:
 
 @pytest.mark.parametrize(
     ("name", "meant"),
-    [("set", "put"), ("incr", "add"), ("keys", "list"), ("get_rows", "get_row"), ("xyz", "")],
-)
+    [("set", "put"), ("incr", "add"), ("keys", "list"), ("get_rows", "get_row"), ("xyz", ""),
+     ("decr", "add(key, -n)"), ("delete_prefix", ""), ("unlock", "")],
+)  # fmt: skip
 def test_a_call_of_another_store_leads_to_ours(tmp_path: Path, name: str, meant: str) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         assert not hasattr(kv, name)
@@ -56,7 +58,7 @@ def test_a_call_of_another_store_leads_to_ours(tmp_path: Path, name: str, meant:
 
 
 def test_every_call_that_is_meant_is_there() -> None:
-    calls = {meant.partition(".")[0] for meant in MEANT.values()} - {"key in kv"}
+    calls = {re.split("[.(]", meant)[0] for meant in MEANT.values()} - {"key in kv", ""}
 
     assert calls <= set(CALLS) and not MEANT.keys() & set(CALLS)
 
