@@ -252,3 +252,46 @@ def test_a_controller_that_lost_its_last_users_takes_nobodys_rights_back(tmp_pat
             await node.keeper.who(SHOWN)
 
     run(main())
+
+
+def test_an_update_is_retried_after_the_file_could_not_be_written(tmp_path: Path) -> None:
+    async def full(_: Callable[[], None]) -> None:
+        raise OSError("no space left on device")
+
+    async def main() -> None:
+        world = ControllerWorld(1)
+        await world.start()
+        node = Hearing(world, tmp_path).start()
+        await node.until_heard(0)
+        reported: list[dict[str, Any]] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, said: reported.append(said))
+
+        node.access._aside = full
+        table = await world.client().set_access(WITH, expected=0)
+        await world.until(lambda: bool(reported))
+        node.access._aside = aside
+        assert await node.until_heard(table.version) < 5
+
+    run(main())
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_users_are_heard_from_the_new_leader_when_the_old_one_hangs(
+    seed: int, tmp_path: Path
+) -> None:
+    async def main() -> None:
+        world = ControllerWorld(seed)
+        await world.start()
+        node = Hearing(world, tmp_path).start()
+        await node.until_heard(0)
+        await asyncio.sleep(2 + seed / 3)
+        hung = node.client.leader
+        assert hung is not None
+        ops = world.client()
+        clients = [each._transport.address for each in (ops, node.client)]  # type: ignore[attr-defined]
+        world.network.isolate(hung, [*map(Address, world.nodes.keys() - {hung}), *clients])
+
+        table = await ops.set_access(WITH, expected=0)
+        assert await node.until_heard(table.version) < 2.5
+
+    run(main())
