@@ -44,6 +44,7 @@ Examples:
 )
 @click.option("--insecure-listen", is_flag=True, help="Listen for other machines without TLS.")
 @click.option("--http", metavar="HOST:PORT", help="Serve /metrics, /livez and /readyz there.")
+@click.option("--no-scripts", is_flag=True, help="Refuse Lua scripts (EVAL, EVALSHA, SCRIPT).")
 @click.option(
     "--commands",
     is_flag=True,
@@ -61,6 +62,7 @@ def redis(
     tls_client_auth: bool,
     insecure_listen: bool,
     http: str | None,
+    no_scripts: bool,
     lifeline: int | None,
 ) -> int:
     """Serve the store to programs that speak the Redis protocol, until SIGINT or SIGTERM.
@@ -92,6 +94,7 @@ def redis(
         tls_client_auth=tls_client_auth,
         clear_login=may_be_seen(sources.environment()),
         lifeline=lifeline,
+        scripts=not no_scripts,
     )
     logs.to_stream()
     with ports_chosen("by --listen" if http is None else "by --listen or --http"):

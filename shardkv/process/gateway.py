@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
-from importlib.util import find_spec
 from typing import Any, Final
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
@@ -31,7 +30,7 @@ from shardkv.node.node_tls import following
 from shardkv.process.run import loop_factory, watch_lifeline
 from shardkv.redis.accounts import Access
 from shardkv.redis.gateway import Gateway, cannot_listen, serving
-from shardkv.redis.scripts import NO_LUA
+from shardkv.redis.scripts import DISABLED, NO_LUA, has_lua
 from shardkv.settings.tls import TlsFiles, Watched
 
 log = logging.getLogger("shardkv.redis")
@@ -53,13 +52,15 @@ class GatewayConfig:
     clear_login: bool
     """Whether secrets may go to other machines without TLS."""
     lifeline: int | None
+    scripts: bool = True
+    """Whether clients may run Lua scripts."""
 
 
 def run(config: GatewayConfig, say: Callable[[str], None]) -> None:
     """Serve until SIGINT or SIGTERM. `say` is told the URL once clients are taken."""
     open_files.allow_all()
-    if find_spec("lupa") is None:
-        log.warning("%s", NO_LUA)
+    if not (config.scripts and has_lua()):
+        log.warning("%s", NO_LUA if config.scripts else DISABLED)
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
         runner.run(_serve(config, say))
 
@@ -77,7 +78,7 @@ async def _serve(config: GatewayConfig, say: Callable[[str], None]) -> None:
         tls = following(watched, ask=config.tls_client_auth) if config.listen_tls else None
     host, port = config.listen
     async with AsyncExitStack() as stack:
-        served = serving(Cluster(config), host.strip("[]"), port, tls)
+        served = serving(Cluster(config), host.strip("[]"), port, tls, scripts=config.scripts)
         gateway = await stack.enter_async_context(served)
         if config.http is not None:
             stack.push_async_callback((await _http(gateway, *config.http, https)).close)

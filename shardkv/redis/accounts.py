@@ -117,6 +117,7 @@ class Accounts:
     Args:
         clock: Seconds since 1970.
         aside: Runs long work in a thread.
+        scripts: Whether clients may run Lua scripts.
 
     Attributes:
         anybody: Of clients that show nothing; None: the cluster does not serve such.
@@ -124,7 +125,15 @@ class Accounts:
         logins: How many ended in which way.
     """
 
-    def __init__(self, store: Store, clock: Callable[[], float], rng: Random, aside: Aside) -> None:
+    def __init__(
+        self,
+        store: Store,
+        clock: Callable[[], float],
+        rng: Random,
+        aside: Aside,
+        *,
+        scripts: bool = True,
+    ) -> None:
         self._store, self._clock, self._rng = store, clock, rng
         self.anybody: Account | None = None
         self.trouble: ShardKVError | None = Unavailable("the cluster has not been asked yet")
@@ -132,7 +141,7 @@ class Accounts:
         self._open: dict[Credential, Account] = {}
         self._opening: dict[Credential, asyncio.Future[Account | None]] = {}
         self._keepers: dict[asyncio.Task[None], None] = {}
-        self._helpers = Helpers()
+        self._helpers = Helpers(enabled=scripts)
         self._audience = Audience()
         self._passwords = PasswordChecker(aside, _now, rng.randbytes(32))
 

@@ -46,6 +46,7 @@ class Gateway:
     """
     Args:
         clock: Seconds since 1970.
+        scripts: Whether clients may run Lua scripts.
 
     Attributes:
         connections: By their numbers.
@@ -56,10 +57,12 @@ class Gateway:
         latency: From the beginning of commands until their answers leave.
     """
 
-    def __init__(self, store: Store, clock: Callable[[], float], rng: Random) -> None:
+    def __init__(
+        self, store: Store, clock: Callable[[], float], rng: Random, *, scripts: bool = True
+    ) -> None:
         self.clock = clock
         self.timer = time.monotonic
-        self.accounts = Accounts(store, clock, rng, asyncio.to_thread)
+        self.accounts = Accounts(store, clock, rng, asyncio.to_thread, scripts=scripts)
         self.connections: dict[int, Connection] = {}
         self.connections_made = 0
         self.connections_refused = 0
@@ -130,20 +133,26 @@ class Unguarded:
 
 @asynccontextmanager
 async def serving(
-    store: Store | Clerk, host: str, port: int, tls: ssl.SSLContext | None = None
+    store: Store | Clerk,
+    host: str,
+    port: int,
+    tls: ssl.SSLContext | None = None,
+    *,
+    scripts: bool = True,
 ) -> AsyncIterator[Gateway]:
     """Serve Redis clients for the time of the block. Until the cluster is there they are told
     `LOADING`.
 
     Args:
         port: 0, without TLS: any free one; `Gateway.port` says which.
+        scripts: Whether clients may run Lua scripts.
 
     Raises:
         AddressInUse: somebody else listens there.
         ShardKVError: the cluster is there, and cannot be used.
     """
     store = Unguarded(store) if isinstance(store, Clerk) else store
-    gateway = Gateway(store, time.time, Random(secrets.randbits(256)))
+    gateway = Gateway(store, time.time, Random(secrets.randbits(256)), scripts=scripts)
     server = await _listening(gateway, host, port, tls)
     accounts = gateway.accounts
     try:

@@ -1,8 +1,10 @@
 """Scripts: what they can do and what they see, and that one which never ends does no harm."""
 
 import asyncio
+import subprocess
 import sys
 from pathlib import Path
+from subprocess import PIPE
 from typing import Any
 
 import pytest
@@ -14,6 +16,8 @@ from shardkv.redis import running, scripts
 from shardkv.redis.gateway import serving
 from shardkv.redis.replies import Refused
 from shardkv.redis.table import Call
+from tests.support.ports import free_port
+from tests.support.processes import PROGRAM, Cluster, environment
 from tests.support.redis_keys import Keys, told
 from tests.support.redis_wire import is_error, wired
 
@@ -267,6 +271,59 @@ def test_a_process_serves_one_user_and_idle_processes_are_bounded(
             await pool.close()
 
     asyncio.run(use())
+
+
+def test_a_gateway_without_scripts_refuses_them_and_serves_the_rest(
+    tmp_path: Path, processes: list[asyncio.subprocess.Process]
+) -> None:
+    commands = [
+        ("EVAL", "return 1", "0"),
+        ("EVAL_RO", "return 1", "0"),
+        ("EVALSHA", "0" * 40, "0"),
+        ("EVALSHA_RO", "0" * 40, "0"),
+        ("SCRIPT", "LOAD", "return 1"),
+    ]
+
+    async def use() -> None:
+        async with (
+            aio.open(tmp_path / "store", shards=4) as kv,
+            serving(kv, "127.0.0.1", 0, scripts=False) as at,
+            wired(at.port) as wire,
+        ):
+            *refused, pushed = await wire.ask_all([*commands, ("RPUSH", "list", "x")])
+            assert [one.value for one in refused] == [f"ERR {scripts.DISABLED}"] * len(commands)
+            assert pushed == 1
+            together = [("MULTI",), ("SET", "a", "1"), commands[0], ("EXEC",)]
+            assert "--no-scripts" in (await wire.ask_all(together))[-1].value
+            assert await wire.ask("EXISTS", "a") == 0
+
+    asyncio.run(use())
+    assert processes == []
+
+
+@pytest.mark.release
+def test_the_flag_turns_scripts_off_and_the_log_says_so(tmp_path: Path) -> None:
+    cluster, port = Cluster(tmp_path, nodes=1, replicas=1), free_port()
+
+    async def evaluate() -> Any:
+        async with wired(port) as wire:
+            return await wire.ask("EVAL", "return 1", "0")
+
+    try:
+        cluster.start()
+        words = [*PROGRAM, "redis", "--no-scripts", "--listen", f"127.0.0.1:{port}"]
+        env = environment(SHARDKV_ENDPOINTS=cluster.endpoints[0])
+        with subprocess.Popen(words, stdout=PIPE, stderr=PIPE, env=env, text=True) as gateway:
+            try:
+                assert gateway.stdout and gateway.stdout.readline().startswith("redis://")
+                answer = asyncio.run(evaluate())
+            finally:
+                gateway.terminate()
+            assert "scripts are disabled" in gateway.communicate()[1]
+    finally:
+        cluster.close()
+
+    assert is_error(answer, "ERR scripts are disabled")
 
 
 @pytest.mark.release
