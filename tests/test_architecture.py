@@ -79,6 +79,7 @@ EDGE: Final = (
     "shardkv/cli/*",
     "shardkv/admin/founding.py",
     "shardkv/backup/files.py",
+    "shardkv/backup/replication.py",
     "shardkv/backup/restoring.py",
     "shardkv/client/discovery.py",
     "shardkv/client/loop_thread.py",

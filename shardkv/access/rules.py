@@ -38,7 +38,7 @@ _OF_OPERATORS: Final = (
     "admin.create_group", "admin.create_replica", "admin.change_members", "admin.transfer",
     "admin.standing", "admin.homes", "admin.beat", "admin.beat2", "admin.silent", "admin.troubles",
     "admin.locks",
-    "backup.still", "backup.open", "backup.next", "backup.close",
+    "backup.still", "backup.open", "backup.next", "backup.close", "backup.settings",
     "verify.begin", "verify.mark", "verify.ask", "verify.condemn",
     "recover.left", "recover.stands", "recover.rebirth", "recover.retire",
     "shard.pull", "shard.settled", "session.owner",

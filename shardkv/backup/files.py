@@ -31,6 +31,7 @@ from shardkv.backup.manifest import GroupFile, Manifest, file_name
 from shardkv.backup.rows import BackupDamaged, Contents, RowReader, check_cut
 from shardkv.backup.taking import BackupFailed, Cut
 from shardkv.datadir.cluster_file import sync_directory
+from shardkv.settings.carried import Carried
 from shardkv.settings.table import ConfigError
 from shardkv.text import quoted
 from shardkv.version import __version__
@@ -123,7 +124,9 @@ class BackupWriter:
         self._hashes[gid].update(data)
         self._sizes[gid] += len(data)
 
-    def finish(self, cut: Cut, *, cluster: bytes, made: str) -> Manifest:
+    def finish(
+        self, cut: Cut, *, cluster: bytes, made: str, settings: Carried | None = None
+    ) -> Manifest:
         """Write the manifest, and give the directory its name: from then on the backup exists."""
         for file in self._files.values():
             file.close()
@@ -136,6 +139,7 @@ class BackupWriter:
             config=cut.number,
             groups=groups,
             nodes=cut.nodes,
+            settings=settings,
         )
         for path in self._aside.iterdir():  # an earlier cut may have had a group that left since
             if path.name not in {LOCK, *(group.name for group in groups)}:

@@ -5,6 +5,9 @@
 
 The first line looks alike in all formats, so an older version can tell that a backup has a format
 it does not know. A directory without a manifest, or with one whose hash does not fit, is no backup.
+
+`nodes` and `settings` are optional fields of format 1. Versions that do not know them ignore them,
+so they can still restore the data of a newer backup.
 """
 
 import hashlib
@@ -14,6 +17,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from shardkv.backup.rows import BackupDamaged
+from shardkv.settings.carried import Carried
 
 NAME: Final = "manifest"
 FORMAT: Final = 1
@@ -61,6 +65,7 @@ class Manifest:
     config: int  # the configuration number of the cut
     groups: tuple[GroupFile, ...]  # the controller first, then by gid
     nodes: int = 0  # how many the cluster had; 0 in backups of versions that did not write it
+    settings: Carried | None = None  # None if the backup's version did not record them
 
 
 def file_name(gid: int) -> str:
@@ -71,6 +76,8 @@ def encode(manifest: Manifest) -> bytes:
     fields = asdict(manifest)
     if not manifest.nodes:
         del fields["nodes"]
+    if manifest.settings is None:
+        del fields["settings"]
     body = json.dumps(fields, indent=1, sort_keys=True).encode() + b"\n"
     head = b"%s %d %s\n" % (_MAGIC, FORMAT, hashlib.sha256(body).hexdigest().encode())
     return head + body
@@ -116,7 +123,17 @@ def _checked(content: dict[str, Any]) -> Manifest:
         config=_number(content["config"]),
         groups=groups,
         nodes=_number(content.get("nodes", 0)),
+        settings=_settings(content["settings"]) if "settings" in content else None,
     )
+
+
+def _settings(content: object) -> Carried:
+    if not isinstance(content, dict):
+        raise TypeError("settings must be an object")
+    for key, items in content.items():
+        if not isinstance(items, list) or not all(isinstance(item, str) for item in items):
+            raise TypeError(f"the setting {key!r:.64} must be a list of strings")
+    return {key: tuple(items) for key, items in content.items()}
 
 
 def _group(row: dict[str, Any]) -> GroupFile:

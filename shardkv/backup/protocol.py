@@ -6,6 +6,7 @@
   answer gives the number of a stream that reads it.
 - `Next` -> the bytes of a chunk, the same as a follower gets (`raft/disk/state_snapshots.py`).
 - `Close` -> `Closed`. The node lets the state go.
+- `Nothing` -> `NodeSettings`. The node's settings that a restore carries over. Since 0.4.0.
 
 All of them may be repeated: the store is not changed.
 """
@@ -16,6 +17,7 @@ STILL: Final = "backup.still"
 OPEN: Final = "backup.open"
 NEXT: Final = "backup.next"
 CLOSE: Final = "backup.close"
+SETTINGS: Final = "backup.settings"
 
 CHUNK_BYTES_MAX: Final = 128 * 1024
 """The size of the rows in a chunk, which has at least one row. While a node reads a chunk, its
@@ -94,3 +96,9 @@ class Close(NamedTuple):
 
 class Closed(NamedTuple):
     """The state is no longer held."""
+
+
+class NodeSettings(NamedTuple):
+    """The items of a node's `shardkv.settings.carried.Carried`."""
+
+    items: tuple[tuple[str, tuple[str, ...]], ...]

@@ -22,17 +22,18 @@ The users stay too, with the digests of their secrets. Each node's directory get
 no node is open before it has heard the controller. The nodes' own secret is new.
 
 A backup that does not verify is refused before anything is written. The new cluster is made in
-another directory, which is renamed in the end. `shardkv up` then gives the groups all their voters,
-through their own logs.
+another directory, which is renamed in the end. When the cluster first runs, the groups get their
+other voters through their own logs (`replication.py`).
 """
 
 import asyncio
 import errno
 import fcntl
 import os
+import re
 import secrets
 import shutil
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from hashlib import blake2b
 from pathlib import Path
@@ -58,19 +59,40 @@ from raft.types import (
     Term,
 )
 from shardctrler.codec import encode_config
+from shardctrler.copies import wishes_in
+from shardctrler.growth import grows
 from shardctrler.machine import SESSIONS_SKIPPED, rehome
-from shardctrler.types import CONTROLLER, Access, GroupInfo, GroupMember, NodeAddresses, ShardConfig
+from shardctrler.types import (
+    CONTROLLER,
+    Access,
+    Directory,
+    GroupInfo,
+    GroupMember,
+    NodeAddresses,
+    ShardConfig,
+)
 from shardkv.access.table import Users
-from shardkv.admin.founding import Plan, founding, make_node
+from shardkv.admin.founding import (
+    FOUNDED,
+    NODES_MAX,
+    REPLICAS_DEFAULT,
+    Plan,
+    founding,
+    make_node,
+    wishes_of,
+)
 from shardkv.backup import files
 from shardkv.backup.files import check_target
 from shardkv.backup.manifest import GroupFile, Manifest
+from shardkv.backup.replication import RestorePlan
 from shardkv.backup.rows import BackupDamaged
 from shardkv.backup.taking import BackupFailed
 from shardkv.datadir import access_file, cluster_file, node_directory, node_secret
 from shardkv.datadir.cluster_file import ClusterFile
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.command_codec import NEWEST_FORMAT
+from shardkv.settings import carried, sources, values
+from shardkv.settings.table import ConfigError
 from shardkv.statemachine.epochs import EPOCH, beginning
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import (
@@ -85,7 +107,7 @@ from shardkv.statemachine.rows import (
     prefix_of,
     record_shard,
 )
-from shardkv.text import quoted
+from shardkv.text import quoted, shown
 
 RESTORING: Final = "restoring.lock"
 FOUNDER: Final = ReplicaId(1)
@@ -96,6 +118,7 @@ class Shape:
     """The cluster that was asked for; None where no flag was given."""
 
     nodes: int | None = None
+    names: tuple[str, ...] | None = None
     replicas: int | None = None
     base_port: int | None = None
 
@@ -130,11 +153,15 @@ def restore_to(
     manifest, contents = files.verify(directory, progress)
     access = contents[CONTROLLER].access
     users = _users(access)
-    file = _planned(manifest, data, shape)
+    old = contents[CONTROLLER].directory
+    file = _planned(manifest, data, shape, old)
+    settings = _settings(manifest, progress)
     aside = data.with_name(data.name + files.PARTIAL)
     lock = _made_aside(aside)
     try:
-        _fill(directory, manifest, file, aside, progress)
+        _fill(directory, manifest, file, aside, settings, progress)
+        plan = RestorePlan(wishes_of(file), file.copies, grows(old))
+        plan.write(aside / file.controller[0])
         if access.version:
             for name in file.nodes:
                 access_file.write(aside / name, access)
@@ -171,19 +198,85 @@ def _users(access: Access) -> Users:
         raise BackupDamaged(f"its table of users cannot be read: {error}") from error
 
 
-def _planned(manifest: Manifest, data: Path, shape: Shape) -> ClusterFile:
+def _settings(manifest: Manifest, progress: Callable[[str], None]) -> Mapping[str, object]:
+    """Return the settings for the new nodes, and report them. Raises BackupDamaged."""
+    if manifest.settings is None:
+        progress(
+            "this backup does not record the nodes' settings: if the old cluster used keep_writes "
+            "or other settings, set them again before you start the new one"
+        )
+        return {}
+    try:
+        settings = carried.checked(manifest.settings)
+    except (ValueError, ConfigError) as error:
+        raise BackupDamaged(f"the settings in the manifest are invalid: {error}") from error
+    for key, items in manifest.settings.items():
+        outcome = "restored" if key in settings else "NOT restored, unknown to this version"
+        progress(f"setting {outcome}: {shown(key)}: {shown(','.join(items))}")
+    return settings
+
+
+def _planned(
+    manifest: Manifest,
+    data: Path,
+    shape: Shape,
+    old: Directory = Directory(),  # noqa: B008  (a value)
+) -> ClusterFile:
+    """Lay out the new cluster, following the old one wherever `shape` leaves a choice."""
     gids = [group.gid for group in manifest.groups if group.gid]
-    there = manifest.nodes or len({node for group in manifest.groups for node in group.nodes})
+    names = _names(manifest, shape, old)
+    factor = shape.replicas or wishes_in(old).every or REPLICAS_DEFAULT
     plan = Plan(
         data=data,
-        nodes=shape.nodes if shape.nodes is not None else max(there, 1),
+        nodes=len(names),
         groups=len(gids),
-        replicas=shape.replicas,
+        replicas=shape.replicas or min(factor, len(names)),
         shards=manifest.nshards,
         base_port=shape.base_port,
     )
     file = founding(plan, secrets.token_hex(16))
-    return replace(file, groups=dict(zip(gids, file.groups.values(), strict=True)))
+    name_of = dict(zip(file.nodes, names, strict=True))
+    members = {}
+    for group, planned in zip(manifest.groups, wishes_of(file), strict=True):
+        nodes = [name_of[node] for node in planned.nodes]
+        # A group that was given more voters than the replication factor keeps that number.
+        extra = 0 if shape.replicas else max(0, len(group.nodes) - len(nodes))
+        members[group.gid] = (*nodes, *[name for name in names if name not in nodes][:extra])
+    places = {
+        name: replace(place, data=str(data / name), log=str(data / name / node_directory.LOG_FILE))
+        for name, place in zip(names, file.nodes.values(), strict=True)
+    }
+    controller = members.pop(CONTROLLER)
+    return replace(file, nodes=places, controller=controller, groups=members, copies=factor)
+
+
+def _names(manifest: Manifest, shape: Shape, old: Directory) -> tuple[str, ...]:
+    """Choose the new nodes' names. Raises ConfigError if they are invalid."""
+    if shape.names is not None:
+        if shape.nodes not in (None, len(shape.names)):
+            raise ConfigError(
+                f"--nodes {shape.nodes} contradicts the {len(shape.names)} names in --names; "
+                "omit --nodes"
+            )
+        if len(set(shape.names)) < len(shape.names) or len(shape.names) > NODES_MAX:
+            raise ConfigError(f"--names must list at most {NODES_MAX} names, each only once")
+        names = shape.names
+    else:
+        known = {*old.nodes} or {node for group in manifest.groups for node in group.nodes}
+        count = shape.nodes or manifest.nodes or max(len(known), 1)
+        if count > len(known) or all(re.fullmatch(r"n[0-9]+", name) for name in known):
+            return tuple(f"n{number}" for number in range(1, count + 1))
+        names = tuple(sorted(known, key=lambda name: (len(name), name))[:count])
+    for name in names:
+        try:
+            values.name(name)
+            if name in (cluster_file.GROWING, FOUNDED):
+                raise ValueError("is reserved for a file of `shardkv up`")
+        except ValueError as error:
+            raise ConfigError(
+                f"the node name {quoted(name)} {error}; choose others with --names"
+            ) from error
+    return names
 
 
 def _made_aside(aside: Path) -> int:
@@ -212,11 +305,17 @@ def _fill(
     manifest: Manifest,
     file: ClusterFile,
     aside: Path,
+    settings: Mapping[str, object],
     progress: Callable[[str], None],
 ) -> None:
     secret = node_secret.shared_by(())
     for name, place in file.nodes.items():
         make_node(aside / name, name, place, file, secret)
+        own = aside / name / node_directory.SETTINGS_FILE
+        if settings:
+            carried_over = sources.render(settings, "From the cluster that was backed up.")
+            cluster_file.replace_file(own, own.read_text("utf-8") + carried_over)
+        cluster_file.replace_file(aside / name / cluster_file.RESTORED, "")
     births = {
         GroupId(gid): _birth(GroupId(gid), nodes[0], file)
         for gid, nodes in ((0, file.controller), *file.groups.items())

@@ -12,9 +12,24 @@ from typing import Final, NamedTuple, cast
 from raft.disk.state_snapshots import Staging
 from raft.errors import BadChunk
 from raft.ports import Disk, Write
-from raft.types import EntryId, GroupId, SnapshotMeta
-from shardctrler.codec import BadConfig, decode_access, decode_config
-from shardctrler.types import NO_ACCESS, Access, ConfigNumber, ShardConfig, ShardId
+from raft.types import EntryId, GroupId, NodeId, SnapshotMeta
+from shardctrler.codec import (
+    BadConfig,
+    decode_access,
+    decode_addresses,
+    decode_config,
+    decode_group,
+)
+from shardctrler.types import (
+    NO_ACCESS,
+    Access,
+    ConfigNumber,
+    Directory,
+    GroupRecord,
+    NodeAddresses,
+    ShardConfig,
+    ShardId,
+)
 from shardkv.errors import ShardKVError
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import (
@@ -50,6 +65,7 @@ class Contents(NamedTuple):
     keys: int  # how many keys of clients
     sessions: int
     access: Access = NO_ACCESS  # the table of users, which the controller has
+    directory: Directory = Directory()  # the controller's groups and nodes, without the version
 
 
 class RowReader:
@@ -67,6 +83,8 @@ class RowReader:
         self._rows = self._keys = self._sessions = 0
         self._config: ShardConfig | None = None
         self._access = NO_ACCESS
+        self._groups: dict[GroupId, GroupRecord] = {}
+        self._nodes: dict[NodeId, NodeAddresses] = {}
         self._phases: list[tuple[ShardId, Phase]] = []
         self._live: dict[ShardId, Generation] = {}
 
@@ -79,7 +97,10 @@ class RowReader:
     def contents(self) -> Contents:
         assert self.complete, "only a whole snapshot is looked at"
         phases = tuple(self._phases)
-        return Contents(self._rows, self._config, phases, self._keys, self._sessions, self._access)
+        directory = Directory(0, self._groups, self._nodes)
+        return Contents(
+            self._rows, self._config, phases, self._keys, self._sessions, self._access, directory
+        )
 
     def add(self, chunk: bytes) -> None:
         """Take the next chunk.
@@ -103,6 +124,10 @@ class RowReader:
                 self._config = decode_config(row)  # they ascend: the newest comes last
             elif key == b"a":
                 self._access = decode_access(row)
+            elif key[:1] == b"g":
+                self._groups[GroupId(int.from_bytes(key[1:]))] = decode_group(row)
+            elif key[:1] == b"n":
+                self._nodes[NodeId(key[1:].decode(errors="replace"))] = decode_addresses(row)
             elif key[:1] == b"s" and len(key) == 1 + _SESSION_KEY_BYTES:
                 self._sessions += any(key[1:])
 

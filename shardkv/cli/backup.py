@@ -15,11 +15,15 @@ from raft.types import GroupId
 from shardkv.admin.founding import BASE_PORT_DEFAULT, NODES_MAX, REPLICAS_MAX
 from shardkv.backup import files
 from shardkv.backup.manifest import Manifest
-from shardkv.backup.taking import Taker
-from shardkv.cli.connection import controller
-from shardkv.cli.kept import not_backed_up
+from shardkv.backup.protocol import SETTINGS, NodeSettings
+from shardkv.backup.taking import CALL_SECONDS, Taker
+from shardkv.cli.connection import Reached, controller
+from shardkv.cli.kept import not_backed_up, prefixes_of
 from shardkv.cli.request import Place, Request, Seconds, Whole, print_json, run, talks
+from shardkv.diagnosis.ask_nodes import ask
 from shardkv.pacing import RateLimit
+from shardkv.protocol.kept import ABOUT, About
+from shardkv.settings.carried import Carried, merged
 
 MIB: Final = 1024 * 1024
 RATE_DEFAULT: Final = 24
@@ -90,14 +94,42 @@ async def _take(request: Request, writer: files.BackupWriter, rate: int, wait: f
         reached.needs_operator()
         for line in await not_backed_up(reached):
             _tell(line)
+        settings = await _settings_of(reached)
         taker = Taker(reached.transport, client, RateLimit(rate * MIB), _tell)
         watch = asyncio.get_running_loop().create_task(_watch(taker))
         try:
             cut = await taker.take(writer, settle_seconds=wait)
             made = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-            return writer.finish(cut, cluster=reached.cluster, made=made)
+            return writer.finish(cut, cluster=reached.cluster, made=made, settings=settings)
         finally:
             await end_tasks(watch)
+
+
+async def _settings_of(reached: Reached) -> Carried | None:
+    """Ask the nodes for the settings that a restore carries over; None if no node reports any."""
+    found = await reached.survey()
+    nodes = {status.client: name for name, status in found.seen.items() if status is not None}
+
+    async def settings_at(to: str) -> tuple[Carried | None, Carried | None]:
+        told = await ask(reached.transport, to, SETTINGS, NodeSettings, seconds=CALL_SECONDS)
+        if told is not None:
+            return dict(told.items), None
+        about = await ask(reached.transport, to, ABOUT, About, seconds=CALL_SECONDS)
+        return None, None if about is None else {"keep_writes": prefixes_of([about])}
+
+    answers = await asyncio.gather(*map(settings_at, nodes))
+    full = [one for one, _ in answers if one is not None]
+    partial = [one for _, one in answers if one is not None]
+    if not full:
+        recorded = "only keep_writes is" if partial else "no settings are"
+        _tell(f"{recorded} recorded: nodes report their other settings since version 0.4.0")
+    elif any(one != full[0] for one in full):
+        _tell("the nodes' settings differ; `backup verify --json` shows which are recorded")
+    if not full and not partial:
+        return None
+    # An older node contributes its prefixes, but has no say in the other settings.
+    common = merged(full)
+    return merged([common, *({**common, **one} for one in partial)])
 
 
 async def _watch(taker: Taker) -> None:
@@ -127,6 +159,7 @@ def _print(request: Request, directory: Path, manifest: Manifest) -> None:
                 "shards": manifest.nshards,
                 "keys": keys,
                 "bytes": total,
+                "settings": manifest.settings,
                 "groups": [
                     {"gid": g.gid, "index": g.index, "keys": g.keys, "bytes": g.bytes}
                     for g in manifest.groups
@@ -152,6 +185,7 @@ def _print(request: Request, directory: Path, manifest: Manifest) -> None:
 Examples:
   shardkv restore ./backup-1 --data ./new
   shardkv restore ./backup-1 --data ./new --nodes 5 --base-port 7600
+  shardkv restore ./backup-1 --data ./new --names kv-0,kv-1,kv-2
   shardkv up --data ./new
 """
 )
@@ -159,9 +193,15 @@ Examples:
 @click.option("--data", type=Place(), required=True, help="Where to make it; new or empty.")
 @click.option("--nodes", type=Whole(1, NODES_MAX), help="Nodes. [default: as many as there were]")
 @click.option(
+    "--names",
+    metavar="NAME,...",
+    help="Names of the nodes, such as those of pods. [default: the old nodes' names, or n1, n2, "
+    "... if they were numbered like that or --nodes asks for more]",
+)
+@click.option(
     "--replicas",
     type=Whole(1, REPLICAS_MAX),
-    help="Voters of each group. [default: 3, or --nodes if that is less]",
+    help="Voters of each group. [default: as in the old cluster, or --nodes if that is less]",
 )
 @click.option(
     "--base-port",
@@ -173,6 +213,7 @@ def restore(
     directory: Path,
     data: Path,
     nodes: int | None,
+    names: str | None,
     replicas: int | None,
     base_port: int | None,
     as_json: bool,
@@ -181,13 +222,22 @@ def restore(
 
     Every byte of the backup is verified before anything is written. The new cluster has an id of
     its own: nodes and clients of the old one are refused by it, and refuse it.
+
+    The new cluster keeps the replication factor and the settings that the old one's guarantees
+    depended on, such as keep_writes. To run it in containers or on several machines, copy each
+    node's directory there and start `shardkv auto` as usual.
     """
     from shardkv.backup.restoring import Shape, restore_to
 
     restored = restore_to(
         directory,
         data.absolute(),
-        Shape(nodes=nodes, replicas=replicas, base_port=base_port),
+        Shape(
+            nodes=nodes,
+            names=None if names is None else tuple(names.split(",")),
+            replicas=replicas,
+            base_port=base_port,
+        ),
         lambda line: click.echo(f"shardkv restore: {line}", err=True),
     )
     gids = sorted(GroupId(gid) for gid in restored.groups)
@@ -198,4 +248,5 @@ def restore(
             f"cluster {restored.cluster}: {len(restored.nodes)} nodes, {len(gids)} groups, "
             f"in {data}\n"
         )
+    click.echo(f"node directories: {', '.join(restored.nodes)}", err=True)
     click.echo(f"start it with: shardkv up --data {data}", err=True)

@@ -23,6 +23,8 @@ NAME: Final = "cluster.yaml"
 GROWING: Final = "growing"
 """A file beside it while the groups of a restored cluster have one voter each: `up`
 lets them grow first."""
+RESTORED: Final = "restored"
+"""An empty file in each node directory that `shardkv restore` created."""
 FORMAT: Final = 1
 _ID: Final = re.compile(r"([0-9a-fA-F]{32})?", re.ASCII)
 """Of a cluster that was not founded yet there is none."""

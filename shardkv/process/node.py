@@ -107,6 +107,7 @@ from shardkv.server.meters import Meter, node_load
 from shardkv.server.node_services import NodeServices
 from shardkv.server.session_owners import OWNER
 from shardkv.settings import values
+from shardkv.settings.carried import carried_by
 from shardkv.settings.sources import Settings
 from shardkv.settings.table import PROTECT, ConfigError, NodeConfig
 from shardkv.verify.inspector import Inspector
@@ -706,6 +707,8 @@ class Node:
         self._clients.serve(HOMES, says(lambda: Homes(self._homes.known())))
         self._clients.serve(TROUBLES, says(self._troubles))
         self._clients.serve(LOCKS, says(self._locks_held))
+        carried = backups.NodeSettings(tuple(carried_by(self._config).items()))
+        self._clients.serve(backups.SETTINGS, says(lambda: carried))
         self._clients.serve(who.VERSION, says(self._heard))
         for method in METHODS_TO_COME:
             self._clients.serve(method, later)

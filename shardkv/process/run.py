@@ -12,6 +12,7 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -19,7 +20,7 @@ from raft.disk.records import NodeIdentity
 from raft.host.background import end_tasks
 from shardkv import __version__
 from shardkv.datadir import node_directory, shard_count
-from shardkv.process import logs
+from shardkv.process import logs, restored
 from shardkv.process.checks import check_identity, check_resources
 from shardkv.process.node import Node
 from shardkv.settings import sources
@@ -63,6 +64,7 @@ def run(
             flags=flags,
             environment=sources.environment(),
             file=file if file is not None else directory / node_directory.SETTINGS_FILE,
+            fallback=restored.restored_settings(directory),
         )
         check_identity(directory, settings.config, identity)
         if (nshards := shard_count.remembered(directory)) is not None:
@@ -71,6 +73,9 @@ def run(
         _open_log(directory, settings)
         if lifeline is None:  # else `up` tells of its nodes
             _say_where(directory, settings.config)
+        if restored.must_complete_restore(directory, is_child=lifeline is not None):
+            # A restored cluster is already bootstrapped, so this replaces the bootstrap task.
+            beside = partial(restored.replicate, directory, settings.config)
         return _run_logged(directory, settings, identity, lifeline, beside)
     finally:
         lock.release()

@@ -28,8 +28,9 @@ import signal
 import subprocess
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -55,6 +56,7 @@ from shardkv.admin.founding import (
 )
 from shardkv.admin.operator import Operator
 from shardkv.admin.protecting import admin_password, protect_new
+from shardkv.backup.replication import complete_restore
 from shardkv.client.credentials import without_logins
 from shardkv.datadir import cluster_file, node_directory, node_secret, room
 from shardkv.datadir.cluster_file import ClusterFile, NodePlace
@@ -352,7 +354,8 @@ class Launcher:
             if not founded.exists():
                 password_file = _common(self._shared).admin_password_file
                 await protect_new(client, password_file, secrets.token_bytes, deadline=deadline)
-                await self._grow_restored(operator, founders)
+                finish = partial(complete_restore, client=client, transport=transport)
+                await self._grow_restored(operator, founders, finish)
                 deadline = asyncio.get_running_loop().time() + START_SECONDS  # it may take long
                 await join_founders(client, operator, founders, deadline=deadline)
                 cluster_file.replace_file(founded, "Step 4 of `shardkv up` is done.\n")
@@ -367,7 +370,9 @@ class Launcher:
         finally:
             await client.close()
 
-    async def _grow_restored(self, operator: Operator, founders: list[Wish]) -> None:
+    async def _grow_restored(
+        self, operator: Operator, founders: list[Wish], finish: Callable[[Path], Awaitable[None]]
+    ) -> None:
         """Give the groups of a restored cluster all their voters: a restore leaves each with one.
 
         Cut off anywhere, the next `up` goes on: the mark goes when all is done.
@@ -377,6 +382,7 @@ class Launcher:
             return
         deadline = asyncio.get_running_loop().time() + RESTORED_SECONDS
         await operator.grow(founders, deadline=deadline, progress=self._warn)
+        await finish(mark.parent / self._file.controller[0])
         mark.unlink()
         cluster_file.sync_directory(mark.parent)
 

@@ -48,6 +48,7 @@ def load(
     flags: Mapping[str, str] | None = None,
     environment: Mapping[str, str] | None = None,
     file: Path | None = None,
+    fallback: Mapping[str, Given] | None = None,
 ) -> Settings:
     """Find the value of every setting: flag, environment, file, default, in this order.
 
@@ -55,11 +56,12 @@ def load(
         flags: Key to text, only those given.
         environment: All of it; names count that begin with `SHARDKV_` and are keys.
         file: A YAML file; it must exist if it is named.
+        fallback: Values that take precedence only over the defaults.
 
     Raises:
         ConfigError: the first thing that is wrong, with its place and rule.
     """
-    given: dict[str, Given] = {}
+    given = dict(fallback or {})
     if file is not None:
         given |= read_file(file)
     given |= {

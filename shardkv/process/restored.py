@@ -1,0 +1,51 @@
+"""What a node does differently if `shardkv restore` created its directory."""
+
+import secrets
+import time
+from pathlib import Path
+from random import Random
+
+from labrpc.grpc.transport import GrpcTransport
+from shardctrler.client import ControllerClient
+from shardkv.admin.configuration import endpoints_of
+from shardkv.backup.replication import complete_restore, pending_plan
+from shardkv.datadir import cluster_file, node_directory, node_secret
+from shardkv.node.node_tls import files_of
+from shardkv.settings import sources
+from shardkv.settings.carried import CARRIED
+from shardkv.settings.table import NodeConfig
+
+
+def restored_settings(directory: Path) -> dict[str, sources.Given]:
+    """Return the settings from the backup. They also apply if `--config` replaces `node.yaml`."""
+    own = directory / node_directory.SETTINGS_FILE
+    if not (directory / cluster_file.RESTORED).exists() or not own.exists():
+        return {}
+    return {key: given for key, given in sources.read_file(own).items() if key in CARRIED}
+
+
+def must_complete_restore(directory: Path, *, is_child: bool) -> bool:
+    """Return whether this node has to replicate the restored groups, because `up` does not.
+
+    Raises:
+        ConfigError: the plan cannot be read.
+    """
+    by_up = is_child and (directory.parent / cluster_file.GROWING).exists()
+    return not by_up and pending_plan(directory) is not None
+
+
+async def replicate(directory: Path, settings: NodeConfig) -> None:
+    """Give the restored groups their replicas, acting with this node's credentials."""
+    files = files_of(settings)
+    tls = files.dialling(time.monotonic) if files is not None else None
+    cluster = node_directory.identity(directory).cluster
+    secret = node_secret.read(directory, settings.node_secret_file)
+    proof = node_secret.proof(secret, cluster, settings.node)
+    transport = GrpcTransport(cluster, settings.node, tls=tls, credential=proof)
+    endpoints = endpoints_of((settings.client,))  # the plan is on the controller's first node
+    client = ControllerClient(transport, endpoints, Random(secrets.randbits(64)))
+    try:
+        await complete_restore(directory, client, transport)
+    finally:
+        await client.close()
+        await transport.close()

@@ -1,0 +1,84 @@
+"""The node settings that a backup records and a restore carries over to the new cluster. Pure.
+
+They are the settings that decide what the cluster guarantees: which writes survive the loss of a
+quorum, how long revoked permissions can linger, what HTTP may change, and when failover and repair
+start. Addresses, locations, TLS files, logging and storage tuning belong to the machines that run
+the new cluster, so they are not carried over.
+"""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Final, TypeAlias
+
+from shardkv.settings.table import TABLE, NodeConfig
+from shardkv.settings.values import EVERY_KEY
+
+CARRIED: Final = (
+    "keep_writes",
+    "rights_age_max_seconds",
+    "http_actions",
+    "http_get_writes",
+    "heartbeat_ms",
+    "election_min_ms",
+    "election_max_ms",
+    "heal",
+    "heal_grace_seconds",
+    "heal_suspect_seconds",
+    "heal_dead_seconds",
+    "free_percent_min",
+)
+
+Carried: TypeAlias = Mapping[str, tuple[str, ...]]
+"""Settings that differ from their defaults, as text. Only a list has more than one item."""
+
+
+def carried_by(config: NodeConfig) -> Carried:
+    """Return the settings of one node that a backup records."""
+    found = {}
+    for key in CARRIED:
+        value = getattr(config, key)
+        if value == TABLE[key].default:
+            continue
+        if isinstance(value, tuple):
+            found[key] = tuple(prefix or EVERY_KEY for prefix in value)
+        else:
+            found[key] = (str(value).lower(),)
+    return found
+
+
+def merged(nodes: Sequence[Carried]) -> Carried:
+    """Combine the settings of several nodes, which may differ.
+
+    The result has the hinted prefixes of all nodes and the strictest limit on stale permissions.
+    The other settings constrain each other, so they are taken together from the largest set of
+    nodes that agree on them.
+    """
+    apart = ("keep_writes", "rights_age_max_seconds")
+    votes = Counter(tuple(sorted(i for i in node.items() if i[0] not in apart)) for node in nodes)
+    found = dict(votes.most_common(1)[0][0]) if votes else {}
+    if prefixes := {prefix for node in nodes for prefix in node.get("keep_writes", ())}:
+        found["keep_writes"] = tuple(sorted(prefixes))
+    if ages := [age for node in nodes for age in node.get("rights_age_max_seconds", ())]:
+        found["rights_age_max_seconds"] = (min(ages, key=int),)
+    return found
+
+
+def checked(settings: Carried) -> dict[str, str | tuple[str, ...]]:
+    """Return the settings that this version carries over, as `sources.render` takes them.
+
+    Raises:
+        ValueError: a value is invalid; the message names its key.
+        ConfigError: the values contradict each other.
+    """
+    texts: dict[str, str | tuple[str, ...]] = {}
+    values = {}
+    for key in (key for key in CARRIED if key in settings):
+        items = settings[key]
+        is_list = TABLE[key].kind.many or len(items) != 1
+        texts[key] = items if is_list else items[0]
+        try:
+            values[key] = TABLE[key].read(list(items) if is_list else items[0])
+        except ValueError as error:
+            raise ValueError(f"{key} {error}") from error
+    NodeConfig(node="n1", **values).check()
+    return texts
