@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from labrpc.errors import RpcError
+from labrpc.errors import Refused
 from shardkv.admin.founding import (
     BASE_PORT_DEFAULT,
     GROUPS_MAX,
@@ -335,6 +335,8 @@ class Found(NamedTuple):
     secret: bytes
     """What the nodes share; empty: nobody has said."""
     keep_writes: tuple[str, ...] = ()
+    displaced: tuple[str, ...] = ()
+    """Registered nodes that had the new node's address and no longer answer there."""
 
 
 @click.command(
@@ -371,7 +373,7 @@ def init(
     """Make a node's directory, for a node that joins a running cluster.
 
     The directory must be new or empty. `shardkv node` then runs it; it holds nothing until a group
-    is given to it.
+    is given to it. The node may take over the address of a node that is down for good.
     """
     addresses = _addresses(node, client, peer, http)
     given = {"node": node, **addresses}
@@ -401,6 +403,13 @@ def init(
     )
     sys.stdout.write(f"{node} of cluster {found.cluster.hex()} in {data}\n")
     click.echo(f"run it with: shardkv node --data {data}", err=True)
+    for old in found.displaced:
+        click.echo(
+            f"{addresses['client']} was the address of node {old}, which does not answer. Once "
+            f"{node} runs, restore full replication with `shardkv ctl replace {old} {node}`, then "
+            f"run `shardkv ctl forget {old}`",
+            err=True,
+        )
 
 
 def _addresses(node: str, client: str | None, peer: str | None, http: str | None) -> dict[str, str]:
@@ -495,19 +504,26 @@ async def _ask(
             for name, client in (*status.known, (status.node, status.client))
         }
         if node in known:
-            living = await statuses(transport, [known[node]])
-            if not isinstance(living[known[node]], RpcError):
+            living = (await statuses(transport, [known[node]]))[known[node]]
+            if isinstance(living, NodeStatus) and living.node == node:
                 raise refused(f"node {node} runs already, at {known[node]}: choose another name")
+        addresses = placed(known)
+        client = addresses["client"]
+        displaced = tuple(name for name, at in known.items() if name != node and at == client)
+        if displaced:
+            there = (await statuses(transport, [client]))[client]
+            if isinstance(there, NodeStatus | Refused):
+                name = there.node if isinstance(there, NodeStatus) else displaced[0]
+                raise refused(
+                    f"{client} is the address of node {name}, which is running: choose another "
+                    "--client"
+                )
     finally:
         await transport.close()
-    addresses = placed(known)
-    for name, client in known.items():
-        if name != node and client == addresses["client"]:
-            raise refused(f"{client} is the address of node {name}: choose another --client")
     answered = [status for status in seen.values() if isinstance(status, NodeStatus)]
     shards = agreed(answered)
     if shards is None:
         raise refused("no node that runs said how it is; try again")
     seeds = tuple(dict.fromkeys((*known.values(), *endpoints)))
     keeps = prefixes_of(about for about in kept.values() if isinstance(about, About))
-    return Found(answered[0].cluster, shards, seeds, secret, keeps), addresses
+    return Found(answered[0].cluster, shards, seeds, secret, keeps, displaced), addresses

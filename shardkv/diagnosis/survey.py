@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeVar
 
-from labrpc.errors import RpcError, Unknown
+from labrpc.errors import RpcError, Unknown, Unreachable
 from labrpc.transport import Address, Transport
 from raft.types import NodeId
 from shardctrler.types import CONTROLLER, ShardConfig, View
@@ -122,10 +122,19 @@ def sorted_out(
         name = names.get(address, "" if names else address)
         if name and name not in up:
             silent[name] = error
-    missing = {name: None for name in names.values() if name in silent}
+    clients = {name: at for at, name in names.items()}
+    for node, addresses in view.directory.nodes.items() if view is not None else ():
+        # A dead node stays registered until it is forgotten, even if a new node has its address.
+        answer = answers.get(addresses.client)
+        if node not in up and answer is not None:
+            clients.setdefault(node, addresses.client)
+            if isinstance(answer, NodeStatus):
+                answer = Unreachable(f"node {answer.node} now has its address, {addresses.client}")
+            silent.setdefault(node, answer)
+    missing = {name: None for name in clients if name in silent}
     seen: dict[str, NodeStatus | None] = {**missing, **up}
     ordered = dict(sorted(seen.items(), key=lambda pair: (len(pair[0]), pair[0])))
-    return Survey(ordered, silent, view, homes, {name: at for at, name in names.items()})
+    return Survey(ordered, silent, view, homes, clients)
 
 
 def _by_host(silent: Sequence[str], up: Mapping[str, NodeStatus]) -> dict[str, str]:

@@ -198,6 +198,9 @@ class Watching:
         kept = {around.node: around.kept()}
         for name, told in zip(others, answers, strict=True):
             seen[name], loads[name], storage[name], kept[name] = told
+            if (status := seen[name]) is not None and status.node != name:
+                # Another node has taken over the address, so this one is silent.
+                seen[name] = loads[name] = storage[name] = kept[name] = None
         names = sorted(seen)
         for name in names:
             if seen[name] is not None:

@@ -59,11 +59,13 @@ class Survivors:
     async def _left(self, node: str, gid: int) -> Left | bool | None:
         """What a node holds of a group; False: no replica; None: the node does not answer."""
         try:
-            return await self._ask(node, LEFT, AskLeft(gid), Left, ASK_SECONDS)
+            found = await self._ask(node, LEFT, AskLeft(gid), Left, ASK_SECONDS)
         except RpcError as error:
             return False if getattr(error, "code", "") == "NOT_FOUND" else None
         except BadAdmin:
             return None
+        # A replica must not be counted twice because its node has taken over a dead node's address.
+        return None if found.node != node and found.node in self._nodes else found
 
     async def plan(
         self, gid: int, record: GroupRecord | None, directories: Iterable[Left] = ()
