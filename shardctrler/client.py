@@ -8,7 +8,7 @@ out, but only until the next change is applied: from then on the controller refu
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import Final
 
@@ -49,6 +49,7 @@ from shardctrler.errors import (
     error_of,
 )
 from shardctrler.growth import letting_grow
+from shardctrler.node_states import NodeState, setting_states
 from shardctrler.protocol import (
     ACCESS,
     CHANGE,
@@ -69,6 +70,7 @@ from shardctrler.types import (
     NO_ACCESS,
     Access,
     ConfigNumber,
+    Directory,
     GroupMember,
     NodeAddresses,
     ShardConfig,
@@ -290,8 +292,33 @@ class ControllerClient:
         await self.change(RegisterNode(node, addresses), timeout=timeout)
 
     async def forget_node(self, node: NodeId, *, timeout: float | None = None) -> None:
-        """Forget a node that is gone for good. Refused while any known group has a member there."""
+        """Forget a node that is gone for good, and its placement state.
+
+        The controller refuses while any known group has a member on the node. If the caller dies
+        between the two changes, healing resets the state.
+        """
         await self.change(ForgetNode(node), timeout=timeout)
+        await self.set_node_states(lambda _: {node: NodeState.ACTIVE}, timeout=timeout)
+
+    async def set_node_states(
+        self,
+        decide: Callable[[Directory], Mapping[str, NodeState]],
+        *,
+        migrated: bool = False,
+        timeout: float | None = None,
+    ) -> Directory:
+        """Change the placement states of nodes, and return the directory after the change.
+
+        Args:
+            decide: Returns the states to record, given the current directory. It is called again
+                after every attempt, until it asks for nothing new.
+            migrated: Also record that the migration is complete; see `node_states.py`.
+        """
+
+        def differs(view: View) -> Adopt | None:
+            return setting_states(view, decide(view.directory), migrated=migrated)
+
+        return (await self._remembered(differs, timeout)).directory
 
     async def wish_copies(
         self, decide: Callable[[Wishes], Wishes], *, timeout: float | None = None

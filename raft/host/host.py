@@ -8,7 +8,7 @@ and one sync, their messages one frame a peer. Heartbeats of all groups fall on 
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import floor
@@ -572,13 +572,16 @@ class Host:
 
     # The end
 
-    def hand_over(self) -> None:
+    def hand_over(self, avoid: Collection[str] = ()) -> None:
         """Begin to hand each leadership that is held here to another voter. Whoever needs to know
         looks whether that one took it.
 
         All go to one node where it could lead them at once, since groups of the same nodes cost
         least together. A group that none of those could lead at once goes to the voter that is
         furthest.
+
+        Args:
+            avoid: Nodes that are chosen only if no other node could lead the group at once.
         """
         now = self._loop.time()
         led = [
@@ -589,7 +592,7 @@ class Host:
         able = [(replica, replica.core.successors(now)) for replica in led]
         count = Counter(node for _, nodes in able for node in nodes)
         for replica, nodes in able:
-            best = max(nodes, key=lambda node: (count[node], node), default=None)
+            best = max(nodes, key=lambda node: (node not in avoid, count[node], node), default=None)
             to = replica.core.best_successor() if best is None else nodes[best]
             if to is not None:
                 replica.transfer(to)

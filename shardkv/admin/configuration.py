@@ -23,16 +23,19 @@ from shardctrler.types import (
     View,
 )
 from shardkv.admin.bootstrap import Wish, too_few
+from shardkv.admin.cordons import check_targets
 from shardkv.admin.operator import Operator
+from shardkv.admin.operator import UnknownNode as UnknownNode
 from shardkv.errors import ShardKVError, Unfinished
 from shardkv.limits import COPIES
 from shardkv.protocol import fields
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen, leader_of
 from shardkv.server.cluster_level import record_first_level
 from shardkv.settings.table import ConfigError
-from shardkv.text import quoted
 
 PAUSE_SECONDS: Final = 0.05
+STATES_SECONDS: Final = 2.0
+"""The minimum time that the controller gets to report the node states."""
 NODES_OF_GROUP_MAX: Final = VOTERS_MAX
 GID_MAX: Final = fields.GID_MAX
 SHARDS_OF_GROUP: Final = 5
@@ -58,13 +61,6 @@ class TooFewCopies(ShardKVError):
         )
 
 
-class UnknownNode(ShardKVError):
-    """A node that never registered with the controller."""
-
-    def __init__(self, node: str, known: Sequence[str]) -> None:
-        super().__init__(f"no node {quoted(node)}; registered are {', '.join(known) or 'none'}")
-
-
 async def join_founders(
     client: ControllerClient, operator: Operator, founders: Sequence[Wish], *, deadline: float
 ) -> None:
@@ -79,6 +75,9 @@ async def join_founders(
     groups = [joining(wish, seen, operator.nodes) for wish in founders]
     await client.let_grow(True, timeout=deadline - asyncio.get_running_loop().time())
     await record_first_level(client, operator.transport, operator.nodes)
+    await client.set_node_states(  # No older release has drained a node of this cluster.
+        lambda _: {}, migrated=True, timeout=deadline - asyncio.get_running_loop().time()
+    )
     try:
         await client.join(groups, expect=ConfigNumber(0), timeout=left)
     except ConfigChanged:
@@ -104,6 +103,8 @@ async def join(
 
     Raises:
         ConfigError, UnknownNode, GroupIsElsewhere, TooFewCopies: nothing was changed.
+        NodeCordoned: a node is out of service. If it was cordoned during the join, a group that
+            was already created stays without shards.
         ChangeRefused: by the controller. A group that was born stays, and can join later.
         Unavailable, OutcomeUnknown: in time there was no answer, or none that is certain.
     """
@@ -122,7 +123,13 @@ async def join(
         progress(thin)
     wished = {node: nodes[node] for wish in wishes for node in wish.nodes}
     operator = Operator(transport, wished)
-    seen = await operator.grow(wishes, deadline=deadline, progress=progress)
+
+    async def check_states() -> None:
+        left = max(deadline - asyncio.get_running_loop().time(), STATES_SECONDS)
+        check_targets((await client.newest(timeout=left)).directory, wished)
+
+    seen = await operator.grow(wishes, deadline=deadline, progress=progress, check=check_states)
+    await check_states()  # A drain that starts after this read sees the new groups.
     if few_copies:  # before they take part: from then on healing makes the copies wished for
         few = {wish.gid: len(wish.nodes) for wish in wishes}  # growth would make it COPIES
         await client.wish_copies(
@@ -204,6 +211,8 @@ def check_join(wish: Wish, view: View, nodes: Mapping[str, str], *, few_copies: 
         there = [str(member.node) for member in record.members]
         if sorted(there) != sorted(wish.nodes):
             raise GroupIsElsewhere(wish.gid, there)
+    if wish.gid not in view.config.groups:
+        check_targets(view.directory, wish.nodes)
     risk = too_few(len(wish.nodes), len(nodes))
     if record is None and risk and not few_copies:
         raise TooFewCopies(wish.gid, risk)

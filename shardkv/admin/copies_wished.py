@@ -21,6 +21,7 @@ from shardctrler.copies import Wishes, is_wish, wishes_in
 from shardctrler.growth import grows
 from shardctrler.types import CONTROLLER, Directory, View
 from shardkv.admin.bootstrap import shortage
+from shardkv.admin.cordons import out_of_service
 from shardkv.admin.operator import Operator
 from shardkv.admin.replica_moves import Change
 from shardkv.limits import COPIES
@@ -60,11 +61,12 @@ def shortages(view: View | None, statuses: Iterable[NodeStatus]) -> tuple[str, .
 def spare(view: View | None, statuses: Sequence[NodeStatus]) -> str:
     """What to do with nodes that hold nothing and that no group lacks; "" if there are none.
 
-    Only new ones get work by themselves, and only where a group has room on them
-    (`healing/growth.py`). An operator may have emptied the others to stop them.
+    Nodes that are out of service are not spares.
     """
     if view is None or shortages(view, statuses):
         return ""
+    excluded = out_of_service(view.directory)
+    statuses = [one for one in statuses if one.node not in excluded]
     idle = [one.node for one in statuses if one.state == "running" and not one.replicas]
     if not idle:
         return ""
@@ -72,7 +74,7 @@ def spare(view: View | None, statuses: Sequence[NodeStatus]) -> str:
     nodes = sorted([*idle, *(one.node for one in others)][:COPIES])
     by_itself = grows(view.directory)
     if by_itself and len(idle) >= COPIES:
-        how = "holds nothing; if it is new it soon gets", "hold nothing; if new they soon get"
+        how = "holds nothing; it soon gets", "hold nothing; they soon get"
         return f"{named(idle, *how)} a group, as `shardkv ctl plan` says"
     taken = [gid for gid in view.directory.groups if not is_wish(gid)]
     example = f"{max(taken, default=0) + 1}={','.join(nodes)}"

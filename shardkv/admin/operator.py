@@ -7,11 +7,12 @@ again: `bootstrap` and `replica_moves` read the next step off what is there.
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final, TypeVar
 
 from labrpc.errors import Refused, RpcError
 from labrpc.transport import Transport
+from shardctrler.types import CONTROLLER
 from shardkv.admin.bootstrap import (
     Birth,
     BootstrapStep,
@@ -22,20 +23,21 @@ from shardkv.admin.bootstrap import (
     Wish,
     next_step,
 )
-from shardkv.admin.places import Place, place
-from shardkv.admin.replica_moves import Begin, HandOver, Refuse, groups_on
+from shardkv.admin.replica_moves import Begin, HandOver, Refuse
 from shardkv.admin.replica_moves import ReplicaMoveStep as MovingStep
 from shardkv.diagnosis.ask_nodes import answer_of, ask
 from shardkv.errors import ShardKVError, Unfinished
 from shardkv.protocol import admin
 from shardkv.protocol.admin import (
     BEAT_2,
+    HEALTH,
     ChangeMembers,
     CreateGroup,
     CreateReplica,
     Done,
     FullBeat,
     GroupCreated,
+    HealthReport,
     MembersChanging,
     NodeStatus,
     Nothing,
@@ -43,6 +45,7 @@ from shardkv.protocol.admin import (
     Transfer,
     leader_of,
 )
+from shardkv.text import quoted
 
 log = logging.getLogger("shardkv.operating")
 
@@ -67,7 +70,14 @@ class ChangeAborted(MembersRefused):
     """Another change of members comes first. Look at what it made, and try again."""
 
 
-class _Telling:
+class UnknownNode(ShardKVError):
+    """A node that never registered with the controller."""
+
+    def __init__(self, node: str, known: Sequence[str]) -> None:
+        super().__init__(f"no node {quoted(node)}; registered are {', '.join(known) or 'none'}")
+
+
+class Reporter:
     """Tells what is waited for: each text once, and at most one every `TELL_SECONDS`. The first one
     comes no sooner either: a new group elects its first leader meanwhile, and a line about that
     reads like trouble."""
@@ -75,8 +85,16 @@ class _Telling:
     def __init__(self, progress: Callable[[str], None]) -> None:
         self._progress = progress
         self._told, self._told_at = "", asyncio.get_running_loop().time()
+        self._step: AnyStep | None = None
+
+    def takes(self, step: AnyStep) -> None:
+        """Report a step, unless it is a retry of the previous one."""
+        if step != self._step:
+            self._step = step
+            self._progress(_told(step))
 
     def waits(self, reason: str) -> None:
+        """Report what the command is waiting for."""
         now = asyncio.get_running_loop().time()
         if reason and reason != self._told and now - self._told_at >= TELL_SECONDS:
             self._told, self._told_at = reason, now
@@ -112,19 +130,22 @@ class Operator:
         self._seen = dict(zip(self.nodes, answers, strict=True))
         return self._seen
 
-    async def destinations(self) -> tuple[frozenset[str], dict[str, Place]]:
-        """What else decides where a replica goes, of the nodes that answered at the last look.
+    async def beats(self) -> dict[str, FullBeat]:
+        """Ask the nodes that answered the last `observe` for their location and free space."""
+        names = [name for name, status in self._seen.items() if status is not None]
+        answers = await asyncio.gather(*[self._beat(name) for name in names])
+        return {name: full for name, full in zip(names, answers, strict=True) if full is not None}
 
-        Returns:
-            Those that no group counted then, and one did once: what is left of a replica there is
-            about to be deleted. And the place of each that says it.
-        """
-        seen = self._seen
-        told = await asyncio.gather(*[self._beat(name) for name in seen if seen[name] is not None])
-        beats = {full.beat.node: full for full in told if full is not None}
-        emptied = [name for name, full in beats.items() if not (full.new or groups_on(name, seen))]
-        places = {name: place(full.location, full.work.machine) for name, full in beats.items()}
-        return frozenset(emptied), places
+    async def dead_nodes(self) -> frozenset[str]:
+        """Return the nodes that were silent at the last `observe` and that healing reports dead."""
+        silent = [name for name, status in self._seen.items() if status is None]
+        found = leader_of(CONTROLLER, self._seen)
+        if not silent or found is None:
+            return frozenset()
+        to = self.nodes[found[0]]
+        report = await ask(self._transport, to, HEALTH, HealthReport, seconds=STATUS_SECONDS)
+        nodes = report.nodes if report is not None else ()
+        return frozenset(one.node for one in nodes if one.health == "dead" and one.node in silent)
 
     async def _beat(self, node: str) -> FullBeat | None:
         return await ask(
@@ -148,12 +169,14 @@ class Operator:
         *,
         deadline: float,
         progress: Callable[[str], None] = log.info,
+        check: Callable[[], Awaitable[None]] | None = None,
     ) -> Seen:
         """Take every missing step of all wishes, until each is complete.
 
         Args:
             deadline: In loop seconds.
             progress: Told when something is waited for, once a reason.
+            check: Called after a step has failed. It raises if retrying is pointless.
 
         Returns:
             What was seen last, with every wish complete.
@@ -161,13 +184,15 @@ class Operator:
         Raises:
             Unavailable: the deadline passed; the text says what was waited for.
         """
-        telling = _Telling(progress)
+        telling = Reporter(progress)
         while True:
             seen = await self.observe()
             steps = [next_step(wish, seen) for wish in wishes]
             if all(isinstance(step, Complete) for step in steps):
                 return seen
-            troubles = await asyncio.gather(*(self._try(step, seen) for step in steps))
+            troubles = await asyncio.gather(*(self.attempt(step, seen) for step in steps))
+            if check is not None and any(troubles):
+                await check()
             waiting = "; ".join(step.reason for step in steps if isinstance(step, Wait))
             telling.waits(waiting)
             if asyncio.get_running_loop().time() > deadline:
@@ -198,8 +223,7 @@ class Operator:
             MembersRefused: it must not be done; `ChangeAborted` if another change comes first.
             Unavailable: the deadline passed; the text says what was waited for.
         """
-        telling = _Telling(progress)
-        told: AnyStep | None = None
+        telling = Reporter(progress)
         trouble = ""
         while True:
             seen = await self.observe()
@@ -213,10 +237,8 @@ class Operator:
                     trouble = reason
                     telling.waits(reason)
                 case _:
-                    if step != told:  # one that is tried again is told once
-                        told = step
-                        progress(_told(step))
-                    trouble = await self._try(step, seen) or trouble
+                    telling.takes(step)
+                    trouble = await self.attempt(step, seen) or trouble
             if asyncio.get_running_loop().time() > deadline:
                 raise Unfinished(
                     f"not complete in time: {trouble or 'still under way'}; what has begun goes "
@@ -231,12 +253,12 @@ class Operator:
             MembersRefused: a leader refused one. The others were taken all the same.
         """
         seen = await self.observe()
-        steps = [self._try(step, seen) for step in decide(seen)]
+        steps = [self.attempt(step, seen) for step in decide(seen)]
         for outcome in await asyncio.gather(*steps, return_exceptions=True):
             if isinstance(outcome, BaseException):
                 raise outcome
 
-    async def _try(self, step: AnyStep, seen: Seen) -> str:
+    async def attempt(self, step: AnyStep, seen: Seen) -> str:
         """Carry out a step. If it fails, the next look shows what became of it.
 
         Returns:

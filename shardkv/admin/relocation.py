@@ -17,15 +17,20 @@ from shardctrler.commands import Code
 from shardctrler.copies import Wishes, wishes_in
 from shardctrler.errors import ChangeRefused
 from shardctrler.errors import Unavailable as ControllerUnavailable
-from shardctrler.types import CONTROLLER, RETIRED
+from shardctrler.types import CONTROLLER, RETIRED, Directory
 from shardkv.admin import copies_wished
 from shardkv.admin.bootstrap import Complete
-from shardkv.admin.configuration import UnknownNode
-from shardkv.admin.operator import PAUSE_SECONDS, ChangeAborted, MembersRefused, Operator
+from shardkv.admin.cordons import check_targets, out_of_service, record_vacated
+from shardkv.admin.operator import (
+    PAUSE_SECONDS,
+    ChangeAborted,
+    MembersRefused,
+    Operator,
+    UnknownNode,
+)
 from shardkv.admin.replica_moves import (
     Change,
     Refuse,
-    evacuation,
     fragile,
     groups_of,
     groups_on,
@@ -58,6 +63,7 @@ class Relocation:
         deadline: Of each call, in loop seconds.
         progress: Told each step, and what is waited for.
         wishes: How many copies groups are to have, by the controller's last word.
+        directory: The controller's directory, for the node states.
     """
 
     def __init__(
@@ -69,6 +75,7 @@ class Relocation:
         deadline: float,
         progress: Say,
         wishes: Wishes = Wishes(),  # noqa: B008  (a value)
+        directory: Directory = Directory(),  # noqa: B008  (a value)
     ) -> None:
         self._client = client
         self._recorded = recorded
@@ -76,6 +83,7 @@ class Relocation:
         self._deadline = deadline
         self._progress = progress
         self._wishes = wishes
+        self._directory = directory
 
     @classmethod
     async def prepared(
@@ -110,6 +118,7 @@ class Relocation:
             deadline=deadline,
             progress=progress,
             wishes=wishes_in(directory),
+            directory=directory,
         )
 
     async def replacements(self, old: str, new: str, gid: int | None = None) -> list[Change]:
@@ -130,19 +139,13 @@ class Relocation:
             return changes
         return [change for change in changes if not isinstance(next_step(change, seen), Complete)]
 
-    async def evacuation(self, node: str) -> Sequence[Change]:
-        """What it takes to leave nothing on a node: one change a group, the controller first.
-
-        Raises:
-            UnknownNode, MembersRefused: a replica has nowhere to go; nothing was changed.
-            Unavailable: as of `replacements`.
-        """
-        self._check_known(node)
-        seen = await self._look_at(set(self._recorded))
-        found = evacuation(node, seen, *await self._operator.destinations())
-        if isinstance(found, Refuse):
-            raise ChangeAborted(found.reason) if found.busy else MembersRefused(found.reason)
-        return found
+    async def vacated(self, node: str) -> None:
+        """Record that a node was replaced as a whole, so that it is not refilled before the
+        operator stops it. A node that is down stays active, and is a spare if it returns."""
+        seen = await self._operator.observe()
+        if seen.get(node) is not None and not groups_on(node, seen):
+            left = max(self._deadline - asyncio.get_running_loop().time(), WISH_SECONDS)
+            await record_vacated(self._client, node, timeout=left)
 
     async def carry_out(self, changes: Sequence[Change]) -> None:
         """Make each change so, one after the other. What can be seen to be refused is refused
@@ -152,11 +155,12 @@ class Relocation:
             UnknownNode, MembersRefused, Unavailable: those before it are done.
         """
         await self.outlined(changes)
+        avoid = out_of_service(self._directory)
         for change in changes:
             if not change.arriving:
                 await self._wish(change.gid, partial(copies_wished.before, change))
             await self._operator.pursue(
-                lambda seen, change=change: next_step(change, seen),  # type: ignore[misc]
+                lambda seen, change=change: next_step(change, seen, avoid),  # type: ignore[misc]
                 deadline=self._deadline,
                 progress=self._progress,
             )
@@ -193,8 +197,7 @@ class Relocation:
         Raises:
             UnknownNode, MembersRefused, Unavailable.
         """
-        self._check_known(node)
-        self._check_group(gid, await self._operator.observe())
+        await self.transfer_outlined(gid, node)
         await self._operator.pursue(
             lambda seen: next_transfer(gid, node, seen),
             deadline=self._deadline,
@@ -213,6 +216,8 @@ class Relocation:
         step = next_transfer(gid, node, seen)
         if isinstance(step, Refuse):
             raise MembersRefused(step.reason)
+        if not isinstance(step, Complete):
+            check_targets(self._directory, [node])
         return outline_transfer(gid, node, seen)
 
     async def outlined(self, changes: Sequence[Change]) -> list[str]:
@@ -229,6 +234,8 @@ class Relocation:
             step = next_step(change, seen)
             if isinstance(step, Refuse):
                 raise ChangeAborted(step.reason) if step.busy else MembersRefused(step.reason)
+            if not isinstance(step, Complete):
+                check_targets(self._directory, change.arriving)
         return [line for change in changes for line in outline(change, seen)]
 
     async def whole(self) -> tuple[int, ...]:

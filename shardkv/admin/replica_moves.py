@@ -15,13 +15,12 @@ majority of the voters alive, *by what is seen now*: a dead voter cannot be told
 back, and only an operator's explicit recovery may guess.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from raft.core.membership import VOTERS_MAX
 from shardctrler.types import CONTROLLER
 from shardkv.admin.bootstrap import Complete, Strike, Wait, too_few
-from shardkv.admin.places import Place, nearness
 from shardkv.limits import COPIES
 from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus, Seen, leader_of
 from shardkv.text import named
@@ -80,11 +79,13 @@ class Refuse(NamedTuple):
 ReplicaMoveStep: TypeAlias = Begin | HandOver | Strike | Wait | Complete | Refuse
 
 
-def next_step(change: Change, seen: Seen) -> ReplicaMoveStep:
+def next_step(change: Change, seen: Seen, avoid: Collection[str] = ()) -> ReplicaMoveStep:
     """What to do next for one change.
 
     Args:
         seen: Every registered node, and what it said of itself (None: it did not answer).
+        avoid: Nodes that are out of service. A departing leader hands over to one of them only if
+            no other voter is alive.
     """
     found = leader_of(change.gid, seen)
     if found is None:
@@ -107,7 +108,8 @@ def next_step(change: Change, seen: Seen) -> ReplicaMoveStep:
         return Complete()
     staying = [member for member in group.voters if member not in leaving]
     if any(member.node == leader for member in leaving):
-        heir = _heir(staying, group, seen)
+        preferred = [member for member in staying if member.node not in avoid]
+        heir = _heir(preferred, group, seen) or _heir(staying, group, seen)
         if heir is not None:
             return HandOver(change.gid, leader, heir.node, heir.replica)
     if former := [node for node in missing if _holds_former(node, group, seen)]:
@@ -170,47 +172,6 @@ def next_wait(seen: Seen) -> ReplicaMoveStep:
             if held.applied + LAG_ENTRIES_MAX < group.commit:
                 return Wait(_progress(member, group, seen))
     return Complete()
-
-
-def evacuation(
-    node: str, seen: Seen, emptied: Collection[str] = (), places: Mapping[str, Place] | None = None
-) -> tuple[Change, ...] | Refuse:
-    """The changes after which a node holds nothing. Each replica goes to the living node that is
-    furthest from the group's other copies, and of several to the one that holds fewest. If a
-    replica is already being moved away from there, it goes where it was going.
-
-    Args:
-        emptied: Nodes that held something once and hold nothing now: somebody may be about to stop
-            them, too. They are chosen only where nobody else is left.
-    """
-    load = {name: len(status.replicas) for name, status in seen.items() if status is not None}
-    changes, at = [], places or {}
-    for gid in groups_on(node, seen):
-        found = leader_of(gid, seen)
-        if found is None:
-            return Refuse(f"{title(gid)} has no leader, who would have to change its members")
-        group = found[1]
-        going = [member.node for member in group.learners if member.replica in group.promote]
-        if node in going:  # it would be moved onto itself, and stay
-            return Refuse(
-                f"{node} is just being given a replica of {title(gid)}: try again when it has it",
-                busy=True,
-            )
-        there = {member.node for member in (*group.voters, *group.learners)}
-        free = [name for name in load if name not in there and not _not_ready(name, group, seen)]
-        if not free and not going:
-            return Refuse(
-                f"every other node that answers holds a replica of {title(gid)}: add a node first "
-                f"(`shardkv init --join`), or take it away: `shardkv ctl remove-replica {gid} "
-                f"{node} --few-copies`"
-            )
-        staying = [at.get(name, ()) for name in there - {node}]
-        near = {name: nearness(at.get(name, ()), staying) for name in free}
-        free.sort(key=lambda name: (name in emptied, near[name], load[name], name))
-        to = (going or free)[0]
-        load[to] = load.get(to, 0) + 1
-        changes.append(Change(gid, (to,), (node,)))
-    return tuple(changes)
 
 
 def fragile(seen: Seen) -> tuple[int, ...]:

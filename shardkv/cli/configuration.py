@@ -329,7 +329,7 @@ def growth(request: Request, when: str | None, dry_run: bool) -> None:
     of a group that are too close to each other move apart.
 
     It is so in new clusters, and off in those that 0.1.0 founded. `ctl plan` says what comes next.
-    Nodes that were emptied, by `drain` say, are left alone.
+    Cordoned, draining and drained nodes are given nothing.
     """
 
     async def work() -> bool:

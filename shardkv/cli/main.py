@@ -228,7 +228,12 @@ CTL_COMMANDS: Final = {
     "leave": ("shardkv.cli.configuration:leave", "Let groups take part no more."),
     "move": ("shardkv.cli.configuration:move", "Give one shard to one group."),
     "replace": ("shardkv.cli.replicas:replace", "Move a node's replicas to another node."),
-    "drain": ("shardkv.cli.replicas:drain", "Move a node's replicas elsewhere, to stop it."),
+    "cordon": ("shardkv.cli.node_states:cordon", "Place no new replicas on nodes."),
+    "uncordon": (
+        "shardkv.cli.node_states:uncordon",
+        "Return cordoned or drained nodes to service.",
+    ),
+    "drain": ("shardkv.cli.node_states:drain", "Move all replicas off nodes, to stop them."),
     "add-replica": ("shardkv.cli.replicas:add_replica", "Give a group one replica more."),
     "remove-replica": ("shardkv.cli.replicas:remove_replica", "Take a replica out of a group."),
     "copies": (

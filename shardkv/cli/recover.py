@@ -15,6 +15,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import Unavailable
 from shardctrler.types import CONTROLLER, RETIRED, GroupRecord, View
 from shardkv.admin.configuration import GID_MAX
+from shardkv.admin.cordons import check_targets
 from shardkv.cli.connection import controller, statuses
 from shardkv.cli.request import Place, Request, Whole, print_json, run, talks
 from shardkv.errors import Unavailable as GroupUnavailable
@@ -207,6 +208,8 @@ def apply(
                     deadline=deadline,
                 )
             if names:
+                directory = (await reached.client.newest()).directory
+                check_targets(directory, [name for name in names if name != node])
                 await reached.recoverer.grow(gid, names, deadline=deadline)
             return node, number
 

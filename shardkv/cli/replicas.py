@@ -1,4 +1,4 @@
-"""`shardkv ctl replace`, `drain`, `add-replica`, `remove-replica`, `transfer`, `forget`."""
+"""`shardkv ctl replace`, `add-replica`, `remove-replica`, `transfer`, `forget`."""
 
 import asyncio
 import sys
@@ -15,7 +15,7 @@ from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.relocation import Relocation
 from shardkv.admin.replica_moves import Change, title
 from shardkv.cli.connection import Reached, controller, reach
-from shardkv.cli.kept import handed_over, left_on_disk
+from shardkv.cli.kept import left_on_disk
 from shardkv.cli.request import (
     TIMEOUT_SECONDS,
     Request,
@@ -38,7 +38,7 @@ LOOK_AGAIN_SECONDS: Final = 0.2
 GID = Whole(0, GID_MAX)
 
 
-_dry_run_option = click.option("--dry-run", is_flag=True, help="Show the steps; change nothing.")
+dry_run_option = click.option("--dry-run", is_flag=True, help="Show the steps; change nothing.")
 
 
 class Source(NamedTuple):
@@ -75,7 +75,7 @@ Examples:
 )
 @click.argument("old", type=_Source(), metavar="[GID:]OLD")
 @click.argument("new")
-@_dry_run_option
+@dry_run_option
 @talking(MOVE_SECONDS)
 def replace(request: Request, old: Source, new: str, dry_run: bool) -> None:
     """Move every replica of node OLD to node NEW, the controller's too, group by group.
@@ -84,15 +84,20 @@ def replace(request: Request, old: Source, new: str, dry_run: bool) -> None:
     two in one joint change: at no moment does it depend on one node more. Refused, with no effect,
     where it would leave fewer than a majority alive. OLD and NEW may be one node, which came back
     under its name without its data: it gets new replicas for those that it has lost.
+
+    If all replicas are moved off a running node, it is marked as implicitly drained, so that the
+    cluster does not refill it before you stop it. `shardkv ctl uncordon OLD` makes it a spare.
     """
 
     async def work() -> list[Change]:
         async with _relocation(request, "replace") as relocation:
             changes = await relocation.replacements(old.node, new, old.gid)
             if dry_run:
-                _print_outline(request, await relocation.outlined(changes))
+                print_outline(request, await relocation.outlined(changes))
             else:
                 await relocation.carry_out(changes)
+                if changes and old.gid is None and old.node != new:
+                    await relocation.vacated(old.node)
             return changes
 
     changes = run(work(), write=not dry_run)
@@ -111,50 +116,6 @@ def replace(request: Request, old: Source, new: str, dry_run: bool) -> None:
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shardkv ctl drain n4 --dry-run
-  shardkv ctl drain n4 && kill $(cat data/n4/LOCK)
-  flock data/n4/LOCK true && shardkv ctl forget n4      # once it has ended
-"""
-)
-@click.argument("node")
-@_dry_run_option
-@talking(MOVE_SECONDS)
-def drain(request: Request, node: str, dry_run: bool) -> None:
-    """Leave no replica on NODE, so that it can be stopped for good.
-
-    Each goes to the node that holds fewest and none of that group, as `replace` moves it: no group
-    has a copy less meanwhile. Refused, with no effect, where one has nowhere to go. Groups that are
-    created later may come to NODE while it runs. It ends only when NODE has handed over the writes
-    that it keeps. If NODE does not answer, they are known only if its directory is on this machine.
-    """
-
-    async def work() -> Sequence[Change]:
-        deadline = None if dry_run else asyncio.get_running_loop().time() + request.timeout
-        async with _relocation(request, "drain") as relocation:
-            changes = await relocation.evacuation(node)
-            if dry_run:
-                _print_outline(request, await relocation.outlined(changes))
-            else:
-                await relocation.carry_out(changes)
-        async with reach(changed(request, timeout=TIMEOUT_SECONDS), "ctl") as reached:
-            await handed_over(reached, node, deadline, partial(_tell, "drain"))
-        return changes
-
-    changes = run(work(), write=not dry_run)
-    if dry_run:
-        return
-    if request.as_json:
-        print_json(
-            {"drained": node, "moved": {change.gid: change.arriving[0] for change in changes}}
-        )
-    else:
-        went = [f"{title(change.gid)} to {change.arriving[0]}" for change in changes]
-        sys.stdout.write(f"{node} holds no replica" + (f": {', '.join(went)}" * bool(went)) + "\n")
-
-
-@click.command(
     "add-replica",
     epilog="""\b
 Examples:
@@ -164,7 +125,7 @@ Examples:
 )
 @click.argument("gid", type=GID)
 @click.argument("node")
-@_dry_run_option
+@dry_run_option
 @talking(MOVE_SECONDS)
 def add_replica(request: Request, gid: int, node: str, dry_run: bool) -> None:
     """Give group GID (0: the controller) one replica more, on NODE.
@@ -184,7 +145,7 @@ Examples:
 )
 @click.argument("gid", type=GID)
 @click.argument("node")
-@_dry_run_option
+@dry_run_option
 @few_copies_option
 @talking(MOVE_SECONDS)
 def remove_replica(request: Request, gid: int, node: str, dry_run: bool, few_copies: bool) -> None:
@@ -207,7 +168,7 @@ Examples:
 )
 @click.argument("gid", type=GID)
 @click.argument("node")
-@_dry_run_option
+@dry_run_option
 @talking(TIMEOUT_SECONDS)
 def transfer(request: Request, gid: int, node: str, dry_run: bool) -> None:
     """Let NODE lead group GID (0: the controller). Nothing, if it does."""
@@ -215,7 +176,7 @@ def transfer(request: Request, gid: int, node: str, dry_run: bool) -> None:
     async def work() -> None:
         async with _relocation(request, "transfer") as relocation:
             if dry_run:
-                _print_outline(request, await relocation.transfer_outlined(gid, node))
+                print_outline(request, await relocation.transfer_outlined(gid, node))
             else:
                 await relocation.transfer(gid, node)
 
@@ -295,7 +256,7 @@ Examples:
 """
 )
 @click.argument("node")
-@_dry_run_option
+@dry_run_option
 @click.option("--lose-kept", is_flag=True, help="Also if its directory has kept writes.")
 @talking(TIMEOUT_SECONDS)
 def forget(request: Request, node: str, dry_run: bool, lose_kept: bool) -> None:
@@ -311,16 +272,16 @@ def forget(request: Request, node: str, dry_run: bool, lose_kept: bool) -> None:
             if not await relocation.may_be_forgotten(node):
                 return False
             async with reach(request, "ctl") as reached:
-                left = await left_on_disk(reached, node, partial(_tell, "forget"))
+                left = await left_on_disk(reached, node, partial(tell, "forget"))
             if left and not lose_kept:
                 raise refused(f"{left}; --lose-kept does without them")
             if left:
-                _tell("forget", left)
+                tell("forget", left)
             return dry_run or await relocation.forgotten(node)
 
     known = run(work(), write=not dry_run)
     if dry_run:
-        _print_outline(request, [f"forget {node}"] if known else [])
+        print_outline(request, [f"forget {node}"] if known else [])
     elif request.as_json:
         print_json({"forgotten": node, "was_known": known})
     elif known:
@@ -333,7 +294,7 @@ def _change(request: Request, verb: str, change: Change, dry_run: bool, done: st
     async def work() -> None:
         async with _relocation(request, verb) as relocation:
             if dry_run:
-                _print_outline(request, await relocation.outlined([change]))
+                print_outline(request, await relocation.outlined([change]))
             else:
                 await relocation.carry_out([change])
 
@@ -346,11 +307,13 @@ def _change(request: Request, verb: str, change: Change, dry_run: bool, done: st
         sys.stdout.write(f"{done}\n")
 
 
-def _tell(verb: str, line: str) -> None:
+def tell(verb: str, line: str) -> None:
+    """Print a line of progress on standard error."""
     click.echo(f"shardkv ctl {verb}: {line}", err=True)
 
 
-def _print_outline(request: Request, lines: Sequence[str]) -> None:
+def print_outline(request: Request, lines: Sequence[str]) -> None:
+    """Print the steps of a dry run."""
     if request.as_json:
         print_json({"steps": list(lines)})
     else:
@@ -369,5 +332,5 @@ async def _relocation(request: Request, verb: str) -> AsyncIterator[Relocation]:
             reached.transport,
             reaching=reaching.timeout,
             deadline=deadline,
-            progress=partial(_tell, verb),
+            progress=partial(tell, verb),
         )

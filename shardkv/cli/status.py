@@ -21,6 +21,7 @@ from rich.table import Table
 from rich.text import Text
 
 from labrpc.errors import Refused
+from shardctrler.node_states import NodeState, states_in
 from shardctrler.types import CONTROLLER
 from shardkv.admin.copies_wished import shortages, spare
 from shardkv.cli.connection import Reached, loads, reach
@@ -44,7 +45,7 @@ from shardkv.cli.request import Request, print_json, run, talks
 from shardkv.diagnosis.events import ASPECTS, ONCE
 from shardkv.diagnosis.serving import SERVED, not_served
 from shardkv.diagnosis.survey import Survey, ask_all
-from shardkv.http.cluster import kept_json, storage_json
+from shardkv.http.cluster import kept_json, placement_of, storage_json
 from shardkv.node.event_log import EVENTS, Events
 from shardkv.node.troubles import TROUBLES, Troubles
 from shardkv.protocol.admin import (
@@ -198,6 +199,8 @@ def status(request: Request, watch: bool, events: bool) -> None:
     cluster and how long it took; and every group: leaders, terms, applied indexes and lags, shards
     with their phase, copies under way.
 
+    A node that is cordoned, draining or drained is marked so beside its health.
+
     ALIVE is who answers; who does not is SUSPECT, and DEAD after 30 seconds, by the controller's
     leader, who asks every node each second. Requests are counted by the nodes since they started.
     "disk" is what the node's files take; "hits" is how many of the rows that it read were in
@@ -323,6 +326,8 @@ class Picture:
         keeping = [line for about in kept.values() for line in about.sentences]
         self.warnings = (*shortages(found.view, answered), *at_risk, *keeping, *unlike(kept))
         self.spare = spare(found.view, answered)
+        self.view = found.view
+        self.states = {} if found.view is None else states_in(found.view.directory)
         self.totals = totals(told)
         self.locks = locks
         self.stored = stored
@@ -400,6 +405,7 @@ class Picture:
                     "node": node.node,
                     "state": node.state,
                     "health": ALIVE,
+                    "placement": placement_of(self.view, node.node),
                     "last_seen": last_seen(Vital(node.node, ALIVE, 0.0), self.at),
                     "version": node.version,
                     "pid": node.pid,
@@ -413,6 +419,7 @@ class Picture:
                 for node in self.nodes
             ],
             "silent": self.silent,
+            "placement": {node: state.label for node, state in self.states.items()},
             "outage": self.why or None,
             "not_served": list(self.faults),
             "differences": list(self.differences),
@@ -547,10 +554,13 @@ class Picture:
         return table
 
     def _health(self, vital: Vital, state: str) -> Text:
-        """A node's standing, its state unless that is as usual, and what is wrong with its disk."""
+        """Return a node's health, followed by any unusual process, placement or disk state."""
+        placement = self.states.get(vital.node, NodeState.ACTIVE)
+        unusual = {NodeState.ACTIVE: "", NodeState.VACATED: "drained (implicit)"}
+        service = unusual.get(placement, placement.label)
         disk = disk_words(self.report, vital.node) if self.report is not None else ()
         words = Text(vital.standing, style=STYLES[vital.standing])
-        return words.append("".join(f", {word}" for word in (state, *disk) if word))
+        return words.append("".join(f", {word}" for word in (state, service, *disk) if word))
 
     def _group_table(self) -> Table:
         table = Table(title="\ngroups", title_justify="left", box=None, pad_edge=False)

@@ -61,7 +61,7 @@ async def ask(
 async def ask_around(transport: Transport, nodes: Sequence[Address]) -> View | None:
     """The newest view that any of these nodes knows; None if none answers with one."""
     found = await views_of(transport, nodes)
-    return max(found, key=lambda view: view.config.number, default=None)
+    return max(found, key=lambda view: (view.config.number, view.directory.version), default=None)
 
 
 async def views_of(transport: Transport, nodes: Sequence[Address]) -> list[View]:

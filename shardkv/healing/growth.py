@@ -3,8 +3,8 @@
 New groups are founded on the new nodes, and get as many shards as any other. So no replica that is
 there moves, and no majority is ever at risk.
 
-- Only nodes that never held a replica are used. One that was emptied, by `ctl drain` say, was
-  emptied on purpose. So each node is used once at most, and this ends, whatever comes and goes.
+- Only active nodes without replicas are used. Growth ends, because it never removes a group and
+  the number of shards limits the number of groups.
 - It takes as many nodes as a group has copies. Fewer are spares: they take the place of nodes that
   die. So are nodes that lie too close together: three processes of one new machine would hold a
   share of the shards that its loss takes along.
@@ -53,7 +53,7 @@ def next_groups(
     """The groups to be founded, or finished.
 
     Args:
-        new: The nodes that never held anything, or only what was begun.
+        new: The active nodes that hold nothing, or only groups in `begun`.
         copies: That each group is to have.
         each: How many groups each new node gets.
         first_gid: From here on no gid was ever given.

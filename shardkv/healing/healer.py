@@ -35,8 +35,10 @@ from shardctrler.client import ControllerClient
 from shardctrler.copies import is_wish
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.growth import grows
-from shardctrler.types import CONTROLLER, View
+from shardctrler.node_states import NodeState, is_migrated, record_of, setting_states, states_in
+from shardctrler.types import CONTROLLER, Directory, View
 from shardkv.admin.copies_wished import wished_in
+from shardkv.admin.cordons import migrating, out_of_service
 from shardkv.admin.operator import is_mismatch
 from shardkv.diagnosis.ask_nodes import answer_of, ask
 from shardkv.errors import ShardKVError
@@ -47,6 +49,7 @@ from shardkv.healing.planner import (
     ClusterView,
     Gather,
     Growth,
+    HealingStep,
     HealPolicy,
     NodeView,
     Plan,
@@ -57,6 +60,7 @@ from shardkv.healing.planner import (
     describe,
     gids_of,
 )
+from shardkv.healing.state_updates import state_updates
 from shardkv.healing.steps import carry_out
 from shardkv.healing.watch import BEAT_SECONDS, Ours, Watch
 from shardkv.limits import COPIES
@@ -88,6 +92,11 @@ TELL_SECONDS: Final = 5.0
 """How often the others hear who is silent, while somebody is."""
 INHERIT_SECONDS: Final = 30.0
 """What was heard longer ago says nothing: the node may have been back."""
+RECORD_AFTER_SECONDS: Final = 3.0
+"""How long a new leader waits before it records node states. A controller that `ctl recover` has
+just re-created must first be told the states that its survivor missed."""
+RECORD_SECONDS: Final = 1.0
+"""The timeout for recording node states. The next look retries."""
 
 
 class Healer:
@@ -192,12 +201,21 @@ class Healer:
         wishes = wished_in(directory)
         wished = {gid: wishes.of(gid) for gid in (CONTROLLER, *view.config.groups)}
         growth = _growth(view, wishes.every) if grows(directory) else None
-        self._seen = watch.view(beats, full, known, wished, growth, self._policy, now)
+        emptied = [name for name, found in full.items() if not (found.new or found.beat.replicas)]
+        inferred = migrating(directory, emptied)
+        states = states_in(directory) | inferred
+        self._seen = watch.view(beats, full, known, wished, growth, states, self._policy, now)
         await self._tell({str(node): found.client for node, found in nodes.items()}, beats, now)
         plan = self._plan = planner.plan(self._seen, self._policy)
-        if plan.step is None:
-            return
-        step = plan.step
+        if now - watch.began >= RECORD_AFTER_SECONDS:
+            await self._record_states(view, inferred)
+            watch.looked_at = loop.time()
+        if plan.step is not None:
+            await self._act(plan.step, directory, watch, now)
+
+    async def _act(self, step: HealingStep, directory: Directory, watch: Watch, now: float) -> None:
+        """Carry out the step that the look at time `now` decided on."""
+        loop, nodes = asyncio.get_running_loop(), directory.nodes
         log.info("healing: %s", describe(step))
         if isinstance(step, Replace | Add | Spread):
             group = self._seen.group(step.gid)
@@ -214,7 +232,9 @@ class Healer:
             watch.shunned_at[step.blamed] = now
         clients = {str(node): addresses.client for node, addresses in nodes.items()}
         try:
-            await carry_out(step, self._transport, clients, self._controller)
+            await carry_out(
+                step, self._transport, clients, self._controller, out_of_service(directory)
+            )
             self._done.append(describe(step))
         except (ShardKVError, ShardCtrlerError) as error:  # what became of it the next look shows
             log.info("healing: %s: %s", describe(step), error)
@@ -222,6 +242,48 @@ class Healer:
         watch.looked_at = loop.time()
         if watch.looked_at - now > STEP_SECONDS_MAX:
             self._watch = None
+
+    async def _record_states(self, view: View, inferred: Mapping[str, NodeState]) -> None:
+        """Record finished drains, reset forgotten nodes and complete the migration.
+
+        This moves nothing, so it also runs while healing is switched off.
+
+        Args:
+            view: The view that was read before the nodes were asked.
+            inferred: The states that the migration assigns.
+        """
+        seen, policy, observed = self._seen, self._policy, view.directory
+        updates = {**inferred, **state_updates(seen)}
+        # The migration has to ask every empty node, so it waits for those that may be restarting.
+        members = {member.node for group in seen.groups for member in group.members}
+        migrated = is_migrated(observed) or all(
+            node.running
+            or node.node in members
+            or planner.health(node, seen, policy) is planner.Health.DEAD
+            for node in seen.nodes
+        )
+        if setting_states(view, updates, migrated=migrated) is None:
+            return
+
+        def decide(directory: Directory) -> dict[str, NodeState]:
+            """Leave out the nodes whose state an operator has changed in the meantime."""
+            return {
+                node: state
+                for node, state in updates.items()
+                if node in directory.nodes
+                and record_of(directory, node) == record_of(observed, node)
+            }
+
+        try:
+            after = await self._controller.set_node_states(
+                decide, migrated=migrated, timeout=RECORD_SECONDS
+            )
+        except ShardCtrlerError as error:
+            log.info("node states were not recorded, and will be retried: %s", error)
+            return
+        for node, state in states_in(after).items():
+            if updates.get(node) is state:
+                log.info("node %s is now %s", node, state.label)
 
     async def _tell(
         self, clients: Mapping[str, str], beats: Mapping[str, Beat | None], now: float

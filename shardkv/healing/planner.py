@@ -32,9 +32,14 @@
   whole cluster at a time. The newcomer has caught up before the joint change that takes the other
   one out. Each move brings its group's copies further apart and no others closer, so there is an
   end to them. A node gets more than others have only if the group would not survive the loss of
-  one place else. None goes to a node that was emptied: an operator is about to stop it. None goes
-  back where it was just taken from.
-- Nodes that have joined get groups of their own (`growth.py`), if the controller remembers that
+  one place else. None goes back where it was just taken from.
+- Only active nodes are given replicas and leaderships (`shardctrler/node_states.py`). There are two
+  exceptions, both to keep data safe and writable: an implicitly drained node takes a missing
+  replica that no active node can take, and a cordoned voter takes over from a leader whose disk is
+  full if no active voter can.
+- Replicas on draining nodes move to active nodes, one at a time, after lost replicas have been
+  replaced. A drain therefore finishes even if the command that started it has died.
+- Empty active nodes get groups of their own (`growth.py`), if the controller remembers that
   somebody wants that. It is the last thing to be done, and only while every node that holds
   something lives, no group changes and no shard moves. One or two new nodes are spares, until
   another node has been full for a while.
@@ -46,6 +51,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple, TypeAlias
 
+from shardctrler.node_states import NodeState
 from shardctrler.types import CONTROLLER
 from shardkv.admin.bootstrap import Wish, shortage, too_few
 from shardkv.admin.configuration import SHARDS_OF_GROUP
@@ -127,9 +133,8 @@ class NodeView(NamedTuple):
     waited: float = 0.0  # part of that: for a core
     machine: str = ""  # alike for nodes of one machine; "" if it cannot tell
     place: Place = ()
-    new: bool = False  # it never held a replica
     filled: float = 0.0  # the share of its disk that is taken
-    returned: bool = False  # it was away for the whole grace period, and has held nothing since
+    state: NodeState = NodeState.ACTIVE
 
 
 class GroupView(NamedTuple):
@@ -159,7 +164,7 @@ class GroupView(NamedTuple):
     work: float = 0.0  # the share of its leader's time that goes into it
     placed_seconds: float = float("inf")  # since somebody else handed it to its leader
     spreads: bool = False  # the change under way takes no dead voter out, but moves one
-    left: tuple[str, ...] = ()  # running nodes whose voter was taken out lately
+    left: tuple[str, ...] = ()  # active, running nodes whose voter was removed recently
 
     @property
     def changing(self) -> bool:
@@ -249,7 +254,7 @@ class Gather(NamedTuple):
 
 
 class Spread(NamedTuple):
-    """Move a replica that lives, so that its group's copies are further apart."""
+    """Move a replica that is not lost: off a draining node, or away from the group's others."""
 
     gid: int
     leader: str
@@ -373,6 +378,7 @@ class _Planner:
         self._why: list[str] = []
         # Found once a look: to find them for each group costs groups x nodes, each second.
         self._living = [node.node for node in view.nodes if node.running and self._alive(node.node)]
+        self._active = [node for node in self._living if self._is_active(node)]
         self._best: dict[int, list[Place]] = {}
         self._held = dict.fromkeys(self._nodes, 0)
         """How many groups have a member on each node."""
@@ -384,6 +390,7 @@ class _Planner:
     def plan(self) -> Plan:
         for node in self._view.nodes:
             self._say_silent(node)
+            self._say_draining(node)
         for group in self._view.groups:
             self._say_weak(group)
             self._say_together(group)
@@ -393,6 +400,7 @@ class _Planner:
             *[self._replace(group) for group in groups],
             *[self._add(group) for group in groups],
             *[self._to_room(group) for group in groups],
+            *[self._drain(group) for group in groups],
             self._spread(),
             self._found(),
             self._patiently(self.settling(ready=True)),
@@ -413,6 +421,12 @@ class _Planner:
 
     def _alive(self, node: str) -> bool:
         return self._health.get(node) is Health.ALIVE
+
+    def _state(self, node: str) -> NodeState:
+        return self._nodes[node].state if node in self._nodes else NodeState.ACTIVE
+
+    def _is_active(self, node: str) -> bool:
+        return self._state(node) is NodeState.ACTIVE
 
     def _is_back(self, node: str) -> bool:
         return self._alive(node) and self._nodes[node].running
@@ -442,6 +456,11 @@ class _Planner:
                     + (f"; in {left:.0f} s its replicas are made anew" if heals else "")
                 )
 
+    def _say_draining(self, node: NodeView) -> None:
+        if node.state is NodeState.DRAINING:
+            held = self._held[node.node]
+            self._why.append(f"{node.node} is draining: {held} replica{'s'[: held != 1]} left")
+
     def _could_be_replaced(self, node: NodeView) -> bool:
         """Whether a group that has a leader has a voter on the node: only such a
         voter can be replaced."""
@@ -467,7 +486,7 @@ class _Planner:
                 places = len(voters.union(self._free(group)))
                 lack = shortage(group.gid, len(voters), group.wished, places)
                 self._why.append(lack.partition(": `")[0])  # what is done about it is said here
-            elif risk := too_few(len(voters), len(voters.union(self._living))):
+            elif risk := too_few(len(voters), len(voters.union(self._active))):
                 more = self._least_loaded(group) or "NODE"
                 self._why.append(f"{name}: {risk}; `shardkv ctl add-replica {group.gid} {more}`")
 
@@ -492,9 +511,10 @@ class _Planner:
         return "one machine" if alone else "/".join(lost), within
 
     def _farthest(self, count: int) -> list[Place]:
-        """Where so many copies would be that are as far apart as the living nodes allow."""
+        """Where so many copies would be that are as far apart as the nodes in use allow."""
         if count not in self._best:
-            where = {node: place for node in self._living if (place := self._place(node))}
+            usable = [node for node in self._living if self._held[node] or self._is_active(node)]
+            where = {node: place for node in usable if (place := self._place(node))}
             self._best[count] = [where[node] for node in apart(where, count)]
         return self._best[count]
 
@@ -515,7 +535,10 @@ class _Planner:
         reason = blamed = ""
         for member in newcomers:
             patience = self._policy.dead_after if ours else self._policy.grace_seconds
-            if self._dead(member.node) if ours else self._is_gone(member.node):
+            state = self._state(member.node)
+            if state.must_be_empty or (state.refuses_replicas and self._is_orphan(group, member)):
+                reason = f"{member.node} is {state.label}"
+            elif self._dead(member.node) if ours else self._is_gone(member.node):
                 reason, blamed = f"{member.node} is dead", member.node
             elif dict(group.silent).get(member.node, 0.0) >= patience:
                 # It answers us, but not its group's leader: another port, or a firewall.
@@ -524,7 +547,7 @@ class _Planner:
             elif self._is_orphan(group, member):
                 reason, blamed = f"{member.node} was never given that replica", member.node
         lives = not group.spreads and bool(leaving) and all(map(self._is_back, leaving))
-        if not reason and ours and lives:
+        if not reason and ours and lives and not any(self._state(n).must_be_empty for n in leaving):
             reason = named(leaving, "is back", "are back")
         if not reason:
             return None
@@ -568,9 +591,18 @@ class _Planner:
                 return Replace(group.gid, group.leader, dead.node, dead.replica, to)
             self._why.append(
                 f"{name} stays without its replica on {dead.node}: no living node with room is "
-                "without a replica of it; add a node"
+                f"without a replica of it; {self._remedy(group)}"
             )
         return None
+
+    def _remedy(self, group: GroupView) -> str:
+        """Say how an operator can give the group a target for a replica."""
+        members = {member.node for member in group.members}
+        for node in self._living:
+            if node not in members and not self._is_active(node):
+                state = self._state(node).label
+                return f"add a node, or return the {state} {node}: `shardkv ctl uncordon {node}`"
+        return "add a node"
 
     def _is_busy(self, name: str) -> bool:
         """Whether as many groups are being mended as may be at once."""
@@ -611,6 +643,7 @@ class _Planner:
         if (
             node is not None
             and lost.replica in group.wiped
+            and not node.state.refuses_replicas
             and node.running
             and node.roomy
             and not node.shunned
@@ -623,9 +656,12 @@ class _Planner:
         return next(iter(self._free(group, gone)), None)
 
     def _free(self, group: GroupView, gone: str = "", coming: Sequence[str] = ()) -> list[str]:
-        """The living nodes that have room and no replica of the group: first those that are
-        furthest from its other members, of these those that hold fewest. One that holds far more
-        than others comes late: it may be alone in its zone. One that was emptied comes last.
+        """Return the nodes that can take a missing replica of the group, the best first.
+
+        These are the running, active nodes with free space and no replica of the group. They are
+        ordered by distance from the other members, then by load. A node with far more replicas than
+        the others comes late, because it may be alone in its zone. Implicitly drained nodes are
+        returned only if there is no active one, not even one that may be restarting.
 
         Args:
             gone: A member that does not count.
@@ -638,14 +674,16 @@ class _Planner:
             if node not in taken
             and (seen := self._nodes[node]).roomy
             and not seen.shunned
+            and not seen.state.refuses_replicas
             and group.gid not in dict(seen.replicas)
         ]
+        if any(map(self._is_active, free)) or self._restarting(taken):
+            free = [node for node in free if self._is_active(node)]
         there = [self._place(node) for node in taken if node != gone]
         many = 2 * min([self._held[node] for node in free], default=0) + 2
         return sorted(
             free,
             key=lambda node: (
-                self._is_emptied(node),
                 self._held[node] > many,
                 nearness(self._place(node), there),
                 self._held[node],
@@ -653,14 +691,63 @@ class _Planner:
             ),
         )
 
-    def _is_emptied(self, node: str) -> bool:
-        """Whether it held something once, and was emptied on purpose, as by `ctl drain`: somebody
-        may be about to stop it."""
-        seen = self._nodes[node]
-        return not (self._held[node] or seen.new or seen.returned)
+    def _restarting(self, taken: Sequence[str]) -> list[str]:
+        """Return the active nodes outside `taken` that are not running, but not dead either."""
+        return [
+            node
+            for node in self._nodes
+            if not (self._is_back(node) or self._dead(node) or node in taken)
+            and self._is_active(node)
+        ]
 
     def _place(self, node: str) -> Place:
         return self._nodes[node].place if node in self._nodes else ()
+
+    # Draining nodes
+
+    def _drain(self, group: GroupView) -> Spread | Undo | None:
+        """Return the next step that takes a member of the group off a draining node."""
+        if group.changing:
+            return None
+        for learner in group.learners:
+            if self._state(learner.node).must_be_empty:
+                reason = f"{learner.node} is draining"
+                return Undo(group.gid, group.leader, (learner.replica,), reason)
+        departing = [member for member in group.voters if self._state(member.node).must_be_empty]
+        if not departing:
+            return None
+        # A silent voter goes first, to regain redundancy. The leader would have to hand over.
+        away = min(departing, key=lambda m: (self._is_back(m.node), m.node == group.leader))
+        to = self._drain_target(group, away.node)
+        if to is None or any(map(self._is_copying_for_drain, self._view.groups)):
+            return None
+        if self._is_busy(name_of(group.gid)):
+            return None
+        reason = f"{away.node} is draining"
+        return Spread(group.gid, group.leader, away.node, away.replica, to, reason)
+
+    def _drain_target(self, group: GroupView, away: str) -> str | None:
+        """Choose the node that replaces `away`, or report why the drain has to wait."""
+        members = [member.node for member in group.members]
+        staying = [self._place(node) for node in members if not self._state(node).must_be_empty]
+        free = [node for node in self._free(group, away) if self._is_active(node)]
+        to = min(free, key=lambda node: nearness(self._place(node), staying), default=None)
+        restarting = self._restarting(members)
+        if to is not None:
+            closer = nearness(self._place(to), staying) > nearness(self._place(away), staying)
+            if not (closer and restarting):
+                return to
+        why = f"no active node with free space can take it; {self._remedy(group)}"
+        if restarting:
+            why = f"{named(restarting, 'is', 'are')} not running, and may come back to take it"
+        self._why.append(f"{name_of(group.gid)} keeps its replica on the draining {away}: {why}")
+        return None
+
+    def _is_copying_for_drain(self, group: GroupView) -> bool:
+        leaving = [member.node for member in group.voters if member.replica in group.leaving]
+        arriving = [member.node for member in group.learners if member.replica in group.promote]
+        is_drain = any(self._state(node).must_be_empty for node in leaving)
+        return is_drain and all(map(self._is_back, arriving))
 
     # Leaderships
 
@@ -694,7 +781,11 @@ class _Planner:
             return None
         to = min(
             self._successors(group, need_rest=False),
-            key=lambda m: (not self._nodes[m.node].rested, self._led[m.node]),
+            key=lambda m: (
+                not self._is_active(m.node),
+                not self._nodes[m.node].rested,
+                self._led[m.node],
+            ),
             default=None,
         )
         reason = f"the disk of {group.leader} is full"
@@ -716,7 +807,7 @@ class _Planner:
                 node.busy,
                 node.waited,
                 node.machine,
-                fit=node.running and node.roomy and node.quick,
+                fit=node.running and node.roomy and node.quick and self._is_active(node.node),
             )
             for node in self._view.nodes
             if self._alive(node.node)
@@ -738,11 +829,12 @@ class _Planner:
             or any(one.placed_seconds < self._policy.by_hand_seconds for one in placed)
             or (ready and (group.moving or group.led_seconds < self._policy.led_seconds))
         )
+        heirs = [heir for heir in self._successors(group) if self._is_active(heir.node)]
         return Led(
             group.gid,
             group.leader,
             frozenset([member.node for member in group.voters]),
-            {} if stays else {heir.node: heir.replica for heir in self._successors(group)},
+            {} if stays else {heir.node: heir.replica for heir in heirs},
             group.work,
         )
 
@@ -767,7 +859,7 @@ class _Planner:
         """The first move that brings a group's copies further apart.
 
         Args:
-            unasked: Leave out the nodes that an operator may want to be without it.
+            unasked: Leave out the nodes that a replica of the group was recently moved off.
         """
         if any(group.changing or group.moving or group.resting for group in self._view.groups):
             return None
@@ -795,7 +887,7 @@ class _Planner:
                 rest = [place for node, place in there.items() if node != member.node]
                 before = nearness(there[member.node], rest)
                 for to in self._free(group, member.node):
-                    if unasked and (self._is_emptied(to) or to in group.left):
+                    if not self._is_active(to) or (unasked and to in group.left):
                         continue
                     takes_it = self._held[to] <= self._held[member.node] or (
                         is_at_risk and self._nodes[to].filled < FULL_DISK
@@ -862,7 +954,8 @@ class _Planner:
         if growth is None:
             return ()
         begun = {group.gid for group in self._begun(growth)}
-        holding = set()
+        # A node that just lost a replica is left alone for a while, like the target of a move back.
+        holding = {node for group in self._view.groups for node in group.left}
         for group in self._view.groups:
             if not group.leader or group.changing or group.moving or group.resting or group.wiped:
                 return ()
@@ -872,11 +965,11 @@ class _Planner:
                 holding |= {member.node for member in group.members}
         return tuple(
             node
-            for node in sorted(self._living)
+            for node in sorted(self._active)
             if node not in holding
             and (seen := self._nodes[node]).roomy
             and not seen.shunned
-            and (begun.issuperset(held) if (held := dict(seen.replicas)) else seen.new)
+            and begun.issuperset(dict(seen.replicas))
         )
 
     def _begun(self, growth: Growth) -> tuple[Begun, ...]:
@@ -903,7 +996,7 @@ class _Planner:
         """Groups on the spares and on others."""
         others = {
             node: seen.place
-            for node in self._living
+            for node in self._active
             if self._held[node]
             and node not in spares
             and (seen := self._nodes[node]).roomy

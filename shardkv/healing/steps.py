@@ -7,7 +7,7 @@ and a change that somebody else began meanwhile comes first.
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from types import UnionType
 from typing import Final
 
@@ -35,11 +35,13 @@ async def carry_out(
     transport: Transport,
     nodes: Mapping[str, str],
     controller: ControllerClient,
+    avoid: Collection[str] = (),
 ) -> None:
     """Take a step. What follows from it goes on by itself, through the group's log.
 
     Args:
         nodes: Every registered node, and where it takes clients' calls.
+        avoid: The nodes that are out of service.
 
     Raises:
         MembersRefused: it must not be done as things are, and was not.
@@ -68,19 +70,19 @@ async def carry_out(
         return
     # A leader that is to go hands over first: then its group must not be gathered there again.
     last = Begin if isinstance(step, Spread) else Begin | HandOver | Strike
-    await operator.pursue(_once(_decide(step), last), deadline=now + STEP_SECONDS)
+    await operator.pursue(_once(_decide(step, avoid), last), deadline=now + STEP_SECONDS)
 
 
 def _decide(
-    step: Replace | Add | Undo | Transfer | Spread,
+    step: Replace | Add | Undo | Transfer | Spread, avoid: Collection[str]
 ) -> Callable[[Seen], replica_moves.ReplicaMoveStep]:
     match step:
         case Replace(gid, _, dead, _, to):
             change = Change(gid, arriving=(to,), departing=(dead,))
-            return lambda seen: replica_moves.next_step(change, seen)
+            return lambda seen: replica_moves.next_step(change, seen, avoid)
         case Spread(gid, _, away, _, to, _):
             move = Change(gid, arriving=(to,), departing=(away,))
-            return lambda seen: replica_moves.next_step(move, seen)
+            return lambda seen: replica_moves.next_step(move, seen, avoid)
         case Add(gid, _, to, _):
             more = Change(gid, arriving=to)
             return lambda seen: replica_moves.next_step(more, seen)
@@ -93,7 +95,10 @@ def _decide(
 def _undo(gid: int, replicas: tuple[int, ...], seen: Seen) -> replica_moves.ReplicaMoveStep:
     """Strike the learners, unless the change has ended or gone further meanwhile."""
     found = leader_of(gid, seen)
-    if found is None or found[1].outgoing or found[1].promote != replicas:
+    if found is None or found[1].outgoing:
+        return Complete()
+    learners = {member.replica for member in found[1].learners}
+    if found[1].promote not in (replicas, ()) or not learners.issuperset(replicas):
         return Complete()
     return Strike(gid, found[0], replicas)
 

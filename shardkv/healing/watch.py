@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from raft.types import GroupId
+from shardctrler.node_states import NodeState
 from shardctrler.types import CONTROLLER, RETIRED
 from shardkv.admin.places import place
 from shardkv.healing import planner
@@ -61,7 +62,6 @@ class Watch:
         self.placed_at: dict[int, float] = {CONTROLLER: now}
         self.voters: dict[int, frozenset[str]] = {}  # the nodes of each group at the last look
         self.left_at: dict[tuple[int, str], float] = {}  # when a running node lost its voter
-        self.away: set[str] = set()  # silent for the whole grace period, and without replicas since
         self.looked_at = now
 
     def view(
@@ -71,6 +71,7 @@ class Watch:
         known: Mapping[int, bytes],
         wished: Mapping[GroupId, int],
         growth: Growth | None,
+        states: Mapping[str, NodeState],
         policy: HealPolicy,
         now: float,
     ) -> ClusterView:
@@ -81,6 +82,7 @@ class Watch:
             known: The uuid of each group that the controller knows of.
             wished: How many copies each group that takes part is to have.
             growth: What new groups are to be like; None: only an operator founds some.
+            states: The placement state of each registered node.
         """
         for name, found in beats.items():
             if found is None:
@@ -101,6 +103,9 @@ class Watch:
             for name, found in beats.items()
             if found is not None and found.running
         }
+        # The state protects a node that is out of service, and uncordoning it takes effect at once.
+        active = {name for name, state in states.items() if state is NodeState.ACTIVE}
+        self.left_at = {which: at for which, at in self.left_at.items() if which[1] in active}
         shares = {
             (name, group.gid): group.busy / 1000
             for name, found in full.items()
@@ -110,7 +115,9 @@ class Watch:
             self._group(*leaders[gid], held, now)._replace(
                 wished=wished.get(GroupId(gid), 0),
                 work=shares.get((leaders[gid][0], gid), 0.0),
-                left=self._left(leaders[gid][1], held, now - policy.by_hand_seconds, now),
+                left=self._left(
+                    leaders[gid][1], active & held.keys(), now - policy.by_hand_seconds, now
+                ),
             )
             if gid in leaders
             else GroupView(gid)
@@ -118,13 +125,12 @@ class Watch:
                 {CONTROLLER, *(gid for gid in known if known[gid] != RETIRED), *leaders}
             )
         )
-        self.away |= {
-            name for name, since in self.silent_since.items() if now - since >= policy.grace_seconds
-        }
-        self.away -= held.keys() & {member.node for group in groups for member in group.members}
         view = ClusterView(
             nodes=tuple(
-                self._node(name, found, full.get(name), now) for name, found in beats.items()
+                self._node(name, found, full.get(name), now)._replace(
+                    state=states.get(name, NodeState.ACTIVE)
+                )
+                for name, found in beats.items()
             ),
             groups=groups,
             since_transfer=now - self.transferred_at,
@@ -168,7 +174,6 @@ class Watch:
             running=bool(found.running),
             rested=found.running != 2,
             shunned=now - self.shunned_at.get(node, float("-inf")) < SHUN_SECONDS,
-            returned=node in self.away,
         )
         if full is None:
             return seen
@@ -178,7 +183,6 @@ class Watch:
             waited=work.waited / 1000,
             machine=work.machine,
             place=place(full.location, work.machine),
-            new=bool(full.new),
             filled=full.filled / 1000,
         )
 

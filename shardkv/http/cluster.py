@@ -6,6 +6,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from raft.histogram import BOUNDS_US
+from shardctrler.node_states import state_of
 from shardctrler.types import NO_GROUP, View
 from shardkv.diagnosis.homes import Home
 from shardkv.diagnosis.majorities import outages, sentence
@@ -62,7 +63,7 @@ def cluster_document(
         number: The document's number.
         homes: The nodes whose directories are known.
     """
-    nodes = [_node(name, before, now) for name in now.seen]
+    nodes = [_node(name, view, before, now) for name in now.seen]
     missing = {one.gid: one for one in outages(now.seen, members_of(view))}
     commands = {home.node: home.command for home in homes if home.directory}
     groups = [
@@ -96,12 +97,13 @@ def cluster_document(
     }
 
 
-def _node(name: str, before: Sample | None, now: Sample) -> dict[str, Any]:
+def _node(name: str, view: View | None, before: Sample | None, now: Sample) -> dict[str, Any]:
     status = now.seen[name]
     seen_at = now.last_seen.get(name)
     document: dict[str, Any] = {
         "node": name,
         "state": "silent" if status is None else status.state,
+        "placement": placement_of(view, name),
         "last_seen_seconds": None if seen_at is None else round(now.at - seen_at, 1),
         "version": status and status.version,
         "client": status and status.client,
@@ -116,6 +118,13 @@ def _node(name: str, before: Sample | None, now: Sample) -> dict[str, Any]:
         | storage_json(now.storage.get(name))
         | _rates(name, before, now)
     )
+
+
+def placement_of(view: View | None, node: str) -> str | None:
+    """Return "active", "cordoned", "draining" or "drained"; None if the node is not registered."""
+    if view is None or node not in view.directory.nodes:
+        return None
+    return state_of(view.directory, node).label
 
 
 def storage_json(stored: NodeStorage | None) -> dict[str, Any]:

@@ -20,9 +20,11 @@ from prometheus_client.registry import Collector
 from raft.histogram import BOUNDS_US, Histogram
 from raft.host.host import Host
 from raft.types import NOBODY
+from shardctrler.node_states import NodeState
 from shardkv.datadir.node_directory import Opened
 from shardkv.datadir.space import space_of
 from shardkv.diagnosis.readiness import reasons_not_ready
+from shardkv.http.cluster import placement_of
 from shardkv.http.node_view import AccessFigures, RunningNode, StartingNode
 from shardkv.kept.keeper import Keeper
 from shardkv.node.assembly import Assembly
@@ -146,6 +148,7 @@ class _NodeCollector(Collector):
             yield from _operations(node)
             yield from _raft(node.host)
             yield _wished(status, node.copies_wished)
+            yield _placement(placement_of(node.view, status.node))
             yield from _shards(status, node)
             yield from _transactions(node.assembly)
             yield _levels(node.assembly)
@@ -305,6 +308,17 @@ _RAFT: Final[tuple[tuple[str, str, Callable[[ReplicaStatus], int]], ...]] = (
     ("stopped", "1 if this replica fell silent; its log says why.", lambda r: int(bool(r.stopped))),
     ("voters", "Voters of the group.", lambda r: len(r.voters)),
 )
+
+
+def _placement(current: str | None) -> Family:
+    family = GaugeMetricFamily(
+        "shardkv_node_placement",
+        "1 for this node's placement state, 0 for the others; all 0 until it has registered.",
+        labels=("state",),
+    )
+    for label in dict.fromkeys(state.label for state in NodeState):
+        family.add_metric((label,), int(label == current))
+    return family
 
 
 def _wished(status: NodeStatus, wished: Callable[[int], int]) -> Family:

@@ -117,6 +117,7 @@ The `id` of a `log` event is its number, so a browser that comes back gets what 
             "last_seen_seconds": 0.0, "version": "0.4.0", "uptime_seconds": 12,
             "client": "127.0.0.1:7400", "http": "127.0.0.1:7402", "leads": [0, 1],
             "reads_per_second": 120.0, "writes_per_second": 40.0, "rejected_per_second": 0.0,
+            "placement": "active",                      active | cordoned | draining | drained
             "health": "alive",                             alive | suspect | dead, by the
             "roomy": true, "quick": true,                  controller's leader; and its disk
             "data_bytes": 9437184, "log_bytes": 4194304,   files, up to a minute ago

@@ -27,7 +27,10 @@ from raft.types import (
     NodeId,
     ReplicaId,
 )
+from shardctrler.client import ControllerClient
+from shardctrler.types import CONTROLLER
 from shardkv.admin.replica_moves import cost_of
+from shardkv.node.placement_guard import check_placement
 from shardkv.protocol import admin
 from shardkv.protocol.admin import (
     AGE_MS_MAX,
@@ -59,6 +62,11 @@ POLL_SECONDS: Final = 0.005
 
 class Groups(Protocol):
     """What the node runs on its replicas, as this service sees it."""
+
+    @property
+    def client(self) -> ControllerClient:
+        """The node's client of the controller."""
+        ...
 
     async def start(self, gid: GroupId) -> None:
         """Start the replica of a group that was just created on disk."""
@@ -125,6 +133,8 @@ class AdminService:
         if command.gid > GID_MAX:
             raise Refused("INVALID_ARGUMENT", f"gid must be from 0 to {GID_MAX}")
         gid = GroupId(command.gid)
+        if gid != CONTROLLER:  # Before the controller exists, no node can be cordoned.
+            await check_placement(self._groups.client, [self._host.node])
         async with self._creating:
             for record in self._host.records():
                 if record.gid == gid:
@@ -143,6 +153,7 @@ class AdminService:
         self._for_this_life(command.boot)
         gid, uuid = GroupId(command.gid), GroupUuid(command.uuid)
         record = ReplicaRecord(gid, uuid, ReplicaId(command.replica), self._rng.getrandbits(63))
+        await check_placement(self._groups.client, [self._host.node])
         async with self._creating:
             here = next((held for held in self._host.records() if held.gid == gid), None)
             if here is not None and (here.uuid, here.replica) == (uuid, record.replica):
@@ -187,6 +198,7 @@ class AdminService:
         if command.add:
             nodes = [node for node, _ in command.add]
             await self._groups.check_new_members(GroupId(command.gid), nodes)
+            await check_placement(self._groups.client, nodes)
         replica = self._replica(command.gid, command.uuid)
         if not replica.leads:
             raise Refused("ABORTED", str(NotLeader(replica.leader)))

@@ -17,6 +17,7 @@ from shardctrler import commands
 from shardctrler import protocol as ctrl
 from shardctrler.codec import BadConfig
 from shardctrler.errors import error_of
+from shardctrler.node_states import states_set_by
 from shardkv.access.table import ANYBODY, OPEN, Table, User, decode_table
 from shardkv.access.tokens import TOKEN_SHOWN, read_token
 from shardkv.backup import protocol as backups
@@ -184,6 +185,9 @@ def _change(change: commands.Change, before: Table) -> str:
         case commands.Join(groups):
             each = (f"{one.gid}={','.join(m.node for m in one.members)}" for one in groups)
             return f"join {' '.join(each)}"
+        case commands.Adopt() if (states := states_set_by(change)) is not None:
+            each = (f"{node} {state.name.lower()}" for node, state in states.items())
+            return f"node states: {', '.join(each) or 'no registered node is affected'}"
         case commands.Adopt(view):
             return f"adopt configuration {view.config.number}, or wishes for copies and growth"
         case commands.Recover(gid, _, _, member):

@@ -44,6 +44,7 @@ from raft.types import (
 )
 from shardctrler import codec
 from shardctrler import commands as controller
+from shardctrler.node_states import NodeState, is_migrated, setting_states, state_of
 from shardctrler.types import (
     Access,
     ConfigNumber,
@@ -393,7 +394,26 @@ def samples() -> dict[str, Sample]:
     for number, order in enumerate(CONTROLLER, 1):
         name = f"log: controller's command {number} {type(order).__name__}"
         found[name] = (controller.encode_command(order), controller.decode_command, order)
-    return found | _on_disk()
+    return found | _node_states() | _on_disk()
+
+
+def _node_states() -> dict[str, Sample]:
+    """The command that gives n1 each state and records the migration."""
+
+    def read(raw: bytes) -> tuple[NodeState, bool]:
+        command = controller.decode_command(raw)
+        assert isinstance(command, controller.Request)
+        assert isinstance(command.change, controller.Adopt)
+        directory = command.change.view.directory
+        return state_of(directory, "n1"), is_migrated(directory)
+
+    found: dict[str, Sample] = {}
+    for state in NodeState:
+        change = setting_states(VIEW, {"n1": state}, migrated=True)
+        assert change is not None
+        raw = controller.encode_command(controller.Request(1, 2, 1, change))
+        found[f"log: node state {state.name}"] = (raw, read, (state, True))
+    return found
 
 
 def _on_disk() -> dict[str, Sample]:

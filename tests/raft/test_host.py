@@ -338,6 +338,24 @@ def test_leadership_is_handed_over_on_request() -> None:
     run(main())
 
 
+@pytest.mark.parametrize("avoided", [0, 1])
+def test_leadership_is_not_handed_to_a_node_that_is_to_be_avoided(avoided: int) -> None:
+    async def main() -> None:
+        world = await three(6)
+        await submit(world, b"a")
+        await asyncio.sleep(0.5)
+        old = await world.leader()
+        assert old.host is not None
+        others = [name for name, node in world.nodes.items() if node is not old]
+
+        old.host.hand_over([others.pop(avoided)])
+        await world.until(lambda: not old.replica.leads, seconds=1)
+
+        assert (await world.leader()) is world.nodes[others[0]]
+
+    run(main())
+
+
 def test_a_node_that_has_room_again_counts_again() -> None:
     async def main() -> None:
         world = await three(6)

@@ -15,6 +15,7 @@ from raft.core.messages import AppendEntries
 from raft.core.raft import Raft
 from raft.disk.log_store import ReplicaRecord
 from raft.types import Entry, EntryId, EntryKind, GroupId, GroupUuid, Index, Member, Role, Term
+from shardctrler.types import Directory, View, first_config
 from shardkv.node.admin_service import AdminService
 from shardkv.protocol.admin import AskStanding, ChangeMembers, CreateGroup, CreateReplica, Done
 from shardkv.protocol.recovery import SUPERSEDED
@@ -63,8 +64,17 @@ class FakeReplica:
         return placed
 
 
+class FakeController:
+    """A controller in which no node is cordoned."""
+
+    async def newest(self, *, timeout: float) -> View:
+        return View(first_config(4), Directory())
+
+
 @dataclass
 class FakeHost:
+    node = "n1"
+    client = FakeController()
     replicas: dict[GroupId, FakeReplica] = field(default_factory=dict)
     did: list[object] = field(default_factory=list)
 

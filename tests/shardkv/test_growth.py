@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from shardctrler.node_states import NodeState
 from shardkv.admin.bootstrap import Wish, sets_of, spread
 from shardkv.admin.places import Place, apart, closeness, place
 from shardkv.healing.growth import Begun, Fill, is_crowded, next_groups, shared_groups
@@ -31,7 +32,7 @@ from tests.shardkv.test_planner import cluster, group, member, node
 
 POLICY = HealPolicy(new_seconds=20.0)
 FULL = tuple(node(name, 0.0, (1, at)) for at, name in enumerate(("n1", "n2", "n3")))
-NEW = tuple(node(name, new=True) for name in ("n4", "n5", "n6"))
+NEW = tuple(node(name) for name in ("n4", "n5", "n6"))
 
 
 def growing(
@@ -51,7 +52,12 @@ def growing(
         pytest.param(growing(*FULL, *NEW, group(1), seconds=19.0), {}, id="not at once"),
         pytest.param(growing(*FULL, *NEW[:2], group(1)), {}, id="two are spares"),
         pytest.param(
-            growing(*FULL, *NEW[:2], node("n6"), group(1)), {}, id="who was emptied stays empty"
+            growing(*FULL, *NEW[:2], node("n6", state=NodeState.CORDONED), group(1)),
+            {},
+            id="a cordoned node gets no group",
+        ),
+        pytest.param(
+            growing(*FULL, *NEW, group(1, left=("n6",))), {}, id="nor one that just lost a replica"
         ),
         pytest.param(
             growing(*FULL, *NEW, *[group(gid) for gid in (1, 2)], taking_part=(1, 2)),
@@ -284,7 +290,7 @@ class Zones:
         ]
 
     def view(self) -> ClusterView:
-        nodes = [node(name, new=True)._replace(place=place) for name, place in self.at.items()]
+        nodes = [node(name)._replace(place=place) for name, place in self.at.items()]
         groups = [
             group(gid, names[0], " ".join(names)) for gid, names in enumerate(self.voters, start=1)
         ]
@@ -324,8 +330,9 @@ def test_a_replica_moves_only_while_all_is_well() -> None:
     """n1 and n2 are in one zone, and n4 is in none of those that the group has."""
     where = {"n1": "a", "n2": "a", "n3": "b", "n4": "c"}
 
-    def view(*, new: bool = True, **more: Any) -> ClusterView:
-        nodes = [node(name, new=new)._replace(place=(zone,)) for name, zone in where.items()]
+    def view(*, n4: NodeState = NodeState.ACTIVE, **more: Any) -> ClusterView:
+        nodes = [node(name)._replace(place=(zone,)) for name, zone in where.items()]
+        nodes[-1] = nodes[-1]._replace(state=n4)
         held = frozenset({1})
         return replace(
             cluster(*nodes, group(1, **more)),
@@ -338,7 +345,8 @@ def test_a_replica_moves_only_while_all_is_well() -> None:
     assert plan(view(heard=("n2",)), POLICY).step is None, "its leader does not hear n3"
     assert plan(view(lags=(("n2", 0), ("n3", 101))), POLICY).step is None, "n3 lags"
     assert plan(view(moving=True), POLICY).step is None
-    assert plan(view(new=False), POLICY).step is None, "n4 was drained, and is about to be stopped"
+    for state in set(NodeState) - {NodeState.ACTIVE}:
+        assert plan(view(n4=state), POLICY).step is None, state
     assert plan(replace(view(), close_seconds=9.0), POLICY).step is None
     unasked = plan(replace(view(), growth=None), POLICY)
     assert unasked.step is None
@@ -357,9 +365,7 @@ def test_it_says_what_two_copies_share_and_need_not() -> None:
 
     def reason(*places: str) -> str:
         nodes = [
-            node(f"n{at}", new=True)._replace(
-                machine=where[-2:], place=place(where[:-3], where[-2:])
-            )
+            node(f"n{at}")._replace(machine=where[-2:], place=place(where[:-3], where[-2:]))
             for at, where in enumerate(places, start=1)
         ]
         held = frozenset({1})
@@ -417,7 +423,7 @@ class Played:
     def __init__(self, names: str, groups: dict[int, list[str]] | None = None) -> None:
         self.names = names.split()
         self.groups = groups or {0: self.names[:3], 1: self.names[:3]}
-        self.used = {name for nodes in self.groups.values() for name in nodes}
+        self.drained: set[str] = set()
         self.dead: set[str] = set()
         self.begun: set[int] = set()
         self.grows, self.wished, self.filled = True, 0, 0.0
@@ -430,7 +436,7 @@ class Played:
                 name,
                 0.0,
                 tuple((gid, 1) for gid, nodes in self.groups.items() if name in nodes),
-                new=name not in self.used,
+                state=NodeState.DRAINED if name in self.drained else NodeState.ACTIVE,
                 place=(name[0], name),
                 machine=name,
                 filled=self.filled,
@@ -463,7 +469,6 @@ class Played:
                     self.groups[gid][self.groups[gid].index(away)] = to
                 case Add(gid, _, more, _):
                     self.groups[gid] += more
-            self.used |= {name for nodes in self.groups.values() for name in nodes}
         raise AssertionError("it never ends")
 
     @property
@@ -525,12 +530,16 @@ def test_copies_that_come_at_once_are_apart_from_each_other() -> None:
     assert played.zones == {"abc"}
 
 
-def test_the_move_to_a_node_that_may_have_been_drained_is_left_to_the_operator() -> None:
+def test_no_replica_moves_to_a_drained_node_until_it_is_active_again() -> None:
     played = Played("a1 b1 a2 c1")
-    played.used.add("c1")
+    played.drained.add("c1")
 
-    assert played.rest()[-1].endswith("`shardkv ctl replace 0:a2 c1`")
+    assert not played.rest()
     assert played.zones == {"aab"}
+
+    played.drained.clear()
+    played.rest()
+    assert played.zones == {"abc"}
 
 
 def test_a_founding_that_cannot_be_finished_unasked_is_named() -> None:

@@ -14,6 +14,7 @@ from labrpc.transport import Address, CallHandler, Transport
 from raft.host.host import Host
 from raft.types import GroupId, GroupUuid
 from shardctrler.client import ControllerClient
+from shardctrler.node_states import setting_states
 from shardctrler.types import (
     RETIRED,
     Directory,
@@ -74,6 +75,12 @@ class Nodes:
         return admin.encode(FullBeat(beat, self.work.get(to, Work(0, 0, "", ())), 0, "", 0))
 
 
+_MIGRATION = setting_states(View(first_config(4), Directory()), {}, migrated=True)
+assert _MIGRATION is not None
+MIGRATED = _MIGRATION.view.directory.groups
+"""With these records in the directory, the healer has nothing to tell the controller."""
+
+
 class Watching:
     """A healer on n1, which leads the controller's group; nothing is ever to be mended."""
 
@@ -82,7 +89,7 @@ class Watching:
         self.replica = SimpleNamespace(leads=True, gid=0, id=1, core=self.core)
         host = SimpleNamespace(node="n1", replicas={})
         addresses = {name: NodeAddresses(name, name) for name in names.split()}
-        self.view = View(first_config(4), Directory(1, {}, cast(Any, addresses)))
+        self.view = View(first_config(4), Directory(1, MIGRATED, cast(Any, addresses)))
         self.healer = Healer(
             cast(Host, host),
             cast(Transport, nodes),
@@ -223,7 +230,7 @@ def test_a_group_that_was_given_up_is_not_missed() -> None:
     async def main() -> tuple[int, ...]:
         watching = Watching(Nodes())
         records = {GroupId(1): GroupRecord(RETIRED, 1, ())}
-        directory = Directory(2, records, watching.view.directory.nodes)
+        directory = Directory(2, {**MIGRATED, **records}, watching.view.directory.nodes)
         await watching.healer._look(watching.view._replace(directory=directory))
         return tuple(group.gid for group in watching.healer._seen.groups)
 
@@ -311,7 +318,7 @@ def test_a_group_under_another_uuid_is_not_the_one_that_is_meant() -> None:
         watching = Watching(Nodes({"n2": led_by_n2(), "n3": ALIVE}))
         record = GroupRecord(GroupUuid(b"another"), 1, ())
         watching.view = watching.view._replace(
-            directory=Directory(2, {GroupId(1): record}, watching.view.directory.nodes)
+            directory=Directory(2, {**MIGRATED, GroupId(1): record}, watching.view.directory.nodes)
         )
         return (await look(watching)).leader
 

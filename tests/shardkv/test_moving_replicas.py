@@ -6,14 +6,15 @@ from random import Random
 
 import pytest
 
+from shardctrler.node_states import NodeState
 from shardkv.admin.bootstrap import Complete, Strike, Wait
+from shardkv.admin.drain_steps import Observation, next_drain_step, planned_moves
 from shardkv.admin.replica_moves import (
     Begin,
     Change,
     HandOver,
     Refuse,
     ReplicaMoveStep,
-    evacuation,
     fragile,
     groups_on,
     next_step,
@@ -314,6 +315,21 @@ def test_groups_of_a_node_are_found_by_their_leaders() -> None:
     assert groups_on("n7", looks) == ()
 
 
+def observed(looks: Seen, **states: NodeState) -> Observation:
+    return Observation(looks, dict.fromkeys(looks, NodeState.ACTIVE) | states)
+
+
+def evacuation(name: str, looks: Seen, **states: NodeState) -> tuple[Change, ...] | Refuse:
+    return planned_moves([name], observed(looks, **states))
+
+
+def test_a_departing_leader_hands_over_to_an_active_voter_if_there_is_one() -> None:
+    move = Change(1, ("n7",), ("n1",))
+
+    assert next_step(move, seen(), {"n2"}) == HandOver(1, "n1", "n3", 3)
+    assert next_step(move, seen(), {"n2", "n3"}) == HandOver(1, "n1", "n2", 2)
+
+
 def test_a_node_is_emptied_onto_those_that_hold_fewest() -> None:
     two = seen()
     for name, id, leads in (("n1", 1, True), ("n2", 2, False), ("n4", 3, False)):
@@ -324,7 +340,7 @@ def test_a_node_is_emptied_onto_those_that_hold_fewest() -> None:
 
     assert evacuation("n2", two) == (Change(1, ("n7",), ("n2",)), Change(2, ("n3",), ("n2",)))
     assert evacuation("n7", two) == ()
-    after_n7 = evacuation("n2", two, emptied=("n7",))
+    after_n7 = evacuation("n2", two, n7=NodeState.CORDONED)
     assert after_n7 == (Change(1, ("n4",), ("n2",)), Change(2, ("n3",), ("n2",)))
 
     under_way = seen(**FILLING)
@@ -336,18 +352,25 @@ def test_a_replica_that_has_nowhere_to_go_stays() -> None:
 
     leaderless = seen(leader="") | {"n2": node("n2", replica(2, voters=members("1:n1 2:n2 3:n3")))}
 
-    for looks in (crowded, seen(dead="n4 n7"), leaderless):
-        assert isinstance(evacuation("n2", looks), Refuse)
+    for cluster in (
+        observed(crowded),
+        observed(leaderless),
+        observed(seen(dead="n4 n7"))._replace(dead=("n4", "n7")),
+        observed(seen(), n4=NodeState.VACATED)._replace(full=("n7",)),
+    ):
+        assert isinstance(planned_moves(["n2"], cluster), Refuse)
+
+
+def test_a_drain_is_not_complete_while_a_group_of_its_node_is_silent() -> None:
+    cluster = observed(seen(dead="n4 n7"))._replace(recorded={2: ["n4", "n7"]})
+
+    assert next_drain_step(["n7"], cluster) == Wait("group 2 has no leader")
 
 
 def test_a_node_that_is_just_given_a_replica_is_not_emptied_onto_itself() -> None:
-    """Healing does that by itself. The drain would say that the node is empty, and it is not."""
     arriving = seen(learners=members("4:n7"), promote=(4,))
 
-    found = evacuation("n7", arriving)
-
-    assert isinstance(found, Refuse) and found.busy
-    assert "n7 is just being given a replica of group 1" in found.reason
+    assert next_drain_step(["n7"], observed(arriving)) == Strike(1, "n1", (4,))
 
 
 def test_the_outline_says_all_of_it_and_changes_nothing() -> None:

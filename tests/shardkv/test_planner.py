@@ -31,7 +31,7 @@ GONE = 60.0
 """As long a silence as the grace period."""
 
 
-def node(name: str, silent: float = 0.0, *replicas: tuple[int, int], **more: bool) -> NodeView:
+def node(name: str, silent: float = 0.0, *replicas: tuple[int, int], **more: Any) -> NodeView:
     return NodeView(name, silent, replicas, **more)
 
 
@@ -203,8 +203,8 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
         pytest.param(
             cluster(node("n1"), node("n2"), node("n3", GONE), node("n4"), node("n5"),
                     WITHOUT_N3, group(2, "n4", "n4 n1 n2")),
-            Replace(1, "n1", "n3", 3, "n4"),
-            id="a node that was emptied takes it last",
+            Replace(1, "n1", "n3", 3, "n5"),
+            id="an empty active node takes it first",
         ),
         pytest.param(
             four(GONE, WITHOUT_N3._replace(gid=0)),
@@ -661,7 +661,7 @@ def test_no_more_groups_are_mended_at_once_than_allowed() -> None:
     busy = [LEARNS._replace(gid=gid) for gid in range(1, 5)]
     fifth = WITHOUT_N3._replace(gid=5)
     full = node("n4", 0.0, *[(gid, 4) for gid in range(1, 5)])
-    nodes = (node("n1"), node("n2"), node("n3", GONE), full, node("n5", new=True))
+    nodes = (node("n1"), node("n2"), node("n3", GONE), full, node("n5"))
 
     three = plan(cluster(*nodes, *busy[:3], fifth, uneven=0.0), POLICY)
     four_of_them = plan(cluster(*nodes, *busy, fifth, uneven=0.0), POLICY)

@@ -291,8 +291,7 @@ def test_a_successor_that_dies_is_replaced_by_another() -> None:
 
 
 def test_a_node_that_returns_too_late_lets_its_replicas_go() -> None:
-    """It was made up for. Now it counts as one that was emptied, and takes part again where no
-    other node can."""
+    """Its replicas were replaced, so it deletes them and becomes a spare."""
 
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         late = cluster.nodes["n2"]

@@ -18,7 +18,6 @@ from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
-from shardctrler.types import CONTROLLER
 from shardkv.admin.operator import MembersRefused, Operator
 from shardkv.admin.relocation import Relocation
 from shardkv.admin.replica_moves import Change
@@ -67,12 +66,6 @@ class Operators:
     async def replace(self, old: str, new: str) -> None:
         async def work(relocation: Relocation) -> None:
             await relocation.carry_out(await relocation.replacements(old, new))
-
-        await self.do(work)
-
-    async def drain(self, node: str) -> None:
-        async def work(relocation: Relocation) -> None:
-            await relocation.carry_out(await relocation.evacuation(node))
 
         await self.do(work)
 
@@ -349,30 +342,6 @@ def test_the_directory_follows_the_members_and_never_goes_back() -> None:
         await admin.close()
 
     play("directory", story)
-
-
-def test_nodes_that_are_drained_in_turn_are_not_given_what_the_next_one_held() -> None:
-    """n4 and n5 are new; n3 held something, and is about to be stopped."""
-
-    async def main() -> None:
-        placement = {gid: ["n1", "n2", "n3"] for gid in (CONTROLLER, GroupId(1))}
-        cluster = SimCluster(Chance("drains"), nodes=5, groups=1, placement=placement, heal=BY_HAND)
-        cluster.controllers = [node.address for node in cluster.nodes.values()]
-        await cluster.start()
-        clerk, admin = cluster.client()
-        await admin.join([cluster.joining(GroupId(1))])
-        await until(lambda: known(cluster), 10, "every node has registered")
-        operators = Operators(cluster)
-
-        await operators.drain("n3")
-        await until(lambda: not holds(cluster, "n3"), 20, "n3 has deleted what it held")
-        await operators.drain("n2")
-
-        assert [voters(cluster, gid) for gid in placement] == [["n1", "n4", "n5"]] * 2
-        await clerk.close()
-        await admin.close()
-
-    run(main(), seed="drains")
 
 
 def test_a_wait_that_began_before_the_nodes_registered_ends() -> None:

@@ -77,17 +77,6 @@ def test_a_zone_that_was_given_up_gets_its_copies_back() -> None:
     play(story, "abcab", replace(POLICY, grace_seconds=5.0))
 
 
-def test_a_drain_keeps_copies_apart() -> None:
-    async def story(cluster: SimCluster, operator: Callable[[], Awaitable[Relocation]]) -> None:
-        ctl = await operator()
-
-        await ctl.carry_out(await ctl.evacuation("n3"))
-
-        assert zones_of(cluster) == {"abc"}
-
-    play(story, "abcac", grows=False)
-
-
 def test_a_replica_that_an_operator_moved_is_not_moved_back_at_once() -> None:
     async def story(cluster: SimCluster, operator: Callable[[], Awaitable[Relocation]]) -> None:
         await asyncio.sleep(2)  # healing has seen where it was

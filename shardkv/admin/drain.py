@@ -1,0 +1,234 @@
+"""Drain nodes: record them as draining, move their replicas away, and record them as drained.
+
+Healing continues a drain whose command has died. The command moves replicas itself as well, so
+that it also works while healing is switched off or runs on a node of an older release.
+`drain_steps.py` decides each step.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from labrpc.transport import Transport
+from shardctrler.client import ControllerClient
+from shardctrler.errors import Unavailable as ControllerUnavailable
+from shardctrler.node_states import NodeState, record_of, state_of, states_in
+from shardctrler.types import CONTROLLER, RETIRED, Directory
+from shardkv.admin.bootstrap import Complete, Wait
+from shardkv.admin.cordons import check_registered, migrating
+from shardkv.admin.drain_steps import (
+    Observation,
+    Unfilled,
+    moves_in_flight,
+    next_drain_step,
+    outline_moves,
+    planned_moves,
+    still_draining,
+)
+from shardkv.admin.operator import (
+    PAUSE_SECONDS,
+    ChangeAborted,
+    MembersRefused,
+    Operator,
+    Reporter,
+)
+from shardkv.admin.places import place
+from shardkv.admin.replica_moves import Change, Refuse, ReplicaMoveStep, groups_of, groups_on
+from shardkv.errors import Unfinished
+from shardkv.protocol.admin import Seen, leader_of
+
+CONTROLLER_SECONDS: Final = 10.0
+"""The timeout of one request to the controller."""
+ELECTION_SECONDS: Final = 5.0
+"""How long a drain waits for a leaderless group before it refuses to start."""
+UNFILLED_SECONDS: Final = 5.0
+"""How long a learner may lack its replica before the drain removes it."""
+WAIT_SECONDS: Final = 0.2
+
+
+class Drain:
+    """One `ctl drain` command.
+
+    Args:
+        nodes: The nodes to empty.
+        deadline: In loop seconds.
+        progress: Called with each step and with what the drain is waiting for.
+    """
+
+    def __init__(
+        self,
+        client: ControllerClient,
+        transport: Transport,
+        nodes: Sequence[str],
+        *,
+        deadline: float,
+        progress: Callable[[str], None],
+    ) -> None:
+        self._client = client
+        self._transport = transport
+        self._nodes = tuple(dict.fromkeys(nodes))
+        self._deadline = deadline
+        self._reporter = Reporter(progress)
+        self._clock = asyncio.get_running_loop().time
+        self._operator = Operator(transport, {})
+        self._unfilled_since: dict[Unfilled, float] = {}
+        self._moves = _MoveLog(self._nodes)
+
+    async def outline(self) -> list[str]:
+        """Describe what `run` would do, and change nothing. Raises what `run` does before it
+        starts."""
+        moves, cluster = await self._plan()
+        marks = [
+            f"mark {node} as draining"
+            for node in self._nodes
+            if not cluster.states[node].must_be_empty
+        ]
+        return [*marks, *outline_moves(moves, cluster.seen)]
+
+    async def run(self) -> dict[str, dict[int, str]]:
+        """Return once the nodes are empty and recorded as drained.
+
+        Returns:
+            For each node, the groups that it has left and the nodes that took its place.
+
+        Raises:
+            UnknownNode: a node is not registered. Nothing was changed.
+            MembersRefused: a replica has no eligible target. If that is evident at the start,
+                nothing was changed; otherwise the nodes remain draining.
+            ChangeAborted: another operator uncordoned or forgot one of the nodes.
+            Unfinished: the deadline passed. The nodes remain draining.
+            shardctrler.errors.ShardCtrlerError: the controller did not record the drain.
+        """
+        await self._plan()
+        await self._client.set_node_states(self._starting, timeout=CONTROLLER_SECONDS)
+        while True:
+            try:
+                trouble = await self._advance()
+            except ControllerUnavailable as error:
+                trouble = f"the controller is unavailable: {error}"
+                self._reporter.waits(trouble)
+            if trouble is None:
+                return self._moves.moved
+            if self._clock() > self._deadline:
+                raise Unfinished(
+                    f"not complete in time: {trouble or 'replicas are being moved'}; "
+                    f"{still_draining(self._nodes)}"
+                )
+            await asyncio.sleep(WAIT_SECONDS if trouble else PAUSE_SECONDS)
+
+    async def _plan(self) -> tuple[Sequence[Change], Observation]:
+        until = min(self._deadline, self._clock() + ELECTION_SECONDS)
+        while True:
+            directory, cluster = await self._observe()
+            check_registered(directory, self._nodes)
+            moves = planned_moves(self._nodes, cluster)
+            if not isinstance(moves, Refuse):
+                return moves, cluster
+            if not moves.busy or self._clock() >= until:
+                raise self._refusal(moves, cluster)
+            await asyncio.sleep(WAIT_SECONDS)
+
+    def _starting(self, directory: Directory) -> dict[str, NodeState]:
+        check_registered(directory, self._nodes)
+        pending = [node for node in self._nodes if not state_of(directory, node).must_be_empty]
+        return dict.fromkeys(pending, NodeState.DRAINING)
+
+    async def _advance(self) -> str | None:
+        """Take one step. Return None if the drain is complete, else what delays it, if anything."""
+        directory, cluster = await self._observe()
+        for node in self._nodes:
+            if node not in directory.nodes or not cluster.states[node].must_be_empty:
+                what = "uncordoned" if node in directory.nodes else "forgotten"
+                others = [n for n in self._nodes if cluster.states.get(n) is NodeState.DRAINING]
+                rest = f"; {still_draining(others)}" if others else ""
+                raise ChangeAborted(f"the drain was cancelled because {node} was {what}{rest}")
+        step = self._after_grace(next_drain_step(self._nodes, cluster))
+        match step:
+            case Complete():
+                return None if await self._finish(directory) else ""
+            case Refuse():
+                raise self._refusal(step, cluster)
+            case Wait(reason):
+                self._reporter.waits(reason)
+                return reason
+        self._reporter.takes(step)
+        try:
+            return await self._operator.attempt(step, cluster.seen)
+        except MembersRefused as error:  # The leader knows more; the next observation shows what.
+            self._reporter.waits(str(error))
+            return str(error)
+
+    def _after_grace(self, step: ReplicaMoveStep | Unfilled) -> ReplicaMoveStep:
+        if not isinstance(step, Unfilled):
+            return step
+        if self._clock() - self._unfilled_since.setdefault(step, self._clock()) >= UNFILLED_SECONDS:
+            return step.strike
+        return Wait(f"a replica of group {step.strike.gid} is being created")
+
+    async def _finish(self, observed: Directory) -> bool:
+        """Record the nodes as drained, unless their states have changed since they were seen empty.
+        Return whether all of them are drained now."""
+
+        def decide(directory: Directory) -> dict[str, NodeState]:
+            same = [n for n in self._nodes if record_of(directory, n) == record_of(observed, n)]
+            return dict.fromkeys(same, NodeState.DRAINED)
+
+        directory = await self._client.set_node_states(decide, timeout=CONTROLLER_SECONDS)
+        return all(state_of(directory, node) is NodeState.DRAINED for node in self._nodes)
+
+    def _refusal(self, refusal: Refuse, cluster: Observation) -> MembersRefused:
+        draining = [node for node in self._nodes if cluster.states[node] is NodeState.DRAINING]
+        rest = still_draining(draining) if draining else "nothing was changed"
+        return MembersRefused(f"{refusal.reason}; {rest}")
+
+    async def _observe(self) -> tuple[Directory, Observation]:
+        """Read the states and then the groups. `placement_guard.py` relies on this order."""
+        directory = (await self._client.newest(timeout=CONTROLLER_SECONDS)).directory
+        clients = {str(node): addresses.client for node, addresses in directory.nodes.items()}
+        operator = self._operator = Operator(self._transport, clients)
+        seen = await operator.observe()
+        beats, dead = await asyncio.gather(operator.beats(), operator.dead_nodes())
+        self._moves.note(seen)
+        emptied = [node for node, beat in beats.items() if not (beat.new or groups_on(node, seen))]
+        recorded = {
+            int(gid): [str(member.node) for member in record.members]
+            for gid, record in directory.groups.items()
+            if record.uuid != RETIRED
+        }
+        return directory, Observation(
+            seen,
+            states_in(directory) | migrating(directory, emptied),
+            {CONTROLLER: [], **recorded},
+            {node: place(beat.location, beat.work.machine) for node, beat in beats.items()},
+            full=[node for node, beat in beats.items() if not beat.beat.roomy],
+            dead=dead,
+        )
+
+
+class _MoveLog:
+    """Works out from successive observations where the replicas went, whoever moved them."""
+
+    def __init__(self, nodes: Sequence[str]) -> None:
+        self.moved: dict[str, dict[int, str]] = {node: {} for node in nodes}
+        self._voters: dict[int, list[str]] = {}
+        self._in_flight: dict[tuple[int, str], str] = {}
+
+    def note(self, seen: Seen) -> None:
+        for gid in groups_of(seen):
+            found = leader_of(gid, seen)
+            if found is None or found[1].outgoing:
+                continue
+            voters = [member.node for member in found[1].voters]
+            before = self._voters.get(gid, voters)
+            arrived = [node for node in voters if node not in before]
+            for away in [node for node in before if node not in voters]:
+                if not arrived:
+                    break
+                expected = self._in_flight.get((gid, away), "")
+                to = expected if expected in arrived else arrived[0]
+                arrived.remove(to)
+                for node, went in self.moved.items():
+                    if away in (node, went.get(gid)):
+                        went[gid] = to
+            self._voters[gid] = voters
+            self._in_flight |= {(gid, away): to for away, to in moves_in_flight(found[1]).items()}

@@ -1,0 +1,296 @@
+"""Decide the next step of a drain from the cluster's current state (pure).
+
+A drain keeps no plan. It chooses each target just before the move begins, and it follows moves
+that healing or another operator has begun, so any number of them can drain nodes at once.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from types import MappingProxyType
+from typing import NamedTuple
+
+from shardctrler.node_states import NodeState
+from shardkv.admin.bootstrap import Complete, Strike, Wait
+from shardkv.admin.places import Place, nearness
+from shardkv.admin.replica_moves import (
+    Change,
+    Refuse,
+    ReplicaMoveStep,
+    groups_of,
+    groups_on,
+    next_step,
+    outline,
+    title,
+)
+from shardkv.protocol.admin import ReplicaStatus, Seen, leader_of
+from shardkv.text import named
+
+
+class Observation(NamedTuple):
+    """What a drain knows about the cluster at one moment."""
+
+    seen: Seen
+    states: Mapping[str, NodeState]
+    recorded: Mapping[int, Sequence[str]] = MappingProxyType({})
+    """The voters of each group according to the controller, which may lag behind the group."""
+    places: Mapping[str, Place] = MappingProxyType({})
+    full: Collection[str] = ()
+    """Nodes whose free disk space is below the watermark."""
+    dead: Collection[str] = ()
+    """Nodes that healing has declared dead. Any other silent node may only be restarting."""
+
+
+class Unfilled(NamedTuple):
+    """Learners have no replica yet. Whoever added them may be about to create the replicas, so the
+    caller waits a while before it takes the step."""
+
+    strike: Strike
+
+
+def next_drain_step(nodes: Sequence[str], cluster: Observation) -> ReplicaMoveStep | Unfilled:
+    """Return the next step towards leaving no replica on the nodes.
+
+    The result is `Complete` once the nodes are empty. It is `Refuse` only if a replica has no
+    eligible target and nothing else can be moved.
+    """
+    steps: list[ReplicaMoveStep | Unfilled] = []
+    for gid in _groups_to_leave(nodes, cluster):
+        found = leader_of(gid, cluster.seen)
+        if found is None:
+            steps.append(Wait(f"{title(gid)} has no leader"))
+            continue
+        step = _group_step(nodes, *found, cluster)
+        if _is_changing(found[1]) and not _is_stalled(found[1], cluster):
+            return step  # Copy one replica at a time.
+        steps.append(step)
+    for step in steps:
+        if not isinstance(step, Wait | Refuse):
+            return step
+    if steps:
+        return min(steps, key=lambda step: isinstance(step, Refuse))
+    return _last_wait(nodes, cluster)
+
+
+def planned_moves(nodes: Sequence[str], cluster: Observation) -> tuple[Change, ...] | Refuse:
+    """Return the moves that would empty the nodes if nothing else changed, or why they cannot."""
+    load = _load(cluster)
+    moves: list[Change] = []
+    for gid in _groups_to_leave(nodes, cluster):
+        found = leader_of(gid, cluster.seen)
+        if found is None:
+            reason = (
+                f"{title(gid)} has no leader, so its members cannot change; see `shardkv status`"
+            )
+            return Refuse(reason, busy=True)
+        leader, group = found
+        voters = [member.node for member in group.voters]
+        for away, arriving in moves_in_flight(group).items():
+            if not _must_not_vote(arriving, nodes, cluster):
+                voters = [arriving if node == away else node for node in voters]
+                moves += [Change(gid, (arriving,), (away,))] if away in nodes else []
+        for away in _departure_order(nodes, voters, leader, cluster):
+            to = _target(away, voters, gid, nodes, cluster, load)
+            if isinstance(to, Refuse):
+                return to
+            move = Change(gid, (to,), (away,))
+            if not _is_changing(group) and isinstance(
+                step := next_step(move, cluster.seen), Refuse
+            ):
+                return step
+            voters = [to if node == away else node for node in voters]
+            load[to] += 1
+            moves.append(move)
+    return tuple(moves)
+
+
+def outline_moves(moves: Sequence[Change], seen: Seen) -> list[str]:
+    """Describe planned moves for `--dry-run`."""
+    lines: list[str] = []
+    started: set[int] = set()
+    for move in moves:
+        if move.gid in started or isinstance(next_step(move, seen), Refuse):
+            lines.append(f"{title(move.gid)}: then move {move.departing[0]} to {move.arriving[0]}")
+        else:
+            lines += outline(move, seen)
+        started.add(move.gid)
+    return lines
+
+
+def moves_in_flight(group: ReplicaStatus) -> dict[str, str]:
+    """Return the nodes whose voters are being replaced, each with the node that replaces it."""
+    leaving = [member.node for member in group.voters if member.replica in group.leaving]
+    arriving = [member.node for member in group.learners if member.replica in group.promote]
+    return dict(zip(leaving, arriving, strict=False))
+
+
+def _groups_to_leave(nodes: Sequence[str], cluster: Observation) -> list[int]:
+    """Return the groups that have, or may have, a member on one of the nodes."""
+    gids = {gid for node in nodes for gid in groups_on(node, cluster.seen)}
+    reported = groups_of(cluster.seen)
+    for gid, voters in cluster.recorded.items():
+        # Silence is no evidence. The controller's own voters are not recorded anywhere.
+        may_be_member = not set(voters).isdisjoint(nodes) or (not voters and gid not in reported)
+        if may_be_member and leader_of(gid, cluster.seen) is None:
+            gids.add(gid)
+    return sorted(gids)
+
+
+def _group_step(
+    nodes: Sequence[str], leader: str, group: ReplicaStatus, cluster: Observation
+) -> ReplicaMoveStep | Unfilled:
+    gid, seen = group.gid, cluster.seen
+    if group.outgoing or group.membership_at > group.commit:
+        return Wait(f"{title(gid)} is changing its voters")
+    if group.promote:
+        arriving = tuple(m.node for m in group.learners if m.replica in group.promote)
+        if any(_must_not_vote(node, nodes, cluster) for node in arriving):
+            return Strike(gid, leader, group.promote)
+        departing = tuple(m.node for m in group.voters if m.replica in group.leaving)
+        step = next_step(Change(gid, arriving, departing), seen)
+        if isinstance(step, Strike):
+            return Unfilled(step)
+    elif idle := tuple(member.replica for member in group.learners if member.node in nodes):
+        return Strike(gid, leader, idle)
+    else:
+        voters = [member.node for member in group.voters]
+        away = _departure_order(nodes, voters, leader, cluster)[0]
+        to = _target(away, voters, gid, nodes, cluster, _load(cluster))
+        if isinstance(to, Refuse):
+            return to
+        if not _is_running(to, cluster):
+            return Wait(f"{to} does not answer; it is to take the replica of {title(gid)}")
+        avoid = {node for node, state in cluster.states.items() if state is not NodeState.ACTIVE}
+        step = next_step(Change(gid, (to,), (away,)), seen, avoid)
+    # What is left to refuse, such as too few live voters, can end when a node has restarted.
+    return Wait(step.reason) if isinstance(step, Refuse) else step
+
+
+def _last_wait(nodes: Sequence[str], cluster: Observation) -> Wait | Complete:
+    """Wait until the removals are committed and the running nodes have deleted their replicas."""
+    for node in nodes:
+        status = cluster.seen.get(node)
+        if status is not None and status.state == "running":
+            for replica in status.replicas:
+                if not replica.superseded:
+                    return Wait(f"{node} is deleting its replica of {title(replica.gid)}")
+            continue
+        for gid in groups_of(cluster.seen):
+            found = leader_of(gid, cluster.seen)
+            if found is not None and found[1].membership_at > found[1].commit:
+                return Wait(f"{title(gid)} is committing a change of members")
+    return Complete()
+
+
+def _departure_order(
+    nodes: Sequence[str], voters: Sequence[str], leader: str, cluster: Observation
+) -> list[str]:
+    """Order the voters that must go: silent ones first, to regain redundancy; the leader last."""
+    departing = [node for node in voters if node in nodes]
+    return sorted(departing, key=lambda node: (_is_running(node, cluster), node == leader, node))
+
+
+def _target(
+    away: str,
+    voters: Sequence[str],
+    gid: int,
+    nodes: Sequence[str],
+    cluster: Observation,
+    load: Mapping[str, int],
+) -> str | Refuse:
+    """Choose the node that replaces `away`: the furthest from the voters that stay, and of those
+    the one with the fewest replicas.
+
+    The result is a node that is not ready yet if there is no other, or if every other would bring
+    the group's replicas closer together than they are.
+    """
+    others = [node for node in cluster.seen if node not in voters]
+    eligible = [
+        node
+        for node in others
+        if _is_eligible(node, nodes, cluster) and not _holds_former(node, gid, cluster)
+    ]
+    if not eligible:
+        return _no_target(away, gid, others, nodes, cluster)
+    staying = [cluster.places.get(node, ()) for node in voters if node not in nodes]
+
+    def near(node: str) -> int:
+        return nearness(cluster.places.get(node, ()), staying)
+
+    eligible.sort(key=lambda node: (near(node), load[node], node))
+    ready = [node for node in eligible if _is_running(node, cluster)]
+    if ready and near(ready[0]) <= max(near(away), near(eligible[0])):
+        return ready[0]
+    return eligible[0]
+
+
+def _no_target(
+    away: str, gid: int, others: Sequence[str], nodes: Sequence[str], cluster: Observation
+) -> Refuse:
+    reasons = []
+    for node in others:
+        if node in nodes:
+            reasons.append(f"{node} is also to be drained")
+        elif (state := cluster.states[node]) is not NodeState.ACTIVE:
+            reasons.append(f"{node} is {state.label}")
+        elif node in cluster.dead:
+            reasons.append(f"{node} is dead")
+        elif node in cluster.full:
+            reasons.append(f"the disk of {node} is full")
+        else:
+            reasons.append(f"{node} needs `shardkv ctl retire {gid} {node}`")
+    why = ", ".join(reasons) or "every other node already holds one"
+    idle = [n for n in others if n not in nodes and cluster.states[n] is not NodeState.ACTIVE]
+    uncordon = f"run `shardkv ctl uncordon {idle[0]}`, " if idle else ""
+    return Refuse(
+        f"no node can take the replica of {title(gid)} on {away}: {why}. To make room, "
+        f"{uncordon}add a node (`shardkv init --join`), or drop the replica (`shardkv ctl "
+        f"remove-replica {gid} {away} --few-copies`)"
+    )
+
+
+def still_draining(nodes: Sequence[str]) -> str:
+    """Tell the operator what happens to nodes whose drain has not finished."""
+    return (
+        f"{named(nodes, 'is', 'are')} still draining: run the command again to wait, or cancel "
+        f"with `shardkv ctl uncordon {' '.join(nodes)}`"
+    )
+
+
+def _is_eligible(node: str, nodes: Sequence[str], cluster: Observation) -> bool:
+    return (
+        node not in nodes
+        and cluster.states.get(node) is NodeState.ACTIVE
+        and node not in cluster.dead
+        and node not in cluster.full
+    )
+
+
+def _must_not_vote(node: str, nodes: Sequence[str], cluster: Observation) -> bool:
+    state = cluster.states.get(node, NodeState.ACTIVE)
+    return node in nodes or state.must_be_empty or node in cluster.dead
+
+
+def _is_running(node: str, cluster: Observation) -> bool:
+    status = cluster.seen.get(node)
+    return status is not None and status.state == "running"
+
+
+def _holds_former(node: str, gid: int, cluster: Observation) -> bool:
+    status = cluster.seen[node]
+    replica = None if status is None else status.replica(gid)
+    return replica is not None and replica.superseded
+
+
+def _is_changing(group: ReplicaStatus) -> bool:
+    return bool(group.promote or group.outgoing) or group.membership_at > group.commit
+
+
+def _is_stalled(group: ReplicaStatus, cluster: Observation) -> bool:
+    """Return whether a change waits for a silent node, and so should not hold up other groups."""
+    arriving = [member.node for member in group.learners if member.replica in group.promote]
+    return not all(_is_running(node, cluster) for node in arriving)
+
+
+def _load(cluster: Observation) -> Counter[str]:
+    seen = cluster.seen
+    return Counter({node: len(status.replicas) for node, status in seen.items() if status})

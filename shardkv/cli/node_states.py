@@ -1,0 +1,139 @@
+"""`shardkv ctl cordon`, `uncordon` and `drain`."""
+
+import asyncio
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import click
+
+from shardctrler.node_states import NodeState, state_of
+from shardctrler.types import Directory
+from shardkv.admin.cordons import cordoning, uncordoning
+from shardkv.admin.drain import Drain
+from shardkv.admin.replica_moves import title
+from shardkv.cli.connection import controller, reach
+from shardkv.cli.kept import handed_over
+from shardkv.cli.replicas import MOVE_SECONDS, dry_run_option, print_outline, tell
+from shardkv.cli.request import TIMEOUT_SECONDS, Request, print_json, run, talking
+
+_nodes_argument = click.argument("nodes", nargs=-1, required=True, metavar="NODE...")
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  shardkv ctl cordon n4
+  shardkv ctl cordon n4 n5 --dry-run
+"""
+)
+@_nodes_argument
+@dry_run_option
+@talking(TIMEOUT_SECONDS)
+def cordon(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
+    """Stop placing new replicas and leaderships on each NODE.
+
+    A cordoned node keeps its replicas and continues to serve and vote. The state lasts until
+    `uncordon` or `forget`, across restarts. A node that is draining or drained stays so.
+    """
+    _set_states(request, partial(cordoning, nodes=nodes), dry_run)
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  shardkv ctl uncordon n4
+  shardkv ctl uncordon n4 n5 --dry-run
+"""
+)
+@_nodes_argument
+@dry_run_option
+@talking(TIMEOUT_SECONDS)
+def uncordon(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
+    """Return each cordoned, draining or drained NODE to service.
+
+    This cancels a drain. A move that has already begun still finishes, and replicas that have left
+    are not moved back.
+    """
+    _set_states(request, partial(uncordoning, nodes=nodes), dry_run)
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  shardkv ctl drain n4 n5 --dry-run
+  shardkv ctl drain n4 && kill $(cat data/n4/LOCK)
+  flock data/n4/LOCK true && shardkv ctl forget n4      # once it has ended
+"""
+)
+@_nodes_argument
+@dry_run_option
+@talking(MOVE_SECONDS)
+def drain(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
+    """Move all replicas off each NODE and keep it empty, so that it can be decommissioned.
+
+    Replicas move only to active nodes, and no group has fewer replicas at any time. If a replica
+    has nowhere to go, the command refuses to start and changes nothing. Once it has started, the
+    cluster finishes the drain even if the command is interrupted; `uncordon` cancels it.
+
+    The command succeeds when the nodes are empty and have delivered their hinted writes. The hinted
+    writes of a node that does not answer can be checked only if its directory is on this machine.
+    """
+
+    async def work() -> dict[str, dict[int, str]]:
+        deadline = asyncio.get_running_loop().time() + request.timeout
+        progress = partial(tell, "drain")
+        reaching = replace(request, timeout=min(request.timeout, TIMEOUT_SECONDS))
+        moved = {}
+        async with controller(reaching, "ctl") as (client, reached):
+            reached.needs_operator()
+            command = Drain(client, reached.transport, nodes, deadline=deadline, progress=progress)
+            if dry_run:
+                print_outline(request, await command.outline())
+            else:
+                moved = await command.run()
+        async with reach(replace(request, timeout=TIMEOUT_SECONDS), "ctl") as reached:
+            for node in dict.fromkeys(nodes):
+                await handed_over(reached, node, None if dry_run else deadline, progress)
+        return moved
+
+    moved = run(work(), write=not dry_run)
+    if not dry_run:
+        _print_drained(request, moved)
+
+
+def _print_drained(request: Request, moved: Mapping[str, Mapping[int, str]]) -> None:
+    if request.as_json:
+        document: dict[str, Any] = {}
+        if len(moved) == 1:
+            ((document["drained"], document["moved"]),) = moved.items()
+        state = NodeState.DRAINED.label
+        nodes = [{"node": node, "placement": state, "moved": to} for node, to in moved.items()]
+        print_json(document | {"nodes": nodes})
+        return
+    for node, targets in moved.items():
+        went = ", ".join(f"{title(gid)} to {to}" for gid, to in sorted(targets.items()))
+        sys.stdout.write(f"{node} holds no replica{f': {went}' if went else ''}\n")
+
+
+def _set_states(
+    request: Request, decide: Callable[[Directory], Mapping[str, NodeState]], dry_run: bool
+) -> None:
+    async def work() -> Directory:
+        async with controller(request, "ctl") as (client, reached):
+            reached.needs_operator()
+            if dry_run:
+                return (await client.newest(timeout=request.timeout)).directory
+            return await client.set_node_states(decide, timeout=request.timeout)
+
+    directory = run(work(), write=not dry_run)
+    states = decide(directory)
+    if dry_run:
+        changes = {n: state for n, state in states.items() if state is not state_of(directory, n)}
+        print_outline(request, [f"mark {n} as {state.label}" for n, state in changes.items()])
+    elif request.as_json:
+        print_json({"nodes": [{"node": n, "placement": s.label} for n, s in states.items()]})
+    else:
+        sys.stdout.writelines(f"{node} is {state.label}\n" for node, state in states.items())

@@ -1,0 +1,37 @@
+"""Node states survive `ctl recover` of the controller."""
+
+import asyncio
+
+from raft.types import GroupId
+from shardctrler.node_states import NodeState, state_of
+from tests.simulation.test_recover import G1, G2, World, nobody_watches, play
+
+__all__ = ["nobody_watches"]  # A recovery loses committed entries, which the Raft checkers forbid.
+
+
+def test_a_recovered_controller_has_the_node_states_that_its_survivor_missed() -> None:
+    name = "recovered node states"
+
+    async def main() -> None:
+        world = World(name)
+        await world.start(G1, G2)
+        await world.admin.set_node_states(lambda _: {"n4": NodeState.CORDONED}, migrated=True)
+        await asyncio.sleep(1.0)
+        leader = world.cluster.leader(GroupId(0))
+        survivor, other = [node for node in world.replicas(GroupId(0)) if node is not leader]
+        assert leader is not None
+        survivor.kill()
+        missed = {"n4": NodeState.ACTIVE, "n7": NodeState.DRAINING}
+        await world.admin.set_node_states(lambda _: missed)
+        await asyncio.sleep(3.0)
+        world.lose(leader, other)
+        await survivor.start()
+
+        now = asyncio.get_running_loop().time()
+        await world.recoverer.apply(world.admin, 0, deadline=now + 40)
+
+        directory = (await world.admin.newest()).directory
+        assert {node: state_of(directory, node) for node in missed} == missed
+        world.judge(await world.finish())
+
+    play(main(), name)
