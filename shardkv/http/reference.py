@@ -40,6 +40,10 @@ curl -X POST localhost:7402/cluster/move -H 'Shardkv-Confirm: move' \\
 - **JSON or bytes**, by `Content-Type` and `Accept`. JSON is UTF-8. A key or value that is no text
   stands in lists, batches and transactions as `key_base64` and `value_base64`. Elsewhere ask for
   bytes: JSON is refused with 406, for a write *before* it is done.
+- **A plain body is the value.** `curl -X PUT localhost:7402/kv/a -d hello` stores `hello`: a `PUT`
+  with the form type, `text/plain` or no type is stored unchanged. If the body looks like a wrapper
+  (`{"value": ...}` or `value=...`), it gets 415 until you declare JSON or bytes. `POST /append/`
+  always needs one of these two types, so that an HTML form cannot call it.
 - **Versions are ETags.** `If-Match: "3"` writes only if the key is at version 3, and
   `If-None-Match: *` only if it is absent. Otherwise the answer is 412, and nothing was done. Both
   also take `*` and lists, which cost a read before the write. Keep the ETag as text: a version has
