@@ -135,6 +135,8 @@ def read_file(file: Path) -> dict[str, Given]:
                 f"{file} line {value.line}: unknown key {quoted(key)}"
                 f"{did_you_mean(key, list(TABLE))}"
             )
+        if value.is_null and not TABLE[key].required:
+            continue  # the default applies
         if value.is_list:
             items = [item.text("must be a list of plain values") for item in value.items()]
             given[key] = Given(items, value.where, "file")

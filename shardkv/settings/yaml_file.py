@@ -27,6 +27,7 @@ _ACCIDENTS: Final = (
     (re.compile(r" *\t\s*[^\s#]"), "is indented with a tab: use spaces"),
     (re.compile(r"[^#'\"]*\xa0"), "contains a no-break space (U+00A0): replace it with a space"),
 )
+_NULLS: Final = ("null", "Null", "NULL", "~")
 _TEMPLATE: Final = "; is `{{ ... }}` a place in a template that nobody filled in?"
 
 
@@ -77,6 +78,12 @@ class Value:
     @property
     def is_list(self) -> bool:
         return isinstance(self.node, SequenceNode)
+
+    @property
+    def is_null(self) -> bool:
+        """Whether the value is an unquoted `null` or `~`."""
+        node = self.node
+        return isinstance(node, ScalarNode) and node.style is None and node.value in _NULLS
 
     def items(self) -> "list[Value]":
         """The values in a list. Raises ConfigError."""

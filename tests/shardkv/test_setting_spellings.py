@@ -65,3 +65,12 @@ def test_client_variables() -> None:
 def test_a_boolean_given_as_a_key_prefix_is_pointed_out() -> None:
     (warning,) = sources.load(flags={"node": "n1", "keep_writes": "true"}).warnings
     assert "key prefix" in warning and "*" in warning
+
+
+@pytest.mark.parametrize("null", ["null", "~"])
+def test_yaml_null_selects_the_default(tmp_path: Path, null: str) -> None:
+    file = tmp_path / "node.yaml"
+    keys = ("tls_ca", "keep_writes", "seeds", "heal")
+    file.write_text("node: n1\nlocation: 'null'\n" + "".join(f"{key}: {null}\n" for key in keys))
+    expected = sources.load(flags={"node": "n1", "location": "null"}).config
+    assert sources.load(file=file).config == expected
