@@ -18,6 +18,7 @@ from shardkv.admin.bootstrap import Wish
 from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.copies_wished import wished_in
 from shardkv.cli.connection import controller
+from shardkv.cli.options import Switch
 from shardkv.cli.request import (
     Request,
     Whole,
@@ -321,7 +322,7 @@ Examples:
   shardkv ctl growth off        # only `ctl join` gives them one
 """
 )
-@click.argument("when", required=False, type=click.Choice(["auto", "off"]))
+@click.argument("when", required=False, type=Switch(on="auto", off="off"))
 @click.option("--dry-run", is_flag=True, help="Show how it would be; change nothing.")
 @talks
 def growth(request: Request, when: str | None, dry_run: bool) -> None:

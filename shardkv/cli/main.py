@@ -3,7 +3,6 @@
 A command is imported only when it is called: `COMMANDS` says where each is.
 """
 
-import difflib
 import importlib
 import json
 import sys
@@ -13,21 +12,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 import click
 
-from shardkv.cli import output
+from shardkv.cli import hints, output, spellings
 from shardkv.process.startup import heed_sigterm, silence_grpc
 from shardkv.settings.sources import environment
-from shardkv.text import quoted
+from shardkv.settings.values import boolean
 from shardkv.version import __version__
 
 if TYPE_CHECKING:
     from shardkv.cli.failures import Told
-
-
-EARLY: Final = {
-    "endpoints": 1, "server": 1, "timeout": 1, "consistency": 1,
-    "tls-ca": 1, "tls-cert": 1, "tls-key": 1, "token-file": 1, "json": 0,
-}  # fmt: skip
-"""Options that may stand before the command, too, and how many words follow each."""
 
 
 class Commands(click.Group):
@@ -63,44 +55,20 @@ class Commands(click.Group):
         return cast(click.Command, getattr(importlib.import_module(module), name))
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        return super().parse_args(ctx, options_last(args))
+        return super().parse_args(ctx, spellings.normalized(ctx, args))
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args and args[0] not in self._table and not args[0].startswith("-"):
-            raise click.UsageError(self._unknown(args[0]), ctx)
+            raise click.UsageError(hints.unknown_command(args[0], self._table, self._meant), ctx)
         return super().resolve_command(ctx, args)
-
-    def _unknown(self, name: str) -> str:
-        near = difflib.get_close_matches(name, self._table, n=1, cutoff=0.6)
-        meant = self._meant.get(name, near[0] if near else "")
-        if meant and "'" not in meant:
-            meant = f"'{meant}'"
-        return f"unknown command {quoted(name)}" + (f"; did you mean {meant}?" if meant else "")
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         wide = max(map(len, self._table))
         for heading, names in self._sections.items():
             with formatter.section(heading):
                 formatter.write_dl([(name.ljust(wide), self._table[name][1]) for name in names])
-
-
-def options_last(arguments: Sequence[str]) -> list[str]:
-    """The arguments of a group, with `EARLY` options that stand before the command behind it: the
-    command has them. There `-timeout 5s` is taken as well, as programs written in Go have it."""
-    early: list[str] = []
-    rest = list(arguments)
-    while rest and rest[0].startswith("-"):
-        name, equals, _ = rest[0].lstrip("-").partition("=")
-        if name not in EARLY:
-            break
-        words = 1 if equals else 1 + EARLY[name]
-        early += [f"--{rest[0].lstrip('-')}", *rest[1:words]]
-        del rest[:words]
-    if not rest or rest[0].startswith("-"):
-        return rest  # there is no command, but perhaps --help
-    return [rest[0], *early, *rest[1:]]
 
 
 COMMANDS: Final = {
@@ -164,32 +132,6 @@ SERVERS: Final = ("up", "node", "auto", "server", "redis")
 MAKERS: Final = (*SERVERS, "init", "export", "backup", "restore")
 """Commands that make something on this machine, and whose output tells of it."""
 
-MEANT: Final = {
-    **dict.fromkeys(("set", "write", "store", "insert", "update", "save"), "put"),
-    **dict.fromkeys(("read", "cat", "show", "fetch", "exists", "has"), "get"),
-    **dict.fromkeys(("del", "rm", "remove", "unset", "drop"), "delete"),
-    **dict.fromkeys(("ls", "keys", "scan", "dir", "range", "find"), "list"),
-    **dict.fromkeys(("mset", "mput"), "batch"),
-    **dict.fromkeys(("multi", "transaction", "cas"), "txn"),
-    **dict.fromkeys(("incr", "incrby", "increment", "decr"), "add"),
-    **dict.fromkeys(("start", "serve", "run", "cluster"), "up"),
-    **dict.fromkeys(("nodes", "members", "member", "info", "health", "ping"), "status"),
-    "monitor": "top",
-    **dict.fromkeys(("auth", "acl", "protect"), "'access on', or 'user' for who may do what"),
-    **dict.fromkeys(("role", "grant", "revoke"), "user set"),
-    **dict.fromkeys(("passwd", "password"), "user password"),
-    "token": "user token",
-    **dict.fromkeys(("ttl", "pttl", "pexpire"), "expire"),
-    **dict.fromkeys(("subscribe", "tail", "follow"), "watch"),
-    **dict.fromkeys(("load", "upload"), "import"),
-    **dict.fromkeys(("dump", "download"), "export"),
-    "stop": "",  # and not `top`
-    "join": "'init --join' for a node, or 'ctl join' for a group",
-    **dict.fromkeys(("add-node", "new-node"), "init --join"),
-    **{verb: f"ctl {verb}" for verb in ("leave", "move", "query", "plan", "replace")},
-}
-"""For words of other stores, and verbs of `ctl`, the command that does it here."""
-
 HELP: Final = """A sharded, replicated key/value store: linearizable, each write exactly once.
 
 \b
@@ -207,20 +149,6 @@ outcome of a write is then unknown), 4 data unusable, 5 in use.
 
 Shell completion: eval "$(_SHARDKV_COMPLETE=bash_source shardkv)" (or zsh_source, fish_source).
 """
-
-
-@click.group(
-    cls=Commands,
-    table=COMMANDS,
-    sections=SECTIONS,
-    meant=MEANT,
-    help=HELP,
-    context_settings={"help_option_names": ["-h", "--help"]},
-)
-@click.version_option(__version__, "--version", message="shardkv %(version)s")
-def shardkv() -> None:
-    """Defined by `HELP`."""
-
 
 CTL_COMMANDS: Final = {
     "query": ("shardkv.cli.configuration:query", "Show a configuration."),
@@ -262,7 +190,21 @@ CTL_COMMANDS: Final = {
 
 @click.group(
     cls=Commands,
+    table=COMMANDS,
+    sections=SECTIONS,
+    meant={verb: f"ctl {verb}" for verb in CTL_COMMANDS} | hints.COMMANDS_MEANT,
+    help=HELP,
+    context_settings={"help_option_names": ["-h", "--help"]},
+)
+@click.version_option(__version__, "--version", message="shardkv %(version)s")
+def shardkv() -> None:
+    """Defined by `HELP`."""
+
+
+@click.group(
+    cls=Commands,
     table=CTL_COMMANDS,
+    meant=hints.CTL_COMMANDS_MEANT,
     epilog="""\b
 Examples:
   shardkv ctl query
@@ -312,9 +254,10 @@ class _End(NamedTuple):
 
 def run(arguments: Sequence[str]) -> int:
     """Run a command line; returns its exit status."""
-    if not any(word in SERVERS for word in arguments[:1]):
+    name = next((word for word in arguments if word in COMMANDS), "")
+    if name not in SERVERS:
         silence_grpc()
-    if any(word in MAKERS for word in arguments[:1]):
+    if name in MAKERS:
         output.only_reports()
     end = _carry_out(arguments)
     lost = output.finish()
@@ -360,36 +303,20 @@ def _misused(error: click.ClickException, arguments: Sequence[str]) -> _End:
     command = context.command_path if context is not None else _named(arguments)
     message = " ".join(error.format_message().split()).rstrip(".")
     hint = f"see `{command} --help`"
+    meant = None
     if context is not None and isinstance(error, click.NoSuchOption):
-        from shardkv.cli.options import meant_by
-
-        if meant := meant_by(error.option_name, context):
-            message = f"{error.message.rstrip('.')}; {meant}"
-            return _End(Exit.USAGE, Told(Exit.USAGE, "UsageError", message, hint), command)
-    if context is not None and (about := _about_words(error, context)):
+        meant = hints.for_option(error.option_name, context)
+        # Click's own suggestions go by spelling alone, so they are left out.
+        message = error.message.rstrip(".") + (f"; {meant}" if meant else "")
+    if context is not None and not meant and (about := hints.for_stray_words(error, context)):
         hint += f"; {about}"
     return _End(Exit.USAGE, Told(Exit.USAGE, "UsageError", message, hint), command)
-
-
-def _about_words(error: click.ClickException, context: click.Context) -> str:
-    """What to do where a shell or an option took words that were meant as a key or value."""
-    free = [
-        one.make_metavar(context)
-        for one in context.command.params
-        if isinstance(one, click.Argument) and one.required and one.type is click.UNPROCESSED
-    ]
-    if free and isinstance(error, click.NoSuchOption):
-        example = f"{context.command_path} -- {' '.join(free)}"
-        return f"what begins with - and is no option goes after --: `{example}`"
-    if "VALUE" in free and "extra argument" in error.message:
-        return "a value with blanks in it goes into quotes"
-    return ""
 
 
 def _failed(error: BaseException, arguments: Sequence[str]) -> _End:
     from shardkv.cli.failures import told
 
-    if environment().get("SHARDKV_TRACEBACK") == "1":
+    if boolean(environment().get("SHARDKV_TRACEBACK", "")):
         traceback.print_exception(error)
     failure = told(error)
     return _End(failure.status, failure, _named(arguments))
@@ -415,7 +342,7 @@ def _tell(failure: "Told", command: str, arguments: Sequence[str]) -> None:
     from shardkv.cli.failures import MESSAGE_CHARACTERS_MAX, line
     from shardkv.text import one_line
 
-    if "--json" in arguments:
+    if spellings.wants_json(arguments):
         text = json.dumps(
             {
                 "error": one_line(failure.message, MESSAGE_CHARACTERS_MAX),

@@ -66,7 +66,12 @@ def with_settings(*, but: Sequence[str]) -> Callable[[Any], Any]:
             if key not in but:
                 default = "" if key in OWN_ADDRESSES else _default(row)
                 text = f"{row.help[0].upper()}{row.help[1:]}.{default}"
-                option = click.option(sources.flag(key), key, metavar=_metavar(row), help=text)
+                bare: dict[str, Any] = (
+                    {"is_flag": False, "flag_value": "true"} if row.kind is values.TRUTH else {}
+                )
+                option = click.option(
+                    sources.flag(key), key, metavar=_metavar(row), help=text, **bare
+                )
                 command = option(command)
         return command
 

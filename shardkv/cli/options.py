@@ -15,6 +15,7 @@ import click
 from labrpc.errors import AddressInUse
 from shardkv.cli.request import Seconds
 from shardkv.consistency import ONE, STALE_SECONDS_MAX
+from shardkv.settings.values import boolean
 from shardkv.text import quoted, unescaped
 
 C = TypeVar("C", bound=Callable[..., Any] | click.Command)
@@ -26,39 +27,15 @@ escaped_option: Final = click.option(
 )
 
 
-_MEANT: Final = {
-    **dict.fromkeys(("--port", "-p"), ("--base-port", "--client", "--endpoints")),
-    **dict.fromkeys(
-        ("--addr", "--address", "--listen", "--bind", "--advertise"), ("--client", "--endpoints")
-    ),
-    **dict.fromkeys(
-        ("--host", "--hosts", "--node", "--nodes", "--url", "--connect"),
-        ("--endpoints", "--client"),
-    ),
-    **dict.fromkeys(("--dir", "--directory", "--data-dir", "--path", "-d"), ("--data",)),
-    **dict.fromkeys(("--name", "--id"), ("--node",)),
-    **dict.fromkeys(("--peers", "--initial-cluster", "--join", "--seeds"), ("--join", "--seeds")),
-    "--token": ("--token-file",),
-    **dict.fromkeys(("--ex", "--expire", "--expires", "--expiry"), ("--ttl",)),
-}
-"""For options that others have, those that do it here: the first that the command has."""
+class Switch(click.Choice[str]):
+    """A choice between two words, each of which can also be given as a boolean."""
 
-_ARGUMENTS: Final = frozenset(
-    ("--key", "--value", "--prefix", "--file", "--from", "--to", "--out", "--output", "-f", "-o")
-)
-"""Options that others have for what are arguments here."""
+    def __init__(self, *, on: str, off: str) -> None:
+        super().__init__((on, off), case_sensitive=False)
+        self._words: dict[bool | None, str] = {True: on, False: off}
 
-
-def meant_by(name: str, context: click.Context) -> str | None:
-    """What does here what an option does elsewhere that this command has not."""
-    params = context.command.params
-    known = {known for one in params for known in one.opts}
-    if meant := next((meant for meant in _MEANT.get(name, ()) if meant in known), None):
-        return f"did you mean '{meant}'?"
-    words = [one.make_metavar(context) for one in params if isinstance(one, click.Argument)]
-    if words and name in _ARGUMENTS:
-        return f"that goes without a name: `{context.command_path} {' '.join(words)}`"
-    return None
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        return super().convert(self._words.get(boolean(str(value)), value), param, ctx)
 
 
 def single_option(*names: str, absent: Any = None, **attributes: Any) -> Callable[[C], C]:

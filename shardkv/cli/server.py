@@ -29,17 +29,7 @@ PORT_MAX: Final = 65_535
 VIRTUAL_NODES_MAX: Final = 1_000_000
 
 
-class OneDash(click.Command):
-    """A command whose options may have one dash or two, as those of programs written in Go."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        known = {name for one in self.get_params(ctx) for name in one.opts}
-        twice = [f"-{word}" if f"-{word.partition('=')[0]}" in known else word for word in args]
-        return super().parse_args(ctx, twice)
-
-
 @click.command(
-    cls=OneDash,
     epilog="""\b
 Examples, three nodes on this machine, each in a terminal of its own:
   shardkv server -node-id=node1 -address=localhost:8080 -data-dir=./data1
