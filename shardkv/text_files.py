@@ -11,7 +11,7 @@ HEAD_BYTES: Final = 4
 """How many bytes `encoding_of` looks at."""
 WIDE_ENCODINGS: Final = ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be")
 """UTF-32 comes first because its little-endian BOM begins with that of UTF-16."""
-_BY_ZEROS: Final = {
+_BY_ZEROS: Final[dict[tuple[bool, ...], str]] = {
     (False, True, True, True): "utf-32-le",
     (True, True, True, False): "utf-32-be",
     (False, True, False, True): "utf-16-le",

@@ -17,13 +17,13 @@ from shardkv.access.tokens import Credential, check_name, of_password, read_toke
 from shardkv.access.who import Who
 from shardkv.cli.connection import find, reach
 from shardkv.cli.failures import misused, refused
-from shardkv.cli.request import Place, Request, run, say_done, talks
+from shardkv.cli.request import Request, run, say_done, talks
 from shardkv.client import credentials
 from shardkv.client.credentials import Login, see_who
 from shardkv.datadir.cluster_file import replace_file
 from shardkv.errors import Unavailable, WrongLogin
 from shardkv.settings import sources
-from shardkv.settings.secret_files import Typed, read_stream
+from shardkv.settings.secret_files import Typed, path_of, read_stream
 from shardkv.text import shown
 from shardkv.text_files import BOM
 
@@ -68,7 +68,7 @@ def login(request: Request, name: str | None) -> None:
     if not found.salt:
         raise refused(NO_USERS)
     if request.token_file is not None:
-        tokens = [credentials.read_file(Place().convert(request.token_file, None, None))]
+        tokens = [credentials.read_file(path_of(request.token_file, "--token-file"))]
     else:
         assert name is not None
         typed = read_password(f"Password of {check_name(name)}: ")

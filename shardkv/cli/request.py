@@ -25,7 +25,7 @@ from shardkv.datadir import cluster_file as datadir_cluster_file
 from shardkv.diagnosis.homes import Home
 from shardkv.errors import Unavailable, unavailable
 from shardkv.node.neighbours import homes_in
-from shardkv.settings import sources, values
+from shardkv.settings import secret_files, sources, values
 from shardkv.settings.table import ConfigError
 from shardkv.text import quoted
 
@@ -175,7 +175,7 @@ class Request:
         if self.endpoints is not None or ENDPOINTS_VARIABLE not in sources.environment():
             more[ENDPOINTS_VARIABLE] = ",".join(self.addresses())
         if self.token_file is not None:
-            more[TOKEN_FILE] = str(values.path(self.token_file).absolute())
+            more[TOKEN_FILE] = str(secret_files.path_of(self.token_file, "--token-file").absolute())
         return more
 
     @asynccontextmanager
@@ -232,7 +232,7 @@ class Request:
         environment = sources.environment()
         clear = credentials.may_be_seen(environment)
         if self.token_file is not None:
-            file = values.path(self.token_file).absolute()
+            file = secret_files.path_of(self.token_file, "--token-file").absolute()
             return credentials.Login(file=file, may_be_seen=clear)
         login = credentials.of_environment(environment)
         if login is None and self.endpoints is None:

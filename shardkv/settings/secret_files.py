@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
 from shardkv import pem, text_files
+from shardkv.settings import values
 from shardkv.settings.values import PATH_CHARACTERS_MAX, ConfigError
 from shardkv.text import one_line
 
@@ -33,6 +34,14 @@ class Typed(NamedTuple):
 
     def __repr__(self) -> str:
         return "Typed(***)"
+
+
+def path_of(text: str, label: str) -> Path:
+    """Return the path that an option names. Raises ConfigError, which does not quote the text."""
+    try:
+        return values.path(text)
+    except ValueError as error:
+        raise ConfigError(f"{label}: the path {error}") from None
 
 
 def name_of(file: Path) -> str:

@@ -219,6 +219,7 @@ def test_the_client_refuses_a_token_as_a_path_without_showing_it() -> None:
     [
         ["whoami", WEB.token],
         ["whoami", "--json", "--endpoints", WEB.token],
+        ["whoami", "--endpoints", "127.0.0.1:1", "--token-file", f"~{WEB.token[9:]}"],
         ["user", "add", "web", "--token", WEB.token],
         ["user", "add", WEB.token, "--password"],
     ],
