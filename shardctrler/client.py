@@ -43,6 +43,7 @@ from shardctrler.errors import (
     NoSuchConfig,
     NotAllowed,
     OutcomeUnknown,
+    Rejected,
     SessionRefused,
     ShardCtrlerError,
     Unavailable,
@@ -66,6 +67,7 @@ from shardctrler.protocol import (
     encode_query,
     encode_watch,
 )
+from shardctrler.rejections import Rejections
 from shardctrler.types import (
     NO_ACCESS,
     Access,
@@ -117,7 +119,8 @@ class ControllerClient:
             raise ValueError("the controller has at least one endpoint")
         self._transport = transport
         self.turned_away = ""
-        """What a node said last that had no room for this client; "" if none did."""
+        """What a node said last that had no room for this client; "" after a later reply."""
+        self._rejections = Rejections()
         self._seeds = tuple(endpoints)
         self._endpoints = list(endpoints)
         self._rng = rng
@@ -449,6 +452,9 @@ class ControllerClient:
                 self._leader = to
                 return reply.payload
             self._look_elsewhere(to, reply, attempts)
+            reason = self._rejections.permanent(self._endpoints, self._loop.time())
+            if reason and not (attempts.may_be_done and method == CHANGE):
+                raise Rejected(reason)
             if attempts.fruitless >= len(self._endpoints):
                 if attempts.denied and not attempts.may_be_done:
                     raise NotAllowed(attempts.denied)
@@ -463,12 +469,15 @@ class ControllerClient:
             reply = decode_reply(await self._transport.call(to, method, body, timeout=seconds))
         except Unreachable as unreachable:
             attempts.last = f"{to}: {unreachable}"
+            self._rejections.silent(to, self._loop.time())
             return None
         except Unknown as unknown:
             attempts.may_be_done = True
             attempts.last = f"{to}: {unknown}"
+            self._rejections.silent(to, self._loop.time())
             return None
         except Refused as refused:
+            self._rejections.refused(to, refused, self._loop.time())
             older = method == NEWS and refused.code == "UNIMPLEMENTED"
             if method == ACCESS and refused.code == "UNIMPLEMENTED":
                 return Reply(Status.OK)  # no table is made while a node of an older version is here
@@ -493,6 +502,8 @@ class ControllerClient:
             return None
         if reply is None:  # the server is of a version that does not know the call for news
             return await self._attempt(to, WATCH, body, seconds, attempts)
+        self._rejections.responded()
+        self.turned_away = ""
         attempts.may_be_done |= reply.status is Status.UNKNOWN
         attempts.last = f"{to}: {reply.status.name}"
         return reply

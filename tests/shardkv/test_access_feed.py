@@ -292,6 +292,6 @@ def test_users_are_heard_from_the_new_leader_when_the_old_one_hangs(
         world.network.isolate(hung, [*map(Address, world.nodes.keys() - {hung}), *clients])
 
         table = await ops.set_access(WITH, expected=0)
-        assert await node.until_heard(table.version) < 2.5
+        assert await node.until_heard(table.version) < 1.2
 
     run(main())

@@ -1,0 +1,172 @@
+"""Permanent errors end a stream with their reason; transient ones are retried and forgotten."""
+
+import asyncio
+from collections.abc import Iterable
+from typing import NoReturn
+
+import pytest
+
+from labrpc.errors import Refused
+from labrpc.grpc.handshake import Identity
+from shardkv.client import operations
+from shardkv.client.clerk import Clerk
+from shardkv.errors import IncompatibleCluster, NotAllowed, Unavailable
+from shardkv.limits import MIB
+from simulator.node import SimNode
+from tests.support.limited import Judged, with_users
+from tests.support.people import WRITER
+from tests.support.redis_cluster import World, played
+
+
+def replace(world: World, nodes: Iterable[SimNode]) -> None:
+    """Stop these nodes, and let nodes of another cluster answer at their addresses."""
+    reason = Identity(b"n" * 16, "stranger").mismatch(Identity(b"o" * 16, "client").hello())
+    assert reason is not None
+
+    async def reject(_: bytes) -> NoReturn:
+        raise Refused("FAILED_PRECONDITION", reason)
+
+    for node in list(nodes):
+        assert node.transport is not None
+        methods = list(node.transport._handlers)
+        node.crash()
+        stranger = world.cluster.network.transport(node.address)
+        for method in methods:
+            stranger.serve(method, reject)
+
+
+def client(world: World) -> Clerk:
+    clerk, controller = world.cluster.client()
+    world.opened += [clerk, controller]
+    return clerk
+
+
+def test_a_replaced_cluster_ends_everything_that_waits() -> None:
+    async def story(world: World) -> None:
+        kv = world.kv
+        watch, cache = await kv.watch("a"), await kv.cache("a", max_age=3600)
+        await cache.get("a")
+        held = await kv.lock("job", ttl=20).acquire()
+        waiting = asyncio.ensure_future(client(world).lock("job", wait=None).acquire())
+        async with kv.lease(ttl=20) as lease:
+            await lease.put("member", "1")
+            await asyncio.sleep(1)
+            replace(world, world.cluster.nodes.values())
+
+            async with asyncio.timeout(15):
+                for call in (anext(watch), waiting, kv.get("a"), kv.put("a", "1", ttl=5)):
+                    with pytest.raises(IncompatibleCluster, match="cluster id mismatch"):
+                        await call
+                await lease.lost.wait()
+                await held.lost.wait()
+            with pytest.raises(IncompatibleCluster):
+                await cache.get("a")
+
+    played(story, gateways=0)
+
+
+def test_a_smaller_replacement_ends_a_watch_too() -> None:
+    async def story(world: World) -> None:
+        watch = await world.kv.watch("a")
+        first, *others = world.cluster.nodes.values()
+        replace(world, [first])
+        for node in others:
+            node.crash()
+        assert await watch.next(20) is None, "the other nodes may be restarting"
+        with pytest.raises(IncompatibleCluster):
+            await watch.next(30)
+
+    played(story, gateways=0)
+
+
+@pytest.mark.parametrize("node", range(3))
+def test_one_reused_address_ends_nothing(node: int) -> None:
+    async def story(world: World) -> None:
+        watch = await world.kv.watch("a")
+        replace(world, [list(world.cluster.nodes.values())[node]])
+        assert await watch.next(40) is None
+        await asyncio.gather(*[world.kv.put(f"a{n}", "1", ttl=60) for n in range(16)])
+        assert await watch.next(2) is not None
+
+    played(story, gateways=0)
+
+
+def test_the_gateway_releases_its_clients_when_the_cluster_is_replaced() -> None:
+    async def no_answer(_: bool) -> None:
+        """This is what a rejected client learns about its user."""
+
+    async def story(world: World) -> None:
+        worker, subscriber = world.client(), world.client()
+        worker.send("BLPOP jobs 0")
+        await subscriber.ask("SUBSCRIBE news")
+        await asyncio.sleep(1)
+        replace(world, world.cluster.nodes.values())
+        for each in (worker, subscriber):
+            assert "cluster id mismatch" in await each.next(10)
+
+        world.account().ask_who = no_answer
+        await asyncio.sleep(5)
+        accounts = world.gateways[0].accounts
+        assert accounts.anybody is None and isinstance(accounts.trouble, IncompatibleCluster)
+        assert worker.is_closing()
+
+    played(story, gateways=1)
+
+
+def test_a_cache_recovers_when_its_permission_is_restored() -> None:
+    async def story(world: Judged) -> None:
+        keys = [f"web/{number}" for number in range(5)]
+        await world.ops.put_many(dict.fromkeys(keys, "x" * 1000))
+        cache = await world.clerk(WRITER).cache("web/", mib=7000 / MIB, max_age=3600)
+        for value in (b"y" * 1000, b"z" * 1000):
+            await asyncio.gather(*map(cache.get, keys))
+            world.change(WRITER._replace(reads=(b"other/",), writes=()))
+            await asyncio.sleep(2)
+            with pytest.raises(NotAllowed):
+                await cache.get(keys[0])
+            await world.ops.put_many(dict.fromkeys(keys, value))
+
+            world.change(WRITER)
+            assert await asyncio.gather(*map(cache.get, keys)) == [value] * 5
+            hits = cache.hits
+            await asyncio.gather(*map(cache.get, keys))
+            assert cache.hits == hits + 5, "the cache has its whole capacity again"
+
+        await world.ops.put(keys[0], "watched")
+        await asyncio.sleep(0.5)
+        assert await cache.get(keys[0]) == b"watched"
+        await cache.aclose()
+
+    with_users(story)
+
+
+@pytest.mark.patches
+def test_a_watch_survives_an_overloaded_client(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(world: World) -> None:
+        watch = await client(world).watch(key="a")
+        with monkeypatch.context() as patch:
+            patch.setattr(operations, "OPERATIONS_MAX", 0)
+            await world.kill_leaders()
+            assert watch.failure is None
+        await world.kv.put("a", "1")
+        change = await watch.next(5)
+        assert change is not None and change.value == b"1"
+
+    played(story, gateways=0)
+
+
+def test_a_timeout_does_not_quote_an_earlier_failure() -> None:
+    async def story(world: World) -> None:
+        kv, keys = world.kv, [f"{number}" for number in range(16)]
+        await kv.get_many(keys)
+        await world.kill_leaders()
+        await kv.get_many(keys)
+        for node in world.cluster.nodes.values():
+            node.pause()
+        for key in keys:
+            with pytest.raises(Unavailable, match=r"^no answer in time: nothing was done$"):
+                await kv.get(key, timeout=0.001)
+        for node in world.cluster.nodes.values():
+            node.resume()
+
+    played(story, gateways=0)
