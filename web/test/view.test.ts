@@ -2,7 +2,7 @@ import { describe, expect, it } from 'vitest'
 import { consequences, incomplete } from '../src/model/consequences'
 import { bytes, duration, listed, milliseconds, rate, ranges } from '../src/model/format'
 import { moved } from '../src/model/grid'
-import { cellOf, groupBadge, groupColour, nextGid, nodeBadge, otherPages, shardsByGroup, standing, successors, troubleBadge } from '../src/model/view'
+import { cellOf, groupBadge, groupColour, nextGid, nodeBadge, otherPages, placementBadge, shardsByGroup, standing, successors, troubleBadge } from '../src/model/view'
 import { viewOf } from '../src/model/places'
 import { cluster, group, held, node, serving, silent } from './documents'
 
@@ -27,6 +27,16 @@ describe('nodes and groups', () => {
     [undefined, silent('n1')],
   ])('the trouble of a node is %s', (text, given) => {
     expect(troubleBadge(given)?.text).toBe(text)
+  })
+
+  it.each([
+    ['cordoned', node('n1', { placement: 'cordoned' })],
+    ['draining', node('n1', { placement: 'draining' })],
+    ['drained', { ...silent('n1'), placement: 'drained' as const }],
+    [undefined, node('n1', { placement: 'active' })],
+    [undefined, node('n1')],
+  ])('the placement badge of a node is %s', (text, given) => {
+    expect(placementBadge(given)?.text).toBe(text)
   })
 
   it('says when a silent node was seen last', () => {

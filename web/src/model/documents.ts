@@ -5,6 +5,8 @@ export type Percentiles = { p50: number | null; p99: number | null }
 export type NodeDocument = {
   node: string
   state: 'running' | 'starting' | 'stopping' | 'silent'
+  /** Whether the node may be given replicas; nodes before 0.4.0 omit the field. */
+  placement?: 'active' | 'cordoned' | 'draining' | 'drained' | null
   last_seen_seconds: number | null
   version: string | null
   uptime_seconds: number | null

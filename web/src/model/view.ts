@@ -27,6 +27,14 @@ export function troubleBadge(node: NodeDocument): Badge | null {
   return null
 }
 
+/** The placement state of a node that is out of service, or null. */
+export function placementBadge({ placement }: NodeDocument): Badge | null {
+  if (placement === 'cordoned') return { tone: 'idle', text: placement, more: 'it gets no new replicas' }
+  if (placement === 'draining') return { tone: 'warn', text: placement, more: 'its replicas are moving away' }
+  if (placement === 'drained') return { tone: 'idle', text: placement, more: 'it holds no replicas' }
+  return null
+}
+
 /** The writes that only this node has; null: there are none. */
 export function keptBadge({ kept }: NodeDocument): Badge | null {
   if (!kept?.keys) return null

@@ -1,6 +1,6 @@
 import type { NodeDocument } from '../model/documents'
 import { count, duration, milliseconds, rate } from '../model/format'
-import { groupColour, groupName, keptBadge, nodeBadge, troubleBadge } from '../model/view'
+import { groupColour, groupName, keptBadge, nodeBadge, placementBadge, troubleBadge } from '../model/view'
 import { BadgeView, Scroller } from './parts'
 import { useKnown } from './store'
 
@@ -34,6 +34,7 @@ export function NodeTable({ nodes, by }: { nodes: readonly NodeDocument[]; by: s
 
 function Row({ node, own, http }: { node: NodeDocument; own: boolean; http: string | undefined }) {
   const trouble = troubleBadge(node)
+  const placement = placementBadge(node)
   const kept = keptBadge(node)
   return (
     <tr className={node.state === 'silent' ? 'row-bad' : undefined}>
@@ -44,6 +45,7 @@ function Row({ node, own, http }: { node: NodeDocument; own: boolean; http: stri
       <td>
         <BadgeView badge={nodeBadge(node)} />
         {trouble !== null && <div><BadgeView badge={trouble} /></div>}
+        {placement !== null && <div><BadgeView badge={placement} /></div>}
         {kept !== null && <div><BadgeView badge={kept} /></div>}
       </td>
       <td>
