@@ -14,6 +14,7 @@ older node may not have registered yet. From then on, they raise it after an upg
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable, Mapping
 from random import Random
 from typing import Final
@@ -25,7 +26,9 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import ConfigChanged, ShardCtrlerError
 from shardctrler.feature_level import cluster_level, raising
 from shardctrler.types import View
+from shardkv.diagnosis.ask_nodes import ask
 from shardkv.pacing import Backoff
+from shardkv.protocol.admin import STATUS, NodeStatus
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.fields import whole
 from shardkv.protocol.kv import BadFrame, message, pack
@@ -59,7 +62,14 @@ async def formats_of(
 ) -> Formats:
     """Ask nodes, given by name and client address, which format they read."""
     asked = [_format_at(transport, Address(address), seconds) for address in nodes.values()]
-    return dict(zip(nodes, await asyncio.gather(*asked), strict=True))
+    formats = dict(zip(nodes, await asyncio.gather(*asked), strict=True))
+    for address, count in Counter(nodes.values()).items():
+        if count > 1:  # a node has taken over the address of a lost one, and speaks only for itself
+            status = await ask(transport, address, STATUS, NodeStatus, seconds=seconds)
+            for node in nodes:
+                if nodes[node] == address and (status is None or status.node != node):
+                    formats[node] = None
+    return formats
 
 
 async def _format_at(transport: Transport, address: Address, seconds: float) -> int | None:

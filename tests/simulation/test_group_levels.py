@@ -185,6 +185,24 @@ def test_an_older_node_that_joins_later_becomes_a_member_only_after_its_upgrade(
     run(main(), seed="late")
 
 
+def test_a_node_does_not_answer_for_a_lost_node_whose_address_it_has() -> None:
+    async def main() -> None:
+        cluster = with_spares("same address", 3)
+        await cluster.start()
+        await asyncio.sleep(2.0)
+        _, admin = cluster.client()
+        await admin.register_node(NodeId("lost"), NodeAddresses("n3", "n3"))
+
+        view, formats = await raise_cluster_level(
+            admin, cluster.network.transport(Address("a")), {}
+        )
+
+        assert cluster_level(view.directory) == 1
+        assert (formats["lost"], formats["n3"]) == (None, NEWEST_FORMAT)
+
+    run(main(), seed="same address")
+
+
 def test_a_node_that_registers_while_the_others_are_asked_is_asked_too() -> None:
     async def main() -> None:
         cluster = SimCluster(Chance("race"), nodes=3, groups=1)
