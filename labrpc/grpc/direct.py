@@ -29,7 +29,7 @@ from collections.abc import Awaitable, Callable
 from struct import Struct
 from typing import Final, cast
 
-from labrpc.grpc.silence import LOOK_SECONDS, keep_alive, under_way
+from labrpc.grpc.silence import LOOK_SECONDS, keep_alive, socket_of, under_way
 from labrpc.grpc.tls_port import TlsPort
 from labrpc.limits import CONNECTIONS_MAX, HANDSHAKE_SECONDS, MESSAGE_BYTES_MAX
 
@@ -218,7 +218,7 @@ class DirectConnection(asyncio.Protocol):
         self._look = None
         if self.lost:
             return
-        sent = under_way(self._connection.get_extra_info("socket"))
+        sent = under_way(socket_of(self._connection))
         if sent is None:
             return
         if sent.is_in_vain:
@@ -235,7 +235,7 @@ class DirectConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
-        keep_alive(transport.get_extra_info("socket"))
+        keep_alive(socket_of(transport))
         if self._opened is not None:
             self._opened(self)
 

@@ -5,6 +5,7 @@ is no more room, and goes on saying so for as long as it is asked. A machine tha
 off, says nothing at all. `TCP_USER_TIMEOUT` ends a connection in both cases, so it is not used.
 """
 
+import asyncio
 import socket
 import sys
 from struct import Struct
@@ -44,8 +45,23 @@ class UnderWay(NamedTuple):
         return left if 0 < left < LOOK_SECONDS else LOOK_SECONDS
 
 
-def under_way(connection: socket.socket) -> UnderWay | None:
-    """What is under way on a connection; None: nothing, or this system does not tell."""
+def socket_of(transport: asyncio.BaseTransport) -> socket.socket | None:
+    """Return a transport's socket, or None if it has been closed.
+
+    A transport can lose its socket before its protocol is told that the connection is lost. It then
+    reports None or a closed socket, depending on the event loop and on TLS.
+    """
+    connection: socket.socket | None = transport.get_extra_info("socket")
+    return None if connection is None or connection.fileno() < 0 else connection
+
+
+def under_way(connection: socket.socket | None) -> UnderWay | None:
+    """Return what is in flight on a connection.
+
+    Returns None if nothing is, if there is no socket, or if the system does not report it.
+    """
+    if connection is None:
+        return None
     if not (_IS_LINUX and hasattr(socket, "TCP_INFO")):  # the BSDs use another layout
         return None
     info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)
@@ -57,12 +73,15 @@ def under_way(connection: socket.socket) -> UnderWay | None:
     return UnderWay(max(retransmits, probes), silent_ms / 1000, arrived)
 
 
-def keep_alive(connection: socket.socket, seconds: int = 1) -> None:
+def keep_alive(connection: socket.socket | None, seconds: int = 1) -> None:
     """Have the kernel ask for signs of life while nothing is under way.
 
     It asks after so many seconds, and gives the connection up when two answers in a row are
-    missing: one may get lost. With one second that is as soon as gRPC would.
+    missing: one may get lost. With one second that is as soon as gRPC would. Without a socket,
+    this does nothing.
     """
+    if connection is None:
+        return
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (
         ("TCP_KEEPIDLE", seconds),

@@ -31,7 +31,7 @@ from uvicorn.protocols.http.httptools_impl import (
 )
 from uvicorn.server import ServerState
 
-from labrpc.grpc.silence import ASKED_MIN, keep_alive, under_way
+from labrpc.grpc.silence import ASKED_MIN, keep_alive, socket_of, under_way
 from labrpc.grpc.tls_port import TlsPort
 from shardkv.http.app import PROBES
 from shardkv.http.limits import (
@@ -171,7 +171,7 @@ class GuardedProtocol(HttpToolsProtocol):
         self._parting = LingeringTransport(transport, self._is_sending)
         super().connection_made(cast(asyncio.Transport, self._parting))
         self._certified, self._names = has_certificate(transport), names_shown(transport)
-        keep_alive(transport.get_extra_info("socket"), ASK_SECONDS)
+        keep_alive(socket_of(transport), ASK_SECONDS)
         self.server_state.look_later()
         connections_max = self.server_state.connections_max
         if len(self.connections) > connections_max:
@@ -432,7 +432,8 @@ class GuardedProtocol(HttpToolsProtocol):
         if not waiting and self._is_idle():
             self._taken_at = None
             return
-        sent = under_way(self.transport.get_extra_info("socket"))
+        connection = socket_of(self.transport)
+        sent = under_way(connection)
         if not waiting and sent is None:
             self._taken_at = None
             return
@@ -443,9 +444,8 @@ class GuardedProtocol(HttpToolsProtocol):
         is_silent = sent is not None and sent.asked >= ASKED_MIN
         if now - self._taken_at >= (GONE_SECONDS if is_silent else SEND_SECONDS):
             # Else the kernel would keep what it has for a client that does not take it.
-            self.transport.get_extra_info("socket").setsockopt(
-                socket.SOL_SOCKET, socket.SO_LINGER, _RESET
-            )
+            if connection is not None:
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
             self.transport.abort()
 
     def _refuse(self, problem: Problem) -> None:

@@ -20,7 +20,7 @@ from shardctrler.types import ShardId
 from shardkv.cli.nodes import SHARDS_MAX
 from shardkv.client.read_session import ReadSession
 from shardkv.http.limits import PIPELINE_MAX, URL_BYTES_MAX
-from shardkv.http.server import HttpServer, _State
+from shardkv.http.server import HttpServer, LingeringTransport, _State
 
 SECONDS = 5.0
 LARGE_BYTES = 16 * 1024 * 1024
@@ -442,6 +442,23 @@ def test_a_client_that_does_not_read_is_cut_off(monkeypatch: pytest.MonkeyPatch)
         writer.close()
 
     with_server(story)
+
+
+def test_a_client_that_does_not_read_is_cut_off_when_the_transport_has_no_socket(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A TLS transport reports no socket from the moment that its connection is lost."""
+    initialize = LingeringTransport.__init__
+
+    def without_socket(self: LingeringTransport, transport: Any, sends: Any) -> None:
+        initialize(self, transport, sends)
+        self.get_extra_info = lambda name, default=None: (
+            None if name == "socket" else transport.get_extra_info(name, default)
+        )
+
+    monkeypatch.setattr(LingeringTransport, "__init__", without_socket)
+
+    test_a_client_that_does_not_read_is_cut_off(monkeypatch)
 
 
 def test_a_stream_ends_with_its_client_though_another_request_waits_behind_it() -> None:

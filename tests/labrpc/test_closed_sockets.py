@@ -1,0 +1,37 @@
+"""Code that inspects a transport's socket copes with a socket that has just been closed."""
+
+import asyncio
+import socket
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from labrpc.grpc.direct import DirectConnection
+
+
+class Closed(asyncio.Transport):
+    """A transport between the loss of its socket and the call of `connection_lost`."""
+
+    def write(self, data: Any) -> None:
+        pass
+
+
+@pytest.fixture(params=["none", "closed"])
+def transport(request: pytest.FixtureRequest) -> Iterator[Closed]:
+    with socket.socket() as closed:
+        pass
+    yield Closed({"socket": None if request.param == "none" else closed})
+
+
+def test_a_direct_connection_survives_the_loss_of_its_socket(transport: Closed) -> None:
+    async def scenario() -> None:
+        opened: list[DirectConnection] = []
+        connection = DirectConnection(opened.append)
+        connection.connection_made(transport)
+        connection._look_after()
+
+        assert opened == [connection]
+        assert connection._look is None, "there is nothing left to watch"
+
+    asyncio.run(scenario())
