@@ -12,9 +12,11 @@ from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import Final
 
+from labrpc.address_book import book_of
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.transport import Address, Transport
 from raft.types import GroupId, GroupUuid, NodeId
+from shardctrler.addresses import record_addresses
 from shardctrler.codec import BadConfig, decode_access, decode_view
 from shardctrler.commands import (
     NO_UUID,
@@ -118,6 +120,7 @@ class ControllerClient:
         if not endpoints:
             raise ValueError("the controller has at least one endpoint")
         self._transport = transport
+        self._book = book_of(transport)
         self.turned_away = ""
         """What a node said last that had no room for this client; "" after a later reply."""
         self._rejections = Rejections()
@@ -420,7 +423,9 @@ class ControllerClient:
         return self._learnt(_decoded_view(payload))
 
     def _learnt(self, view: View) -> View:
-        """From here on, ask the nodes of this view, too."""
+        """From here on, ask the nodes of this view, too, and expect them at their addresses."""
+        if self._book is not None:
+            record_addresses(self._book, view.directory)
         nodes = view.directory.nodes.values()
         known = [Address(node.client) for node in nodes if node.client]
         endpoints = list(dict.fromkeys((*self._seeds, *known)))

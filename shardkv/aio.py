@@ -203,6 +203,7 @@ async def connected(
     """
     addresses = _several(endpoints)
     timeout = _usual(timeout)
+    from labrpc.address_book import AddressBook
     from labrpc.grpc.transport import GrpcTransport  # only needed here, and slow to import
     from shardkv.client import credentials
     from shardkv.client.discovery import find_cluster
@@ -223,8 +224,10 @@ async def connected(
         login = await credentials.with_stored_spelling(login, found, secured, addresses, seconds)
     shown = await credentials.shown_by(login, found, secured)
 
+    book = AddressBook()  # the controller's client fills it for all transports
+
     def dialling() -> GrpcTransport:
-        return GrpcTransport(found.cluster, sender, tls=secured, credential=shown)
+        return GrpcTransport(found.cluster, sender, tls=secured, credential=shown, book=book)
 
     transport = dialling()
     if shown is not None:

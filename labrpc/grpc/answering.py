@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
+from labrpc.address_book import AddressBook, Peer
 from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.direct import LARGE_BYTES, DirectPort
@@ -47,6 +48,8 @@ class WireServices:
 
     Args:
         judge: Says what partners may do; None: whoever is let in may do everything.
+        book: A stream of frames is refused if this book shows that it was dialled for another node.
+            Nodes of version 0.3.0 and earlier do not check who answers.
     """
 
     def __init__(
@@ -55,10 +58,13 @@ class WireServices:
         work: Work,
         tls: Tls | None = None,
         judge: Judge | None = None,
+        book: AddressBook | None = None,
     ) -> None:
+        self._book = book or AddressBook()
         self._identity, self._work, self._tls, self._judge = identity, work, tls, judge
         self._exchanges: list[Exchange] = []
         self._readers: list[asyncio.Task[None]] = []
+        self._feed_checks: dict[asyncio.Task[None], Callable[[], None]] = {}  # by reader
         self._refusals: dict[str, None] = {}  # that were logged
         self._partners: dict[object, tuple[Partner, float]] = {}
         """Who is connected for calls, and since when, in loop seconds."""
@@ -69,6 +75,8 @@ class WireServices:
         self.named_frame_handler: NamedFrameHandler | None = None
         self.port = ""
         """The number of the port where partners find these services."""
+        self.address = ""
+        """The address that this process advertises for the port."""
         self.frames_received = 0
         self.frames_failed = 0
 
@@ -84,6 +92,14 @@ class WireServices:
             )
             for service, (method, behaviour) in methods.items()
         )
+
+    def check_feeds(self) -> None:
+        """End the streams of frames that have turned out to be meant for another node.
+
+        The port opens before the node has loaded its groups, so the book was empty at first.
+        """
+        for check in self._feed_checks.values():
+            check()
 
     async def close(self, grace: float) -> None:
         """Send the answers that are ready, then end every stream in good order."""
@@ -125,14 +141,20 @@ class WireServices:
 
     async def _feed(self, _frames: object, context: Context) -> None:
         met = await self._greeted(context, wire.Frames.FromString)
+        own = Peer(self._identity.name, self.address)
+        if reason := self._book.mismatch(met.hello.target, own):
+            self._tell_refusal(met.partner.address, reason)
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
 
         def judge() -> None:
+            if reason := self._book.mismatch(met.hello.target, own):
+                raise Refused("FAILED_PRECONDITION", reason)
             if self._judge is not None:
                 self._judge.caller(met.partner)
 
         async with self._way(context, met.hello, lambda hello: hello) as way:
             hear = partial(self._hear, met.partner.sender)
-            await self._until_closed(context, met.partner, lambda: way.each(hear), judge)
+            await self._until_closed(context, met.partner, lambda: way.each(hear), judge, feed=True)
 
     @asynccontextmanager
     async def _way(
@@ -140,6 +162,7 @@ class WireServices:
     ) -> AsyncIterator[Messages]:
         """Answer a partner's hello, and give the way that messages take then: direct or by gRPC."""
         hello = self._identity.hello(partner.sender)
+        hello.address = self.address
         offer, wanted = None, partner.direct and self._dialled_here(partner.target)
         if wanted and self.direct is not None and self.direct.has_room:
             offer = self.direct.offer()
@@ -248,12 +271,15 @@ class WireServices:
         partner: Partner,
         read: Callable[[], Coroutine[Any, Any, None]],
         judge: Callable[[], None],
+        *,
+        feed: bool = False,
     ) -> None:
         """Read until the partner ends the stream, breaks the protocol, has no business here any
         more, or this port closes.
 
         Args:
             judge: Called first, and whenever partners are judged anew. Raises Refused.
+            feed: Whether `check_feeds` also calls `judge`.
         """
         try:
             judge()
@@ -272,12 +298,15 @@ class WireServices:
 
         end_of_listening = self._judge.listen(again) if self._judge is not None else None
         self._readers.append(reader)
+        if feed:
+            self._feed_checks[reader] = again
         try:
             await asyncio.wait([reader])
         finally:
             if end_of_listening is not None:
                 end_of_listening()
             self._readers.remove(reader)
+            self._feed_checks.pop(reader, None)
             reader.cancel()
             await asyncio.gather(reader, return_exceptions=True)
         if refused is not None:

@@ -97,7 +97,7 @@ class PeerChannel:
         await waiter
 
     def redial(self) -> None:
-        """If a dial is under way, begin it again: the certificates to dial with have changed."""
+        """If a dial is under way, begin it again: its connection is no longer the current one."""
         if self._dialling is not None:
             self._dialling.cancel()
 
@@ -108,6 +108,13 @@ class PeerChannel:
         """
         if self._stream is not None and self._opener.may_be_direct:
             self._stream.finish()
+
+    def check_peer(self) -> None:
+        """End the stream if its peer has turned out to be the wrong node. `_hold` dials again."""
+        stream = self._stream
+        if stream is not None and self._opener.rejects(stream):
+            self._stream = None
+            stream.cancel()
 
     async def close(self) -> None:
         """Drop the connection and what is queued; every later frame is dropped."""
@@ -132,6 +139,10 @@ class PeerChannel:
             except (StreamLost, DecodeError) as lost:
                 level = logging.INFO if self.connected else logging.DEBUG
                 log.log(level, "lost the channel to %s: %s", self._address, lost)
+            except asyncio.CancelledError:
+                # gRPC also raises this when the stream or its connection is closed at this end.
+                if (task := asyncio.current_task()) is None or task.cancelling():
+                    raise
             except Exception:
                 # A fault of ours. Nobody awaits this task: if it ended, the peer would be lost.
                 log.exception("the channel to %s broke; it is dialled again", self._address)

@@ -62,6 +62,7 @@ class CallStream:
         self._holding: asyncio.Task[None] | None = None
         self._stream: Stream | None = None
         self._sends = False  # whether `_send` is to run in this turn of the loop
+        self._cancelled_because = ""  # why `_hold` was cancelled, if it was
         self.asked = 0
         """Calls so far."""
 
@@ -108,16 +109,29 @@ class CallStream:
     def successor(self) -> "CallStream | None":
         """Another stream to take this one's place, so that it may get a direct connection.
 
-        None if this one has such a connection, if it is too early to try again, or while calls are
-        under way.
+        A stream whose peer cannot be verified is also replaced, so that the next call resolves the
+        host name again. Returns None if neither applies, or while calls are in flight.
         """
-        if self._stream is not None and not self._waiting and self._opener.may_be_direct:
-            return CallStream(self._opener)
-        return None
+        if self._stream is None or self._waiting:
+            return None
+        if self._opener.doubts(self._stream):
+            self._opener.hang_up()
+        elif not self._opener.may_be_direct:
+            return None
+        return CallStream(self._opener)
+
+    def check_peer(self) -> None:
+        """End the stream if its peer has turned out to be the wrong node."""
+        stream, holding = self._stream, self._holding
+        if stream is not None and holding is not None and self._opener.rejects(stream):
+            self._stream = None
+            self._cancelled_because = f"another node answered at {self._address}"
+            holding.cancel()
 
     async def close(self) -> None:
         """Drop the connection; calls in flight end at once."""
         if self._holding is not None:
+            self._cancelled_because = "this end was closed"
             self._holding.cancel()
             await asyncio.gather(self._holding, return_exceptions=True)
 
@@ -136,7 +150,7 @@ class CallStream:
 
     async def _hold(self) -> None:
         """Open one stream and keep it until it ends; then fail all calls that still wait."""
-        error: RpcError = Unreachable("this end was closed")
+        error: RpcError | None = None
         try:
             await self._converse(await self._opener.open(patient=False))
         except StreamLost as lost:
@@ -146,6 +160,8 @@ class CallStream:
             log.warning("dropped the connection to %s: %s", self._address, violation)
         finally:
             self._holding = None
+            why, self._cancelled_because = self._cancelled_because, ""
+            error = error or Unreachable(why or f"the connection to {self._address} was closed")
             for number in list(self._waiting):
                 unsent = number in self._unsent
                 self._fail(number, error if unsent else Unknown(f"no answer: {error}"))

@@ -16,6 +16,8 @@ both speak; the newer one then says only what the older one understands.
 From version 2 on whoever dials may show who it is, and single operations of a call may be refused.
 """
 CREDENTIAL_BYTES_MAX: Final = 1024
+NO_CLUSTER: Final = "(none)"
+"""Stands in a mismatch message for the cluster ID of a process that has none yet."""
 
 # What a stranger says is quoted in logs, and in the status text, which gRPC sends as a header.
 _SHOWN_BYTES_MAX: Final = 32
@@ -72,5 +74,5 @@ def _versions(oldest: int, newest: int) -> str:
 
 def _shown(cluster: bytes) -> str:
     if not cluster:
-        return "(none)"
+        return NO_CLUSTER
     return cluster[:_SHOWN_BYTES_MAX].hex() + ("..." if len(cluster) > _SHOWN_BYTES_MAX else "")

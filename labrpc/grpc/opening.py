@@ -5,16 +5,17 @@ import asyncio
 import logging
 import math
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Final, NamedTuple, NoReturn
 
 import grpc.aio
 
+from labrpc.address_book import AddressBook, Peer, is_host_name
 from labrpc.errors import Refused, RpcError, Unreachable
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.diagnosis import in_short
 from labrpc.grpc.direct import DirectConnection, NoDirectWay, Take, connect
-from labrpc.grpc.handshake import Identity
+from labrpc.grpc.handshake import NO_CLUSTER, Identity
 from labrpc.limits import KEEPALIVE_ANSWER_SECONDS
 from labrpc.transport import Address
 
@@ -42,6 +43,9 @@ and so to say why."""
 CROWDED_SECONDS: Final = 1.0
 """If a partner has too many connections, it is not dialled again for so long. Whoever came at once
 would cost it a connection each time, and those that it keeps for others."""
+REDIAL_SECONDS: Final = 0.05
+REDIAL_SECONDS_MAX: Final = 1.0
+"""The backoff after the wrong process answered. Each new connection costs a DNS query."""
 
 # By these codes a peer refuses a stream. Any other failure means that the peer was not reached.
 _REFUSALS: Final = frozenset(
@@ -66,6 +70,10 @@ class StreamLost(Exception):
         self.error = error
 
 
+class WrongPeer(StreamLost):
+    """Another node answered, or a process of another cluster or protocol version."""
+
+
 class Kind(NamedTuple):
     """One of the services of `wire.proto`: its method, and how its messages carry a hello."""
 
@@ -80,12 +88,17 @@ class Stream:
     def __init__(self, call: ByteStream, address: Address) -> None:
         self._call, self._address = call, address
         self._direct: DirectConnection | None = None
+        self.peer = Peer("", "")
+        """The process that answered the hello."""
 
-    async def greet(self, kind: Kind, identity: Identity, direct: "DirectWay | None") -> None:
+    async def greet(
+        self, kind: Kind, identity: Identity, book: AddressBook, direct: "DirectWay | None"
+    ) -> None:
         """Exchange hellos, and take the direct way if it is wanted and offered.
 
         Raises:
-            StreamLost: nobody answered, or it is no partner of ours.
+            WrongPeer: The process that answered is not the one that was meant.
+            StreamLost: Nothing answered, or the peer refused the stream.
             NoDirectWay: a direct way was offered and could not be taken. This stream cannot be used
                 then, since the partner waits for its messages there.
         """
@@ -105,7 +118,10 @@ class Stream:
         answer = kind.unwrap(said)
         # The partner has checked us, but it may be of a version that checks less. So we check, too.
         if reason := identity.mismatch(answer):
-            raise StreamLost(Refused("FAILED_PRECONDITION", reason))
+            raise WrongPeer(Refused("FAILED_PRECONDITION", reason))
+        self.peer = Peer(answer.sender, answer.address)
+        if reason := book.mismatch(self._address, self.peer):
+            raise WrongPeer(Unreachable(reason))
         if direct is not None and answer.direct_port:
             self._direct = await direct.connect(answer.direct_port, answer.direct_key)
             self._call.add_done_callback(self._ended)
@@ -196,6 +212,8 @@ class Stream:
     async def _end(self) -> StreamLost:
         """Why gRPC's stream ended; waits until it has."""
         code, details = await self._call.code(), await self._call.details()
+        if code is grpc.StatusCode.FAILED_PRECONDITION:  # only a hello is refused with this code
+            return WrongPeer(Refused(code.name, details))
         if code in _REFUSALS:
             return StreamLost(Refused(code.name, details))
         if code is grpc.StatusCode.OK:
@@ -234,7 +252,9 @@ class Opener:
     Args:
         connection: Gives gRPC's connection, on which streams are opened.
         direct: Makes direct connections to the address; None: messages go by gRPC.
-        hang_up: Ends gRPC's connection; the next stream is opened on another one.
+        hang_up: Closes a gRPC connection. The next stream gets a new connection, which resolves
+            the host name again.
+        book: Says which node is expected at the address.
     """
 
     def __init__(
@@ -244,14 +264,20 @@ class Opener:
         identity: Identity,
         connection: Callable[[], grpc.aio.Channel],
         direct: DirectWay | None,
-        hang_up: Callable[[], Awaitable[None]],
+        hang_up: Callable[[grpc.aio.Channel], None],
+        book: AddressBook,
     ) -> None:
         self.address = address
         self._kind, self._identity = kind, identity
         self._connection, self._direct = connection, direct
         self._hang_up = hang_up
-        self._crowded: RpcError | None = None  # why the partner wants no more connections
-        self._crowded_until = -math.inf  # loop seconds
+        self._book = book
+        self._dialled: grpc.aio.Channel | None = None  # the connection of the latest stream
+        self._paused: RpcError | None = None  # why the address is not dialled for now
+        self._paused_until = -math.inf  # loop seconds
+        self._redial_seconds = REDIAL_SECONDS
+        self._refused_at = -math.inf  # loop seconds: the last hang-up after a refusal
+        self._logged = ""  # the last mismatch that was logged, until a stream opens
         self._by_grpc_until = -math.inf  # loop seconds
         self._by_grpc_seconds = BY_GRPC_SECONDS
 
@@ -274,20 +300,75 @@ class Opener:
             StreamLost: there is no connection, or the other side is no partner of ours.
             google.protobuf.message.DecodeError: what it said is no hello.
         """
-        if self._crowded is not None:
-            if asyncio.get_running_loop().time() < self._crowded_until:
-                raise StreamLost(self._crowded)
-            self._crowded = None
+        if self._paused is not None:
+            if asyncio.get_running_loop().time() < self._paused_until:
+                raise StreamLost(self._paused)
+            self._paused = None
         try:
-            return await self._opened(patient)
+            stream = await self._opened(patient)
         except StreamLost as lost:
-            if not isinstance(lost.error, Refused) or lost.error.code != "RESOURCE_EXHAUSTED":
-                raise
-            crowded = lost.error
-        self._crowded = crowded
-        self._crowded_until = asyncio.get_running_loop().time() + CROWDED_SECONDS
-        await self._hang_up()
-        raise StreamLost(crowded)
+            self._after_failure(lost)
+            raise
+        if self._logged:
+            log.info("%s is answered by node %.64r now", self.address, stream.peer.name)
+        self._logged, self._redial_seconds = "", REDIAL_SECONDS
+        return stream
+
+    def rejects(self, stream: Stream) -> bool:
+        """Check an open stream's peer against the book again, and hang up on a mismatch.
+
+        If this returns True, the caller must end the stream.
+        """
+        reason = self._book.mismatch(self.address, stream.peer)
+        if reason:
+            self._after_failure(WrongPeer(Unreachable(reason)))
+        return bool(reason)
+
+    def doubts(self, stream: Stream) -> bool:
+        """See `AddressBook.is_in_doubt`."""
+        return self._book.is_in_doubt(self.address, stream.peer)
+
+    def hang_up(self) -> None:
+        """Close the connection of the latest stream."""
+        dialled, self._dialled = self._dialled, None
+        if dialled is not None:
+            self._hang_up(dialled)
+
+    def _after_failure(self, lost: StreamLost) -> None:
+        """Hang up where a new stream on the same connection would fail in the same way.
+
+        gRPC resolves a name again only when its connection breaks, not when a stream is refused.
+        """
+        error, now = lost.error, asyncio.get_running_loop().time()
+        if isinstance(lost, WrongPeer):
+            self._log_mismatch(error.message if isinstance(error, Refused) else str(error))
+            self._paused, self._paused_until = error, now + self._redial_seconds
+            self._redial_seconds = min(2 * self._redial_seconds, REDIAL_SECONDS_MAX)
+            self.hang_up()
+        elif isinstance(error, Refused) and error.code == "RESOURCE_EXHAUSTED":
+            self._paused, self._paused_until = error, now + CROWDED_SECONDS
+            self.hang_up()
+        elif (
+            isinstance(error, Refused)
+            and is_host_name(self.address)
+            and now >= self._refused_at + REDIAL_SECONDS_MAX
+        ):
+            # The process refused before it identified itself, so it may be the wrong one.
+            self._refused_at = now
+            self.hang_up()
+
+    def _log_mismatch(self, reason: str) -> None:
+        if reason == self._logged:
+            return
+        self._logged = reason
+        # While a cluster bootstraps, it is normal to meet a node that has no cluster ID yet.
+        level = logging.DEBUG if NO_CLUSTER in reason else logging.WARNING
+        log.log(
+            level,
+            "peer identity mismatch at %s; closed the connection to resolve the address again: %s",
+            self.address,
+            reason.removeprefix("cluster id mismatch: "),
+        )
 
     async def _opened(self, patient: bool) -> Stream:
         loop = asyncio.get_running_loop()
@@ -309,10 +390,11 @@ class Opener:
 
     async def _greeted(self, direct: DirectWay | None, patient: bool) -> Stream:
         method = self._kind.method
-        call: ByteStream = self._connection().stream_stream(method)(wait_for_ready=patient)
+        connection = self._dialled = self._connection()
+        call: ByteStream = connection.stream_stream(method)(wait_for_ready=patient)
         stream = Stream(call, self.address)
         try:
-            await stream.greet(self._kind, self._identity, direct)
+            await stream.greet(self._kind, self._identity, self._book, direct)
         except BaseException:
             stream.cancel()
             raise

@@ -41,6 +41,13 @@ CLIENT: Final[Options] = (
     ("grpc.enable_retries", 0),  # only the caller knows what may be repeated
 )
 
+CLOSE_WHEN_IDLE: Final[Options] = (
+    ("grpc.max_connection_idle_ms", RECONNECT_MAX_MILLISECONDS // 3),
+)
+"""For a port whose peers always keep a stream open. A peer of version 0.3.0 or earlier retries a
+refused stream on the same connection, and resolves the name again only once that is closed. gRPC
+takes up to twice this time, which is still less than that peer's longest pause between retries."""
+
 
 def server(limits: PortLimits) -> Options:
     """The settings of a listening port."""

@@ -7,6 +7,7 @@ import grpc.aio
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
+from labrpc.address_book import AddressBook
 from labrpc.errors import CannotListen
 from labrpc.grpc import addresses, options, wire_pb2
 from labrpc.grpc.answering import WireServices
@@ -41,6 +42,8 @@ class GrpcServer:
         tls: Tls | None = None,
         direct: bool = True,
         judge: Judge | None = None,
+        book: AddressBook | None = None,
+        close_idle: bool = False,
     ) -> None:
         """
         Args:
@@ -48,12 +51,15 @@ class GrpcServer:
             bind: Where to open the port, if not at `address`.
             direct: Whether partners may connect directly, too (`direct.py`).
             judge: Says what partners may do; None: whoever is let in may do everything.
+            book: Shows which frames were meant for another node; see `WireServices`.
+            close_idle: Whether to close connections that have no stream.
         """
+        self._more_options = options.CLOSE_WHEN_IDLE if close_idle else ()
         self.address = address
         self._bind, self._tls, self._direct = bind or address, tls, direct
         self._limits = limits or PortLimits()
         self._work = Work(self._limits)
-        self._wire = WireServices(identity, self._work, tls, judge)
+        self._wire = WireServices(identity, self._work, tls, judge, book)
         self._kv: KvDoor | None = None
         self._health = health.aio.HealthServicer()
         self._server: grpc.aio.Server | None = None
@@ -70,6 +76,10 @@ class GrpcServer:
         """As `listen`, and tell `handler` of each frame who has connected, as the port has let them
         in (`Tls.admits`)."""
         self._wire.named_frame_handler = handler
+
+    def check_feeds(self) -> None:
+        """See `WireServices.check_feeds`."""
+        self._wire.check_feeds()
 
     def serve_kv(self, door: KvDoor) -> None:
         """Offer the typed service of `kv.proto`. Only before `start`."""
@@ -105,7 +115,7 @@ class GrpcServer:
         """
         await addresses.probe(self._bind)
         server = grpc.aio.server(
-            options=options.server(self._limits),
+            options=(*options.server(self._limits), *self._more_options),
             maximum_concurrent_rpcs=self._limits.node_operations_max
             + self._limits.connections_max * STREAMS_A_CONNECTION_MAX,
         )
@@ -122,9 +132,9 @@ class GrpcServer:
             await server.stop(None)
             raise CannotListen(self._bind, str(error)) from error
         await self._open_direct(bound)
+        self.address = self._wire.address = addresses.opened(self.address, bound)
         await server.start()
         self._server = server
-        self.address = addresses.opened(self.address, bound)
         return self.address
 
     async def _open_direct(self, bound: int) -> None:

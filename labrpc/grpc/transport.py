@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import grpc.aio
 
+from labrpc.address_book import AddressBook
 from labrpc.errors import Unreachable
 from labrpc.grpc import options
 from labrpc.grpc.addresses import UNIX
@@ -67,6 +68,8 @@ class GrpcTransport:
         direct: bool = True,
         credential: Callable[[str], bytes] | None = None,
         judge: "Judge | None" = None,
+        book: AddressBook | None = None,
+        close_idle: bool = False,
     ) -> None:
         """
         Args:
@@ -84,7 +87,11 @@ class GrpcTransport:
                 (`direct.py`); False: all go by gRPC.
             credential: What to show to whom, as `Identity.credential`; None: nothing.
             judge: Says what those may do who connect to the port; None: everything.
+            book: Says which node is expected at each address. The default is a new, empty book.
+            close_idle: Whether the port closes connections that have no stream. Only for a port
+                that takes nothing but frames; see `options.CLOSE_WHEN_IDLE`.
         """
+        self.book = book or AddressBook()
         self._identity = Identity(cluster, name)
         if credential is not None:
             self._identity = Identity(cluster, name, credential)
@@ -94,7 +101,15 @@ class GrpcTransport:
             from labrpc.grpc import server  # a client has no port, nor what ports need
 
             self._server = server.GrpcServer(
-                address, self._identity, limits, bind=bind, tls=tls, direct=direct, judge=judge
+                address,
+                self._identity,
+                limits,
+                bind=bind,
+                tls=tls,
+                direct=direct,
+                judge=judge,
+                book=self.book,
+                close_idle=close_idle,
             )
         self._direct = direct
         self._channel_queued_bytes_max = channel_queued_bytes_max
@@ -108,7 +123,9 @@ class GrpcTransport:
         self._unused: dict[tuple[Address, bool], _Unused] = {}
         self._asked_in_vain: dict[Address, int] = {}
         self._doctor = Doctor(tls, self._missing, self._look_after)
+        self._closing: set[asyncio.Task[None]] = set()  # of connections that were hung up
         self._closed = False
+        self.book.listen(self._check_peers)
 
     @property
     def server(self) -> "GrpcServer":
@@ -190,6 +207,7 @@ class GrpcTransport:
         if self._closed:
             return
         self._closed = True
+        self.book.unlisten(self._check_peers)
         if self._server is not None:
             await self._server.close(self._close_grace_seconds)
         await self._doctor.close()
@@ -197,7 +215,7 @@ class GrpcTransport:
         await asyncio.gather(*(end.close() for end in ends))
         # Only now: nothing is left that could dial again.
         connections = (*self._connections.values(), *self._replaced)
-        await asyncio.gather(*(c.close(_CLOSE_SECONDS) for c in connections))
+        await asyncio.gather(*(c.close(_CLOSE_SECONDS) for c in connections), *self._closing)
         self._connections.clear()
 
     def _opener(self, kind: Kind, to: Address, *, bulk: bool) -> Opener:
@@ -210,14 +228,37 @@ class GrpcTransport:
             self._identity,
             lambda: self._connection(to, bulk=bulk),
             way,
-            lambda: self._hang_up(to, bulk=bulk),
+            lambda connection: self._hang_up(connection, kind, to, bulk=bulk),
+            self.book,
         )
 
-    async def _hang_up(self, to: Address, *, bulk: bool) -> None:
-        """End the connection to an address, if there is any."""
-        connection = self._connections.pop((to, bulk), None)
-        if connection is not None:
-            await connection.close(_CLOSE_SECONDS)
+    def _hang_up(
+        self, connection: grpc.aio.Channel, kind: Kind, to: Address, *, bulk: bool
+    ) -> None:
+        """Replace a connection, unless that has happened already.
+
+        The new one stays idle, and resolves the host name when it is first used. Calls and frames
+        share a connection, so this also ends the stream of the other kind.
+        """
+        if self._closed or self._connections.get((to, bulk)) is not connection:
+            return
+        del self._connections[to, bulk]
+        closing = asyncio.get_running_loop().create_task(connection.close(_CLOSE_SECONDS))
+        self._closing.add(closing)
+        closing.add_done_callback(self._closing.discard)
+        self._connection(to, bulk=bulk)  # `_let_go` finds an address by its connection
+        channel = self._channels.get((to, bulk))
+        if channel is not None and kind is not FEED:
+            channel.redial()
+
+    def _check_peers(self) -> None:
+        """Hang up on peers that the book has shown to be the wrong nodes since they answered."""
+        for calls in self._calls.values():
+            calls.check_peer()
+        for channel in self._channels.values():
+            channel.check_peer()
+        if self._server is not None:
+            self._server.check_feeds()
 
     def _connection(self, to: Address, *, bulk: bool) -> grpc.aio.Channel:
         """The connection to an address, made when first needed. gRPC dials it again by itself."""
@@ -254,6 +295,7 @@ class GrpcTransport:
 
     async def _look_after(self) -> None:
         self._renew()
+        self._check_peers()  # the book's fallback changes without notice
         for to, calls in list(self._calls.items()):
             if (successor := calls.successor()) is not None:
                 self._calls[to] = successor

@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Hello(_message.Message):
-    __slots__ = ("cluster", "version", "sender", "target", "oldest", "direct", "direct_port", "direct_key", "credential")
+    __slots__ = ("cluster", "version", "sender", "target", "oldest", "direct", "direct_port", "direct_key", "credential", "address")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
@@ -17,6 +17,7 @@ class Hello(_message.Message):
     DIRECT_PORT_FIELD_NUMBER: _ClassVar[int]
     DIRECT_KEY_FIELD_NUMBER: _ClassVar[int]
     CREDENTIAL_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
     cluster: bytes
     version: int
     sender: str
@@ -26,7 +27,8 @@ class Hello(_message.Message):
     direct_port: int
     direct_key: bytes
     credential: bytes
-    def __init__(self, cluster: _Optional[bytes] = ..., version: _Optional[int] = ..., sender: _Optional[str] = ..., target: _Optional[str] = ..., oldest: _Optional[int] = ..., direct: bool = ..., direct_port: _Optional[int] = ..., direct_key: _Optional[bytes] = ..., credential: _Optional[bytes] = ...) -> None: ...
+    address: str
+    def __init__(self, cluster: _Optional[bytes] = ..., version: _Optional[int] = ..., sender: _Optional[str] = ..., target: _Optional[str] = ..., oldest: _Optional[int] = ..., direct: bool = ..., direct_port: _Optional[int] = ..., direct_key: _Optional[bytes] = ..., credential: _Optional[bytes] = ..., address: _Optional[str] = ...) -> None: ...
 
 class Request(_message.Message):
     __slots__ = ("id", "method", "body", "deadline_ms")

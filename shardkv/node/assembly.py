@@ -13,7 +13,9 @@ from functools import partial
 from random import Random
 from typing import Final, NamedTuple
 
+from labrpc.address_book import book_of
 from labrpc.transport import Address, Transport
+from raft.core.membership import members
 from raft.errors import ReplicaStopped
 from raft.host.background import begin_chore
 from raft.host.host import Host
@@ -152,6 +154,24 @@ class Assembly:
         self._new_machine = new_machine
         self._reporter = Registrar(host, self.feed, self.client, addresses)
         self._signpost = ControllerRedirect(self.client, Address(addresses.client))
+        self._addresses = addresses
+        if (book := book_of(transport)) is not None:
+            book.fallback = self._nodes_at
+
+    def _nodes_at(self, address: str) -> list[str]:
+        """Return the nodes that this one expects at an address without the controller's help.
+
+        The controller cannot elect a leader until its members have verified each other this way.
+        """
+        if address in self._addresses:
+            return [self.host.node]
+        found = [
+            member.node
+            for replica in self.host.replicas.values()
+            for member in members(replica.core.membership).values()
+            if member.address == address
+        ]
+        return list(dict.fromkeys(found))
 
     async def open(self) -> None:
         """Start every replica that is on this node's disk, and follow configurations.

@@ -24,6 +24,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from labrpc.address_book import AddressBook
 from labrpc.errors import Refused
 from labrpc.grpc.judging import Judge
 from labrpc.grpc.tls import Tls
@@ -184,6 +185,7 @@ class Node:
         self._doorkeeper = self._access.keeper
         self._audit_writer = self._open_audit()
         self._logins = Logins(self._doorkeeper, aside, time.monotonic, secrets.token_bytes)
+        self._book = AddressBook()  # for all connections of this node; `Assembly` fills it
         self._clients, self._peers = self._make_ports(chosen)
         self._databases: node_directory.Opened | None = None
         self._host: Host | None = None
@@ -263,6 +265,8 @@ class Node:
             direct=self._config.direct_connections,
             credential=self._credential,
             judge=WithoutOlderNodes(judge, self._doorkeeper, only_nodes=is_peers),
+            book=self._book,
+            close_idle=is_peers,
         )
 
     def _hear_access(self) -> AccessFeed:
@@ -475,6 +479,7 @@ class Node:
             tls=self._tls.peers if self._tls is not None else None,
             direct=self._config.direct_connections,
             credential=self._credential,
+            book=self._book,
         )
 
     @property
