@@ -7,14 +7,13 @@
 #
 # Each node is told a zone, so that you see how copies are kept apart; all are on this machine.
 #
-# The nodes talk in the clear on a network of their own. Their addresses there are fixed: with Docker on
-# Linux this machine reaches them, too. A program that runs beside the containers takes
+# The client and HTTP ports are published on this machine's loopback with the numbers that `shardkv up`
+# uses, so `shardkv.connect("127.0.0.1:7400")` works. The client then connects to the nodes' fixed
+# addresses, which the host can reach with Docker Engine on Linux. With Docker Desktop or rootless
+# Docker, use compose.desktop.yaml.
 #
-#     export SHARDKV_ENDPOINTS=10.74.76.10:7400,10.74.76.11:7400
-#
-# Of the ports only kv-0's HTTP is published, on this machine's loopback. If you use 10.74.76.0/24 for
-# something else, write another network throughout this file. For TLS see docs/deployment.md,
-# for users protected.6.yaml.
+# The nodes talk without TLS on their own network. If 10.74.76.0/24 is taken, replace it throughout
+# this file. For TLS see docs/deployment.md, and for users protected.6.yaml.
 
 name: shardkv-6
 
@@ -47,7 +46,7 @@ services:
     <<: *node
     hostname: kv-0
     networks: {shardkv: {ipv4_address: 10.74.76.10}}
-    ports: ["127.0.0.1:7402:7402"]
+    ports: ["127.0.0.1:7400:7400", "127.0.0.1:7402:7402"]
     environment:
       <<: *settings
       SHARDKV_NODE: kv-0
@@ -59,6 +58,7 @@ services:
     <<: *node
     hostname: kv-1
     networks: {shardkv: {ipv4_address: 10.74.76.11}}
+    ports: ["127.0.0.1:7410:7400", "127.0.0.1:7412:7402"]
     environment:
       <<: *settings
       SHARDKV_NODE: kv-1
@@ -70,6 +70,7 @@ services:
     <<: *node
     hostname: kv-2
     networks: {shardkv: {ipv4_address: 10.74.76.12}}
+    ports: ["127.0.0.1:7420:7400", "127.0.0.1:7422:7402"]
     environment:
       <<: *settings
       SHARDKV_NODE: kv-2
@@ -81,6 +82,7 @@ services:
     <<: *node
     hostname: kv-3
     networks: {shardkv: {ipv4_address: 10.74.76.13}}
+    ports: ["127.0.0.1:7430:7400", "127.0.0.1:7432:7402"]
     environment:
       <<: *settings
       SHARDKV_NODE: kv-3
@@ -92,6 +94,7 @@ services:
     <<: *node
     hostname: kv-4
     networks: {shardkv: {ipv4_address: 10.74.76.14}}
+    ports: ["127.0.0.1:7440:7400", "127.0.0.1:7442:7402"]
     environment:
       <<: *settings
       SHARDKV_NODE: kv-4
@@ -103,6 +106,7 @@ services:
     <<: *node
     hostname: kv-5
     networks: {shardkv: {ipv4_address: 10.74.76.15}}
+    ports: ["127.0.0.1:7450:7400", "127.0.0.1:7452:7402"]
     environment:
       <<: *settings
       SHARDKV_NODE: kv-5
