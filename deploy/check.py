@@ -22,6 +22,7 @@ import helm_python
 import yaml
 from kubernetes_validate import validate
 from kubernetes_validate.utils import ValidationError
+from render import render
 
 HERE = Path(__file__).parent
 CHART = HERE / "helm" / "shardkv"
@@ -30,6 +31,8 @@ KUBERNETES = ("1.29.0", "1.33.0")
 TOOLS = Path(sys.executable).parent
 SIDECAR = HERE / "kubernetes" / "redis-sidecar.yaml"
 NODE_SECRET = "SHARDKV_NODE_SECRET_FILE"
+DEFAULTS = "default values"
+HELM_TIMEOUT_SECONDS = 300
 EXPOSURE_MAX = 2.0
 """Of the systemd unit, as `systemd-analyze security` counts: 0 is locked up, 10 is wide open."""
 HEADING = """\
@@ -39,14 +42,11 @@ HEADING = """\
 """
 
 
-def rendered(values: dict[str, object], *, upgrade: bool = False) -> str:
+def rendered(values: dict[str, object], *, upgrade: bool = False, hooks: bool = True) -> str:
     """The chart's manifests, in a fixed order: of a first installation, or of an upgrade."""
-    with helm_python.Chart.load(CHART) as chart:
-        found = chart.render(
-            values, name="shardkv", namespace="shardkv", is_install=not upgrade, is_upgrade=upgrade
-        )
-    parts = [found[name].strip() for name in sorted(found) if name.endswith(".yaml")]
-    return "---\n" + "\n---\n".join(part for part in parts if part) + "\n"
+    found = render(CHART, values, upgrade=upgrade)
+    parts = [text for name, text in found.items() if hooks or name != "hooks.yaml"]
+    return "---\n" + "\n---\n".join(parts) + "\n"
 
 
 def documents(text: str) -> list[dict[str, Any]]:
@@ -83,13 +83,13 @@ def check_files(pod: dict[str, Any]) -> Iterator[str]:
 def check_pods(name: str, text: str) -> Iterator[str]:
     """Where the nodes' pods may run, and be let in, every other pod of the chart may, too."""
     pods = {
-        str(document["kind"]): document["spec"]["template"]["spec"]
+        str(document["metadata"]["name"]): document["spec"]["template"]["spec"]
         for document in documents(text)
         if document["kind"] in {"StatefulSet", "Job"}
     }
     for kind, pod in pods.items():
         yield from (f"{name}: {kind}: {wrong}" for wrong in check_files(pod))
-    nodes = pods.pop("StatefulSet")
+    nodes = pods.pop("shardkv")
     for kind, pod in pods.items():
         for field in ("nodeSelector", "tolerations", "imagePullSecrets"):
             if pod.get(field) != nodes.get(field):
@@ -100,12 +100,24 @@ def check_pods(name: str, text: str) -> Iterator[str]:
             yield f"{name}: {kind}: without resources, a namespace with a quota refuses it"
 
 
+def check_hooks(name: str, text: str, *, upgrade: bool) -> Iterator[str]:
+    """Every revision guards rollbacks to itself. By default a hook ends before Helm gives up."""
+    jobs = [document for document in documents(text) if document["kind"] == "Job"]
+    events = {e for job in jobs for e in job["metadata"]["annotations"]["helm.sh/hook"].split(",")}
+    actions = ("rollback", "upgrade") if upgrade else ("rollback",)
+    if events != {f"{when}-{action}" for when in ("pre", "post") for action in actions}:
+        yield f"{name}: {'an upgrade' if upgrade else 'an installation'} has {sorted(events)}"
+    for job in jobs if name.endswith(DEFAULTS) else ():
+        if job["spec"]["activeDeadlineSeconds"] >= HELM_TIMEOUT_SECONDS:
+            yield f"{name}: {job['metadata']['name']} can outlast Helm's default timeout"
+
+
 def check_chart() -> Iterator[str]:
     for values_file in (None, *sorted((CHART / "ci").glob("*.yaml"))):
         if values_file is not None and values_file.name == "refused.yaml":
             continue
         values = {} if values_file is None else yaml.safe_load(values_file.read_text())
-        name = "default values" if values_file is None else values_file.name
+        name = DEFAULTS if values_file is None else values_file.name
         report = helm_python.chart.lint(CHART, values, strict=True)
         yield from (
             f"helm lint, {name}: {found['error']}"
@@ -116,13 +128,9 @@ def check_chart() -> Iterator[str]:
             text = rendered(values, upgrade=upgrade)
             yield from check_manifests(f"chart, {name}", text)
             yield from check_pods(f"chart, {name}", text)
-            waits = any(document["kind"] == "Job" for document in documents(text))
-            if waits != (upgrade and values.get("waitBeforeUpgrade", True)):
-                yield f"chart, {name}: {'an upgrade' if upgrade else 'an installation'} {waits=}"
+            yield from check_hooks(f"chart, {name}", text, upgrade=upgrade)
     for case in yaml.safe_load((CHART / "ci" / "refused.yaml").read_text()):
         try:
-            with helm_python.Chart.load(CHART) as chart:
-                chart.validate_schema(case["values"])
             rendered(case["values"])
         except helm_python.HelmError as error:
             if case["says"] not in str(error):
@@ -132,7 +140,7 @@ def check_chart() -> Iterator[str]:
 
 
 def check_plain() -> Iterator[str]:
-    if not PLAIN.exists() or PLAIN.read_text() != HEADING + rendered({}):
+    if not PLAIN.exists() or PLAIN.read_text() != HEADING + rendered({}, hooks=False):
         yield f"{PLAIN} is not what the chart renders: python deploy/check.py --write"
     yield from check_manifests(SIDECAR.name, SIDECAR.read_text())
 
@@ -193,7 +201,7 @@ def check_compose() -> Iterator[str]:
 
 def main() -> int:
     if "--write" in sys.argv[1:]:
-        PLAIN.write_text(HEADING + rendered({}))
+        PLAIN.write_text(HEADING + rendered({}, hooks=False))
         print(f"wrote {PLAIN}")
         return 0
     checks = (check_programs, check_chart, check_plain, check_compose)

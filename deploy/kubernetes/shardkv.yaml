@@ -74,6 +74,11 @@ metadata:
     app.kubernetes.io/component: node
 spec:
   type: ClusterIP
+  # A web UI login is valid only at the pod that issued it, for 12 hours.
+  sessionAffinity: ClientIP
+  sessionAffinityConfig:
+    clientIP:
+      timeoutSeconds: 43200
   selector:
     app.kubernetes.io/name: shardkv
     app.kubernetes.io/instance: shardkv

@@ -16,6 +16,7 @@ from shardkv.cli.main import COMMANDS
 from shardkv.cli.nodes import auto
 from shardkv.cli.redis import redis
 from shardkv.client import credentials
+from shardkv.http.login import LOGIN_SECONDS
 from shardkv.process.auto import completed
 from shardkv.settings import sources, table
 
@@ -113,6 +114,37 @@ def test_the_gateways_have_flags_that_exist_and_are_for_their_own_machine() -> N
     node = yaml(DEPLOY / "compose" / "compose.3.yaml")["services"]["kv-0"]
     assert service["environment"]["SHARDKV_ENDPOINTS"] == node["environment"]["SHARDKV_SEEDS"]
     assert "[fast,redis]" in (DEPLOY / "Dockerfile").read_text()
+
+
+def test_the_root_compose_file_and_the_recipes_are_one_project() -> None:
+    root = yaml(ROOT / "compose.yaml")
+    files = [*(ROOT / path for path in root["include"]), DEPLOY / "compose/compose.desktop.yaml"]
+
+    assert {yaml(path)["name"] for path in files} == {root.get("name")}
+    assert all(list(yaml(path)["volumes"]) == ["kv-0", "kv-1", "kv-2"] for path in files)
+
+
+@pytest.mark.parametrize("name", ["redis.yaml", "compose.desktop.yaml"])
+def test_a_shared_network_belongs_to_a_container_that_only_sleeps(name: str) -> None:
+    """A restart replaces a container's network namespace, and cuts off all that share it."""
+    services = yaml(DEPLOY / "compose" / name)["services"]
+
+    (mode,) = {one["network_mode"] for one in services.values() if "network_mode" in one}
+
+    owner = services.pop(mode.removeprefix("service:"))
+    assert owner.get("entrypoint") == ["sleep", "infinity"]
+    assert all("network_mode" in service for service in services.values())
+
+
+def test_the_service_keeps_a_browser_at_one_pod_for_as_long_as_a_login_lasts() -> None:
+    (service,) = (
+        one["spec"]
+        for one in documents(DEPLOY / "kubernetes" / "shardkv.yaml")
+        if (one["kind"], one["metadata"]["name"]) == ("Service", "shardkv")
+    )
+
+    assert service["sessionAffinity"] == "ClientIP"
+    assert service["sessionAffinityConfig"]["clientIP"]["timeoutSeconds"] >= LOGIN_SECONDS
 
 
 def test_what_is_written_into_the_file_beside_compose_yaml_takes_effect(tmp_path: Path) -> None:

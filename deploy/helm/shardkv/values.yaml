@@ -9,6 +9,7 @@ image:
   pullSecrets: []
 
 # Nodes, one a pod. More than `foundingNodes` are spares that healing and `shardkv ctl` make use of.
+# Before you lower this, drain the pods that will be removed: `shardkv ctl drain POD...`.
 replicaCount: 3
 
 # The cluster is founded with so many, once; later changes of it change nothing.
@@ -56,6 +57,9 @@ resources:
 
 service:
   type: ClusterIP
+  # ClientIP or None. A web UI login is valid at one pod only, so the UI needs ClientIP. If empty:
+  # ClientIP, but None for a LoadBalancer, because some cloud load balancers reject ClientIP.
+  sessionAffinity: ""
   annotations: {}
 
 ports:
@@ -84,9 +88,16 @@ location: ""
 terminationGracePeriodSeconds: 30
 preStopSeconds: 5
 
-# Before an upgrade wait until every group is whole: Kubernetes stops the highest pod first, whatever
-# is with the others. Off where the upgrade is what mends the cluster.
+# Before an upgrade or a rollback, wait until every group is healthy: Kubernetes stops the highest pod
+# even if a lower one is down. Turn this off for an upgrade that repairs the cluster. Removing a pod
+# that holds a replica is refused either way.
 waitBeforeUpgrade: true
+# How long the hook waits. Keep this a minute below Helm's --timeout, which defaults to 5m.
+hookTimeoutSeconds: 240
+
+# Keep each pod from starting its node until a restored directory has been copied to its volume.
+# See "Restore into Kubernetes" in docs/disaster.md.
+awaitRestore: false
 
 # Let only pods with these labels, besides the nodes themselves, reach the clients' ports; and peers
 # of other kinds, such as the namespace that Prometheus is in: `- namespaceSelector: ...`.

@@ -15,4 +15,6 @@ tolerations: [{key: dedicated, operator: Equal, value: storage, effect: NoSchedu
 priorityClassName: important
 networkPolicy: {enabled: true, clientLabels: {uses: shardkv}}
 auth: {secretName: shardkv-auth}
+awaitRestore: true
+hookTimeoutSeconds: 840
 location: eu/zone-a

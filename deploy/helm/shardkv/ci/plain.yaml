@@ -3,6 +3,8 @@ insecureListen: true
 tls: {enabled: false}
 podAntiAffinity: soft
 podDisruptionBudget: {enabled: false}
+waitBeforeUpgrade: false
+service: {sessionAffinity: None}
 preStopSeconds: 0
 resources: {}
 serviceAccount: {create: false}

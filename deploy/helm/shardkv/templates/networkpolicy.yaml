@@ -16,6 +16,14 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "shardkv.selector" . | nindent 14 }}
+    # The hooks of any revision, whatever its clientLabels are.
+    - from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/instance: {{ .Release.Name }}
+              app.kubernetes.io/component: wait
+      ports:
+        - port: client
     - from:
         - podSelector:
             {{- if .Values.networkPolicy.clientLabels }}

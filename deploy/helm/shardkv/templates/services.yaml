@@ -36,6 +36,15 @@ metadata:
   {{- end }}
 spec:
   type: {{ .Values.service.type }}
+  {{- /* Some cloud load balancers reject ClientIP, so it is not their default. */}}
+  {{- $affinity := .Values.service.sessionAffinity | default (ternary "None" "ClientIP" (eq .Values.service.type "LoadBalancer")) }}
+  # A web UI login is valid only at the pod that issued it, for 12 hours.
+  sessionAffinity: {{ $affinity }}
+  {{- if eq $affinity "ClientIP" }}
+  sessionAffinityConfig:
+    clientIP:
+      timeoutSeconds: 43200
+  {{- end }}
   selector:
     {{- include "shardkv.selector" . | nindent 4 }}
   ports:

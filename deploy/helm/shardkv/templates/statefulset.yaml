@@ -79,6 +79,27 @@ spec:
       tolerations:
         {{- toYaml . | nindent 8 }}
       {{- end }}
+      {{- if .Values.awaitRestore }}
+      initContainers:
+        # Holds the node back until its restored directory is on the volume; see docs/disaster.md.
+        # The last pause lets the `kubectl exec` that copied the directory finish.
+        - name: restore
+          image: "{{ .Values.image.repository }}:{{ default .Chart.AppVersion .Values.image.tag }}"
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          command: [sh, -c, "trap 'exit 1' TERM; until [ -d /var/lib/shardkv/node ]; do sleep 1; done; sleep 2"]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          {{- with .Values.resources }}
+          resources:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
+          volumeMounts:
+            - name: data
+              mountPath: /var/lib/shardkv
+      {{- end }}
       containers:
         - name: node
           image: "{{ .Values.image.repository }}:{{ default .Chart.AppVersion .Values.image.tag }}"

@@ -1,18 +1,22 @@
-{{- if and .Values.waitBeforeUpgrade .Release.IsUpgrade }}
+{{- /* A hook Job. Takes the root context and a dict with name, events, seconds, script and args. */}}
+{{- define "shardkv.hook" -}}
+{{- $hook := index . 1 }}
+{{- with index . 0 -}}
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ include "shardkv.name" . }}-wait
+  name: {{ include "shardkv.name" . }}-{{ $hook.name }}
   namespace: {{ .Release.Namespace }}
   labels:
     app.kubernetes.io/instance: {{ .Release.Name }}
     app.kubernetes.io/component: wait
   annotations:
-    helm.sh/hook: pre-upgrade
+    helm.sh/hook: {{ $hook.events }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
 spec:
   backoffLimit: 0
-  activeDeadlineSeconds: 660
+  activeDeadlineSeconds: {{ add $hook.seconds 45 }}
   template:
     metadata:
       labels:
@@ -24,6 +28,8 @@ spec:
     spec:
       restartPolicy: Never
       automountServiceAccountToken: false
+      # The variables of the live Service tell the hook which client port the pods listen on now.
+      enableServiceLinks: true
       {{- with .Values.image.pullSecrets }}
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
@@ -44,10 +50,17 @@ spec:
         seccompProfile:
           type: RuntimeDefault
       containers:
-        - name: wait
+        - name: {{ $hook.name }}
           image: "{{ .Values.image.repository }}:{{ default .Chart.AppVersion .Values.image.tag }}"
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args: [ctl, wait, --timeout, "600"]
+          command:
+            - sh
+            - -c
+            - |
+              {{- $hook.script | nindent 14 }}
+            - hook
+          args: {{ toJson $hook.args }}
+          terminationMessagePolicy: FallbackToLogsOnError
           env:
             - name: SHARDKV_ENDPOINTS
               value: {{ include "shardkv.seeds" . | quote }}
@@ -107,3 +120,28 @@ spec:
         {{- end }}
       {{- end }}
 {{- end }}
+{{- end }}
+
+{{- /* The script of the first hook. An image older than 0.4.0 has no `ctl pre-rollout`. */}}
+{{- define "shardkv.preRollout" -}}
+if shardkv ctl pre-rollout --help > /dev/null 2>&1; then exec shardkv "$@"; fi
+ordinal={{ .Values.replicaCount }}
+while pod={{ include "shardkv.name" . }}-$ordinal; getent hosts "$pod.{{ include "shardkv.nodes" . }}.{{ .Release.Namespace }}.svc" > /dev/null; do
+  if [ "`shardkv ctl drain "$pod" --dry-run`" != "nothing to do" ]; then
+    echo "refusing to remove $pod, which may hold replicas: first run shardkv ctl drain $pod" >&2
+    exit 1
+  fi
+  ordinal=`expr "$ordinal" + 1`
+done
+{{- if .Values.waitBeforeUpgrade }}
+exec shardkv ctl wait --timeout {{ include "shardkv.hookSeconds" . }}
+{{- end }}
+{{- end }}
+
+{{- /* The script of the last hook. The release is already deployed, so a failure is only reported. */}}
+{{- define "shardkv.postRollout" -}}
+shardkv "$@" || echo "if pods were removed, run shardkv ctl forget for each of them" >&2
+{{- end }}
+
+{{- /* `--reuse-values` from an older chart has no hookTimeoutSeconds. */}}
+{{- define "shardkv.hookSeconds" -}}{{ default 240 .Values.hookTimeoutSeconds | int }}{{- end }}

@@ -1,0 +1,111 @@
+"""Decide whether Kubernetes may resize and update a StatefulSet of nodes. Pure.
+
+Kubernetes deletes all surplus pods at once, so none of them may hold a replica or a hinted write.
+
+It then updates the other pods from the highest ordinal down, and stops a pod only when all higher
+pods are ready. Pods above the highest responding pod are therefore not waited for: whether the
+rollout creates them or replaces broken ones, it stops no running pod until they are ready. Any
+other node that is down must come back first, or the rollout could cost a group its quorum.
+"""
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from shardctrler.copies import wishes_in
+from shardctrler.types import RETIRED, Directory
+from shardkv.admin.bootstrap import Complete, Wait
+from shardkv.admin.replica_moves import Refuse, groups_of, groups_on, next_wait, title
+from shardkv.limits import COPIES
+from shardkv.protocol.admin import Seen, leader_of
+
+
+class StatefulSet(NamedTuple):
+    """A StatefulSet, with the number of pods that it will have after the rollout."""
+
+    name: str
+    pods: int
+
+    def ordinal(self, node: str) -> int | None:
+        """Return the node's pod ordinal, or None if the node is not one of these pods."""
+        found = re.fullmatch(rf"{re.escape(self.name)}-(0|[1-9][0-9]*)", node)
+        return None if found is None else int(found[1])
+
+    def removed(self, nodes: Iterable[str]) -> list[str]:
+        """Return the nodes that have no pod after the rollout, in ordinal order."""
+        ordinals = {self.ordinal(node) or 0 for node in nodes}
+        return [f"{self.name}-{at}" for at in sorted(ordinals) if at >= self.pods]
+
+
+class Observation(NamedTuple):
+    """One round of questions to the nodes."""
+
+    seen: Seen
+    """Has an entry for each node that responded, is registered, or is a member of a group."""
+    directory: Directory | None
+    """The controller's newest directory that any node has; None if no node has one."""
+    hinted: Mapping[str, int]
+    """For each responding node, the number of keys with undelivered hinted writes."""
+
+
+def check_removal(target: StatefulSet, found: Observation) -> Refuse | None:
+    """Refuse a rollout that leaves a replica or a hinted write without a pod."""
+    removed = target.removed(found.seen)
+    held = {node: what for node in removed if (what := _held_by(node, found))}
+    if not held:
+        return None
+    needed = (target.ordinal(list(held)[-1]) or 0) + 1
+    listed = "; ".join(f"{node} has {what}" for node, what in held.items())
+    return Refuse(
+        f"refusing to run with {target.pods} pods: {listed}. Keep at least {needed} pods "
+        f"(replicaCount={needed}). To shrink the cluster, first run `shardkv ctl drain "
+        f"{' '.join(removed)}`"
+    )
+
+
+def _held_by(node: str, found: Observation) -> str:
+    gids = set(groups_on(node, found.seen))
+    if found.directory is not None:
+        # A leader knows its members best. The directory also covers groups that are entirely down.
+        gids |= {
+            gid
+            for gid, record in found.directory.groups.items()
+            if record.uuid != RETIRED
+            and leader_of(gid, found.seen) is None
+            and any(member.node == node for member in record.members)
+        }
+    held = [f"a replica of {title(gid)}" for gid in sorted(gids)]
+    if found.hinted.get(node):
+        held.append("undelivered hinted writes")
+    return " and ".join(held)
+
+
+def started_first(target: StatefulSet, seen: Seen) -> list[str]:
+    """Return the known nodes that are down and that the rollout starts before it stops any pod."""
+    ordinals = {node: at for node in seen if (at := target.ordinal(node)) is not None}
+    kept = {node: at for node, at in ordinals.items() if at < target.pods}
+    highest = max((at for node, at in kept.items() if seen[node] is not None), default=-1)
+    return [node for node, at in kept.items() if at > highest]
+
+
+def check_health(target: StatefulSet, found: Observation) -> Wait | Complete:
+    """Report what must recover before the rolling update may begin."""
+    pending = started_first(target, found.seen)
+    excused = {gid for node in pending for gid in groups_on(node, found.seen)}
+    ignored = {*pending, *target.removed(found.seen)}
+    rest = {
+        node: status
+        and status._replace(replicas=tuple(r for r in status.replicas if r.gid not in excused))
+        for node, status in found.seen.items()
+        if node not in ignored
+    }
+    step = next_wait(rest)
+    if isinstance(step, Wait):
+        return step
+    if found.directory is not None and not wishes_in(found.directory).every:
+        # The replication factor is recorded as the last step of a bootstrap or a restore.
+        for gid in groups_of(rest):
+            leader = leader_of(gid, rest)
+            if leader is not None and len(leader[1].voters) < min(COPIES, len(rest)):
+                return Wait(f"{title(gid)} does not have all its replicas yet")
+    return Complete()
