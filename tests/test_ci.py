@@ -49,7 +49,7 @@ def test_all_parts_are_played_and_each_is_in_a_shift(tmp_path: Path) -> None:
     assert status == 0
     assert len(everything) > 12
     assert everything.keys() == {part for shift in shifts for part in shift}
-    always = {"test", "slow-tests", "mypy", "scorecard"}
+    always = {"test", "slow-tests", "mypy", "scorecard", "chart"}
     assert all(always <= shift.keys() for shift in shifts)
 
 
@@ -60,7 +60,7 @@ def test_the_commit_chooses_the_shift(tmp_path: Path) -> None:
     assert played in [play(tmp_path, shift)[1] for shift in "1234"]
 
 
-@pytest.mark.parametrize("fails", ["mypy", "test test-again", "ci-real ci-real-again"])
+@pytest.mark.parametrize("fails", ["mypy", "test test-again", "ci-real ci-real-again", "ci-chart"])
 def test_it_goes_on_after_a_failure_and_ends_with_1(tmp_path: Path, fails: str) -> None:
     whole = play(tmp_path, "all")[1]
 
