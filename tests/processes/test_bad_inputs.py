@@ -283,7 +283,7 @@ def test_a_batch_is_bounded_and_of_one_shard_on_both_sides(cluster: Cluster) -> 
                     (batch(puts[0], BatchWrite(Op.PUT, b"")), "key must be 1 to 4096 bytes, not 0"),
                 ):
                     with pytest.raises(Refused, match=rule) as refused:
-                        await hand.send(tagged[0], Get(tagged[0]), data)
+                        await hand.send(tagged[0], data)
                     assert refused.value.code == "INVALID_ARGUMENT"
                 stray = batch(puts[0], BatchWrite(Op.PUT, elsewhere), seq=3)
                 reply = await hand.send(tagged[0], stray)
@@ -305,14 +305,15 @@ async def refuse_everywhere(
             await attempt
         assert watch.seconds() < REFUSAL_SECONDS_MAX
     where = b"here"
-    good = hand.put(b"beside", b"x", session=10**6)
-    frames: list[list[Get | bytes]] = [[hand.put(key, value)], [good, hand.put(key, value)]]
+    invalid: list[Get | bytes] = [hand.put(key, value)]
     if error is not ValueTooLong:
-        frames.append([Get(key)])
-    for frame in frames:  # one that is wrong refuses the frame: nothing of it was done
+        invalid.append(Get(key))
+    for operation in invalid:
         with pytest.raises(Refused, match=rule) as refused:
-            await hand.send(where, *frame)
+            await hand.send(where, operation)
         assert refused.value.code == "INVALID_ARGUMENT"
+        good, bad = (await hand.send(where, Get(where), operation)).results
+        assert isinstance(good, Row) and bad == Answer(Code.BAD_COMMAND)
 
 
 def test_frames_have_limits_of_their_own(cluster: Cluster) -> None:
