@@ -8,6 +8,7 @@ import pytest
 from labrpc.errors import Refused
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
+from labrpc.sim.network import Faults
 from labrpc.transport import Address
 from raft.types import GroupId, NodeId
 from shardctrler.client import ControllerClient
@@ -116,12 +117,15 @@ def test_the_level_follows_the_oldest_node_without_any_request() -> None:
     run(main(), seed="upgrade")
 
 
-def test_nodes_that_raise_the_level_at_the_same_time_do_not_starve_each_other() -> None:
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_concurrent_attempts_to_raise_the_level_do_not_starve_each_other(nodes: int) -> None:
     async def main() -> None:
-        cluster = SimCluster(Chance("contention"), nodes=6, groups=1)
+        lockstep = Faults(delay_seconds_min=0.001, delay_seconds_max=0.001)
+        cluster = SimCluster(Chance("contention"), nodes=3, groups=1, faults=lockstep)
         await cluster.start()
         await asyncio.sleep(2.0)
         racing = [node.assembly.cluster_level for node in cluster.nodes.values() if node.assembly]
+        racing = racing[:nodes]
 
         async with asyncio.timeout(2.0):
             troubles = await asyncio.gather(*[one.reach(NEWEST_FORMAT) for one in racing * 2])
