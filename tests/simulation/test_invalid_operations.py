@@ -138,6 +138,7 @@ def test_a_node_answers_the_valid_operations_of_a_frame(
     with_users(story)
 
 
+@pytest.mark.patches
 def test_reads_do_not_wait_for_a_write_that_needs_an_upgrade() -> None:
     async def too_early(*_: object) -> NoReturn:
         raise Refused(kv.TOO_EARLY, "a node runs an older version")
