@@ -1,9 +1,10 @@
-"""Node states survive `ctl recover` of the controller."""
+"""`ctl recover` keeps node states, and is not misled by a node at a dead node's address."""
 
 import asyncio
 
 from raft.types import GroupId
 from shardctrler.node_states import NodeState, state_of
+from shardkv.recovery.survivors import Survivors
 from tests.simulation.test_recover import G1, G2, World, nobody_watches, play
 
 __all__ = ["nobody_watches"]  # A recovery loses committed entries, which the Raft checkers forbid.
@@ -32,6 +33,25 @@ def test_a_recovered_controller_has_the_node_states_that_its_survivor_missed() -
 
         directory = (await world.admin.newest()).directory
         assert {node: state_of(directory, node) for node in missed} == missed
+        world.judge(await world.finish())
+
+    play(main(), name)
+
+
+def test_a_survivor_at_the_address_of_a_dead_node_is_counted_once() -> None:
+    name = "reused address"
+
+    async def main() -> None:
+        world = World(name)
+        await world.start(G1, G2)
+        world.lose(*(world.cluster.nodes[node] for node in ("n5", "n6")))
+        addresses = {"n4": "n4", "n5": "n4", "n6": "n6"}
+
+        found, silent = await Survivors(world.transport, addresses).left(G1)
+
+        assert ([left.node for left in found], silent) == (["n4"], ["n5", "n6"])
+        for node in ("n5", "n6"):
+            await world.cluster.nodes[node].start()
         world.judge(await world.finish())
 
     play(main(), name)
