@@ -206,22 +206,22 @@ INVARIANTS: Final[Mapping[str, str]] = {
         "who lives and goes on asking keeps its leases: over elections, moves, and ten minutes "
         "without a majority (in runs of their own) [end]"
     ),
-    # Writes that a node keeps while a majority is away (`kept_judge.py`), in runs with the fault
-    # `kept`. A copy is a key beside the one that was written.
+    # Hinted writes (`kept_judge.py`), in runs with the fault `kept`.
     "W1": (
-        "each acknowledged value is its key's or a copy's at some time, or its own node replaced "
-        "it, or it lies on the disk of a node that never came back [end]"
+        "every acknowledged put and delete reaches its key, becomes a sibling, is superseded by a "
+        "later write of the same client or node, or is on a disk that never came back [end]"
     ),
     "W2": (
-        "each is written to its key once at most, and not to a copy, too, unless its group has "
-        "forgotten the write's number [end]"
+        "a value is written to its key at most once, and not to a sibling as well, unless its "
+        "group has expired the write's session [end]"
     ),
-    "W3": "a kept write replaces or deletes nothing that was written after it was taken [end]",
-    "W4": (
-        "there are copies only where several nodes or clients wrote the key; whoever asks for them "
-        "gets them all [end]"
+    "W3": (
+        "a hinted write replaces no put or delete that was applied after it was acknowledged, "
+        "except earlier writes of the same client or node [end]"
     ),
-    "W5": "once all is healed, all that living nodes keep arrives within 25 E and 30 s",
+    "W4": "a key has siblings only if it had several writers, and `copies` returns them all [end]",
+    "W5": "once all faults are healed, every hinted write is delivered within 25 E and 30 s",
+    "W6": "a key with a single writer ends up as its last acknowledged write left it [end]",
     # Liveness.
     # The clock starts when the core is healed. In half of the runs a minority of the nodes stays
     # down at first. Five seconds are added for messages that were on their way. Clocks may drift by

@@ -1,188 +1,206 @@
-"""What may and may not become of writes that a node kept while a majority was away.
+"""Check the history of a run with hinted writes: invariants W1 to W4 and W6 of `invariants.py`.
 
-- W1  an acknowledged value is its key's or a copy's at some time, unless its own node replaced it
-      or never came back.
-- W2  a value is written once.
-- W3  a kept write replaces or deletes nothing that was written after it was taken.
-- W4  there are copies only where several wrote the key.
-
-Each written value is unique, and groups tell which states each key went through. So the judge needs
-to know nothing of how the product does it. It knows what clients were told, by which node, and what
-lies on the disk of a node that never came back.
+Every written value is unique, and the simulator records each state that each key went through. The
+checker therefore needs no knowledge of the implementation. It uses only those states, what clients
+were told and by which node, and the contents of any disk that never came back.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
+from math import inf
 from typing import Final, NamedTuple
 
-from simulator.history import Kind, Operation
+from simulator.history import Operation
 from simulator.memory import State
 from simulator.observer import InvariantBroken
 
 COPY: Final = b"/copy/"
-"""What the key of a copy has in it."""
+"""Separates the key from the sibling's ID in a sibling's key."""
 SOMEBODY: Final = "?"
-"""In the place of a node: one took the write, if any did, and did not answer."""
+"""Stands for the node that may have accepted a write without responding."""
 
 
 @dataclass(slots=True)
 class Asked:
-    """A write, and who took it."""
+    """A client's write, and the node that accepted it."""
 
     operation: Operation
     node: str = ""
-    """That took it; "" if it went to the key's group."""
+    """The node that accepted it; empty if the client sent it to the key's group."""
     is_kept: bool = False
-    """Whether that node said that it keeps it."""
+    """Whether that node reported the write as hinted."""
 
     @property
     def may_be_kept(self) -> bool:
         return self.is_kept or (bool(self.node) and self.operation.happened is None)
 
+    @property
+    def ended(self) -> float:
+        """When the client got the response; a write with an unknown outcome never ends."""
+        return inf if self.operation.happened is None else self.operation.ended
+
 
 class Found(NamedTuple):
     """Where a value was written."""
 
-    on_key: tuple[int, ...]  # places among the key's states
-    in_copies: tuple[bytes, ...]  # keys of copies, once for each time
+    on_key: tuple[int, ...]  # positions among the key's states
+    in_copies: tuple[bytes, ...]  # keys of siblings, once for each time it was written there
 
 
 @dataclass(slots=True)
 class KeptJudge:
-    """Judges the writes of one run.
+    """Checks the writes of one run.
 
     Args:
-        states: What a key went through, by any key.
-        forgets: Whether groups forgot numbers of writes that were not answered yet. A write that
-            was done may then become a copy, too.
-        gone: By node that never came back: the values that its disk keeps.
+        states: The successive states of each key, siblings included.
+        forgets: Whether sessions expired with writes still unanswered. A write that was applied
+            may then become a sibling as well.
+        gone: For each node that never came back, the keys and values of its hinted writes.
     """
 
     states: Mapping[bytes, Sequence[State]]
     forgets: bool = False
-    gone: Mapping[str, Collection[bytes]] = field(default_factory=dict)
+    gone: Mapping[str, Collection[tuple[bytes, bytes | None]]] = field(default_factory=dict)
     probe: Callable[[str], None] = lambda _: None
 
     def judge(self, asked: Sequence[Asked]) -> None:
-        """
-        Raises:
-            InvariantBroken: W1 to W4.
-        """
+        """Raise `InvariantBroken` at the first violation."""
         by_key: dict[bytes, list[Asked]] = {}
         for one in asked:
-            by_key.setdefault(one.operation.key, []).append(one)
+            if one.operation.happened is not False:
+                by_key.setdefault(one.operation.key, []).append(one)
         for key, writes in by_key.items():
-            states = self.states.get(key, ())
-            copies = {
-                place: states for place, states in self.states.items() if _is_copy_of(key, place)
-            }
-            found = {
-                one.operation.value: _found(one.operation.value, states, copies)
-                for one in writes
-                if one.operation.value is not None
-            }
-            for one in writes:
-                self._is_accounted_for(one, writes, found)
-            for value, places in found.items():
-                self._is_done_once(key, value, places)
-            self._replaces_what_was_seen(key, states, writes)
-            self._has_reason(key, copies, writes)
+            _KeyHistory(self, key, writes).check()
 
-    def _is_accounted_for(
-        self, one: Asked, writes: Sequence[Asked], found: Mapping[bytes, Found]
-    ) -> None:
+
+class _KeyHistory:
+    """The states, siblings and possibly successful writes of one key."""
+
+    def __init__(self, run: KeptJudge, key: bytes, writes: Sequence[Asked]) -> None:
+        self.run, self.key, self.writes = run, key, writes
+        self.states = run.states.get(key) or [State(None, 0, 0.0)]
+        place = b"{" + key + b"}" + COPY
+        self.siblings = {name: went for name, went in run.states.items() if name.startswith(place)}
+        self.puts = {one.operation.value: one for one in writes if one.operation.value is not None}
+        self.deletes = [one for one in writes if one.operation.value is None]
+
+    def check(self) -> None:
+        for one in self.writes:
+            if one.operation.happened:
+                self._check_accounted_for(one)
+        for value in self.puts:
+            self._check_applied_once(value)
+        for before, after in pairwise(self.states):
+            self._check_replacement(before, after)
+        self._check_single_writer()
+
+    def _found(self, value: bytes) -> Found:
+        siblings = self.siblings.items()
+        return Found(
+            tuple(at for at, state in enumerate(self.states) if state.value == value),
+            tuple(name for name, went in siblings for state in went if state.value == value),
+        )
+
+    def _reached_key(self, one: Asked) -> bool:
+        """Whether a put's value was the key's, or the key was absent after a delete began."""
+        if one.operation.value is not None:
+            return bool(self._found(one.operation.value).on_key)
+        ends = [*(state.since for state in self.states[1:]), inf]
+        return any(
+            state.value is None and end >= one.operation.began
+            for state, end in zip(self.states, ends, strict=True)
+        )
+
+    def _became_sibling(self, one: Asked) -> bool:
+        """A delete leaves a sibling with an empty value; no put writes one."""
+        return any(
+            state.value == (one.operation.value or b"") and state.since >= one.operation.began
+            for went in self.siblings.values()
+            for state in went
+        )
+
+    def _is_on_lost_disk(self, one: Asked) -> bool:
+        write = (self.key, one.operation.value)
+        gone = self.run.gone.items()
+        return any(one.node in (node, SOMEBODY) and write in held for node, held in gone)
+
+    def _check_accounted_for(self, one: Asked) -> None:
         """W1."""
-        operation = one.operation
-        value = operation.value
-        if operation.happened is not True or value is None:
-            return
-        places = found[value]
-        if places.on_key:
+        if self._reached_key(one):
             return
         if not one.is_kept:
-            raise InvariantBroken("W1", f"a group said that it was done, and it was not: {one}")
-        if places.in_copies:
-            self.probe("kept write became a copy")
-            return
-        for later in writes:
-            told = later.operation
-            if later is one or later.node not in (one.node, SOMEBODY) or not later.may_be_kept:
-                continue
-            is_there = told.happened or told.value is None or any(found[told.value])
-            if told.ended > operation.began and is_there:
-                self.probe("kept write replaced on its node")
-                return
-        if value in self.gone.get(one.node, ()):
-            self.probe("kept write lost with its disk")
-            return
-        raise InvariantBroken("W1", f"a kept write is lost: {one}")
+            raise InvariantBroken("W1", f"a group acknowledged a write it did not apply: {one}")
+        if self._became_sibling(one):
+            self.run.probe("kept write became a copy")
+        elif any(_supersedes(later, one) and self._took_effect(later) for later in self.writes):
+            self.run.probe("kept write replaced on its node")
+        elif self._is_on_lost_disk(one):
+            self.run.probe("kept write lost with its disk")
+        else:
+            raise InvariantBroken("W1", f"a hinted write is lost: {one}")
 
-    def _is_done_once(self, key: bytes, value: bytes, places: Found) -> None:
+    def _took_effect(self, one: Asked) -> bool:
+        """An acknowledged write counts, because W1 is checked for it in turn."""
+        if one.operation.happened or self._is_on_lost_disk(one):
+            return True
+        return self._reached_key(one) or self._became_sibling(one)
+
+    def _check_applied_once(self, value: bytes) -> None:
         """W2."""
-        if len(places.on_key) > 1:
-            raise InvariantBroken("W2", f"{value!r} was written to {key!r} again: {places}")
-        if not self.forgets and len(places.on_key) + len(places.in_copies) > 1:
-            raise InvariantBroken("W2", f"{value!r} was written to {key!r} and to copies: {places}")
+        places = self._found(value)
+        count = len(places.on_key) + (0 if self.run.forgets else len(places.in_copies))
+        if count > 1:
+            raise InvariantBroken("W2", f"{value!r} of {self.key!r} was written twice: {places}")
 
-    def _replaces_what_was_seen(
-        self, key: bytes, states: Sequence[State], writes: Sequence[Asked]
-    ) -> None:
+    def _check_replacement(self, before: State, after: State) -> None:
         """W3."""
-        by_value = {one.operation.value: one for one in writes if one.operation.value is not None}
-        for before, after in pairwise(states):
-            if before.value is None:
-                continue
-            if after.value is not None:
-                one = by_value.get(after.value)
-                if one is not None and one.is_kept and not _had_seen(one, before, by_value):
-                    raise InvariantBroken(
-                        "W3", f"{before.value!r} was written after {one}, and is replaced by it"
-                    )
-            elif not any(_may_delete(one, before, after, by_value) for one in writes):
-                raise InvariantBroken(
-                    "W3", f"{before.value!r} of {key!r} was deleted by nobody who had seen it"
-                )
-
-    def _has_reason(
-        self, key: bytes, copies: Mapping[bytes, Sequence[State]], writes: Sequence[Asked]
-    ) -> None:
-        """W4."""
-        by = {one.node for one in writes if one.operation.happened is not False}
-        if len(by) == 1 and by.isdisjoint(("", SOMEBODY)) and copies and not self.forgets:
+        if not any(self._may_replace(one, before) for one in self._causes(after)):
             raise InvariantBroken(
-                "W4", f"only {by} wrote {key!r}, and there are copies: {[*copies]}"
+                "W3",
+                f"{before} of {self.key!r} became {after} by a write that had not seen it: "
+                f"{self._causes(after)}",
+            )
+
+    def _causes(self, state: State) -> list[Asked]:
+        """Return the writes that may have produced a state."""
+        if state.value is not None:
+            return [self.puts[state.value]]
+        return [
+            one
+            for one in self.deletes
+            if one.operation.began <= state.since and (one.is_kept or one.ended >= state.since)
+        ]
+
+    def _may_replace(self, one: Asked, before: State) -> bool:
+        if not one.is_kept or before.since <= one.ended:
+            return True
+        return any(_supersedes(one, earlier) for earlier in self._causes(before))
+
+    def _check_single_writer(self) -> None:
+        """W4 and W6."""
+        if len({one.operation.client for one in self.writes}) > 1 or self.run.forgets:
+            return
+        if not all(one.node for one in self.writes):
+            return  # an ordinary write carries no writer ID, so it can conflict with a hinted one
+        if any(self._is_on_lost_disk(one) for one in self.writes):
+            return
+        acknowledged = [at for at, one in enumerate(self.writes) if one.operation.happened]
+        last = self.writes[acknowledged[-1] :] if acknowledged else []
+        final = self.states[-1].value
+        if last and all(one.operation.value != final for one in last):
+            raise InvariantBroken("W6", f"{self.key!r} ends as {final!r} after {last[0]}")
+        if self.siblings:
+            raise InvariantBroken(
+                "W4", f"one client wrote {self.key!r}, and it has siblings: {[*self.siblings]}"
             )
 
 
-def _is_copy_of(key: bytes, place: bytes) -> bool:
-    return place.startswith(b"{" + key + b"}" + COPY)
-
-
-def _found(value: bytes, states: Sequence[State], copies: Mapping[bytes, Sequence[State]]) -> Found:
-    return Found(
-        tuple(at for at, state in enumerate(states) if state.value == value),
-        tuple(place for place, went in copies.items() for state in went if state.value == value),
-    )
-
-
-def _had_seen(one: Asked, before: State, by_value: Mapping[bytes, Asked]) -> bool:
-    """Whether the node that kept a write may have known a state when it answered."""
-    if before.since <= one.operation.ended or before.value is None:
-        return True
-    earlier = by_value.get(before.value)  # kept by the same node, and handed over first
-    return (
-        earlier is not None
-        and earlier.node in (one.node, SOMEBODY)
-        and earlier.operation.began < one.operation.ended
-    )
-
-
-def _may_delete(one: Asked, before: State, after: State, by_value: Mapping[bytes, Asked]) -> bool:
-    """Whether a write may be what deleted a value."""
-    told = one.operation
-    if told.kind is not Kind.DELETE or told.happened is False or told.began > after.since:
+def _supersedes(later: Asked, earlier: Asked) -> bool:
+    """Whether `later` may replace `earlier` without leaving a sibling."""
+    if later is earlier or later.ended <= earlier.operation.began:
         return False
-    if one.may_be_kept:
-        return told.happened is None or _had_seen(one, before, by_value)
-    return told.happened is None or told.ended >= after.since
+    if later.operation.client == earlier.operation.client and later.node:
+        return later.operation.began > earlier.operation.began or not later.operation.happened
+    nodes = {later.node, earlier.node}
+    return later.may_be_kept and "" not in nodes and len(nodes - {SOMEBODY}) <= 1

@@ -1,13 +1,20 @@
-"""One run in which nodes keep writes while a majority is away (the fault `kept`).
+"""One simulated run of hinted writes (the fault `kept`).
 
-The network parts again and again, with clients on both sides, and they go on writing the same keys
-by `consistency="one"`. Others write them as usual, merge copies, and delete. Nodes die and come
-back meanwhile, answers are lost, and in some runs groups forget numbers of writes within seconds.
-Now and then a node never comes back. At last all is healed, what is kept arrives, and every value
-is accounted for (`kept_judge.py`).
+The network is partitioned repeatedly, with clients on both sides. They write shared keys with
+`consistency="one"` and with ordinary writes, delete and re-create them, and merge siblings. Each
+client also has private keys that only it writes. Meanwhile:
+
+- nodes crash and restart, and responses are lost;
+- in some runs a request stalls during a partition and arrives after it, as with TCP;
+- a leader dies right after it has acknowledged a write, and the election stalls for seconds;
+- in some runs sessions expire within seconds, and in some a node never comes back.
+
+At the end all faults are healed, the nodes deliver their hinted writes, and `kept_judge.py`
+accounts for every acknowledged put and delete.
 """
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -17,6 +24,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
 from shardkv.kept.keeper import decoded
 from shardkv.protocol.kept import Act, End
+from shardkv.routing import SlotRouting
 from shardkv.server.session_expiry import SESSION_IDLE_SECONDS
 from simulator.cluster import SimCluster
 from simulator.history import History, Kind
@@ -37,6 +45,8 @@ FAULTS: Final = (
 """Kinds that may go on beside the partitions."""
 PREFIX: Final = "cart/"
 KEYS: Final = 6
+PRIVATE_KEYS: Final = 2
+"""Keys per client that no other client writes."""
 TIMEOUT_SECONDS: Final = 4.0
 PAUSE_MAX: Final = 0.5
 SHORT_IDLE_SECONDS: Final = 4.0
@@ -72,6 +82,9 @@ class MajorityAway:
         self.history = History()
         self._asked: list[Asked] = []
         self._keys = [b"%s%d" % (PREFIX.encode(), number) for number in range(KEYS)]
+        self._cluster.network.retransmits = rng.random() < 0.6
+        self._committed = asyncio.Event()  # set when a group acknowledges a private key's write
+        self._last_committed = self._keys[0]
         self._stopping = False
         self._written = 0
 
@@ -126,6 +139,9 @@ class MajorityAway:
         until = loop.time() + seconds
         while loop.time() < until:
             await asyncio.sleep(rng.uniform(0.3, 2.0))
+            if rng.random() < 0.3:
+                await self._stall_an_election()
+                continue
             everybody = [*[node.address for node in cluster.nodes.values()]]
             rng.shuffle(everybody)
             at = rng.randint(1, len(everybody) - 1)
@@ -137,6 +153,23 @@ class MajorityAway:
             await asyncio.sleep(rng.choice((0.5, 3.0, 8.0)) * rng.uniform(0.5, 1.0))
             cluster.network.heal()
 
+    async def _stall_an_election(self) -> None:
+        """Disconnect a leader before its followers learn of a commit, and delay the election."""
+        cluster = self._cluster
+        self._committed.clear()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._committed.wait(), TIMEOUT_SECONDS)
+        shard = SlotRouting(cluster.nshards)(self._last_committed)
+        nodes = [node.address for node in cluster.nodes.values()]
+        for gid in cluster.gids:
+            leader = cluster.leader(gid)
+            if leader is not None and any(each.serves(shard) for each in cluster.machines(gid)):
+                cluster.network.isolate(leader.address, cluster.client_addresses)
+        cluster.network.partition(*[[node] for node in nodes])
+        self.observer.tell(f"election stalls after a write of {self._last_committed!r}")
+        await asyncio.sleep(self._rng.uniform(2.0, 8.0))
+        cluster.network.heal()
+
     def _lose_one(self) -> SimNode | None:
         """Sometimes a node never comes back."""
         node = self._rng.choice([*self._cluster.nodes.values()])
@@ -145,25 +178,30 @@ class MajorityAway:
         node.crash()
         return node
 
-    def _lost(self, gone: SimNode | None) -> dict[str, list[bytes]]:
-        """What lies on its disk."""
+    def _lost(self, gone: SimNode | None) -> dict[str, list[tuple[bytes, bytes | None]]]:
+        """Return the keys and values of the hinted writes on the lost node's disk."""
         if gone is None:
             return {}
-        held = [decoded(row) for row in gone.drive.image().volumes.get(KEPT, {}).values()]
-        values = [value for one in held if one is not None for value in (one.value, *one.later)]
-        return {str(gone.name): [value for value in values if value is not None]}
+        rows = gone.drive.image().volumes.get(KEPT, {})
+        held = {key[1:]: one for key, row in rows.items() if (one := decoded(row)) is not None}
+        writes = [(key, value) for key, one in held.items() for value in (one.value, *one.later)]
+        return {str(gone.name): writes}
 
     # What clients do
 
     async def _client(self, number: int, clerk: Clerk) -> None:
         rng = self._chance.rng(f"client {number}")
+        private = [b"%s%d/%d" % (PREFIX.encode(), number, at) for at in range(PRIVATE_KEYS)]
         while not self._stopping:
             key, what = rng.choice(self._keys), rng.random()
-            if what < 0.55:
+            if rng.random() < 0.35:
+                key = rng.choice(private)
+                await self._write(number, clerk, key, self._value() if what < 0.7 else None, "one")
+            elif what < 0.5:
                 await self._write(number, clerk, key, self._value(), "one")
-            elif what < 0.68:
+            elif what < 0.65:
                 await self._write(number, clerk, key, None, "one")
-            elif what < 0.8:
+            elif what < 0.75:
                 await self._write(number, clerk, key, self._value(), "all")
             elif what < 0.85:
                 await self._write(number, clerk, key, None, "all")
@@ -193,6 +231,9 @@ class MajorityAway:
                     asked.node, asked.is_kept = told.node, told.end is End.KEPT
                     what = "write kept" if asked.is_kept else "write done by its group"
                     self.observer.probe(what)
+                    if not asked.is_kept and key not in self._keys:
+                        self._last_committed = key
+                        self._committed.set()
             if not asked.node:
                 if value is None:
                     await clerk.delete(key, timeout=TIMEOUT_SECONDS)

@@ -28,6 +28,7 @@ log = logging.getLogger(__name__)
 
 BYTES_PER_SECOND: Final = 125_000_000
 REDIAL_SECONDS: Final = 0.1
+RETRANSMIT_SECONDS_MAX: Final = 1.0
 AT_ONCE_SECONDS_MAX: Final = 0.0005  # what takes less to put on the wire is on it at once
 GARBAGE_BYTES_MAX: Final = 8
 ENVELOPE_BYTES: Final = 32  # what a call or frame takes beside its body, about
@@ -91,13 +92,14 @@ class _Link:
 
     __slots__ = (
         "_least", "_long", "_loss", "_random", "_span", "cut", "faults", "own_faults", "rng",
-        "spoils",
+        "spoils", "stalled",
     )  # fmt: skip
 
     def __init__(self, rng: Random, faults: Faults) -> None:
         self.rng, self._random = rng, rng.random
         self.own_faults = False
         self.cut = False
+        self.stalled: list[Callable[[], None]] = []  # requests to send when the cut ends
         self.behave(faults)
 
     def behave(self, faults: Faults) -> None:
@@ -137,6 +139,10 @@ class SimNetwork:
         """Told of a handler's own mistake: by whom, of which method; None: it is only logged."""
         self.on_link: Callable[[Address, Address, bool], None] | None = None
         """Told of each link that is cut (False) or mended; None: nobody asks."""
+        self.retransmits = False
+        """Whether a request sent over a cut link arrives after the link is repaired.
+
+        TCP does this: the bytes wait in the send queue, even after the caller has given up."""
         self._chance = chance
         self._faults = faults
         self.archive: deque[tuple[Address, bytes]] | None = None
@@ -188,6 +194,10 @@ class SimNetwork:
 
     def _open(self, source: Address, target: Address, link: "_Link", open_: bool) -> None:
         link.cut = not open_
+        if open_:
+            stalled, link.stalled = link.stalled, []
+            for send in stalled:
+                send()
         if self.on_link is not None:
             self.on_link(source, target, open_)
 
@@ -389,6 +399,9 @@ class _Call:
     def send(self) -> None:
         network = self.caller.network
         link = network.link(self.caller.address, self.to)
+        if link.cut and network.retransmits:
+            link.stalled.append(self._retransmit)
+            return
         delay = _carry(link, len(self.body))
         if link.loses():
             network.counts.lost += 1
@@ -407,6 +420,12 @@ class _Call:
         self._server = server
         server.expect(self)
         self.loop.call_later(delay, self._arrive, context=server.context)
+
+    def _retransmit(self) -> None:
+        """Send a stalled request after TCP's backoff, unless the sender has died meanwhile."""
+        if self.caller.alive:
+            link = self.caller.network.link(self.caller.address, self.to)
+            self.loop.call_later(link.rng.uniform(0, RETRANSMIT_SECONDS_MAX), self.send)
 
     def _arrive(self) -> None:
         assert self._server is not None
