@@ -36,10 +36,10 @@ COMPILED = {
     "operation operations read_session redirects replica_link snapshots tracing transaction "
     "transaction_link transaction_runner transactions ttl_client",
     "shardkv": "pacing routing types",
-    "shardkv/statemachine": "batches change_log chunks epochs idempotency lifetimes "
+    "shardkv/statemachine": "batches change_log chunks epochs idempotency key_history lifetimes "
     "ownership parts rows shard store_machine transactions transitions",
     "shardkv/protocol": "command_codec commands fields kv lifetime_codec marks migration "
-    "part_codec transaction_codec",
+    "hinted_codec part_codec transaction_codec",
     "shardkv/server": "config_feed group group_machine leader_task levels meters read_service "
     "service session_expiry",
     "shardkv/recovery": "replay",

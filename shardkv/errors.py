@@ -565,6 +565,8 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
             return Unavailable(f"another transaction has locked a key in shard {shard}")
         case Code.SETTLED:
             return Unavailable("the transaction was given up before it came to its home")
+        case Code.SUPERSEDED:
+            return Unavailable("the same client has written the key since: nothing was done")
         case Code.GONE:
             return OutcomeUnknown(f"shard {shard} knows nothing of the transaction any more")
         case Code.SEQUENCE_REUSED:

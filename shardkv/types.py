@@ -42,6 +42,7 @@ class Code(IntEnum):
 
     OK = 0  # (the key's version) | (one version an operation of a batch; 0 of a delete)
     #         | (the session opened) | (): done, now or before
+    #         | (0, horizon): a hinted write's delete, or any single delete of a tracked key
     #         Of a transaction an addition has three: version, size of the sum, 1 if it is negative.
     # Refusals that are final, and recorded in the session like any other answer.
     # Of a batch or a transaction the first two have a second fact: which operation it was, from 0.
@@ -52,6 +53,7 @@ class Code(IntEnum):
     NOT_A_NUMBER = 5  # (which operation): no number to add to, or the sum is too large
     TAKEN = 6  # (): another transaction has locked a key, or the shard has its fill of parts
     SETTLED = 7  # (): somebody asked what became of it before it came, and was told: nothing
+    SUPERSEDED = 8  # (): the writer of this hinted write has written the key since
     # Refused by the session table. Never recorded.
     SESSION_EXPIRED = 10  # (): the shard forgot the session, for ever
     SEQUENCE_STALE = 11  # (): acknowledged by the client before; its answer is gone

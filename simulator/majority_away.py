@@ -22,7 +22,7 @@ from labrpc.sim.chance import Chance
 from labrpc.transport import Address
 from shardkv.client.clerk import Clerk
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
-from shardkv.kept.keeper import decoded
+from shardkv.kept.rows import decoded
 from shardkv.protocol.kept import Act, End
 from shardkv.routing import SlotRouting
 from shardkv.server.session_expiry import SESSION_IDLE_SECONDS
@@ -184,7 +184,7 @@ class MajorityAway:
             return {}
         rows = gone.drive.image().volumes.get(KEPT, {})
         held = {key[1:]: one for key, row in rows.items() if (one := decoded(row)) is not None}
-        writes = [(key, value) for key, one in held.items() for value in (one.value, *one.later)]
+        writes = [(key, hint.value) for key, one in held.items() for hint in (one.head, one.newest)]
         return {str(gone.name): writes}
 
     # What clients do

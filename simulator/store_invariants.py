@@ -56,6 +56,7 @@ from shardkv.protocol.commands import (
     Finish,
     Forget,
     Freeze,
+    HintedWrite,
     IdempotencyKey,
     Install,
     Mutation,
@@ -82,7 +83,7 @@ from shardkv.statemachine.rows import (
     row_version,
 )
 from shardkv.statemachine.store_machine import StoreMachine
-from shardkv.types import LOCKED, NO_GENERATION, Answer, Code, Generation
+from shardkv.types import LOCKED, NO_GENERATION, Answer, Code, Generation, Version
 from simulator.ended import with_lives
 from simulator.history import Kind, Operation
 from simulator.memory import Followed, Known, Memory, Recalled, State
@@ -217,6 +218,9 @@ class StoreInvariants:
         decoded = machine._decode(command) if isinstance(command, bytes) else command
         if isinstance(decoded, At):
             decoded = machine._decode(decoded.command)
+        hinted = decoded if isinstance(decoded, HintedWrite) else None
+        if isinstance(decoded, HintedWrite):
+            decoded = Mutation(decoded.op, *decoded[:5], decoded.value or b"")
         if isinstance(decoded, (Mutation, Batch)):
             record = machine.record(decoded.shard)
             written = machine.row_keys(decoded.shard, _writes(decoded))
@@ -225,6 +229,9 @@ class StoreInvariants:
             stand = [rows.get(key) for key in written]
             group.at = (index, at)
             group.answers[index, at] = answer
+            if hinted and isinstance(decoded, Mutation) and answer.code is Code.VERSION_MISMATCH:
+                # Its condition is more than a version, so W3 checks it and C12 does not.
+                decoded = decoded._replace(if_version=Version(-1))
             self._mutated(machine, index, decoded, record, answer, written, stood, stand)
             if type(decoded) is Batch:
                 self.waits.moved_on(machine.gid, machine.number, machine.unsettled)

@@ -261,14 +261,16 @@ class ListReply(_message.Message):
     def __init__(self, rows: _Optional[_Iterable[_Union[ListedRow, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., session: _Optional[str] = ...) -> None: ...
 
 class ListedRow(_message.Message):
-    __slots__ = ("key", "version", "value")
+    __slots__ = ("key", "version", "value", "deletion")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
+    DELETION_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     version: int
     value: bytes
-    def __init__(self, key: _Optional[bytes] = ..., version: _Optional[int] = ..., value: _Optional[bytes] = ...) -> None: ...
+    deletion: bool
+    def __init__(self, key: _Optional[bytes] = ..., version: _Optional[int] = ..., value: _Optional[bytes] = ..., deletion: bool = ...) -> None: ...
 
 class WatchRequest(_message.Message):
     __slots__ = ("prefix", "key", "existing")

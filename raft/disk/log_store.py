@@ -76,6 +76,7 @@ from raft.disk.records import (
     entry_key,
     entry_link,
     first_link,
+    flags_of,
     group_key,
     index_of,
     link,
@@ -145,6 +146,7 @@ class LogStore:
         self._dropped: dict[GroupId, ReplicaId] = {}  # tombstones that may not be on the disk yet
         self._graves = read_graves(disk)
         self._sign = sign_of(disk.get(IDENTITY_KEY) or bytes(5))
+        self._flags = flags_of(disk.get(IDENTITY_KEY) or bytes(5))
 
     # Birth and start
 
@@ -223,11 +225,12 @@ class LogStore:
         await keeper.write_now()
         return cls(disk, keeper, promise.identity, groups, number, boot)
 
-    async def put_up_sign(self, sign: int = SIGN) -> None:
+    async def put_up_sign(self, sign: int = SIGN, flags: int = 0) -> None:
         """Let programs that know the first formats alone say that they are too old for what lies
         here, before they look at it. (They would stop at it anyhow.)"""
-        if self._sign < sign:
-            await self._disk.sync([self._signed(sign)])
+        if self._sign < sign or flags & ~self._flags:
+            self._flags |= flags
+            await self._disk.sync([self._signed(max(sign, self._sign))])
 
     @property
     def sign(self) -> int:
@@ -243,7 +246,7 @@ class LogStore:
 
     def _signed(self, sign: int) -> Write:
         self._sign = sign
-        return IDENTITY_KEY, encode_identity(self.identity, sign)
+        return IDENTITY_KEY, encode_identity(self.identity, sign | self._flags)
 
     async def close(self) -> None:
         """Wait for the saves under way, and write the last promise.

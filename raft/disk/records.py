@@ -72,6 +72,9 @@ SIGN_LARGE: Final = 3
 """The same, where large values lie in files of their own (`large_values.py`)."""
 SIGN_ACCESS: Final = 4
 """The same, where the cluster has users: an older program would let everybody in."""
+FLAG_LEVEL_5: Final = 0x10
+"""Added to the sign once a group here is at feature level 5, which 0.3.0 cannot read. It is a flag
+and not a higher sign, because a higher sign would also say that the cluster has users."""
 
 IDENTITY_KEY: Final = b"i"
 BOOT_KEY: Final = b"b"
@@ -218,7 +221,8 @@ def encode_identity(identity: NodeIdentity, version: int = FORMAT) -> bytes:
 
 def decode_identity(raw: bytes | None) -> NodeIdentity:
     what = "log database, the node's identity"
-    cluster, node = unseal_fields(what, IDENTITY_KEY, raw, (bytes, str), newest=SIGN_ACCESS)
+    newest = SIGN_ACCESS | (0 if raw is None or len(raw) < 5 else flags_of(raw))
+    cluster, node = unseal_fields(what, IDENTITY_KEY, raw, (bytes, str), newest=newest)
     if len(cluster) != CLUSTER_BYTES or not node:
         raise damaged(what, "the cluster id is not 16 bytes, or the node has no name")
     return NodeIdentity(cluster, NodeId(node))
@@ -226,7 +230,12 @@ def decode_identity(raw: bytes | None) -> NodeIdentity:
 
 def sign_of(raw: bytes) -> int:
     """The format of a stored identity, which was decoded before."""
-    return raw[4]
+    return raw[4] & ~FLAG_LEVEL_5
+
+
+def flags_of(raw: bytes) -> int:
+    """Return the flags that were added to the sign of a stored identity."""
+    return raw[4] & FLAG_LEVEL_5
 
 
 def encode_number(key: bytes, number: int) -> bytes:

@@ -190,9 +190,9 @@ class Host:
         """What these frames held."""
         return self._codec.parcels_packed
 
-    async def put_up_sign(self) -> None:
+    async def put_up_sign(self, flags: int = 0) -> None:
         """See `LogStore.put_up_sign`."""
-        await self._log_store.put_up_sign()
+        await self._log_store.put_up_sign(flags=flags)
 
     async def found_group(self, gid: GroupId, uuid: GroupUuid, incarnation: int) -> ReplicaRecord:
         """Give birth to a group: one voter, this node. The explicit, synced command that draws

@@ -35,6 +35,7 @@ from shardkv.protocol.commands import (
     Commit,
     Finish,
     Forget,
+    HintedWrite,
     Mutation,
     Op,
     OpenSession,
@@ -83,6 +84,8 @@ def _expect_command(reach: Reach, command: Asked) -> None:
         case Mutation():
             if not _puts_record(reach, command):
                 expect(reach, WRITE, command.key)
+        case HintedWrite():
+            expect(reach, WRITE, command.key)
         case Batch():
             _expect_part(reach, (), command.writes)
         case Commit():

@@ -27,7 +27,7 @@ class Rule(Enum):
     OPERATE = "the right to operate"
 
 
-_OF_KEYS: Final = ("kv", "kv.2", "kv.3", "kv.4", "read", "list", "news", "queue", "keep")
+_OF_KEYS: Final = ("kv", "kv.2", "kv.3", "kv.4", "read", "list", "news", "queue", "keep", "keep.2")
 _OF_USERS: Final = (
     "view", "view.page", "ctrl.query", "ctrl.watch", "ctrl.news", "access.version",
     "admin.status", "admin.load", "admin.health", "admin.speaks", "admin.events", "admin.news",

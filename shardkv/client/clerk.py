@@ -12,6 +12,7 @@ What carries them out:
 """
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from random import Random
@@ -88,6 +89,7 @@ if TYPE_CHECKING:
     from shardkv.client.keepers import Keepers
     from shardkv.client.leases import Lease
     from shardkv.client.locks import Lock
+    from shardkv.client.own_writes import Acknowledged
     from shardkv.client.ttl_client import FineTtlClient, TtlClient
     from shardkv.client.watches import Watch, Watches
     from shardkv.protocol.locks import Standing
@@ -104,6 +106,8 @@ MANY: Final = 1_024
 PARTS_AT_ONCE: Final = 64
 """Of keys that are renewed or given a life: with long keys each has half a MiB, and a clerk has a
 bound on what is in flight (`OPERATIONS_BYTES_MAX`)."""
+ACKNOWLEDGED_MAX: Final = 4_096
+"""How many of its latest ordinary writes a later hinted write of this clerk can supersede."""
 LOCK_SECONDS: Final = 15.0
 CACHE_MIB: Final = 16.0
 CACHE_SECONDS: Final = 10.0
@@ -171,6 +175,7 @@ class Clerk:
         self._watches: Watches | None = None
         self._keepers: Keepers | None = None
         self._one_node: OneNode | None = None
+        self._acknowledged: Acknowledged = deque(maxlen=ACKNOWLEDGED_MAX)
         self._whole: Callable[[], Awaitable[object]] | None = None
 
     def closes_with(self, whole: Callable[[], Awaitable[object]]) -> None:
@@ -279,7 +284,11 @@ class Clerk:
                 told = await self.at_one_node(Act.GET, key_of(key), None, timeout)
                 if told is not None:
                     return _no_file(key, Row(told.value, told.version))
-        row: Row = await self._operations.run(pending, timeout)
+        row: Row
+        if self._keepers is None:
+            row = await self._operations.run(pending, timeout)
+        else:
+            row = await self._keepers.own.watch(key_of(key), self._operations.run(pending, timeout))
         if row[0] is not None and row[0].startswith(HEAD):
             raise IsAFile(key_of(key))
         return row
@@ -329,6 +338,7 @@ class Clerk:
         future, marks = self._loop.create_future(), seen(session, self._cluster)
         pending = write(future, _PUT, key, value, if_version, once, marks)
         version: Version = await self._operations.run(pending, timeout)
+        self._acknowledged.append((pending.key, version, False))
         return version
 
     async def append(
@@ -355,6 +365,7 @@ class Clerk:
         future, marks = self._loop.create_future(), seen(session, self._cluster)
         pending = write(future, Op.APPEND, key, value, None, once, marks)
         version: Version = await self._operations.run(pending, timeout)
+        self._acknowledged.append((pending.key, version, False))
         return version
 
     async def delete(
@@ -374,7 +385,8 @@ class Clerk:
             return
         future, marks = self._loop.create_future(), seen(session, self._cluster)
         pending = write(future, Op.DELETE, key, b"", if_version, once, marks)
-        await self._operations.run(pending, timeout)
+        if tombstone := await self._operations.run(pending, timeout):
+            self._acknowledged.append((pending.key, tombstone, True))
 
     async def get_many(
         self,
@@ -475,16 +487,18 @@ class Clerk:
             if once is not None:
                 raise
         else:
-            return versions
+            return self._note(writes, versions)
         left = self._operations.seconds(timeout) - (self._loop.time() - begun)
         done = await self._transact((), writes, session, left)
-        return [Version(given) for given in done.versions]
+        return self._note(writes, done.versions)
 
     # Writes while a majority is away
 
     async def copies(self, key: bytes | str, *, timeout: float | None = None) -> Sequence[Listed]:
-        """Values that one node kept while others wrote the key, too: each is a key of its own
-        beside it. `merge` makes one of all.
+        """Return the key's siblings: hinted writes that conflicted with another write.
+
+        Each sibling is a key of its own, and stays until `merge` resolves it. A sibling whose
+        `is_deletion` is true stands for a delete, and has an empty value.
 
         Raises:
             What `list` raises.
@@ -542,7 +556,8 @@ class Clerk:
         data = None if value is None else pending.value
         told = await self.at_one_node(act, key_of(key), data, timeout)
         if told is None:
-            return Taken(await self._operations.run(pending, timeout) or Version(0))
+            done: Version = await self._operations.run(pending, timeout)
+            return Taken(Version(0) if value is None else done)
         return Taken(told.version, told.node if told.end is End.KEPT else "")
 
     def keeps_by(self, node: OneNode) -> None:
@@ -558,8 +573,10 @@ class Clerk:
         seconds = self._operations.seconds(timeout)
         if self._one_node is None and self._nodes is not None:
             from shardkv.client.keepers import Keepers  # few need it
+            from shardkv.client.own_writes import OwnWrites
 
-            self._keepers = Keepers(self._operations.network.transport, self._nodes)
+            own = OwnWrites(self._acknowledged, self.rng)
+            self._keepers = Keepers(self._operations.network.transport, self._nodes, own)
             self._one_node = self._keepers.ask
         if self._one_node is None or not seconds > 0:
             return None
@@ -597,12 +614,11 @@ class Clerk:
                 that; an `InvalidArgument`.
             And what `put` raises.
         """
-        return await self._transact(
-            tuple([checked(at, check) for at, check in enumerate(listed(checks, "checks"))]),
-            tuple([written(at, write) for at, write in enumerate(listed(writes, "writes"))]),
-            session,
-            timeout,
-        )
+        conditions = [checked(at, check) for at, check in enumerate(listed(checks, "checks"))]
+        changes = [written(at, write) for at, write in enumerate(listed(writes, "writes"))]
+        done = await self._transact(tuple(conditions), tuple(changes), session, timeout)
+        self._note(changes, done.versions)
+        return done
 
     async def add(
         self,
@@ -1133,7 +1149,14 @@ class Clerk:
         client = self._fine_ttl_client() if is_fine(writes) else self._ttl_client()
         marks = seen(session, self._cluster)
         done = await client.write(writes, named(once), marks, timeout)
-        return [Version(given) for given in done.versions]
+        return self._note(writes, done.versions)
+
+    def _note(self, writes: Sequence[Write], versions: Sequence[int]) -> Sequence[Version]:
+        """Remember acknowledged writes for `OwnWrites`, and return their versions."""
+        given = [Version(each) for each in versions]
+        noted = zip(writes, given, strict=True)
+        self._acknowledged.extend([(one.key, new, False) for one, new in noted if new])
+        return given
 
     async def _live(self, key: bytes, ms: int, timeout: float | None) -> bool:
         trials = self.trials(timeout)

@@ -1,8 +1,8 @@
-"""Writes that are sent until they are answered, if need be by the next process.
+"""Retries hinted writes until the group responds, across process restarts if necessary.
 
-A clerk's write ends with its caller's patience, and its number with it. These have no deadline, and
-their owner keeps each one's number on disk: it is told the number before the first frame leaves. So
-whoever goes on after a crash asks under the same number, and is answered what came of it.
+An ordinary write gives up at its timeout and discards its sequence number. A delivery has no
+deadline, and its `note` callback lets the owner persist the deduplication ID before the first send.
+After a crash the owner resends with the same ID, and the group returns the original result.
 """
 
 import asyncio
@@ -14,48 +14,75 @@ from shardkv.client.operation import Pending, Session, ShardSessions
 from shardkv.client.operations import Operations
 from shardkv.errors import ShardKVError
 from shardkv.limits import SESSION_WINDOW
-from shardkv.protocol.commands import Op
-from shardkv.protocol.kv import Result
+from shardkv.protocol.command_codec import encode
+from shardkv.protocol.commands import NO_STAMP, Base, HintedWrite, Op, Stamp
+from shardkv.protocol.kv import Get, Result
 from shardkv.types import Answer, Code, SessionId, Version
 
 Note = Callable[[SessionId, int], "asyncio.Future[None]"]
 """Keeps a write's session and sequence; resolves when they are durable."""
 
 
-class DoneBefore(ShardKVError):
-    """An earlier command of the same number was done, so this one never will be."""
+class Conflict(ShardKVError):
+    """The key is no longer in the write's base state."""
+
+    def __init__(self, current: Base) -> None:
+        super().__init__(f"the key has changed; its version is {current.version}")
+        self.current = current
+
+
+class Superseded(ShardKVError):
+    """The same client has written the key since, so this write is obsolete."""
 
 
 class Withdrawn(ShardKVError):
-    """Its owner wants something else done instead."""
+    """The owner has stopped the delivery."""
 
 
 class Forgotten(ShardKVError):
-    """The number means nothing to the group any more: the write may have been done, and never will
-    be now."""
+    """The group cannot report the outcome. The write may have been applied, but not from now on."""
 
 
 class Delivery(Pending):
-    """One such write.
+    """One hinted write. Its future resolves to the `Base` in which it left the key.
 
     Attributes:
-        note: Keeps its number; None: its owner does not need it yet.
+        base: The state that it may replace; None for any state.
+        is_plain: Whether it is sent as an ordinary conditional write, which every group accepts.
+        note: Persists its deduplication ID; None while the owner does not need that.
     """
 
-    __slots__ = ("_noted", "note")
+    __slots__ = ("_noted", "base", "is_plain", "note", "stamp")
 
     def __init__(
         self,
         future: "asyncio.Future[Any]",
         key: bytes,
         value: bytes | None,
-        if_version: Version | None = None,
-        note: Note | None = None,
+        base: Base | None,
+        stamp: Stamp = NO_STAMP,
+        is_plain: bool = False,
     ) -> None:
         op = Op.DELETE if value is None else Op.PUT
-        super().__init__(future, key, op, value or b"", if_version)
-        self.note = note
+        super().__init__(future, key, op, value or b"", None if base is None else base.version)
+        self.base, self.stamp, self.is_plain = base, stamp, is_plain
+        self.note: Note | None = None
         self._noted = (SessionId(0), 0)
+
+    def wire(self) -> Get | bytes:
+        if self.is_plain:
+            return super().wire()
+        session, key = self.session, self.key
+        assert session is not None and key is not None, "a write without a number"
+        value = None if self.op is Op.DELETE else self.value
+        number = (self.shard, session.number, self.seq, session.floor)
+        return encode(HintedWrite(*number, key, value, self.base, self.stamp))
+
+    def outcome(self, answer: Answer) -> Base:
+        state = _state_in(answer)
+        if state.position or self.base is None:
+            return state
+        return Base(Version(0), self.base.position)  # a plain delete removed the base's version
 
     @property
     def number(self) -> tuple[SessionId, int]:
@@ -162,14 +189,30 @@ class Deliveries(Operations):
         delivery.note(session.number, delivery.seq).add_done_callback(go_on)
 
     def _not_done(self, gid: GroupId, pending: Pending, result: Result) -> None:
-        if isinstance(pending, Delivery) and isinstance(result, Answer):
-            if result.code is Code.SEQUENCE_REUSED:
-                self._fail(pending, DoneBefore())
-                return
-            if result.code is Code.SEQUENCE_STALE:
-                self._fail(pending, Forgotten())
-                return
-        super()._not_done(gid, pending, result)
+        if not isinstance(pending, Delivery) or not isinstance(result, Answer):
+            super()._not_done(gid, pending, result)
+        elif result.code is Code.VERSION_MISMATCH:
+            self._fail(pending, Conflict(_state_in(result)))
+        elif result.code is Code.SUPERSEDED:
+            self._fail(pending, Superseded())
+        elif result.code in (Code.SEQUENCE_REUSED, Code.SEQUENCE_STALE):
+            # An ID is reused if the write was sent in both forms and the other one was answered.
+            self._fail(pending, Forgotten())
+        elif result.code is Code.TOO_EARLY and not pending.is_plain:
+            self._send_plain(pending)
+        else:
+            super()._not_done(gid, pending, result)
+
+    def _refused(self, pending: Pending, message: str) -> None:
+        if isinstance(pending, Delivery) and not pending.is_plain:
+            self._send_plain(pending)  # a 0.3.0 node cannot decode the command
+        else:
+            super()._refused(pending, message)
+
+    def _send_plain(self, delivery: Delivery) -> None:
+        """Fall back for a group below level 5. The ID stays, so only one form is applied."""
+        delivery.is_plain = True
+        self._ask_again(delivery)
 
     def _session_expired(self, write: Pending) -> None:
         if isinstance(write, Delivery) and write.doubtful and write.session is not None:
@@ -177,3 +220,9 @@ class Deliveries(Operations):
             self._fail(write, Forgotten())
             return
         super()._session_expired(write)
+
+
+def _state_in(answer: Answer) -> Base:
+    """Return the state of the key that an answer reports. A plain write's may lack the horizon."""
+    facts = answer.facts
+    return Base(Version(facts[0]), facts[1] if len(facts) > 1 else 0)

@@ -1,8 +1,8 @@
-"""A client's way to a node that keeps writes while a majority is away (`consistency="one"`).
+"""Chooses the node that serves a client's reads and writes with `consistency="one"`.
 
-It stays with one node for as long as that answers, since what a node keeps only that node shows. A
-node that is silent, or was not asked for a while, is first asked whether it is there. So a write is
-hardly ever sent to one that cannot answer, after which nobody could say what became of it.
+The client stays with one node for as long as it responds, because only that node shows the writes
+hinted on it. A node that has not been heard from lately is probed first. A write is therefore
+rarely sent to a node that cannot respond, which would leave its outcome unknown.
 """
 
 import asyncio
@@ -16,12 +16,15 @@ from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.transport import Address, Transport
 from raft.host.background import begin_chore, end_tasks
 from shardkv.access.rules import refusal_of
+from shardkv.client.own_writes import OwnWrite, OwnWrites
 from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.errors import InvalidArgument, OutcomeUnknown, Unavailable
 from shardkv.protocol.admin import BadAdmin
+from shardkv.protocol.commands import Base
 from shardkv.protocol.kept import (
     ABOUT,
     KEEP,
+    KEEP_2,
     About,
     Act,
     End,
@@ -54,8 +57,12 @@ class Keepers:
         nodes: Who may be asked, the first one first.
     """
 
-    def __init__(self, transport: Transport, nodes: Callable[[], Sequence[Address]]) -> None:
+    def __init__(
+        self, transport: Transport, nodes: Callable[[], Sequence[Address]], own: OwnWrites
+    ) -> None:
+        self.own = own
         self._transport, self._nodes = transport, nodes
+        self._old_until = -inf  # until when the home node is taken to lack `KEEP_2`
         self._loop = asyncio.get_running_loop()
         self._home: Address | None = None
         self._about = NOBODY
@@ -78,8 +85,9 @@ class Keepers:
             home, left = self._home, until - self._loop.time()
             if home is None or not self._about.covers(key) or left <= 0:
                 return None
+            own = self.own.last(key) if act is Act.GET else self.own.begin(key)
             try:
-                told = await self._ask(home, act, key, value, min(left, ANSWER_SECONDS))
+                told = await self._ask(home, act, key, value, min(left, ANSWER_SECONDS), own)
             except Unreachable:
                 await self._lose(home)
                 continue
@@ -98,21 +106,50 @@ class Keepers:
                     raise OutcomeUnknown(f"{home} failed: {refusal.message}") from None
                 raise refusal_of(refusal) or InvalidArgument(refusal.message) from None
             self._heard_at = self._loop.time()
-            return _checked(told)
+            if _checked(told) is None:
+                return None
+            if act is Act.GET:
+                return self.own.read(key, own, told)
+            if told.end is not End.SUPERSEDED:  # if a concurrent call overtook it, stamp it again
+                assert own is not None, "a write has a stamp"
+                self.own.acknowledged(key, own.stamp, value, told)
+                return told
 
     async def _ask(
-        self, to: Address, act: Act, key: bytes, value: bytes | None, seconds: float
+        self,
+        to: Address,
+        act: Act,
+        key: bytes,
+        value: bytes | None,
+        seconds: float,
+        own: OwnWrite | None,
     ) -> Told:
-        question = Question(act, key, value, max(1, int(seconds * 1000)))
-        body = await self._transport.call(to, KEEP, encode_question(question), timeout=seconds)
+        own = own or OwnWrite()
+        question = Question(act, key, value, max(1, int(seconds * 1000)), own.base, own.stamp)
+        if self._loop.time() > self._old_until:
+            try:
+                return await self._call(to, KEEP_2, question, seconds)
+            except Refused as refusal:
+                # A 0.3.0 node denies an unknown method to a user who is not an operator.
+                if refusal.code != "UNIMPLEMENTED" and refusal_of(refusal) is None:
+                    raise
+        told = await self._call(to, KEEP, question, seconds)
+        if self._loop.time() > self._old_until:
+            self._old_until = self._loop.time() + SURE_SECONDS
+        return told._replace(base=Base(told.version) if told.version else own.base)
+
+    async def _call(self, to: Address, method: str, question: Question, seconds: float) -> Told:
+        body = encode_question(question, method)
         try:
-            return decode_told(body)
+            return decode_told(
+                await self._transport.call(to, method, body, timeout=seconds), method
+            )
         except BadFrame as error:
             raise Unknown(str(error)) from None
 
     async def _lose(self, node: Address) -> None:
         if self._home == node:
-            self._home, self._heard_at = None, -inf
+            self._home, self._heard_at, self._old_until = None, -inf, -inf
         await asyncio.sleep(PAUSE_SECONDS)  # it may be found again at once, and refuse again
 
     async def close(self) -> None:
@@ -195,5 +232,5 @@ def _checked(told: Told) -> Told | None:
             raise Unavailable(told.why)
         case End.UNKNOWN:
             raise OutcomeUnknown(told.why)
-        case End.DONE | End.KEPT:
+        case End.DONE | End.KEPT | End.SUPERSEDED:
             return told

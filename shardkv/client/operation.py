@@ -91,8 +91,8 @@ class Pending:
         return routing(self.key)
 
     def outcome(self, answer: Answer) -> Any:
-        """What the caller of a write gets when `answer` says that it is done."""
-        return Version(answer.facts[0] if answer.facts else 0)
+        """Return the key's new version; for a delete, that of its tombstone if it left one."""
+        return Version(answer.facts[-1] if answer.facts else 0)
 
     def wire(self) -> Get | bytes:
         """What travels. A write goes with the floor that its session has at this moment."""

@@ -41,7 +41,10 @@ class Copies:
         wanted(asked.headers, JSON)
         found = await siblings(self._clerk(asked.by), key, timeout)
         own = row_document(Listed(key=key, version=found.row.version, value=found.row.value))
-        copies = [row_document(copy) for copy in found.copies]
+        copies = [
+            row_document(copy) | ({"deletion": True} if copy.is_deletion else {})
+            for copy in found.copies
+        ]
         return json_reply({"own": own, "copies": copies, "seen": found.seen})
 
     async def put(self, asked: Asked) -> Reply:

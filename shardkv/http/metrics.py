@@ -204,8 +204,8 @@ def _kept(keeper: Keeper) -> Iterator[Family]:
     yield _gauge("shardkv_kept_damaged", "Kept writes that cannot be read.", about.damaged)
     writes = CounterMetricFamily(
         "shardkv_kept_writes",
-        "Writes that were kept here; delivered to their key; copied beside it; deletes that were "
-        "dropped, since others wrote the key.",
+        "Writes that were hinted here (kept), that reached their key (delivered) or became "
+        "siblings (copied), and the deletes among those siblings (dropped).",
         labels=("what",),
     )
     for what, count in keeper.counts.items():

@@ -327,6 +327,10 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
             "version": {"type": "integer"},
             "value": {"type": "string"},
             "value_base64": {"type": "string", "description": "of a value that is not UTF-8"},
+            "deletion": {
+                "type": "boolean",
+                "description": "true for a sibling that stands for a conflicting hinted delete",
+            },
         },
         "additionalProperties": False,
     },

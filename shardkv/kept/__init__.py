@@ -1,5 +1,6 @@
-"""Writes that a node keeps while a majority of the key's group is away, and hands over later.
+"""Hinted handoff: a node accepts writes while their group has no quorum, and delivers them later.
 
-`writes.py` decides, and is pure. `keeper.py` has the disk and the way to the groups. What clients
-and nodes say to each other about it is in `shardkv/protocol/kept.py`.
+`writes.py` states what a hinted write may supersede, and is pure. `keeper.py` drives it with the
+node's disk (`rows.py`) and its connections to the groups. The messages between clients and nodes
+are in `shardkv/protocol/kept.py`.
 """

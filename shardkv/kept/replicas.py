@@ -1,60 +1,71 @@
-"""What a node knows of a key by its own replicas, without asking anybody."""
+"""What the hinted-write queue needs from the replicas on its own node."""
 
 import asyncio
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
 
 from raft.host.replica import Replica
 from raft.types import NOBODY, GroupId
+from shardkv.protocol import hinted_codec
+from shardkv.protocol.command_codec import encode
+from shardkv.protocol.commands import Base, TrackKeys
 from shardkv.server.group import GroupServer
-from shardkv.types import Answer, Row, Version
+from shardkv.types import Answer, Row
 
 REST_SECONDS: Final = 1.0
-"""So long nothing is applied before what was is made durable."""
+"""Applied entries are flushed once the replicas have been idle for this long."""
 BUSY_SECONDS: Final = 30.0
-"""Or after so long: each flush writes tables that LevelDB has to merge again."""
+"""Busy replicas are flushed at this interval, because each flush causes LevelDB compactions."""
+TRACK_SECONDS: Final = 0.25
+"""How often a leader checks that its shards track the prefixes of `keep_writes`."""
+
+
+class Seen(NamedTuple):
+    """A state of a key, as a node knows it."""
+
+    value: bytes | None
+    base: Base
+    changed_at: int | None
+    """The version of the key's last put or delete, or an upper bound; None if it is unknown."""
+
+    def or_newer(self, other: "Seen | None") -> "Seen":
+        return self if other is None or self.base.or_newer(other.base) is self.base else other
 
 
 class Replicas:
-    """Those of one node.
+    """The replicas of one node.
 
     Args:
-        groups: They come and go.
+        groups: The node's live mapping; replicas are added to it and removed from it.
     """
 
     def __init__(self, groups: Mapping[GroupId, GroupServer]) -> None:
         self._groups = groups
         self._loop = asyncio.get_running_loop()
 
-    def row_of(self, key: bytes) -> Row | None:
-        """The key as it is applied here, however old that is; None: no replica here can say."""
-        found = self._found(key)
-        return None if found is None else found[1]
-
-    def is_before(self, key: bytes, version: Version) -> bool:
-        """Whether a replica here has yet to apply the write that gave the key this version.
-
-        An absent key goes on above the highest version that was deleted in its shard. So that
-        tells a key that is not there yet from one that is there no more.
-        """
+    def seen(self, key: bytes) -> Seen | None:
+        """Return the key's applied state, however stale, or None if no replica here has it."""
         found = self._found(key)
         if found is None:
-            return False
-        server, row = found
-        return (row.version or server.machine.highest_deleted(server.routing(key))) < version
+            return None
+        server, (value, version) = found
+        if version:
+            return Seen(value, Base(version), version)
+        rows = server.replica.store.reader
+        horizon, last_delete = server.machine.absence(rows, server.routing(key), key)
+        return Seen(None, Base(version, horizon), last_delete)
 
     def hears_leader(self, key: bytes) -> bool:
-        """Whether the key's group has a leader, as far as is known here; also True if there is no
-        replica of it here."""
+        """Return False only if a replica here knows that the key's group has no leader."""
         found = self._found(key)
         return found is None or self._is_led(found[0].replica)
 
     async def stay_durable(self) -> None:
-        """Flush what is applied, for as long as the node runs.
+        """Flush applied entries for as long as the node runs.
 
-        A replica that starts again has what was flushed. It applies the rest of its log only when a
-        leader says how far that is committed. So without this a node that starts alone would know
-        next to no key: it could show none, and each write that it keeps would become a copy.
+        A restarted replica has only its flushed state until a leader tells it the commit index.
+        Without these flushes a node that restarts alone would know almost no key: it could serve
+        none, and each hinted write would become a sibling.
         """
         durable = before = self._applied()
         flushed_at = self._loop.time()
@@ -67,6 +78,22 @@ class Replicas:
                 durable, flushed_at = now, self._loop.time()
             before = now
 
+    async def stay_tracked(self, prefixes: Sequence[bytes]) -> None:
+        """Make every shard that is led here track these prefixes, for as long as the node runs.
+
+        A proposal that fails is made again on the next pass, so its outcome is not examined.
+        """
+        while True:
+            for server in [*self._groups.values()]:
+                if server.rsm.leads and server.machine.level >= hinted_codec.FORMAT:
+                    commands = [
+                        encode(TrackKeys(shard, tuple(missing[: hinted_codec.PREFIXES_MAX])))
+                        for shard, missing in server.machine.untracked(prefixes)
+                    ]
+                    if commands:
+                        await server.rsm.submit_frame(commands)
+            await asyncio.sleep(TRACK_SECONDS)
+
     def _applied(self) -> dict[GroupId, int]:
         return {gid: server.replica.applied for gid, server in self._groups.items()}
 
@@ -78,8 +105,8 @@ class Replicas:
         return None
 
     def _is_led(self, replica: Replica) -> bool:
-        """A leader without a majority gives up within an election time-out (CheckQuorum), and a
-        follower hears of its leader many times in that time."""
+        """A leader without a quorum steps down within an election timeout (CheckQuorum), and a
+        follower receives several heartbeats in that time."""
         core = replica.core
         heard = self._loop.time() - core.heard_at < core.config.election_seconds_max
         return core.leader != NOBODY and (replica.leads or heard)

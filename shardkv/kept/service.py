@@ -1,5 +1,6 @@
-"""Answers clients that write or read a key without asking for a majority."""
+"""Serves reads and writes with `consistency="one"`."""
 
+from functools import partial
 from typing import Final
 
 from labrpc.errors import Refused
@@ -7,9 +8,11 @@ from labrpc.transport import Transport
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
 from shardkv.kept.keeper import Keeper
 from shardkv.protocol.admin import Nothing, answering
+from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
 from shardkv.protocol.kept import (
     ABOUT,
     KEEP,
+    KEEP_2,
     About,
     Act,
     End,
@@ -22,7 +25,7 @@ from shardkv.protocol.kv import BadFrame
 from shardkv.server.service import INVALID
 
 ANSWER_SECONDS: Final = 0.2
-"""So much earlier than the caller's time ends the answer leaves."""
+"""The part of the caller's timeout that is reserved for sending the response."""
 
 
 class KeepService:
@@ -32,40 +35,59 @@ class KeepService:
         self._keeper = keeper
 
     def serve(self, transport: Transport) -> None:
-        transport.serve(KEEP, self.keep)
+        for method in (KEEP, KEEP_2):
+            transport.serve(method, partial(self.keep, method=method))
         transport.serve(ABOUT, answering(Nothing, self.about))
 
     async def about(self, _: Nothing) -> About:
-        """What this node keeps."""
+        """Describe this node's hinted writes."""
+        self._refuse_if_stopping()
         return self._keeper.about()
 
-    async def keep(self, body: bytes) -> bytes:
-        """Do what is asked for one key."""
+    async def keep(self, body: bytes, method: str = KEEP) -> bytes:
+        """Read or write one key."""
+        self._refuse_if_stopping()
         try:
-            question = decode_question(body)
+            question = decode_question(body, method)
         except BadFrame as error:
             raise Refused(INVALID, str(error)) from None
-        return encode_told((await self._answer(question))._replace(node=self._keeper.node))
+        told = await self._answer(question)
+        return encode_told(told._replace(node=self._keeper.node), method)
+
+    def _refuse_if_stopping(self) -> None:
+        """Clients of every version move to the next node on this code."""
+        if self._keeper.is_stopping:
+            raise Refused("UNAVAILABLE", f"{self._keeper.node} is shutting down")
 
     async def _answer(self, question: Question) -> Told:
-        seconds = max(question.wait_ms / 1000 - ANSWER_SECONDS, question.wait_ms / 2000)
+        act, key, value, wait_ms, own, stamp = question
+        seconds = max(wait_ms / 1000 - ANSWER_SECONDS, wait_ms / 2000)
         try:
-            told = await self.ask(question.act, question.key, question.value, seconds)
+            told = await self.ask(act, key, value, seconds, own, stamp)
         except InvalidArgument as error:
             raise Refused(INVALID, str(error)) from None
         except OutcomeUnknown as error:
             return Told(End.UNKNOWN, why=str(error))
         except ShardKVError as error:
+            self._refuse_if_stopping()  # nothing was done, so another node may still do it
             return Told(End.REFUSED, why=str(error))
         return told or Told(End.NOT_HERE)
 
-    async def ask(self, act: Act, key: bytes, value: bytes | None, seconds: float) -> Told | None:
-        """As `Keepers.ask`, of this very node: its own clerk asks so, for HTTP and typed gRPC."""
+    async def ask(
+        self,
+        act: Act,
+        key: bytes,
+        value: bytes | None,
+        seconds: float,
+        own: Base = NO_BASE,
+        stamp: Stamp = NO_STAMP,
+    ) -> Told | None:
+        """As `Keepers.ask`, on this node. HTTP and typed gRPC requests call this directly."""
         keeper = self._keeper
+        if act is Act.PEEK:
+            return keeper.peek(key)
         if not keeper.covers(key):
             return None
         if act is Act.GET:
-            row = await keeper.read(key, seconds)
-            return Told(End.DONE, row.version, row.value, keeper.node)
-        done = await keeper.write(key, value, seconds)
-        return Told(End.KEPT if done.kept_by else End.DONE, done.version, node=keeper.node)
+            return await keeper.read(key, seconds, stamp)
+        return await keeper.write(key, value, seconds, own, stamp)

@@ -1,132 +1,134 @@
-"""What a node keeps of one key, what it hands over next, and when that becomes a copy (pure).
+"""The hinted writes that a node holds for one key, and what they may supersede (pure).
 
-A node that has no way to a majority of the key's group *keeps* a write. Later it *hands it over*:
-an ordinary write on the condition that the key still has the version that the node had seen (its
-*base*). Why that is right:
+**The rule.** A hinted write may replace only:
 
-- **Nothing is overwritten that its writer had not seen.** The condition sees to it. If it fails,
-  somebody else wrote meanwhile, and the value becomes a *copy* beside the key. If it was a delete,
-  it is dropped: what others wrote stays.
-- **It is done once.** It has a number in a session of the group, and keeps it through every
-  repetition, also by a later process: the number is on the disk before the write leaves. Sent
-  again, it gets its first answer.
-- **An attempt may come first.** While the group answers, a write goes there without a condition. If
-  no answer comes it is kept under the same number. The group knows a number by its command. So if
-  the attempt was done after all, what follows under its number is refused as another command, and
-  that says so; and if what follows comes first, the attempt is refused.
-- **A number may be forgotten**, since a group drops sessions that nobody uses. Then nobody can say
-  whether the write was done. No version ever comes back, so where the key had one it can be tried
-  again: the condition fails if it was done. But an absent key looks the same before a write and
-  after a delete. There the write would bring back what was deleted, so it becomes a copy at once.
+1. the state of the key that its node knew when it accepted the write, called its *base*;
+2. earlier writes of the same client, through whichever node they went;
+3. an earlier hinted write on the same node, which is the value that node shows.
 
-Writes to one key follow each other, since whoever writes later has seen what the node kept. So only
-the last one has to arrive: one that was never sent is replaced, and behind one that may have been
-sent only the last one waits.
+Any other state is a conflict. The key then stays as it is, and the write becomes a *sibling*: a key
+of its own beside it. A delete becomes a sibling too, marked as a deletion. A delete is a change
+like any other, so a key that was created and deleted in the meantime is in conflict as well.
+
+**Why the rule holds.**
+
+- The group checks it in log order (`HintedWrite`, `statemachine/key_history.py`). A request that
+  arrives late, even days after its sender gave up, is checked like any other.
+- Every attempt that can be reported as hinted carries its base, the first one included. After a
+  mismatch the node tries a newer base only while the caller is still waiting, which makes that
+  attempt an ordinary concurrent write. The base never moves after the acknowledgement, except past
+  the node's own delivered write.
+- For case 2 the client stamps its writes and passes on the newest version it has written itself
+  (`shardkv/client/own_writes.py`). The stamp also lets the group discard a hinted write that its
+  own client has overwritten since.
+
+**Why a write is applied at most once.** It has a deduplication ID in a session of the group, and
+the ID is on disk before the node acknowledges or resends the write. If the session expires, the
+node retries under a new ID. Had the first attempt been applied, the base would no longer match, so
+the worst outcome is a redundant sibling.
+
+**Below feature level 5**, during an upgrade from 0.3.0, a group can compare only versions. It
+ignores stamps and cannot see that an absent key was created and deleted.
 """
 
 from dataclasses import dataclass, replace
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from shardkv.protocol.kept import place_of
-from shardkv.types import SessionId, Version
-
-ABSENT: Final = Version(0)
-"""The version of a key that is not there."""
+from shardkv.protocol.commands import NO_STAMP, Base, Stamp
+from shardkv.protocol.kept import place_of, sibling_id
+from shardkv.types import SessionId
 
 
 class Number(NamedTuple):
-    """Under which a group knows a write."""
+    """The deduplication ID under which a group knows a write."""
 
     session: SessionId
     seq: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Kept:
-    """What a node keeps of one key."""
+class Hint(NamedTuple):
+    """One hinted write."""
 
     value: bytes | None
-    """What is to be written; None: the key is to be deleted."""
-    base: Version = ABSENT
-    """The version that it replaces."""
-    copy: bytes = b""
-    """The id of the copy that it goes to; empty: it goes to the key itself."""
+    """None deletes the key."""
+    base: Base
+    stamp: Stamp = NO_STAMP
+    is_plain: bool = False
+    """Whether only the version is compared. Hints that 0.3.0 stored have no horizon."""
+
+    def after(self, earlier: "Hint") -> "Hint":
+        """Return this write as the successor of one on the same node, whose base it inherits."""
+        return self._replace(base=earlier.base.or_newer(self.base), is_plain=earlier.is_plain)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Kept:
+    """The queue of one key. Only its last write has to arrive, so it holds at most two."""
+
+    head: Hint
+    """The write to deliver next."""
+    sibling: bytes = b""
+    """The ID of the sibling that `head` goes to; empty while it goes to the key itself."""
     number: Number | None = None
-    """Under which it may have been sent; None: it never was."""
-    later: tuple[bytes | None, ...] = ()
-    """At most one: what was written here since it had a number. Its writer had seen `value`."""
+    """The ID under which `head` may have been sent; None if it never was."""
+    later: Hint | None = None
+    """The last write accepted since `head` was sent."""
     since_ms: int = 0
-    """When the node began to keep this key, by its wall clock: for people."""
+    """The node's wall clock when the queue was created; shown to operators only."""
 
     @property
-    def newest(self) -> bytes | None:
-        """What the key's value is to whoever asks this node."""
-        return self.later[0] if self.later else self.value
+    def newest(self) -> Hint:
+        """The write that reads through this node return."""
+        return self.later or self.head
 
     @property
     def size(self) -> int:
-        return len(self.value or b"") + sum(len(value or b"") for value in self.later)
+        return len(self.head.value or b"") + (len(self.later.value or b"") if self.later else 0)
 
 
-def attempted(value: bytes | None, seen: Version, number: Number, now_ms: int) -> Kept:
-    """The node keeps what it has tried to have done. It is held also if there seems to be nothing
-    to do: the attempt may be on its way, and must not be done without the condition."""
-    return Kept(value=value, base=seen, number=number, since_ms=now_ms)
-
-
-def taken(held: Kept | None, value: bytes | None, seen: Version, now_ms: int) -> Kept | None:
-    """The node takes one more write of the key. None: there is nothing to hand over.
-
-    Args:
-        seen: The key's version as the node knows it; it counts if nothing is held yet.
-    """
-    if held is None:
-        return _unless_idle(Kept(value=value, base=seen, since_ms=now_ms))
-    if held.number is not None:
-        return replace(held, later=(value,))
-    return _unless_idle(replace(held, value=value))
+def queued(held: Kept, hint: Hint) -> Kept:
+    """Add a write. It replaces any write in the queue that has not been sent."""
+    hint = hint.after(held.newest)
+    if held.number is None:
+        return Kept(head=hint, since_ms=held.since_ms)
+    return replace(held, later=hint)
 
 
 def numbered(held: Kept, number: Number) -> Kept:
-    """It is about to be sent under this number."""
+    """The head is about to be sent under this ID."""
     return replace(held, number=number)
 
 
-def done(held: Kept, version: Version) -> Kept | None:
-    """It was done, and its key has this version since (0: it was deleted)."""
-    if not held.later:
+def applied(held: Kept, result: Base) -> Kept | None:
+    """The head was applied to the key and left it in this state."""
+    if held.later is None:
         return None
-    return _unless_idle(replace(held, value=held.later[0], base=version, number=None, later=()))
+    head = held.later._replace(base=held.later.base.or_newer(result))
+    return Kept(head=head, since_ms=held.since_ms)
 
 
-def overtaken(held: Kept, new_id: bytes) -> Kept | None:
-    """Its key has another version than its base: somebody else wrote at the same time, or somebody
-    has merged its copy. Both values stay.
+def passed(held: Kept) -> Kept | None:
+    """The head is finished without having changed the key, so the next write keeps its base."""
+    return None if held.later is None else Kept(head=held.later, since_ms=held.since_ms)
+
+
+def conflicted(held: Kept, random: bytes) -> Kept:
+    """The key has changed since the head's base. Unless a later write replaces it, it is a sibling.
 
     Args:
-        new_id: For a copy that is to be made.
+        random: Random bytes for the sibling's ID.
     """
-    if held.newest is None:
-        return None
-    if held.copy and held.base == ABSENT and not held.later:
-        return None  # nobody else writes a copy of this id: it was done, and its number forgotten
-    return Kept(value=held.newest, copy=new_id, since_ms=held.since_ms)
+    sibling = sibling_id(random, is_deletion=held.head.value is None)
+    return passed(held) or Kept(head=held.head, sibling=sibling, since_ms=held.since_ms)
 
 
-def forgotten(held: Kept, new_id: bytes) -> Kept | None:
-    """Its group has forgotten the number, and whether the write was done; it never will be now."""
-    if held.base == ABSENT and not held.copy:
-        return overtaken(held, new_id)
-    return _unless_idle(replace(held, value=held.newest, number=None, later=()))
+def forgotten(held: Kept) -> Kept:
+    """The head's session expired, so its outcome is unknown. Retry the newest write."""
+    return passed(held) or replace(held, number=None)
 
 
-def _unless_idle(held: Kept) -> Kept | None:
-    """To delete what is not there is nothing to do."""
-    return None if held.value is None and held.base == ABSENT else held
-
-
-def target_of(key: bytes, held: Kept) -> bytes:
-    """The key that it is written to."""
+def sibling_key(key: bytes, sibling: bytes) -> bytes:
+    """Return the key under which a sibling with this ID is stored."""
     place = place_of(key)
-    assert place is not None, "no write to such a key is kept"
-    return place + held.copy.hex().encode() if held.copy else key
+    assert place is not None, "a key that cannot have siblings takes no hinted writes"
+    return place + sibling.hex().encode()

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from labrpc.address_book import book_of
 from labrpc.transport import Address, Transport
 from raft.core.membership import members
+from raft.disk.records import FLAG_LEVEL_5
 from raft.errors import ReplicaStopped
 from raft.host.background import begin_chore
 from raft.host.host import Host
@@ -40,6 +41,7 @@ from shardkv.migration.driver import MigrationDriver
 from shardkv.node.controller_redirect import ControllerRedirect
 from shardkv.node.file_cleaning import FileCleaning
 from shardkv.node.registration import Registrar
+from shardkv.protocol import hinted_codec
 from shardkv.protocol.admin import ShardStatus
 from shardkv.protocol.locks import LockSeen
 from shardkv.protocol.recovery import ShardStands, Stands
@@ -144,6 +146,7 @@ class Assembly:
         self.groups: dict[GroupId, _Group] = {}
         self._closed = False
         self._sign: asyncio.Task[None] | None = None  # writes it
+        self._signed_level = LEVEL_WITHOUT_SIGN
         self._errands: Errands | None = None
         self._cleaner: Clerk | None = None
         self.keeper: Keeper | None = None
@@ -255,7 +258,11 @@ class Assembly:
             prefixes,
             disk=disk,
             deliveries=Deliveries(
-                self.transport, self.client, rng=self._rng, routing=self._routing
+                self.transport,
+                self.client,
+                rng=self._rng,
+                routing=self._routing,
+                nodes=lambda: self.client.endpoints,
             ),
             clerk=Clerk(
                 self.transport,
@@ -291,9 +298,11 @@ class Assembly:
 
     def _put_up_sign(self, machine: StoreMachine) -> None:
         """Once a group here takes commands that older programs do not know, let those say so."""
-        if machine.level > LEVEL_WITHOUT_SIGN and self._sign is None and not self._closed:
+        if machine.level > self._signed_level and not self._closed:
+            self._signed_level = machine.level
+            flags = FLAG_LEVEL_5 if machine.level >= hinted_codec.FORMAT else 0
             without = "an older program will not say why it stops"
-            self._sign = begin_chore(self.host.put_up_sign(), without)
+            self._sign = begin_chore(self.host.put_up_sign(flags), without)
 
     async def _start_controller(self) -> None:
         rsm = ReplicatedStateMachine(ControllerMachine(self.nshards), late_seconds=LATE_SECONDS)

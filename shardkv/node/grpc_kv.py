@@ -401,7 +401,8 @@ class TypedService:
         return kv.CopiesReply(
             own=kv.ListedRow(key=request.key, version=found.row.version, value=found.row.value),
             copies=[
-                kv.ListedRow(key=r.key, version=r.version, value=r.value) for r in found.copies
+                kv.ListedRow(key=r.key, version=r.version, value=r.value, deletion=r.is_deletion)
+                for r in found.copies
             ],
             seen=found.seen,
         )

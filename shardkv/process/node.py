@@ -135,7 +135,7 @@ METHODS_TO_COME: Final = (
     ctrl.QUERY, ctrl.CHANGE, ctrl.WATCH, ctrl.NEWS, ctrl.ACCESS,
     backups.STILL, backups.OPEN, backups.NEXT, backups.CLOSE,
     admin.CREATE_GROUP, admin.CREATE_REPLICA, admin.CHANGE_MEMBERS, admin.TRANSFER, admin.STANDING,
-    BEAT, BEAT_2, HEALTH, SILENT, *VERIFYING, kept.KEEP, kept.ABOUT,
+    BEAT, BEAT_2, HEALTH, SILENT, *VERIFYING, kept.KEEP, kept.KEEP_2, kept.ABOUT,
 )  # fmt: skip
 """What a node answers as soon as its replicas run. Until then it says so: whoever hears that it
 does not know a method takes it for one of an older version."""
@@ -808,6 +808,8 @@ class Node:
         """Stop in order; what is already durable stays so whatever is cut off here."""
         self._state = "stopping"  # `/readyz` says so from here on, and so does gRPC's health
         await self._clients.server.set_serving(False)
+        if self._assembly is not None and self._assembly.keeper is not None:
+            self._assembly.keeper.is_stopping = True  # clients move on before the port closes
         for looking in (self._noticing, self._healer, self._inspector, self._namesakes):
             if looking is not None:
                 await looking.close()

@@ -3,10 +3,10 @@
 A command is a msgpack array `[format, kind, field, ...]`. The type and range of every field are
 checked when it is read: by the server that lets the command in, and again by each replica that
 applies it. Here is format 1. `transaction_codec.py` has format 2, and `part_codec.py` and
-`lifetime_codec.py` formats 3 and 4; a group takes a format only once all nodes know it. Bytes of a
-newer one raise `StopReplica`, and so does a newer kind: a replica that guessed what they mean, or
-passed them over, would differ from the others. Keys and rows in a command are bytes, and are kept
-exactly.
+`lifetime_codec.py` formats 3 and 4, and `hinted_codec.py` format 5; a group takes a format only
+once all nodes know it. Bytes of a newer one raise `StopReplica`, and so does a newer kind: a
+replica that guessed what they mean, or passed them over, would differ from the others. Keys and
+rows in a command are bytes, and are kept exactly.
 
 Answers are encoded too (`types.Answer`), because sessions and request names record them;
 `decode_answer` reads them back.
@@ -34,7 +34,7 @@ from shardkv.limits import (
     SLOTS,
     VALUE_BYTES_MAX,
 )
-from shardkv.protocol import lifetime_codec, part_codec, transaction_codec
+from shardkv.protocol import hinted_codec, lifetime_codec, part_codec, transaction_codec
 from shardkv.protocol.commands import (
     COPY_END,
     PASS_MS_MAX,
@@ -84,7 +84,7 @@ from shardkv.protocol.fields import (
 from shardkv.types import Answer, Code, SessionId, Version
 
 FORMAT: Final = 1
-NEWEST_FORMAT: Final = transaction_codec.FINE_FORMAT
+NEWEST_FORMAT: Final = hinted_codec.FORMAT
 """The newest format of commands that this version reads: a group's level at most."""
 _ROW_KEY_BYTES_MAX: Final = KEY_BYTES_MAX + 16  # a row's key under its shard: a kind, and a key
 _ROW_BYTES_MAX: Final = (
@@ -115,6 +115,7 @@ _PLAIN: Final[tuple[Plain, ...]] = (
     plain(OpenSessionFor, transaction_codec.FINE_FORMAT, 38, shard_id, name("user")),
     *part_codec.PLAIN,
     *lifetime_codec.PLAIN,
+    *hinted_codec.PLAIN,
 )  # fmt: skip
 _HEADS: Final = {each.kind: each.head for each in _PLAIN}
 _FIELDS: Final[dict[type, Callable[[Any], tuple[Any, ...]]]] = {
@@ -327,7 +328,9 @@ _DECODERS: Final[dict[int, Callable[[list[Any]], Command]]] = {
 _NEWEST_KIND: Final = max(_DECODERS)
 _NEWER_DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = {
     (part_codec.FORMAT, _CHUNK): _chunk,
-    (NEWEST_FORMAT, _CHUNK): _chunk,
+    (transaction_codec.FINE_FORMAT, _CHUNK): _chunk,
+    (hinted_codec.FORMAT, _CHUNK): _chunk,
+    (hinted_codec.FORMAT, transaction_codec.RAISE): transaction_codec.read_raise,
     **{head: read for _, head, read in _PLAIN if head[0] != FORMAT},
     **transaction_codec.DECODERS,
     **part_codec.DECODERS,

@@ -142,6 +142,91 @@ class Mutation(NamedTuple):
         return hash_.digest()
 
 
+class Base(NamedTuple):
+    """The state of a key that a hinted write may replace (`shardkv/kept/writes.py`)."""
+
+    version: Version
+    """The key's version; 0 if it was absent."""
+    horizon: int = 0
+    """For an absent key, the highest deleted version in its shard at that time; otherwise 0."""
+
+    @property
+    def position(self) -> int:
+        """A number that is lower than the version of every later change to the key."""
+        return self.version or self.horizon
+
+    def or_newer(self, other: "Base") -> "Base":
+        """Return the later of two states of one key. A deletion follows the version it deleted."""
+        is_later = (other.position, not other.version) > (self.position, not self.version)
+        return other if is_later else self
+
+
+class Stamp(NamedTuple):
+    """Orders one client's writes to one key, whichever nodes they pass through."""
+
+    writer: int
+    """A random ID; 0 if the client is unknown."""
+    counter: int
+
+    def follows(self, other: "Stamp") -> bool:
+        """Whether both are from the same known writer, and this one is later."""
+        return self.writer != 0 and self.writer == other.writer and self.counter > other.counter
+
+    def is_covered_by(self, other: "Stamp") -> bool:
+        """Whether `other` is this very write, or a later one of the same known writer."""
+        return self.writer != 0 and self.writer == other.writer and self.counter <= other.counter
+
+
+NO_BASE: Final = Base(Version(0), 0)
+"""The base of a write whose node knows nothing about the key."""
+NO_STAMP: Final = Stamp(0, 0)
+
+
+class HintedWrite(NamedTuple):
+    """A put or delete with `consistency="one"`, as a node sends it to the key's group.
+
+    It is applied if the key is still in state `base`, or if its last change was an earlier write of
+    the same writer. A `base` of None matches any state. A `value` of None deletes the key. The
+    other fields are those of a `Mutation`.
+
+    The answer is OK or VERSION_MISMATCH with the key's resulting `Base` as its two facts, or
+    SUPERSEDED if the writer's own later write has been applied already.
+    """
+
+    shard: ShardId
+    session: SessionId
+    seq: int
+    floor: int
+    key: bytes
+    value: bytes | None
+    base: Base | None
+    stamp: Stamp
+
+    @property
+    def op(self) -> Op:
+        return Op.DELETE if self.value is None else Op.PUT
+
+    @property
+    def digest(self) -> bytes:
+        """Identify the command to its session, as `Mutation.digest` does."""
+        version, horizon = (-1, -1) if self.base is None else self.base
+        fields = (self.op, version, horizon, self.stamp.writer, self.stamp.counter, len(self.key))
+        whole = blake2b(b"hinted %d %d %d %d %d %d " % fields, digest_size=8)
+        whole.update(self.key)
+        whole.update(self.value or b"")
+        return whole.digest()
+
+
+class TrackKeys(NamedTuple):
+    """Record the deletes and writers of the keys with these prefixes from now on.
+
+    See `statemachine/key_history.py`. Prefixes that the shard already tracks are ignored.
+    """
+
+    shard: ShardId
+    prefixes: tuple[bytes, ...]
+
+
 class BatchWrite(NamedTuple):
     """One operation of a batch; fields as a `Mutation`'s."""
 
@@ -530,11 +615,14 @@ ShardStep: TypeAlias = Chunk | Install | Freeze | Restart | Renew | Drop
 """A step of a hand-over."""
 Transaction: TypeAlias = Commit | Prepare | Finish | Settle | Forget
 """What a transaction is made of."""
-Asked: TypeAlias = Mutation | Batch | OpenSession | OpenSessionFor | Transaction | Prolong
+Asked: TypeAlias = (
+    Mutation | HintedWrite | Batch | OpenSession | OpenSessionFor | Transaction | Prolong
+)
 """What clients ask of a group."""
 Command: TypeAlias = (
-    Asked | Lifetimes | ExpireSessions | PassTime | Configure | Abandoned | Raise | ShardStep
-)
+    Asked | Lifetimes | ExpireSessions | PassTime | TrackKeys | Configure | Abandoned | Raise
+    | ShardStep
+)  # fmt: skip
 
 
 def frees_keys(command: Asked) -> bool:

@@ -1,14 +1,16 @@
-"""What clients ask any node about writes that need no majority (`shardkv/kept/`).
+"""Messages about hinted writes, which any node accepts from clients (`shardkv/kept/`).
 
 =============  ============================================================================
-method         question and answer
+method         request and response
 =============  ============================================================================
-`keep`         [format, act, key, value or nil, ms that it may take];
+`keep`         [format, act, key, value or nil, timeout in ms];
                [format, end, version, value or nil, node, why]
-`keep.about`   `Nothing`, answered by `About`, as an operator's questions are (`admin.py`)
+`keep.2`       as `keep`, followed by [version, horizon], [writer, counter];
+               as `keep`, followed by [version, horizon], last change or nil
+`keep.about`   `Nothing`; `About`, encoded as in `admin.py`
 =============  ============================================================================
 
-A node of an older version does not know the methods. Then nothing is kept there.
+Version 0.3.0 lacks `keep.2`, and earlier versions lack all three.
 """
 
 import re
@@ -17,11 +19,14 @@ from typing import Final, NamedTuple
 
 from shardkv.errors import BadCommand
 from shardkv.limits import KEY_BYTES_MAX, KIB, MIB, VALUE_BYTES_MAX
+from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
 from shardkv.protocol.fields import key_of, name, optional, raw, whole
+from shardkv.protocol.hinted_codec import read_base, read_stamp
 from shardkv.protocol.kv import FORMAT, message, pack
 from shardkv.types import Version
 
 KEEP: Final = "keep"
+KEEP_2: Final = "keep.2"
 ABOUT: Final = "keep.about"
 """The methods."""
 KEPT_KEYS_MAX: Final = 100_000
@@ -31,6 +36,8 @@ WAIT_MS_MAX: Final = 3_600_000
 COPY: Final = b"/copy/"
 """What stands in the key of a copy, between the key and the copy's id."""
 ID_BYTES: Final = 8
+_DELETION: Final = bytes.fromhex("de1e7ed0")
+"""The ID of a sibling that stands for a delete begins with these bytes."""
 KEPT_KEY_BYTES_MAX: Final = KEY_BYTES_MAX - len(b"{}") - len(COPY) - 2 * ID_BYTES
 """The key of a copy has to be a key."""
 _A_COPY: Final = re.compile(rb"(.+)%b[0-9a-f]{%d}" % (COPY, 2 * ID_BYTES), re.DOTALL)
@@ -43,6 +50,7 @@ class Act(IntEnum):
     PUT = 1
     DELETE = 2
     GET = 3
+    PEEK = 4  # read the node's own replica, ignoring its hinted writes
 
 
 class End(IntEnum):
@@ -53,6 +61,7 @@ class End(IntEnum):
     NOT_HERE = 3  # this node keeps nothing of this key: ask its group
     REFUSED = 4  # not done
     UNKNOWN = 5  # perhaps done
+    SUPERSEDED = 6  # `keep.2` only: the client has a later write than this one, or than this value
 
 
 class Question(NamedTuple):
@@ -62,6 +71,10 @@ class Question(NamedTuple):
     key: bytes
     value: bytes | None
     wait_ms: int
+    own: Base = NO_BASE
+    """The state in which the client's own last write left the key."""
+    stamp: Stamp = NO_STAMP
+    """The stamp of this write; for a read, that of the client's last write."""
 
 
 class Told(NamedTuple):
@@ -72,6 +85,10 @@ class Told(NamedTuple):
     value: bytes | None = None
     node: str = ""
     why: str = ""
+    base: Base = NO_BASE
+    """The state that was read or written; for a hinted write, the state that it is based on."""
+    changed_at: int | None = None
+    """For a read, the version of the key's last put or delete, if the node knows it."""
 
 
 class Taken(NamedTuple):
@@ -112,30 +129,60 @@ class About(NamedTuple):
         return (kept,) * bool(self.keys) + (lost,) * bool(self.damaged)
 
 
-def encode_question(question: Question) -> bytes:
-    return pack((FORMAT, *question))
+def encode_question(question: Question, method: str = KEEP) -> bytes:
+    return pack((FORMAT, *(question if method == KEEP_2 else question[:4])))
 
 
 def _fits(question: Question) -> None:
     if (question.value is None) is (question.act is Act.PUT):
-        raise BadCommand("a put has a value, and nothing else has")
+        raise BadCommand("a put must have a value, and no other request may have one")
 
 
-decode_question: Final = message(
-    Question, lambda act: Act(whole("act", 1, max(Act))(act)), key_of,
+_QUESTION: Final = (
+    lambda act: Act(whole("act", 1, max(Act))(act)), key_of,
     optional(raw("value", VALUE_BYTES_MAX)), whole("ms", 1, WAIT_MS_MAX),
-    bytes_max=KEY_BYTES_MAX + VALUE_BYTES_MAX + KIB, rule=_fits,
 )  # fmt: skip
+_QUESTION_BYTES_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX + KIB
+_READ_QUESTION: Final = {
+    method: message(Question, *_QUESTION, *more, bytes_max=_QUESTION_BYTES_MAX, rule=_fits)
+    for method, more in ((KEEP, ()), (KEEP_2, (read_base, read_stamp)))
+}
 
 
-def encode_told(told: Told) -> bytes:
-    return pack((FORMAT, *told._replace(why=told.why[:_WHY_CHARACTERS_MAX])))
+def decode_question(body: bytes, method: str = KEEP) -> Question:
+    """Raises BadFrame."""
+    return _READ_QUESTION[method](body)
 
 
-decode_told: Final = message(
-    Told, lambda end: End(whole("end", 1, max(End))(end)), lambda at: Version(whole("version")(at)),
+def encode_told(told: Told, method: str = KEEP) -> bytes:
+    told = told._replace(why=told.why[:_WHY_CHARACTERS_MAX])
+    return pack((FORMAT, *(told if method == KEEP_2 else told[:5])))
+
+
+_TOLD: Final = (
+    lambda end: End(whole("end", 1, max(End))(end)), lambda at: Version(whole("version")(at)),
     optional(raw("value", VALUE_BYTES_MAX)), name("node"), name("why"),
 )  # fmt: skip
+_READ_TOLD: Final = {
+    KEEP: message(Told, *_TOLD),
+    KEEP_2: message(Told, *_TOLD, read_base, optional(whole("last change"))),
+}
+
+
+def decode_told(body: bytes, method: str = KEEP) -> Told:
+    """Raises BadFrame."""
+    return _READ_TOLD[method](body)
+
+
+def sibling_id(random: bytes, *, is_deletion: bool) -> bytes:
+    """Make a sibling's ID from `ID_BYTES` random bytes."""
+    return _DELETION + random[len(_DELETION) :] if is_deletion else random
+
+
+def is_deletion(sibling: bytes, value: bytes | None) -> bool:
+    """Whether this key and value are a sibling that stands for a conflicting delete."""
+    has_mark = sibling[-2 * ID_BYTES :].startswith(_DELETION.hex().encode())
+    return not value and has_mark and original_of(sibling) is not None
 
 
 def is_covered(key: bytes, prefixes: tuple[bytes, ...]) -> bool:

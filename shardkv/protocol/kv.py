@@ -21,7 +21,8 @@ result     [code, fact, ...] | [200, version, value or nil] | [101 to 105]
 =========  ===================================================================
 
 The type and range of every field are checked when it is read. What does not fit raises `BadFrame`,
-which names the rule, and nothing of the frame is done.
+which names the rule. If only some operations are invalid, the node answers those with `BAD_COMMAND`
+and runs the others (`server/invalid_operations.py`). Otherwise nothing of the frame is done.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -50,6 +51,7 @@ from shardkv.protocol.commands import (
     Asked,
     Batch,
     Commit,
+    HintedWrite,
     Mutation,
     OpenSession,
     Prepare,
@@ -370,7 +372,7 @@ def _wire_result(result: Result) -> tuple[object, ...]:
 
 
 _TIMED: Final = (KV_3, KV_4)
-_ASKED: Final = (Mutation, Batch, OpenSession)
+_ASKED: Final = (Mutation, Batch, OpenSession, HintedWrite)
 _OF_TRANSACTIONS: Final = (*get_args(commands.Transaction), Prolong)
 _STATUSES: Final = tuple(Status)
 _OK: Final = Code.OK

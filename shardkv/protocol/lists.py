@@ -48,6 +48,7 @@ from shardkv.protocol.fields import (
     shard_id,
     whole,
 )
+from shardkv.protocol.kept import is_deletion
 from shardkv.protocol.kv import FORMAT, BadFrame, Status, message, pack, status_of
 from shardkv.protocol.marks import NOTHING, Mark
 from shardkv.protocol.reads import AGE_MS_MAX, Refusal, refusal_of, wire_refusal
@@ -65,6 +66,11 @@ class Listed(NamedTuple):
     key: bytes
     version: Version
     value: bytes | None = None
+
+    @property
+    def is_deletion(self) -> bool:
+        """Whether this is a sibling that stands for a hinted delete which met a conflict."""
+        return is_deletion(self.key, self.value)
 
 
 class From(NamedTuple):

@@ -91,7 +91,7 @@ def write_rows(writes: Sequence[BatchWrite | Addition]) -> list[tuple[Any, ...]]
     return [(_ADD, *write) if isinstance(write, Addition) else write for write in writes]
 
 
-def _raise(fields: list[Any]) -> Raise:
+def read_raise(fields: list[Any]) -> Raise:
     take(fields, "Raise", 0)
     return Raise(fields[0])
 
@@ -288,10 +288,10 @@ FIELDS: Final[dict[type, Callable[[Any], tuple[Any, ...]]]] = {
     Commit: commit_fields,
 }
 DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = {
-    (FORMAT, RAISE): _raise,
+    (FORMAT, RAISE): read_raise,
     (FORMAT, COMMIT): _commit,
-    (LATER_FORMAT, RAISE): _raise,
+    (LATER_FORMAT, RAISE): read_raise,
     (LATER_FORMAT, COMMIT): _commit,
-    (FINE_FORMAT, RAISE): _raise,
+    (FINE_FORMAT, RAISE): read_raise,
     (FINE_FORMAT, COMMIT): _commit,
 }

@@ -19,18 +19,20 @@ from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import (
     Batch,
     ExpireSessions,
+    HintedWrite,
     Lifetimes,
     Mutation,
     OpenSession,
     OpenSessionFor,
     PassTime,
+    TrackKeys,
     Transaction,
 )
 
 PAGE_BYTES: Final = 256 * 1024
 
 _OF_CLIENTS: Final = (
-    Mutation, Batch, OpenSession, OpenSessionFor, ExpireSessions, PassTime,
+    Mutation, Batch, OpenSession, OpenSessionFor, ExpireSessions, PassTime, HintedWrite, TrackKeys,
     *get_args(Transaction), *get_args(Lifetimes),
 )  # fmt: skip
 

@@ -31,7 +31,7 @@ from raft.host.replica import Replica
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.limits import HOLD_SECONDS, KIB, LATE_SECONDS, MIB, VALUE_BYTES_MAX
-from shardkv.protocol import migration, part_codec
+from shardkv.protocol import hinted_codec, migration, part_codec
 from shardkv.protocol.command_codec import NEWEST_FORMAT, encode
 from shardkv.protocol.commands import (
     Addition,
@@ -42,6 +42,7 @@ from shardkv.protocol.commands import (
     Command,
     Commit,
     Finish,
+    HintedWrite,
     Mutation,
     Op,
     OpenSession,
@@ -153,6 +154,8 @@ class Door:
                     if checks and not self._are_all_in(shard, checks):
                         return False
                 return True
+            case HintedWrite():
+                return self._routing(command.key) == command.shard
             case Prolong():
                 return all(self._routing(key) == command.shard for key, _ in command.keys)
             case _:
@@ -166,6 +169,8 @@ def _format_of(command: Asked) -> int:
     """In which format a command is written: the level that a group needs to log it."""
     if isinstance(command, Commit | Prepare | Prolong):
         return oldest_format(command)
+    if isinstance(command, HintedWrite):
+        return hinted_codec.FORMAT
     if isinstance(command, OpenSessionFor):
         return 1  # a cluster gets users only once every node reads format 4, and admits no other
     return 1 if isinstance(command, Mutation | Batch | OpenSession) else part_codec.FORMAT
@@ -180,7 +185,7 @@ def makes_room(command: Asked) -> bool:
         return all(_deletes(part.writes) for part in command.parts)
     if isinstance(command, Batch | Prepare):
         return _deletes(command.writes)
-    return not (isinstance(command, Mutation) and command.op is not Op.DELETE)
+    return not (isinstance(command, Mutation | HintedWrite) and command.op is not Op.DELETE)
 
 
 def _deletes(writes: Sequence[BatchWrite | Addition]) -> bool:

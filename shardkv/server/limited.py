@@ -46,7 +46,7 @@ from shardkv.protocol.commands import (
     Prepare,
 )
 from shardkv.protocol.files import is_chunk_key
-from shardkv.protocol.kept import KEEP, Act, decode_question
+from shardkv.protocol.kept import KEEP, KEEP_2, Act, decode_question
 from shardkv.protocol.kv import (
     KV,
     BadFrame,
@@ -91,6 +91,7 @@ FRAMES: Final = frozenset({KV, *LEVELS})
 """The methods that carry frames of operations."""
 SESSIONS_ASKED_MAX: Final = 256
 """Sessions of one frame whose owners are looked for; the operations of others come again."""
+_READS: Final = (Act.GET, Act.PEEK)
 _EXPIRED: Final = Answer(Code.SESSION_EXPIRED)
 _GONE: Final = Answer(Code.GONE)
 """To a `Prepare` whose session in the home is another's. (`_EXPIRED` would mean the one here.)"""
@@ -315,7 +316,7 @@ def what_is_left(asker: Asker, method: str, body: bytes, answer: bytes) -> bytes
         said = _unreadable(asker, decode_read(body))
         left = [said.get(at, result) for at, result in enumerate(read.results)]
         return encode_read_reply(read._replace(results=tuple(left)))
-    if method != KEEP or decode_question(body).act is Act.GET:
+    if method not in (KEEP, KEEP_2) or decode_question(body, method).act in _READS:
         _expect_question(asker.reach, method, body)
     return answer
 
@@ -329,9 +330,9 @@ def _expect_question(reach: Reach, method: str, body: bytes) -> None:
         expect(reach, needs.READ if question.whole else needs.LIST, question.prefix)
     elif method == QUEUE:
         expect(reach, needs.LIST, _decoded(decode_queue, body).prefix)
-    elif method == KEEP:
-        asked = _decoded(decode_question, body)
-        expect(reach, needs.READ if asked.act is Act.GET else needs.KEEP, asked.key)
+    elif method in (KEEP, KEEP_2):
+        asked = _decoded(partial(decode_question, method=method), body)
+        expect(reach, needs.READ if asked.act in _READS else needs.KEEP, asked.key)
     else:  # nobody has said where its keys are
         raise refusal(reach.name, "write every key")
 

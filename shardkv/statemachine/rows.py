@@ -18,6 +18,9 @@ key (below group and install)             value
                                           this one has decided are in `o` ... (`parts.py`)
 `s` u16 shard, u64 generation, `l` ...    when keys end; the order in which they do is in `x` ...,
                                           the shard's clock in `e` (`lifetimes.py`)
+`s` u16 shard, u64 generation, `g`        the prefixes whose keys are tracked for hinted writes;
+                                          their tombstones are in `h` ..., their last writers in
+                                          `w` ... (`key_history.py`)
 `m` u16 shard, u64 copy id, u64 counter   a *change row*: the key, below the prefix of the copy, of
                                           a row put or deleted since the copy began
 ========================================  =========================================================

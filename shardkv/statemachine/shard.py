@@ -33,10 +33,12 @@ from typing import Final
 from raft.host.sessions import SessionTable
 from raft.ports import Reader, Rows
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.protocol.commands import NO_STAMP, Stamp
 from shardkv.statemachine.batches import BatchAnswers
 from shardkv.statemachine.change_log import ChangeLog, count_changes
 from shardkv.statemachine.epochs import config_of
 from shardkv.statemachine.idempotency import Forgotten
+from shardkv.statemachine.key_history import KeyHistory
 from shardkv.statemachine.lifetimes import Lifetimes
 from shardkv.statemachine.parts import Unfinished
 from shardkv.statemachine.phases import SERVES, Phase
@@ -73,6 +75,7 @@ class HeldShard:
         "forgotten",
         "highest",
         "highest_deleted",
+        "history",
         "id",
         "is_named",
         "lifetimes",
@@ -107,6 +110,7 @@ class HeldShard:
         self.batches = BatchAnswers(self.prefix)
         self.forgotten = Forgotten()  # of the names of requests
         self.lifetimes = Lifetimes(self.prefix, self.data_prefix)  # of keys that end
+        self.history = KeyHistory(self.prefix)  # for hinted writes
         self.unfinished = Unfinished(self.prefix)  # of transactions over several groups
 
     def begin_copy(self) -> None:
@@ -153,6 +157,22 @@ class HeldShard:
             self.highest_deleted = version
             self.store_versions(rows)
 
+    def record_delete(self, key: bytes, rows: Rows, stamp: Stamp = NO_STAMP) -> None:
+        """Leave a tombstone if the key is tracked, even if the key was already absent.
+
+        The delete takes a new version, so it is above the horizon of every earlier hinted write.
+        """
+        if self.history.tracks(key):
+            self.highest = self.highest_deleted = self.highest + 1
+            self.store_versions(rows)
+            self.history.bury(rows, key, self.highest, stamp)
+
+    def last_delete(self, rows: Reader, key: bytes) -> int:
+        """Return an upper bound on the version of an absent key's last delete."""
+        if self.history.tracks(key):
+            return self.history.last_delete(rows, key)
+        return self.highest_deleted
+
     def store_versions(self, rows: Rows) -> None:
         row = encode_versions(self.highest, self.highest_deleted, self.epoch_begins)
         rows.put(self.versions_key, row)
@@ -191,6 +211,7 @@ class HeldShard:
         if serves and not self.lifetimes.are_loaded:
             self.lifetimes.load(rows)
             self.unfinished.load(rows)
+            self.history.load(rows)
         elif not serves:
             self.lifetimes.are_loaded = False
         if record.phase not in GIVEN_OUT:

@@ -30,10 +30,11 @@ from shardctrler.machine import SESSIONS_SKIPPED
 from shardctrler.types import ShardId
 from shardkv.errors import InvalidArgument
 from shardkv.limits import INTEGER_MAX, SESSION_WINDOW, SESSIONS_MAX, VALUE_BYTES_MAX
-from shardkv.protocol import part_codec
+from shardkv.protocol import hinted_codec, part_codec
 from shardkv.protocol.command_codec import decode, decode_answer
 from shardkv.protocol.commands import (
     KEEP_MS,
+    NO_STAMP,
     Abandoned,
     Addition,
     At,
@@ -49,6 +50,7 @@ from shardkv.protocol.commands import (
     Finish,
     Forget,
     Freeze,
+    HintedWrite,
     IdempotencyKey,
     Install,
     Mutation,
@@ -64,6 +66,8 @@ from shardkv.protocol.commands import (
     Renew,
     Restart,
     Settle,
+    Stamp,
+    TrackKeys,
     TransactionId,
 )
 from shardkv.protocol.files import HEAD
@@ -157,9 +161,17 @@ class StoreMachine(OwnedShards):
         row = rows.get(row_key)
         return ABSENT if row is None else decode_row(row_key, row)
 
-    def highest_deleted(self, shard: ShardId) -> int:
-        """The highest version that a deleted key of the shard had."""
-        return self._shards[shard].highest_deleted
+    def absence(self, rows: Reader, shard: ShardId, key: bytes) -> tuple[int, int]:
+        """Return the shard's horizon and the version of an absent key's last delete."""
+        held = self._shards[shard]
+        return held.highest_deleted, held.last_delete(rows, key)
+
+    def untracked(self, prefixes: Sequence[bytes]) -> Iterator[tuple[ShardId, list[bytes]]]:
+        """Yield each shard served here that does not track all of these prefixes, and which."""
+        for held in self._shards:
+            missing = [prefix for prefix in prefixes if not held.history.tracks(prefix)]
+            if missing and held.serves:
+                yield held.id, missing
 
     def spans(
         self, shards: Sequence[ShardId], afters: Sequence[bytes | None], prefix: bytes
@@ -260,6 +272,10 @@ class StoreMachine(OwnedShards):
         match decoded:
             case Batch():
                 return self._mutate_all(held, decoded, rows)
+            case HintedWrite():
+                return self._hinted_write(held, decoded, rows)
+            case TrackKeys():
+                return self._track_keys(held, decoded, rows)
             case Commit():
                 return self._commit(held, decoded, rows)
             case Prepare():
@@ -326,6 +342,8 @@ class StoreMachine(OwnedShards):
             )
             if answer.code is _NAMES_FULL:
                 return answer  # as of a full table: the session knows nothing of it
+            if op is _DELETE and once is None and answer.code is _OK and held.history.tracks(key):
+                answer = Answer(_OK, (0, held.highest_deleted))  # the base of a later hinted write
             held.sessions.record(rows, session, seq, floor, known_by, answer)
             return answer
         if type(outcome) is Recorded:
@@ -345,6 +363,54 @@ class StoreMachine(OwnedShards):
             rows,
             lambda: self._write(held, op, key, value, if_version, rows),
         )
+
+    def _hinted_write(self, held: HeldShard, command: HintedWrite, rows: Rows) -> Answer:
+        """Apply a hinted write at most once, as `_mutate` applies an ordinary one."""
+        if self.level < hinted_codec.FORMAT:
+            return Answer(Code.TOO_EARLY, (self.level,))
+        if not held.serves:
+            return self._elsewhere(held)
+        rows = self._noting(held, rows)
+        session, seq, floor, digest = command.session, command.seq, command.floor, command.digest
+        outcome = held.sessions.check(rows, session, seq, floor, digest)
+        if isinstance(outcome, Recorded):
+            held.sessions.acknowledge(rows, session, floor)
+            return decode_answer(outcome.answer)
+        if outcome is not Verdict.FRESH:
+            return self._verdict(outcome)
+        if held.unfinished.locks(command.key):
+            return LOCKED
+        answer = self._supersede(held, command, rows)
+        held.sessions.record(rows, session, seq, floor, digest, answer)
+        return answer
+
+    def _supersede(self, held: HeldShard, command: HintedWrite, rows: Rows) -> Answer:
+        """Write the key if the rule in `shardkv/kept/writes.py` allows it."""
+        key, base, stamp = command.key, command.base, command.stamp
+        row_key = held.data_prefix + key
+        row = rows.get(row_key)
+        version = 0 if row is None else row_version(row_key, row)
+        last, is_current = held.history.last_writer(rows, key, version)
+        if stamp.is_covered_by(last):
+            return Answer(Code.SUPERSEDED)
+        is_unchanged = base is None or (
+            base.version == version
+            and (version != 0 or held.last_delete(rows, key) <= base.horizon)
+        )
+        if not is_unchanged and not (is_current and stamp.follows(last)):
+            return Answer(Code.VERSION_MISMATCH, _base_of(held, version))
+        answer = self._write(held, command.op, key, command.value or b"", None, rows, stamp)
+        if command.value is not None:
+            held.history.sign(rows, key, answer.facts[0], stamp)
+        return Answer(_OK, _base_of(held, answer.facts[0]))
+
+    def _track_keys(self, held: HeldShard, command: TrackKeys, rows: Rows) -> Answer:
+        if self.level < hinted_codec.FORMAT:
+            return Answer(Code.TOO_EARLY, (self.level,))
+        if not held.serves:
+            return self._elsewhere(held)
+        held.history.track(self._noting(held, rows), command.prefixes, held.highest_deleted)
+        return DONE
 
     def _mutate_all(self, held: HeldShard, batch: Batch, rows: Rows) -> Answer:
         """As `_mutate`, all writes of a batch or none (`batches.py`)."""
@@ -435,12 +501,13 @@ class StoreMachine(OwnedShards):
         value: bytes,
         if_version: Version | None,
         rows: Rows,
+        stamp: Stamp = NO_STAMP,
     ) -> Answer:
         """Do it, or refuse it for good. Either answer is recorded.
 
         No version that some client read once is ever another value's: see `shard.py`.
         """
-        key = held.data_prefix + key
+        name, key = key, held.data_prefix + key
         if op is _PUT and if_version is None:  # whatever is there: it is not even looked up
             version = held.highest + 1
             held.give(version, rows)
@@ -454,6 +521,7 @@ class StoreMachine(OwnedShards):
             if row is not None:
                 held.delete(version, rows)
                 rows.delete(key)
+            held.record_delete(name, rows, stamp)
             return Answer(_OK, (0,))
         if op is _APPEND and row is not None:
             if row.startswith(HEAD, ROW_OVERHEAD_BYTES) and self.level >= FILES_LEVEL:
@@ -912,6 +980,7 @@ class StoreMachine(OwnedShards):
         def delete(key: bytes, version: int) -> None:
             held.delete(version, noting)
             noting.delete(held.data_prefix + key)
+            held.record_delete(key, noting)
 
         ended = held.lifetimes.expire(
             noting, command.most, command.keys, held.unfinished.locks, delete
@@ -963,6 +1032,11 @@ class StoreMachine(OwnedShards):
         return False
 
 
+def _base_of(held: HeldShard, version: int) -> tuple[int, int]:
+    """Return the fields of the `Base` of a key that has this version now."""
+    return version, 0 if version else held.highest_deleted
+
+
 def hand_on(unseen: Overlay, rows: Rows) -> None:
     """Do what was tried on rows of its own."""
     for key, row in unseen.writes():
@@ -1003,6 +1077,7 @@ def _do(held: HeldShard, write: KeptWrite, rows: Rows, *, late: bool) -> None:
     if write.op is Op.DELETE:
         if row is not None:
             rows.delete(key)
+        held.record_delete(write.key, rows)
         return
     lives = held.lifetimes
     known = lives.version(rows, write.key) if write.ttl == KEEPS else 0

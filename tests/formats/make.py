@@ -7,7 +7,8 @@ purpose is made by removing the files first.)
 
 `store-1` was written by commit 88dc3d6 and `store-2` by 5dfdf60, which had transactions.
 `store-3-large` was written by 5e3ae49, which kept large values in tables; in `store-4` they have
-files of their own. The groups of `store-5` have taken commands of format 4.
+files of their own. The groups of `store-5` have taken commands of format 4, and those of
+`store-6` are at feature level 5.
 """
 
 import asyncio
@@ -28,7 +29,7 @@ from tests.formats.samples import samples
 
 HERE = Path(__file__).parent
 SHARDS = 4
-NUMBER = 5
+NUMBER = 6
 """Of the directory that the present version writes."""
 YEARS = 9 * 365 * 86_400.0
 

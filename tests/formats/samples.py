@@ -9,6 +9,8 @@ from dataclasses import replace
 from random import Random
 from typing import Any, get_args
 
+import msgpack
+
 from raft.core.messages import (
     AnyMessage,
     AppendEntries,
@@ -57,8 +59,8 @@ from shardctrler.types import (
     ShardId,
     View,
 )
-from shardkv.kept import keeper
-from shardkv.kept.writes import Kept, Number, target_of
+from shardkv.kept import rows as hinted_rows
+from shardkv.kept.writes import Hint, Kept, Number, sibling_key
 from shardkv.protocol import admin, kept, kv, views
 from shardkv.protocol import commands as store
 from shardkv.protocol.command_codec import decode, encode
@@ -67,8 +69,10 @@ from shardkv.redis import messages as published
 from shardkv.redis import pieces
 from shardkv.redis.values import MARK, loaded, packed
 from shardkv.statemachine import parts, rows
+from shardkv.statemachine.key_history import KeyHistory
 from shardkv.statemachine.phases import Phase
 from shardkv.types import CopyId, Row, SessionId, Version
+from tests.support.memory_rows import MemoryRows
 
 Sample = tuple[bytes, Callable[[bytes], Any], Any]
 """What a value is written as, what reads it, and the value."""
@@ -116,13 +120,41 @@ EFFECTS: dict[str, tuple[list[Any], list[Any]]] = {
 }  # fmt: skip
 """Each kind with all its verbs, and the fewest that make the same."""
 
+BASE, STAMP = store.Base(Version(7)), store.Stamp(0xABCDEF, 2)
 KEPT_WRITES = {
-    "a put": Kept(value=b"tea", base=Version(7), since_ms=1_800_000_000_000),
+    "a put": Kept(head=Hint(b"tea", BASE, STAMP), since_ms=1_800_000_000_000),
     "a delete that was sent, and a put behind it": Kept(
-        value=None, base=Version(7), number=Number(SessionId(3), 5), later=(b"milk",)
+        head=Hint(None, BASE, is_plain=True),
+        number=Number(SessionId(3), 5),
+        later=Hint(b"milk", store.Base(Version(0), 9), STAMP),
     ),
-    "a copy": Kept(value=b"tea", copy=bytes(range(8))),
+    "a sibling": Kept(head=Hint(b"tea", BASE), sibling=bytes(range(8))),
 }
+NO_LONGER_WRITTEN: dict[str, tuple[Callable[[bytes], Any], Any]] = {
+    "disk: kept write, a put": (
+        hinted_rows.decoded,
+        Kept(head=Hint(b"tea", BASE, is_plain=True), since_ms=1_800_000_000_000),
+    ),
+    "disk: kept write, a delete that was sent, and a put behind it": (
+        hinted_rows.decoded,
+        Kept(
+            head=Hint(None, BASE, is_plain=True),
+            number=Number(SessionId(3), 5),
+            later=Hint(b"milk", BASE, is_plain=True),
+        ),
+    ),
+    "disk: kept write, a copy": (
+        hinted_rows.decoded,
+        Kept(head=Hint(b"tea", store.NO_BASE), sibling=bytes(range(8))),
+    ),
+}
+"""Formats that are only read: how, and what they are converted to."""
+HINTED: tuple[store.Command, ...] = (
+    store.HintedWrite(ShardId(3), SessionId(8), 5, 4, b"cart/7", b"tea", BASE, STAMP),
+    store.HintedWrite(ShardId(3), SessionId(8), 6, 4, b"cart/7", None, None, store.NO_STAMP),
+    store.TrackKeys(ShardId(3), (b"cart/", b"")),
+    store.Raise(5),
+)
 TO_KEEP = kept.Question(kept.Act.PUT, b"cart/7", b"tea", 6000)
 TOLD = kept.Told(kept.End.KEPT, node="n1")
 ABOUT = kept.About("n1", ("cart/",), keys=3, size=640, age_ms=12_000, damaged=1)
@@ -388,7 +420,7 @@ def samples() -> dict[str, Sample]:
         lambda raw: decode_entry(ENTRY._replace(data=raw)),
         [b"a", b"b"],
     )
-    for number, command in enumerate((*STORE, *FINE, OWNED), 1):
+    for number, command in enumerate((*STORE, *FINE, OWNED, *HINTED), 1):
         name = f"log: store's command {number} {type(command).__name__}"
         found[name] = (encode(command), decode, command)
     for number, order in enumerate(CONTROLLER, 1):
@@ -414,6 +446,28 @@ def _node_states() -> dict[str, Sample]:
         raw = controller.encode_command(controller.Request(1, 2, 1, change))
         found[f"log: node state {state.name}"] = (raw, read, (state, True))
     return found
+
+
+def _key_history() -> bytes:
+    """Return all rows of a small history, packed as a map."""
+    history, written = KeyHistory(b"s"), MemoryRows()
+    history.track(written, [b"cart/"], 3)
+    history.sign(written, b"cart/7", 7, STAMP)
+    history.bury(written, b"cart/8", 9, STAMP)
+    return msgpack.packb(dict(written.range(b"", b"t")))
+
+
+def _read_key_history(raw: bytes) -> tuple[Any, ...]:
+    history, stored = KeyHistory(b"s"), MemoryRows()
+    for key, row in msgpack.unpackb(raw).items():
+        stored.put(key, row)
+    history.load(stored)
+    return (
+        *map(history.tracks, (b"cart/7", b"stock/7")),
+        *(history.last_delete(stored, key) for key in (b"cart/9", b"cart/8")),
+        history.last_writer(stored, b"cart/7", 7),
+        history.last_writer(stored, b"cart/8", 0),
+    )
 
 
 def _on_disk() -> dict[str, Sample]:
@@ -517,16 +571,38 @@ def _on_disk() -> dict[str, Sample]:
         ),
         "value of a published message": (published.stored(b"hi"), published.text_of, b"hi"),
         **{
-            f"disk: kept write, {what}": (keeper.encoded(held), keeper.decoded, held)
+            f"disk: hinted write, {what}": (hinted_rows.encoded(held), hinted_rows.decoded, held)
             for what, held in KEPT_WRITES.items()
         },
         "disk: key of a copy": (
-            target_of(b"cart/7", KEPT_WRITES["a copy"]), kept.original_of, b"cart/7"
+            sibling_key(b"cart/7", bytes(range(8))), kept.original_of, b"cart/7"
         ),
         "disk: key of a copy of a key with a tag": (
-            target_of(b"{7}cart", KEPT_WRITES["a copy"]), kept.original_of, b"{7}cart"
+            sibling_key(b"{7}cart", bytes(range(8))), kept.original_of, b"{7}cart"
         ),
         "wire: keep": (kept.encode_question(TO_KEEP), kept.decode_question, TO_KEEP),
+        "disk: key of a sibling that stands for a delete": (
+            sibling_key(b"cart/7", kept.sibling_id(bytes(range(8)), is_deletion=True)),
+            lambda raw: kept.is_deletion(raw, b""), True,
+        ),
+        "wire: keep.2": (
+            kept.encode_question(TO_KEEP._replace(own=BASE, stamp=STAMP), kept.KEEP_2),
+            lambda raw: kept.decode_question(raw, kept.KEEP_2),
+            TO_KEEP._replace(own=BASE, stamp=STAMP),
+        ),
+        "wire: answer to keep.2": (
+            kept.encode_told(TOLD._replace(base=BASE, changed_at=7), kept.KEEP_2),
+            lambda raw: kept.decode_told(raw, kept.KEEP_2),
+            TOLD._replace(base=BASE, changed_at=7),
+        ),
+        "disk: tracked prefixes, a last writer and a tombstone": (
+            _key_history(), _read_key_history, (True, False, 3, 9, (STAMP, True), (STAMP, True))
+        ),
+        "disk: identity, and the flag of level 5": (
+            records.encode_identity(identity, records.SIGN | records.FLAG_LEVEL_5),
+            lambda raw: (records.decode_identity(raw), records.sign_of(raw)),
+            (identity, records.SIGN),
+        ),
         "wire: answer to keep": (kept.encode_told(TOLD), kept.decode_told, TOLD),
         "wire: what a node keeps": (
             admin.encode(ABOUT), lambda raw: admin.decode(kept.About, raw), ABOUT

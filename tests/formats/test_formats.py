@@ -19,7 +19,15 @@ from raft.core.messages import AnyMessage
 from shardctrler import commands as controller
 from shardkv.node.embedded import open_store
 from shardkv.protocol import commands as store
-from tests.formats.samples import CONTROLLER, MESSAGES, OWNED, STORE, samples
+from tests.formats.samples import (
+    CONTROLLER,
+    HINTED,
+    MESSAGES,
+    NO_LONGER_WRITTEN,
+    OWNED,
+    STORE,
+    samples,
+)
 from tests.support.versions import extract
 
 HERE = Path(__file__).parent
@@ -41,7 +49,7 @@ def test_what_is_written_now_is_what_was_written_then(name: str) -> None:
 
 @pytest.mark.parametrize("name", list(KEPT))
 def test_what_was_written_then_is_read(name: str) -> None:
-    _, read, value = SAMPLES[name]
+    read, value = NO_LONGER_WRITTEN.get(name) or SAMPLES[name][1:]
 
     assert read(KEPT[name]) == value
 
@@ -49,7 +57,7 @@ def test_what_was_written_then_is_read(name: str) -> None:
 @pytest.mark.parametrize(
     ("union", "sampled"),
     [
-        (store.Command, [type(command) for command in (*STORE, OWNED)]),
+        (store.Command, [type(command) for command in (*STORE, OWNED, *HINTED)]),
         (controller.Command, [type(command) for command in CONTROLLER]),
         (
             controller.Change,

@@ -101,7 +101,11 @@ def test_both_halves_are_written_to_and_every_value_is_accounted_for(
             for name, side in (("both", "two"), ("stays", "two"), ("two", "two"), ("one", "one"))
         } | {f"cart/{n}/{name}": b"old" for n in range(rounds, most) for name in names}
         copies = [(original_of(row.key), row.value) async for row in two.list("{", values=True)]
-        assert sorted(copies) == sorted((b"cart/%d/both" % n, b"one %d" % n) for n in range(rounds))
+        assert sorted(copies) == sorted(
+            (b"cart/%d/%b" % (n, name), value)
+            for n in range(rounds)
+            for name, value in ((b"both", b"one %d" % n), (b"stays", b""))
+        )
 
     async def whole(cluster: Cluster) -> None:
         async with AsyncExitStack() as stack:

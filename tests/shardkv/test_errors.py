@@ -101,6 +101,7 @@ def test_codes_keep_their_numbers() -> None:
         "NOT_A_NUMBER": 5,
         "TAKEN": 6,
         "SETTLED": 7,
+        "SUPERSEDED": 8,
         "SESSION_EXPIRED": 10,
         "SEQUENCE_STALE": 11,
         "SEQUENCE_OVER_WINDOW": 12,

@@ -34,7 +34,7 @@ NOT_OFFERED = {
     *("near_row_of", "put_newly", "txn_at", "prolong", "give_life", "shards_of", "config"),
     *("asked", "asked_life", "asked_put"),  # for the Redis gateway, whose clerks are its users'
     # The node's own.
-    *("aclose", "close", "closes_with"),
+    *("aclose", "close", "closes_with", "check_cluster"),
 }
 """Of a clerk. Whoever adds a method decides: a line in `Guarded`, or a name here."""
 

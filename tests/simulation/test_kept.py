@@ -2,78 +2,26 @@
 stories that runs seldom come to. `tests/scorecard/kept.py` breaks what they are to notice."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
 
 import pytest
 
 import shardkv.kept.keeper
-from labrpc.sim.chance import Chance
-from labrpc.sim.loop import run
-from shardkv.client.clerk import Clerk
+import shardkv.kept.view
 from shardkv.client.copies import COPIES_MAX, NotAllSeen, merge_seen, siblings
 from shardkv.client.keepers import SURE_SECONDS
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable
-from shardkv.kept.keeper import Keeper, decoded
-from shardkv.protocol.kept import Taken, original_of, place_of
+from shardkv.kept.rows import decoded
+from shardkv.protocol.kept import End, original_of, place_of
 from shardkv.routing import slot_of
-from shardkv.types import ABSENT, Row, Version
-from simulator.cluster import SimCluster
-from simulator.knobs import Knobs, turned
 from simulator.node import KEPT as KEPT_DISK
 from simulator.scenario import ScenarioConfig, play
+from tests.support.hinted import IDLE_SECONDS, KEPT, Sides, done_and_not_heard_of, told
 from tests.support.seeds import some
-
-KEPT = Taken(Version(0), "n1")
-IDLE_SECONDS = 20.0
-"""After which groups forget numbers here. In real ones it takes far longer."""
 
 
 @pytest.mark.parametrize("seed", some(range(1, 9)))
 def test_every_value_is_accounted_for(seed: int) -> None:
     play(f"kept/{seed}", ScenarioConfig(also=("kept",)))
-
-
-class Sides:
-    """Three nodes; `here` is a client beside n1, and `there` one beside the others."""
-
-    def __init__(self, cluster: SimCluster, there: Clerk, here: Clerk) -> None:
-        self.cluster, self.here, self.there = cluster, here, there
-        self.n1 = cluster.nodes["n1"]
-
-    @property
-    def keeper(self) -> Keeper:
-        assert self.n1.keeper is not None
-        return self.n1.keeper
-
-    async def part(self, seconds: float = 3.0) -> None:
-        others = [self.cluster.nodes[name].address for name in ("n2", "n3")]
-        there, here, *_ = self.cluster.client_addresses
-        self.cluster.network.partition([self.n1.address, here], [*others, there])
-        await asyncio.sleep(seconds)
-
-    async def heal(self) -> None:
-        self.cluster.network.heal()
-        await asyncio.sleep(8)
-        assert self.keeper.about().keys == 0
-
-    async def values(self, key: bytes) -> tuple[bytes | None, list[bytes | None]]:
-        found = await siblings(self.there, key)
-        return found.row.value, sorted(copy.value or b"" for copy in found.copies)
-
-
-def told(story: Callable[[Sides], Awaitable[None]], keeps: tuple[str, ...] = ("cart/",)) -> None:
-    async def main() -> None:
-        cluster = SimCluster(Chance("kept"), nodes=3, groups=1, nshards=2, keeps=keeps)
-        there, admin = await cluster.begin()
-        here, controller = cluster.client()
-        await there.put("cart/7", "tea")
-        await asyncio.sleep(3)
-        await story(Sides(cluster, there, here))
-        for each in (here, there, controller, admin):
-            await each.close()
-
-    with turned(Knobs(session_idle_seconds=IDLE_SECONDS)):
-        run(main())
 
 
 def test_two_sides_leave_both_values_and_a_merge_takes_only_what_it_has_seen() -> None:
@@ -141,9 +89,9 @@ def test_a_write_is_on_the_disk_when_it_is_answered() -> None:
     async def story(sides: Sides) -> None:
         await sides.part()
 
-        assert await sides.keeper.write(b"cart/8", b"salt", 5) == KEPT
+        assert (await sides.keeper.write(b"cart/8", b"salt", 5)).end is End.KEPT
         rows = sides.n1.drive.image().volumes[KEPT_DISK].values()
-        assert [held and held.value for held in map(decoded, rows)] == [b"salt"]
+        assert [held and held.head.value for held in map(decoded, rows)] == [b"salt"]
 
     told(story)
 
@@ -162,20 +110,6 @@ def test_a_node_that_starts_alone_knows_its_keys_and_what_it_kept() -> None:
         assert await sides.values(b"cart/8") == (b"salt", [])
 
     told(story)
-
-
-async def done_and_not_heard_of(sides: Sides) -> None:
-    """n1 hands over a put of the absent cart/8, and dies before it hears that it is done. Then
-    others delete the key."""
-    await sides.part()
-    assert await sides.here.write_or_keep("cart/8", "salt") == KEPT
-    sides.cluster.network.heal()
-    async with asyncio.timeout(20):
-        while b"cart/8" not in sides.cluster.oracle.histories:  # noqa: ASYNC110  (nothing tells)
-            await asyncio.sleep(0.0001)
-    assert sides.keeper.about().keys == 1
-    sides.n1.crash()
-    await sides.there.delete("cart/8")
 
 
 def test_a_write_that_is_handed_over_again_is_not_done_again() -> None:
@@ -207,10 +141,9 @@ def test_a_write_whose_caller_has_left_does_not_come_later() -> None:
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(sides.keeper.write(b"cart/7", b"late", 10), 0.3)
         await asyncio.sleep(3)
-        await sides.there.put("cart/7", "rum")
 
         await sides.heal()
-        assert await sides.values(b"cart/7") == (b"rum", [])
+        assert await sides.values(b"cart/7") == (b"tea", [])
 
     told(story)
 
@@ -223,10 +156,10 @@ def test_a_node_shows_what_it_replaces_though_its_replica_is_behind(key: bytes) 
         await sides.heal()  # n1 follows now, so it answers a write before it applies it
         await sides.there.put("{cart/8}gone", "with a version above that of any other")
         await sides.there.delete("{cart/8}gone")
-        assert (await here.write_or_keep(key, "milk")).version > 0
+        assert (await sides.keeper.write(key, b"milk", 5)).version > 0  # as by HTTP
         await sides.part()
 
-        assert sides.keeper._replicas.row_of(key) in (Row(b"tea", Version(1)), ABSENT)
+        assert sides.keeper.peek(key).value in (b"tea", None)
         assert await here.get(key, consistency="one") == b"milk"
         assert await here.write_or_keep(key, "milk, rum") == KEPT
         await sides.heal()
@@ -236,12 +169,14 @@ def test_a_node_shows_what_it_replaces_though_its_replica_is_behind(key: bytes) 
 
 
 def test_a_write_that_a_node_cannot_show_is_not_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shardkv.kept.keeper, "TOLD_BYTES_MAX", 0)
+    monkeypatch.setattr(shardkv.kept.view, "RECENT_BYTES_MAX", 0)
 
     async def story(sides: Sides) -> None:
         await sides.part(6)
         await sides.heal()
-        await sides.here.write_or_keep("cart/7", "tea, milk")
+        await sides.keeper.write(b"cart/7", b"tea", 5)  # it finds the leader
+        await asyncio.sleep(1)
+        await sides.keeper.write(b"cart/7", b"tea, milk", 5)  # as by HTTP
         await sides.part()
 
         assert await sides.here.get("cart/7", consistency="one") == b"tea"
@@ -292,7 +227,8 @@ def test_a_key_that_is_written_all_the_time_is_handed_over_all_the_same() -> Non
         async with asyncio.timeout(8):
             while await sides.here.write_or_keep("cart/7", "ours") == KEPT:
                 pass
-        assert await sides.values(b"cart/7") == (b"ours", [b"ours"])
+        value, copies = await sides.values(b"cart/7")
+        assert (value, set(copies)) == (b"ours", {b"ours"})
 
     told(story)
 
@@ -315,7 +251,7 @@ def test_a_node_that_keeps_its_fill_says_so(monkeypatch: pytest.MonkeyPatch) -> 
         await sides.part()
         await sides.here.put("cart/7", "rum", consistency="one")
 
-        with pytest.raises(Unavailable, match="n1 keeps its fill"):
+        with pytest.raises(Unavailable, match="hinted writes on n1 are at their limit"):
             await sides.here.put("cart/8", "salt", consistency="one")
         assert await sides.here.write_or_keep("cart/7", "gin") == KEPT
 

@@ -331,7 +331,7 @@ def test_a_disk_that_stands_still_keeps_no_node_from_its_end(
 ) -> None:
     """With its first transaction over groups a node writes a sign for older programs."""
 
-    async def never(_: Host) -> None:
+    async def never(_: Host, flags: int) -> None:
         await asyncio.get_running_loop().create_future()
 
     async def main() -> None:

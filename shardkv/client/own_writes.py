@@ -1,0 +1,130 @@
+"""What a client remembers of its own writes, so that a hinted write supersedes them (pure).
+
+After a failover the client's new node may not know the client's last write: its replica may lag, or
+the write may be hinted on the old node. The client therefore sends two things with each write: the
+state in which its last write left the key, and a stamp that orders its writes to that key.
+
+A write must not supersede a value that its program has failed to see, or a read-modify-write would
+lose an update. So a read with `consistency="one"` returns the client's own last write while the
+node is behind it. If any `get` returns something else, the client forgets its write, and the next
+write starts with a new writer ID.
+
+Memory is bounded. Forgetting a write is always safe: at worst it leaves a sibling.
+"""
+
+from collections import deque
+from collections.abc import Awaitable
+from random import Random
+from typing import Final, NamedTuple
+
+from shardkv.limits import MIB
+from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
+from shardkv.protocol.kept import End, Told
+from shardkv.types import Row, Version
+
+BYTES_MAX: Final = 8 * MIB
+KEY_OVERHEAD_BYTES: Final = 400
+WRITER_BITS: Final = 62
+
+Acknowledged = deque[tuple[bytes | None, Version, bool]]
+"""A clerk's latest ordinary writes: the key, the new version, and whether it was a delete."""
+
+
+class OwnWrite(NamedTuple):
+    """A client's last write to one key."""
+
+    base: Base = NO_BASE
+    """The state in which it left the key; for a hinted write, the state that it is based on."""
+    stamp: Stamp = NO_STAMP
+    row: Row | None = None
+    """What a read of it returns; None for an ordinary write, whose value is not remembered."""
+    is_hinted: bool = False
+
+
+class OwnWrites:
+    """One client's last write to each of the keys that it has written most recently.
+
+    Args:
+        acknowledged: The clerk appends to it, which costs an ordinary write almost nothing.
+    """
+
+    def __init__(self, acknowledged: Acknowledged, rng: Random) -> None:
+        self._acknowledged, self._rng = acknowledged, rng
+        self._writes: dict[bytes, OwnWrite] = {}  # oldest first
+        self._bytes = 0
+
+    def last(self, key: bytes) -> OwnWrite | None:
+        while self._acknowledged:
+            written, version, is_delete = self._acknowledged.popleft()
+            assert written is not None, "a write has a key"
+            base = Base(Version(0), version) if is_delete else Base(version)
+            before = self._writes.get(written, OwnWrite())
+            self._set(written, OwnWrite(before.base.or_newer(base), before.stamp))
+        return self._writes.get(key)
+
+    def begin(self, key: bytes) -> OwnWrite:
+        """Return the base and the stamp to send with the next write of a key."""
+        last = self.last(key) or OwnWrite()
+        writer = last.stamp.writer or self._rng.getrandbits(WRITER_BITS) + 1
+        own = last._replace(stamp=Stamp(writer, last.stamp.counter + 1))
+        self._set(key, own)
+        return own
+
+    def acknowledged(self, key: bytes, stamp: Stamp, value: bytes | None, told: Told) -> None:
+        """Record that a node applied or hinted a write, unless a later one has begun."""
+        last = self.last(key)
+        if last is None or last.stamp == stamp:
+            row = Row(value, told.version)
+            self._set(key, OwnWrite(told.base, stamp, row, told.end is End.KEPT))
+
+    def read(self, key: bytes, before: OwnWrite | None, told: Told) -> Told:
+        """Return a node's response to a read, or the client's own write if the node is behind it.
+
+        Args:
+            before: What `last` returned when the read began.
+        """
+        if before is not None and before.row is not None and _is_behind(told, before):
+            return told._replace(end=End.DONE, value=before.row.value, version=before.row.version)
+        self._saw(key, before, Row(told.value, told.version))
+        return told._replace(end=End.DONE)
+
+    async def watch(self, key: bytes, reading: Awaitable[Row]) -> Row:
+        """Return the result of a read that goes to the key's group, and take note of it."""
+        before = self.last(key)
+        row = await reading
+        self._saw(key, before, row)
+        return row
+
+    def _saw(self, key: bytes, before: OwnWrite | None, row: Row) -> None:
+        """Forget the client's last write if a read that began after it returned something else."""
+        if before is None or self.last(key) is not before:
+            return
+        own = before.row
+        if not (row.version == before.base.version if own is None else row.value == own.value):
+            self._forget(key)
+
+    def _set(self, key: bytes, own: OwnWrite) -> None:
+        self._forget(key)
+        self._writes[key] = own
+        self._bytes += _size(key, own)
+        while self._bytes > BYTES_MAX:
+            self._forget(next(iter(self._writes)))
+
+    def _forget(self, key: bytes) -> None:
+        own = self._writes.pop(key, None)
+        if own is not None:
+            self._bytes -= _size(key, own)
+
+
+def _is_behind(told: Told, own: OwnWrite) -> bool:
+    """Whether the state that a node shows precedes the client's own write."""
+    if told.end is End.SUPERSEDED:
+        return True
+    if told.changed_at is None:
+        return False
+    # A hinted write is newer than the state it is based on.
+    return told.changed_at < own.base.position + own.is_hinted
+
+
+def _size(key: bytes, own: OwnWrite) -> int:
+    return KEY_OVERHEAD_BYTES + len(key) + (len(own.row.value or b"") if own.row else 0)

@@ -1,0 +1,81 @@
+"""How hinted writes are stored in a node's log database: one row per key, a CRC-32 and msgpack.
+
+    format 2   [2, head, sibling ID, [session, seq] or nil, later or nil, since]
+               where a write is [value or nil, [version, horizon], [writer, counter], is plain]
+    format 1   [1, value or nil, version, sibling ID, [session, seq] or nil, [later] or [], since]
+
+Version 0.3.0 wrote format 1. Such a row is converted when it is read.
+"""
+
+from collections.abc import Iterator
+from typing import Any, Final
+from zlib import crc32
+
+import msgpack
+
+from raft.disk.records import KEPT, USE_NEWER
+from raft.errors import DataUnusable
+from raft.ports import Reader
+from shardkv.kept.writes import Hint, Kept, Number
+from shardkv.protocol.commands import NO_BASE, Base, Stamp
+
+_FORMAT: Final = 2
+_CRC_BYTES: Final = 4
+
+
+def kept_on(disk: Reader) -> Iterator[tuple[bytes, Kept | None]]:
+    """Yield each key that has hinted writes on a disk, with its queue; None if it is damaged."""
+    for row_key, row in disk.range(KEPT, bytes([KEPT[0] + 1])):
+        yield row_key[len(KEPT) :], decoded(row)
+
+
+def encoded(held: Kept) -> bytes:
+    fields = (_FORMAT, held.head, held.sibling, held.number, held.later, held.since_ms)
+    body: bytes = msgpack.packb(fields)
+    return crc32(body).to_bytes(_CRC_BYTES) + body
+
+
+def decoded(row: bytes) -> Kept | None:
+    """Return the queue in a row, or None if the row is damaged.
+
+    Raises:
+        DataUnusable: A newer version wrote the row.
+    """
+    body = row[_CRC_BYTES:]
+    if not body or crc32(body) != int.from_bytes(row[:_CRC_BYTES]):
+        return None
+    format_, *fields = msgpack.unpackb(body)
+    if format_ == 1:
+        return _of_format_1(fields)
+    if format_ != _FORMAT:
+        raise DataUnusable(f"hinted writes of format {format_} are too new. {USE_NEWER}")
+    head, sibling, number, later, since_ms = fields
+    return Kept(
+        head=_hint(head),
+        sibling=sibling,
+        number=number and Number(*number),
+        later=later and _hint(later),
+        since_ms=since_ms,
+    )
+
+
+def _hint(fields: list[Any]) -> Hint:
+    value, base, stamp, is_plain = fields
+    return Hint(value, Base(*base), Stamp(*stamp), is_plain)
+
+
+def _of_format_1(fields: list[Any]) -> Kept:
+    value, version, sibling, number, later, since_ms = fields
+    if sibling and (version or value is None):
+        # This row updates a sibling in place, which format 2 does not do. The key's base was not
+        # stored, so the write conflicts again and becomes another sibling.
+        return Kept(head=Hint(later[0] if later else value, NO_BASE), since_ms=since_ms)
+    # A plain write is the command that 0.3.0 sent, so the group recognises its ID.
+    head = Hint(value, Base(version), is_plain=not sibling)
+    return Kept(
+        head=head,
+        sibling=sibling,
+        number=number and Number(*number),
+        later=head._replace(value=later[0]) if later else None,
+        since_ms=since_ms,
+    )

@@ -1,0 +1,144 @@
+"""The state of a key as this node knows it, which is the base of the hinted writes it accepts.
+
+Reads with `consistency="one"` return the same state, so a hinted write replaces only what a read
+through this node shows. The state comes from a local replica or, if there is none, from any replica
+that responds. A replica may lag behind a write that this node has acknowledged, so the node also
+remembers its recent writes.
+"""
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from labrpc.errors import RpcError
+from labrpc.transport import Address
+from raft.host.background import end_tasks
+from shardkv.client.clerk import Clerk
+from shardkv.client.network import Network
+from shardkv.errors import ShardKVError, Unavailable
+from shardkv.kept.replicas import Replicas, Seen
+from shardkv.limits import MIB
+from shardkv.protocol.commands import Base
+from shardkv.protocol.kept import KEEP_2, Act, End, Question, decode_told, encode_question
+from shardkv.protocol.kv import BadFrame
+from shardkv.routing import Routing
+from shardkv.types import Row
+
+LOOK_SECONDS: Final = 1.0
+"""How long the node waits for another node's replica."""
+PEEK_SECONDS: Final = 0.5
+HEDGE_SECONDS: Final = 0.02
+"""How long one member has to respond before the next one is asked as well."""
+RECENT_BYTES_MAX: Final = 8 * MIB
+"""Memory for the node's recent writes."""
+KEY_OVERHEAD_BYTES: Final = 200
+"""Approximate memory used per key, besides the key and its values."""
+
+
+class NodeView:
+    """What one node knows about keys without a quorum.
+
+    Args:
+        clerk: Reads keys of which this node has no replica.
+        network: Finds the nodes that have one.
+    """
+
+    def __init__(
+        self, replicas: Replicas, clerk: Clerk, network: Network, routing: Routing
+    ) -> None:
+        self._replicas, self._clerk = replicas, clerk
+        self._network, self._routing = network, routing
+        self._recent: dict[bytes, Seen] = {}  # oldest first
+        self._recent_bytes = 0
+
+    async def seen(self, key: bytes, seconds: float = LOOK_SECONDS) -> Seen:
+        """Return the newest state of a key that this node can find.
+
+        Raises:
+            Unavailable: The node has no replica, none responds, and it has not written the key.
+        """
+        found = self._replicas.seen(key)
+        if found is None:
+            try:
+                found = await self._remote(key, seconds)
+            except ShardKVError:
+                if key not in self._recent:
+                    raise
+                return self._recent[key]
+        return found.or_newer(self._recent.get(key))
+
+    async def read(self, key: bytes, seconds: float, *, has_quorum: bool) -> Seen:
+        """As `seen`, but confirm a remembered write if a replica could not be compared with it."""
+        found = await self.seen(key, seconds)
+        if has_quorum and found is self._recent.get(key) and self._replicas.seen(key) is None:
+            with suppress(ShardKVError):  # the remembered write is still a valid answer
+                row = await self._clerk.row_of(key, seconds)
+                if found is self._recent.get(key) and row.version != found.base.version:
+                    self._forget(key)
+                    return _of_row(row)
+        return found
+
+    def wrote(self, key: bytes, value: bytes | None, result: Base) -> None:
+        """Remember that a write through this node left the key in this state."""
+        self._forget(key)
+        self._recent[key] = Seen(value, result, result.position)
+        self._recent_bytes += size_of(key, len(value or b""))
+        while self._recent_bytes > RECENT_BYTES_MAX:
+            self._forget(next(iter(self._recent)))
+
+    def _forget(self, key: bytes) -> None:
+        seen = self._recent.pop(key, None)
+        if seen is not None:
+            self._recent_bytes -= size_of(key, len(seen.value or b""))
+
+    async def _remote(self, key: bytes, seconds: float) -> Seen:
+        """Read a key from any node that has a replica of it."""
+        try:
+            async with asyncio.timeout(seconds):
+                found = await self._peek_any(key)
+                # A 0.3.0 node answers only ordinary stale reads, which lack the horizon.
+                return found or _of_row(await self._clerk.near_row_of(key))
+        except TimeoutError:
+            raise Unavailable("this node has no replica of the key, and none responds") from None
+
+    async def _peek_any(self, key: bytes) -> Seen | None:
+        """Ask the members of the key's group, the leader first, and return the first answer."""
+        view = await self._network.view(False, True)
+        if view is None:
+            return None
+        gid = view.config.shards[self._routing(key)]
+        leader = self._network.leader(gid)
+        members = sorted(self._network.members(view, gid), key=lambda member: member != leader)
+        ended: asyncio.Queue[asyncio.Task[Seen | None]] = asyncio.Queue()
+        peeks = [
+            asyncio.create_task(self._peek(member, key, HEDGE_SECONDS * rank))
+            for rank, member in enumerate(members)
+        ]
+        for peek in peeks:
+            peek.add_done_callback(ended.put_nowait)
+        try:
+            for _ in peeks:
+                if found := (await ended.get()).result():
+                    return found
+        finally:
+            await end_tasks(*peeks)
+        return None
+
+    async def _peek(self, node: Address, key: bytes, delay: float) -> Seen | None:
+        await asyncio.sleep(delay)
+        question = encode_question(Question(Act.PEEK, key, None, 1), KEEP_2)
+        try:
+            body = await self._network.transport.call(node, KEEP_2, question, timeout=PEEK_SECONDS)
+            told = decode_told(body, KEEP_2)
+        except (RpcError, BadFrame):
+            return None  # another member may respond
+        return Seen(told.value, told.base, told.changed_at) if told.end is End.DONE else None
+
+
+def size_of(key: bytes, value_bytes: int) -> int:
+    """Estimate the memory used by a key and its values."""
+    return KEY_OVERHEAD_BYTES + len(key) + value_bytes
+
+
+def _of_row(row: Row) -> Seen:
+    return Seen(row.value, Base(row.version), row.version or None)

@@ -1,0 +1,154 @@
+"""Tombstones and last writers of the keys that accept hinted writes (pure).
+
+A version tells a hinted write whether a present key has changed. It cannot tell whether an absent
+key was created and deleted in the meantime, or whether the same client made the last change. A
+shard records both for the prefixes that it *tracks*, which are those of the `keep_writes` setting.
+Other keys cost nothing.
+
+=========================  ======================================================================
+key below the shard        value, after a format byte
+=========================  ======================================================================
+`g`                        for each tracked prefix: u64 horizon when tracking began, u16 length,
+                           the prefix
+`w` key                    u64 version, writer and counter of the key's last stamped put
+`h` u16 bucket             u64 highest evicted version, then the tombstones, oldest first: 8-byte
+                           hash of the key, u64 version, writer and counter
+=========================  ======================================================================
+
+The tombstone table has a fixed size, so it needs no clock and no garbage collection. A full bucket
+evicts its oldest tombstone and remembers only the highest version that it has evicted.
+
+Invariant: `last_delete(key)` is never below the version of the key's last delete. An eviction, or a
+delete from before tracking began, can only overestimate it. That turns a hinted write into a
+sibling needlessly, but never lets one resurrect a deleted key.
+"""
+
+from collections.abc import Sequence
+from hashlib import blake2b
+from struct import Struct
+from typing import Final
+
+from raft.ports import Reader, Rows
+from shardkv.protocol.commands import NO_STAMP, Stamp
+from shardkv.statemachine.rows import RowDamaged
+
+BUCKETS: Final = 1024
+BUCKET_TOMBSTONES: Final = 8
+"""Together these make about 270 KiB per shard at most. Both are part of the stored format."""
+
+_FORMAT: Final = 1
+_HASH_BYTES: Final = 8
+_PREFIX: Final = Struct(">QH")
+_WRITER: Final = Struct(">BQQQ")
+_BUCKET: Final = Struct(">BQ")
+_TOMBSTONE: Final = Struct(">8sQQQ")
+
+
+class KeyHistory:
+    """The tracked keys of one copy of a shard.
+
+    Args:
+        prefix: The prefix of all rows of that copy.
+    """
+
+    __slots__ = ("_prefix", "_since", "_tracked")
+
+    def __init__(self, prefix: bytes) -> None:
+        self._prefix = prefix
+        self._since: dict[bytes, int] = {}  # for each prefix, the horizon when tracking began
+        self._tracked: tuple[bytes, ...] = ()
+
+    def load(self, rows: Reader) -> None:
+        """Read the tracked prefixes when the group begins to serve the shard."""
+        key = self._prefix + b"g"
+        row = rows.get(key) or bytes([_FORMAT])
+        self._since, at = {}, 1
+        while at + _PREFIX.size <= len(row):
+            since, length = _PREFIX.unpack_from(row, at)
+            at += _PREFIX.size + length
+            self._since[row[at - length : at]] = since
+        if row[0] != _FORMAT or at != len(row):
+            raise RowDamaged(key, row)
+        self._tracked = tuple(self._since)
+
+    def tracks(self, key: bytes) -> bool:
+        return key.startswith(self._tracked)
+
+    def track(self, rows: Rows, prefixes: Sequence[bytes], horizon: int) -> None:
+        """Track these prefixes too. `horizon` is the shard's highest deleted version."""
+        for prefix in prefixes:
+            self._since.setdefault(prefix, horizon)
+        self._tracked = tuple(self._since)
+        fields = [_PREFIX.pack(since, len(each)) + each for each, since in self._since.items()]
+        rows.put(self._prefix + b"g", bytes([_FORMAT]) + b"".join(fields))
+
+    def sign(self, rows: Rows, key: bytes, version: int, stamp: Stamp) -> None:
+        """Record who put this version of a key, if the key is tracked and the writer is known."""
+        if stamp.writer and self.tracks(key):
+            row = _WRITER.pack(_FORMAT, version, stamp.writer, stamp.counter)
+            rows.put(self._prefix + b"w" + key, row)
+
+    def bury(self, rows: Rows, key: bytes, version: int, stamp: Stamp) -> None:
+        """Record the delete of a tracked key."""
+        writer_key = self._prefix + b"w" + key
+        if rows.get(writer_key) is not None:
+            rows.delete(writer_key)
+        bucket_key, name = self._locate(key)
+        evicted, tombstones = _read_bucket(rows, bucket_key)
+        tombstones.pop(name, None)
+        if len(tombstones) == BUCKET_TOMBSTONES:
+            evicted = max(evicted, tombstones.pop(next(iter(tombstones)))[0])
+        tombstones[name] = (version, stamp)
+        packed = [
+            _TOMBSTONE.pack(each, at, by.writer, by.counter)
+            for each, (at, by) in tombstones.items()
+        ]
+        rows.put(bucket_key, _BUCKET.pack(_FORMAT, evicted) + b"".join(packed))
+
+    def last_delete(self, rows: Reader, key: bytes) -> int:
+        """Return an upper bound on the version of a tracked key's last delete."""
+        bucket_key, name = self._locate(key)
+        evicted, tombstones = _read_bucket(rows, bucket_key)
+        if name in tombstones:
+            return tombstones[name][0]
+        began = min([since for prefix, since in self._since.items() if key.startswith(prefix)])
+        return max(evicted, began)
+
+    def last_writer(self, rows: Reader, key: bytes, version: int) -> tuple[Stamp, bool]:
+        """Return the key's last known stamp, and whether that write made its current state.
+
+        Args:
+            version: The key's current version; 0 if it is absent.
+        """
+        if not self.tracks(key):
+            return NO_STAMP, False
+        writer_key = self._prefix + b"w" + key
+        row = rows.get(writer_key)
+        if row is not None:
+            if len(row) != _WRITER.size or row[0] != _FORMAT:
+                raise RowDamaged(writer_key, row)
+            _, signed, writer, counter = _WRITER.unpack(row)
+            return Stamp(writer, counter), signed == version
+        bucket_key, name = self._locate(key)
+        tombstone = _read_bucket(rows, bucket_key)[1].get(name)
+        return (NO_STAMP, False) if tombstone is None else (tombstone[1], version == 0)
+
+    def _locate(self, key: bytes) -> tuple[bytes, bytes]:
+        """Return the row key of a key's bucket, and the hash that names the key within it."""
+        digest = blake2b(key, digest_size=_HASH_BYTES + 2).digest()
+        bucket = int.from_bytes(digest[_HASH_BYTES:], "big") % BUCKETS
+        return self._prefix + b"h" + bucket.to_bytes(2, "big"), digest[:_HASH_BYTES]
+
+
+def _read_bucket(rows: Reader, key: bytes) -> tuple[int, dict[bytes, tuple[int, Stamp]]]:
+    """Return a bucket's highest evicted version and its tombstones, oldest first."""
+    row = rows.get(key)
+    if row is None:
+        return 0, {}
+    if len(row) % _TOMBSTONE.size != _BUCKET.size or row[0] != _FORMAT:
+        raise RowDamaged(key, row)
+    evicted: int = _BUCKET.unpack_from(row)[1]
+    return evicted, {
+        name: (version, Stamp(writer, counter))
+        for name, version, writer, counter in _TOMBSTONE.iter_unpack(row[_BUCKET.size :])
+    }

@@ -1,0 +1,419 @@
+"""What a hinted write may supersede: the rule in `shardkv/kept/writes.py`, case by case."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+import shardkv.kept.keeper
+from labrpc.errors import Refused
+from shardkv.client.clerk import Clerk
+from shardkv.client.copies import merge_seen
+from shardkv.errors import OutcomeUnknown
+from shardkv.kept.service import KeepService
+from shardkv.protocol import kept
+from shardkv.protocol.kept import End
+from shardkv.types import Delete, Put
+from tests.support.hinted import IDLE_SECONDS, KEPT, Sides, done_and_not_heard_of, told
+
+OLD, NEW = b"cart/7", b"cart/8"
+"""A key that has the value "tea" at the start, and one that is absent."""
+
+
+async def deletions(sides: Sides, key: bytes) -> list[bool]:
+    return [sibling.is_deletion for sibling in await sides.there.copies(key)]
+
+
+async def make_n1_follow(sides: Sides) -> None:
+    await sides.part(6)
+    await sides.heal()
+
+
+async def isolate_every_node(sides: Sides) -> None:
+    """Leave every node without a quorum. Clients still reach all of them."""
+    sides.cluster.network.partition(*[[node.address] for node in sides.cluster.nodes.values()])
+    await asyncio.sleep(3)
+
+
+async def deliver_all(sides: Sides) -> None:
+    await sides.heal()
+    assert not any(
+        node.keeper and node.keeper.about().keys for node in sides.cluster.nodes.values()
+    )
+
+
+# Requests that arrive late
+
+
+@pytest.mark.parametrize("value", [b"late", None], ids=["put", "delete"])
+@pytest.mark.parametrize("key", [OLD, NEW], ids=["present", "absent"])
+def test_a_stalled_first_attempt_does_not_replace_a_newer_write(
+    key: bytes, value: bytes | None
+) -> None:
+    async def story(sides: Sides) -> None:
+        await make_n1_follow(sides)
+        await sides.keeper.write(b"{%s}session" % key, b"opens one", 5)
+        sides.cluster.network.retransmits = True
+        await sides.part(0)
+
+        assert (await sides.keeper.write(key, value, 1)).end is End.KEPT
+        sides.n1.pause()  # so that no retry overtakes the first attempt
+        await sides.there.put(key, "newer")
+        sides.cluster.network.heal()
+        await asyncio.sleep(2)
+        sides.n1.resume()
+        await sides.heal()
+
+        assert await sides.values(key) == (b"newer", [value or b""])
+        assert await deletions(sides, key) == [value is None]
+
+    told(story)
+
+
+def test_with_a_quorum_a_write_replaces_a_version_that_its_node_has_not_applied() -> None:
+    async def story(sides: Sides) -> None:
+        await make_n1_follow(sides)
+        await sides.there.put(OLD, "rum")
+        assert sides.keeper.peek(OLD).value == b"tea"
+
+        assert (await sides.here.write_or_keep(OLD, "gin")).version > 0
+        assert await sides.values(OLD) == (b"gin", [])
+
+    told(story)
+
+
+def test_a_key_that_others_write_continuously_is_still_written_through_its_group() -> None:
+    async def story(sides: Sides) -> None:
+        async def hammer() -> None:
+            while True:
+                await sides.there.put(OLD, "theirs")
+
+        await make_n1_follow(sides)
+        others = [asyncio.create_task(hammer()) for _ in range(8)]
+        for _ in range(5):
+            assert (await sides.here.write_or_keep(OLD, "ours")).version > 0
+        for other in others:
+            other.cancel()
+        await asyncio.wait(others)
+        assert await sides.there.copies(OLD) == []
+
+    told(story)
+
+
+def test_an_unconditional_attempt_is_never_reported_as_hinted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def story(sides: Sides) -> None:
+        await make_n1_follow(sides)
+        await sides.keeper.write(OLD, b"opens a session", 5)
+        monkeypatch.setattr(shardkv.kept.keeper, "CONDITIONAL_ATTEMPTS", 0)
+        sides.cluster.network.retransmits = True
+        await sides.part(0)
+
+        with pytest.raises(OutcomeUnknown):
+            await sides.keeper.write(OLD, b"late", 1)
+        assert sides.keeper.about().keys == 0
+
+    told(story)
+
+
+# A client's own writes
+
+OWN_WRITES: dict[str, Callable[[Clerk, bytes], Awaitable[object]]] = {
+    "put one": lambda kv, key: kv.put(key, "first", consistency="one"),
+    "delete one": lambda kv, key: kv.delete(key, consistency="one"),
+    "put": lambda kv, key: kv.put(key, "first"),
+    "append": lambda kv, key: kv.append(key, "first"),
+    "delete": lambda kv, key: kv.delete(key),
+    "ttl": lambda kv, key: kv.put(key, "first", ttl=3600),
+    "batch": lambda kv, key: kv.batch([Put(key, "first")]),
+    "transaction": lambda kv, key: kv.txn([], [Put(key, "first")]),
+}
+
+
+@pytest.mark.parametrize("first", OWN_WRITES)
+def test_a_write_supersedes_its_clients_write_that_the_new_node_has_not_applied(first: str) -> None:
+    async def story(sides: Sides) -> None:
+        kv, writes = sides.here, {OLD: b"second", NEW: None, b"cart/9": b"second"}
+        for key in reversed(writes):
+            await OWN_WRITES[first](kv, key)
+        sides.n1.crash()  # the leader, and the client's node
+        await isolate_every_node(sides)
+        n2 = sides.cluster.nodes["n2"].keeper
+        assert n2 is not None and n2.peek(OLD).value == b"tea"
+
+        for key, value in writes.items():
+            assert (await kv.write_or_keep(key, value)).kept_by == "n2"
+        await sides.n1.start()
+        await deliver_all(sides)
+
+        for key, value in writes.items():
+            assert await sides.values(key) == (value, [])
+
+    told(story)
+
+
+@pytest.mark.parametrize("key", [OLD, NEW], ids=["present", "absent"])
+@pytest.mark.parametrize("values", [(b"1", b"2"), (b"1", None), (None, b"2")], ids=str)
+@pytest.mark.parametrize("stays_down", ["n1", "n2"])
+def test_a_clients_hinted_writes_on_two_nodes_arrive_in_either_order(
+    key: bytes, values: tuple[bytes | None, bytes | None], stays_down: str
+) -> None:
+    async def story(sides: Sides) -> None:
+        kv, nodes = sides.here, sides.cluster.nodes
+        await isolate_every_node(sides)
+        for name, value in zip(("n1", "n2"), values, strict=True):
+            assert (await kv.write_or_keep(key, value)).kept_by == name
+            nodes[name].crash()
+
+        sides.cluster.network.heal()
+        for name in sorted(("n1", "n2"), key=stays_down.__eq__):
+            await nodes[name].start()
+            await asyncio.sleep(8)
+        await deliver_all(sides)
+        assert await sides.values(key) == (values[1], [])
+
+    told(story)
+
+
+@pytest.mark.parametrize("is_hinted", [False, True], ids=["applied", "hinted"])
+def test_a_read_modify_write_across_a_failover_loses_no_update(is_hinted: bool) -> None:
+    async def story(sides: Sides) -> None:
+        kv = sides.here
+        if is_hinted:
+            await isolate_every_node(sides)
+        await kv.put(OLD, "tea, milk", consistency="one")
+        sides.n1.crash()
+        await isolate_every_node(sides)
+
+        await kv.put(OLD, await kv.get(OLD, b"", consistency="one") + b", rum", consistency="one")
+        await sides.n1.start()
+        await deliver_all(sides)
+        assert await sides.values(OLD) == (b"tea, milk, rum", [])
+
+    told(story)
+
+
+@pytest.mark.parametrize("consistency", ["one", "linearizable"])
+def test_a_client_does_not_supersede_its_write_after_a_read_that_lacked_it(
+    consistency: str,
+) -> None:
+    async def story(sides: Sides) -> None:
+        kv = sides.here
+        await sides.part()
+        assert await kv.write_or_keep(OLD, "tea, milk") == KEPT
+        sides.n1.crash()
+        sides.cluster.network.heal()
+        await sides.there.put(OLD, "gin")
+        await asyncio.sleep(1)
+
+        read = await kv.get(OLD, b"", consistency=consistency)
+        await kv.put(OLD, read + b", rum", consistency="one")
+        await sides.n1.start()
+        await deliver_all(sides)
+        assert await sides.values(OLD) == (b"gin, rum", [b"tea, milk"])
+
+    told(story)
+
+
+def test_a_client_does_not_supersede_what_another_wrote_after_it() -> None:
+    async def story(sides: Sides) -> None:
+        await sides.here.put(OLD, "first", consistency="one")
+        await sides.part()
+        await sides.there.put(OLD, "theirs")
+
+        assert await sides.here.write_or_keep(OLD, "second") == KEPT
+        await sides.heal()
+        assert await sides.values(OLD) == (b"theirs", [b"second"])
+
+    told(story)
+
+
+def test_concurrent_writes_of_one_client_each_get_their_own_version() -> None:
+    async def story(sides: Sides) -> None:
+        puts = [sides.here.put(OLD, b"%d" % at, consistency="one") for at in range(12)]
+        versions = await asyncio.gather(*puts)
+
+        assert len(set(versions) - {0}) == len(puts)
+        assert await sides.values(OLD) == (b"%d" % versions.index(max(versions)), [])
+
+    told(story)
+
+
+# Deletes
+
+
+async def expire(kv: Clerk, key: bytes) -> None:
+    await kv.expire(key, 1)
+    await asyncio.sleep(8)
+
+
+DELETES: dict[str, Callable[[Clerk, bytes], Awaitable[object]]] = {
+    "delete": lambda kv, key: kv.delete(key),
+    "delete one": lambda kv, key: kv.delete(key, consistency="one"),
+    "batch": lambda kv, key: kv.batch([Delete(key)]),
+    "transaction": lambda kv, key: kv.txn([], [Delete(key), Put("other", "")]),
+    "expiry": expire,
+}
+
+
+@pytest.mark.parametrize("how", DELETES)
+def test_a_put_of_a_new_key_does_not_resurrect_it_after_others_deleted_it(how: str) -> None:
+    async def story(sides: Sides) -> None:
+        await sides.part()
+        assert await sides.here.write_or_keep(NEW, "salt") == KEPT
+        assert await sides.here.write_or_keep("{cart/8}x", "x") == KEPT
+        await sides.there.put(NEW, "pepper")
+        await DELETES[how](sides.there, NEW)
+
+        await sides.heal()
+        assert await sides.values(NEW) == (None, [b"salt"])
+        assert await sides.values(b"{cart/8}x") == (b"x", []), "the same shard, but another key"
+
+    told(story, keeps=("cart/", "{cart/"))
+
+
+@pytest.mark.parametrize("has_replica", [True, False], ids=["replica", "no replica"])
+def test_a_put_recreates_a_key_whose_delete_its_node_has_seen(
+    has_replica: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story(sides: Sides) -> None:
+        await sides.there.delete(OLD)
+        await asyncio.sleep(3)
+        cluster = sides.cluster
+        if not has_replica:
+            monkeypatch.setattr(sides.keeper._replicas, "_groups", {})
+        await sides.keeper.read(OLD, 5)  # it learns the configuration
+        for name in ("n2", "n3"):
+            cluster.nodes[name].crash()
+        await asyncio.sleep(3)
+        await cluster.nodes["n2"].start()
+        monkeypatch.setitem(sides.keeper._silent, sides.keeper._routing(OLD), None)
+
+        assert await sides.here.write_or_keep(OLD, "again") == KEPT
+        await sides.heal()
+        assert await sides.values(OLD) == (b"again", [])
+
+    told(story)
+
+
+def test_a_delete_that_conflicts_is_a_sibling_until_it_is_merged() -> None:
+    async def story(sides: Sides) -> None:
+        await sides.part()
+        assert await sides.here.write_or_keep(OLD, None) == KEPT
+        await sides.there.put(OLD, "rum")
+        await sides.heal()
+
+        assert await sides.there.with_copies("cart/") == [OLD]
+        assert (await sides.values(OLD), await deletions(sides, OLD)) == ((b"rum", [b""]), [True])
+        assert sides.keeper.counts["dropped"] == 1
+        await merge_seen(sides.there, OLD, None, None)
+        assert await sides.values(OLD) == (b"rum", [])
+
+    told(story)
+
+
+def test_two_deletes_do_not_conflict_and_an_empty_value_is_no_deletion() -> None:
+    async def story(sides: Sides) -> None:
+        await sides.part()
+        await sides.here.delete(OLD, consistency="one")
+        await sides.here.put(NEW, "", consistency="one")
+        await sides.there.delete(OLD)
+        await sides.there.put(NEW, "salt")
+        await sides.heal()
+
+        assert await sides.values(OLD) == (None, [])
+        assert await deletions(sides, NEW) == [False]
+
+    told(story)
+
+
+# Handoff and shutdown
+
+
+def test_a_write_that_arrives_during_the_handoff_does_not_replace_the_other_side() -> None:
+    async def story(sides: Sides) -> None:
+        keeper = sides.keeper
+        await sides.part()
+        await keeper.write(OLD, b"ours", 5)
+        await sides.there.put(OLD, "theirs")
+        sides.cluster.network.heal()
+        while not keeper._may_answer(OLD):  # noqa: ASYNC110  (no event marks this moment)
+            await asyncio.sleep(0.0001)
+        assert keeper.about().keys == 1
+
+        await keeper.write(OLD, b"ours again", 5)
+        await sides.heal()
+        value, siblings = await sides.values(OLD)
+        assert value == b"theirs" and b"ours again" in siblings
+
+    told(story)
+
+
+def test_a_client_moves_to_the_next_node_when_its_node_shuts_down() -> None:
+    async def story(sides: Sides) -> None:
+        kv, keeper = sides.here, sides.keeper
+        await kv.put(OLD, "first", consistency="one")
+        in_flight = asyncio.create_task(keeper.write(NEW, b"salt", 5))
+        await asyncio.sleep(0)
+        await keeper.close()
+
+        assert (await in_flight).end is End.DONE
+        assert await kv.put(OLD, "second", consistency="one") > 0
+        assert await kv.get(OLD, consistency="one") == b"second"
+        with pytest.raises(Refused, match="shutting down") as refusal:  # as a 0.3.0 client asks
+            await KeepService(keeper).keep(kept.encode_question(kept.Question(3, OLD, None, 1000)))
+        assert refusal.value.code == "UNAVAILABLE"
+
+    told(story)
+
+
+# Shard moves and upgrades
+
+
+def test_tombstones_move_with_their_shard() -> None:
+    async def story(sides: Sides) -> None:
+        await sides.part()
+        assert await sides.here.write_or_keep(NEW, "salt") == KEPT
+        assert await sides.here.write_or_keep("{cart/8}x", "x") == KEPT
+        await sides.there.put(NEW, "pepper")
+        await sides.there.delete(NEW)
+        config, shard = sides.there.config, sides.keeper._routing(NEW)
+        assert config is not None
+        await sides.controller.move(shard, 3 - config.shards[shard])
+        await asyncio.sleep(5)
+
+        await sides.heal()
+        assert await sides.values(NEW) == (None, [b"salt"])
+        assert await sides.values(b"{cart/8}x") == (b"x", [])
+
+    told(story, keeps=("cart/", "{cart/"), groups=2)
+
+
+def test_below_level_5_writes_are_delivered_as_conditional_writes() -> None:
+    async def story(sides: Sides) -> None:
+        assert {machine.level for machine in sides.cluster.machines(1)} == {4}
+        assert await sides.here.put("cart/9", "rum", consistency="one") > 0
+        await sides.part()
+        for key, value in ((OLD, "milk"), (NEW, "salt"), ("cart/9", None)):
+            assert await sides.here.write_or_keep(key, value) == KEPT
+        await sides.there.put(OLD, "gin")
+        await sides.heal()
+
+        assert await sides.values(OLD) == (b"gin", [b"milk"])
+        assert await sides.values(NEW) == (b"salt", [])
+        assert await sides.values(b"cart/9") == (None, [])
+
+    told(story, older="n3")
+
+
+def test_below_level_5_a_write_with_an_unknown_outcome_does_not_resurrect_a_key() -> None:
+    async def story(sides: Sides) -> None:
+        await done_and_not_heard_of(sides)
+        await asyncio.sleep(3 * IDLE_SECONDS)
+
+        await sides.n1.start()
+        await sides.heal()
+        assert await sides.values(NEW) == (None, [b"salt"])
+
+    told(story, older="n3")

@@ -1,0 +1,91 @@
+"""A simulated cluster for scripted tests of hinted writes."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from labrpc.sim.chance import Chance
+from labrpc.sim.loop import run
+from shardctrler.client import ControllerClient
+from shardkv.client.clerk import Clerk
+from shardkv.client.copies import siblings
+from shardkv.kept.keeper import Keeper
+from shardkv.protocol.kept import Taken
+from shardkv.types import Version
+from simulator.cluster import SimCluster
+from simulator.knobs import Knobs, turned
+from tests.support.older_nodes import run_as_older
+
+KEPT = Taken(Version(0), "n1")
+IDLE_SECONDS = 20.0
+"""Sessions expire after this long, far sooner than in production."""
+
+
+class Sides:
+    """Three nodes; `here` is a client beside n1, and `there` one beside the others."""
+
+    def __init__(
+        self, cluster: SimCluster, there: Clerk, here: Clerk, controller: ControllerClient
+    ) -> None:
+        self.controller = controller
+        self.cluster, self.here, self.there = cluster, here, there
+        self.n1 = cluster.nodes["n1"]
+
+    @property
+    def keeper(self) -> Keeper:
+        assert self.n1.keeper is not None
+        return self.n1.keeper
+
+    async def part(self, seconds: float = 3.0) -> None:
+        others = [self.cluster.nodes[name].address for name in ("n2", "n3")]
+        there, here, *_ = self.cluster.client_addresses
+        self.cluster.network.partition([self.n1.address, here], [*others, there])
+        await asyncio.sleep(seconds)
+
+    async def heal(self) -> None:
+        self.cluster.network.heal()
+        await asyncio.sleep(8)
+        assert self.keeper.about().keys == 0
+
+    async def values(self, key: bytes) -> tuple[bytes | None, list[bytes | None]]:
+        found = await siblings(self.there, key)
+        return found.row.value, sorted(copy.value or b"" for copy in found.copies)
+
+
+def told(
+    story: Callable[[Sides], Awaitable[None]],
+    keeps: tuple[str, ...] = ("cart/",),
+    *,
+    groups: int = 1,
+    older: str = "",
+) -> None:
+    """Play a story on a new cluster, in which the node `older` reads only command format 4."""
+
+    async def main() -> None:
+        cluster = SimCluster(Chance("kept"), nodes=3, groups=groups, nshards=2, keeps=keeps)
+        await cluster.start()
+        if older:
+            run_as_older(cluster.nodes[older], 4)
+        there, admin = await cluster.join_all()
+        here, controller = cluster.client()
+        await there.put("cart/7", "tea")
+        await asyncio.sleep(3)
+        await story(Sides(cluster, there, here, admin))
+        for each in (here, there, controller, admin):
+            await each.close()
+
+    with turned(Knobs(session_idle_seconds=IDLE_SECONDS)):
+        run(main())
+
+
+async def done_and_not_heard_of(sides: Sides) -> None:
+    """n1 hands over a put of the absent cart/8, and dies before it hears that it is done. Then
+    others delete the key."""
+    await sides.part()
+    assert await sides.here.write_or_keep("cart/8", "salt") == KEPT
+    sides.cluster.network.heal()
+    async with asyncio.timeout(20):
+        while b"cart/8" not in sides.cluster.oracle.histories:  # noqa: ASYNC110  (nothing tells)
+            await asyncio.sleep(0.0001)
+    assert sides.keeper.about().keys == 1
+    sides.n1.crash()
+    await sides.there.delete("cart/8")
