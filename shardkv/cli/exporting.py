@@ -48,6 +48,7 @@ from shardkv.cli.copying import PIECE_BYTES
 from shardkv.cli.failures import misused, refused
 from shardkv.cli.options import Reading, reads
 from shardkv.cli.request import Place, Request, print_json, run, talks, text_fields
+from shardkv.cli.siblings import with_siblings
 from shardkv.limits import KEY_BYTES_MAX, KEY_BYTES_MIN, MIB, VALUE_BYTES_MAX
 from shardkv.outputs import STANDARD_OUTPUT, Output, is_stream, open_file, writing
 from shardkv.protocol.lists import Listed
@@ -435,6 +436,8 @@ def export(request: Request, prefix: str, place: str, how: Reading) -> None:
     complete. It is a list and no snapshot (see `shardkv list`); for one, use `shardkv backup`.
     Instead of a directory, `-` or a named pipe gets the lines.
 
+    The siblings of these keys (see `shardkv merge`) are included.
+
     Keys that end by themselves are left out, and counted: imported, they would stay for ever.
     """
     to = place if place == STANDARD_OUTPUT else Place().convert(place, None, None)
@@ -472,7 +475,7 @@ async def _export(
     shows, left_out = sys.stderr.isatty(), 0
     async with request.store() as store:
         with ExportWriter(to, prefix) as writer:
-            async for rows in _pages(store.list(prefix, values=True, **how)):
+            async for rows in _pages(with_siblings(request, store, prefix, True, how)):
                 ending = await keys_with_ttl(store, [row.key for row in rows])
                 left_out += len(ending)
                 for row in rows:

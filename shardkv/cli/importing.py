@@ -187,6 +187,7 @@ async def put_rows(
         files: Where the files among them go.
     """
     from shardkv.cli.exporting import FilePart
+    from shardkv.cli.siblings import prefixed
 
     tally = Tally()
     room = _Room(BYTES_IN_FLIGHT_MAX)
@@ -218,7 +219,7 @@ async def put_rows(
             key, value = row
             try:
                 async with room.for_bytes(len(value)):
-                    await store.put(prefix + key, value)
+                    await store.put(prefixed(prefix, key), value)
             except KeyTooLong as error:  # it became too long by the prefix
                 tally.skipped.append(skipped_for(key, error))
             else:

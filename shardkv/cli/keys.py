@@ -288,13 +288,17 @@ def _print_all(request: Request, name: bytes, typed: str) -> None:
     if own.value is None and not found.copies:
         raise not_found(name)
     if request.as_json:
-        copies = [_fields(copy) for copy in found.copies]
+        copies = [_fields(copy) | _deletion(copy) for copy in found.copies]
         print_json({"own": _fields(own), "copies": copies, "seen": found.seen})
         return
     for row in found.copies if own.value is None else (own, *found.copies):
         _print(row, as_json=False)
     if found.copies:
         sys.stdout.flush()
+        for copy in found.copies:
+            if copy.is_deletion:
+                note = "is a delete that conflicted with another write and was not applied"
+                click.echo(f"{shown(copy.key, _SHOWN_MAX)} {note}", err=True)
         seen = f"--seen {found.seen}"
         words = f"{seen} {typed} VALUE" if name.startswith(b"-") else f"{typed} VALUE {seen}"
         click.echo(f"make one of them with: shardkv merge {words}", err=True)
@@ -501,6 +505,7 @@ Examples:
 @click.option("--after", type=click.UNPROCESSED, metavar="KEY", help="Only keys above this one.")
 @click.option("--values", is_flag=True, help="Print the values too, after a tab.")
 @click.option("--copies", is_flag=True, help="Only keys that have copies: see `shardkv merge`.")
+@click.option("--all", "everything", is_flag=True, help="Also print the siblings of these keys.")
 @escaped_option
 @reads
 @talks
@@ -511,6 +516,7 @@ def list_(
     after: str | None,
     values: bool,
     copies: bool,
+    everything: bool,
     escaped: bool,
     how: Reading,
 ) -> None:
@@ -522,6 +528,9 @@ def list_(
     """
     begin = key_bytes(prefix, escaped=escaped)
     above = None if after is None else key_bytes(after, escaped=escaped)
+    is_whole = limit is None and above is None
+    if everything and (copies or not is_whole):
+        raise click.UsageError("--all cannot be combined with --copies, --limit or --after")
     if copies:
         if values or how["consistency"] != "linearizable":
             raise click.UsageError("--copies takes no --values, and no --consistency")
@@ -531,18 +540,20 @@ def list_(
         return
 
     async def work() -> int:
+        from shardkv.cli.siblings import warn_of_unlisted, with_siblings
+
         count = 0
         async with request.store() as store:
-            rows = store.list(
-                begin,
-                after=above,
-                limit=limit,
-                values=values,
-                **how,
-            )
+            if everything:
+                rows = with_siblings(request, store, begin, values, how)
+            else:
+                rows = store.list(begin, after=above, limit=limit, values=values, **how)
             async for row in rows:
                 _print(row, request.as_json)
                 count += 1
+            if is_whole and not everything:
+                sys.stdout.flush()
+                await warn_of_unlisted(store, begin, how)
         return count
 
     if not run(work()) and prefix.endswith("*"):
@@ -552,6 +563,10 @@ def list_(
 def _fields(row: Listed) -> dict[str, Any]:
     fields: dict[str, Any] = {**text_fields("key", row.key), "version": row.version}
     return fields if row.value is None else fields | text_fields("value", row.value)
+
+
+def _deletion(sibling: Listed) -> dict[str, bool]:
+    return {"deletion": True} if sibling.is_deletion else {}
 
 
 def _print(row: Listed, as_json: bool) -> None:

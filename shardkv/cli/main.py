@@ -183,6 +183,7 @@ CTL_COMMANDS: Final = {
     "forget": ("shardkv.cli.replicas:forget", "Forget a node that is gone for good."),
     "recover": ("shardkv.cli.recover:recover", "Go on where a majority is lost: plan, apply."),
     "abandon": ("shardkv.cli.recover:abandon", "Give up a group of which nothing is left."),
+    "salvage": ("shardkv.cli.salvage:salvage", "Deliver the hinted writes of a damaged node."),
     "retire": ("shardkv.cli.recover:retire", "Delete what a node holds of a former group."),
 }
 """For each command where it is, and its line in the list: so nothing is imported to print that."""

@@ -103,7 +103,7 @@ def test_errors_follow_the_json_switch(capsys: pytest.CaptureFixture[str]) -> No
         *(
             (
                 f"delete {option} user/",
-                "list PREFIX | xargs -r -d '\\n' shardkv delete --escaped --",
+                "list PREFIX --all | xargs -r -d '\\n' shardkv delete --escaped --",
             )
             for option in ("--prefix", "-prefix", "--recursive", "-r", "-rf", "--all")
         ),

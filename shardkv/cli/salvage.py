@@ -1,0 +1,113 @@
+"""`shardkv ctl salvage`: deliver the hinted writes of a node that cannot start."""
+
+import asyncio
+from pathlib import Path
+from random import SystemRandom
+from typing import Final
+
+import click
+
+from raft.disk.leveldb import LOG_OPTIONS, LevelDB
+from raft.disk.records import IDENTITY_KEY, decode_identity
+from shardkv.cli.connection import controller
+from shardkv.cli.failures import refused
+from shardkv.cli.request import Place, Request, run, say_done, talking
+from shardkv.client.clerk import Clerk
+from shardkv.client.deliveries import Deliveries
+from shardkv.client.wall_clock import wall_ms
+from shardkv.datadir import node_directory, offline
+from shardkv.errors import Unfinished
+from shardkv.kept.keeper import Keeper
+from shardkv.kept.replicas import Replicas
+from shardkv.text import quoted
+
+SALVAGE_SECONDS: Final = 600.0
+LOOK_SECONDS: Final = 0.05
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  shardkv ctl salvage data/n2 --dry-run
+  shardkv ctl salvage data/n2
+"""
+)
+@click.argument("directory", type=Place())
+@click.option("--dry-run", is_flag=True, help="Only count the hinted writes; change nothing.")
+@talking(SALVAGE_SECONDS)
+def salvage(request: Request, directory: Path, dry_run: bool) -> None:
+    """Deliver the hinted writes stored in the DIRECTORY of a stopped node.
+
+    Use this before you delete the directory of a node that cannot start. Only its log/
+    subdirectory has to be readable. The writes are delivered as the node would deliver them, so a
+    conflict leaves a sibling. Delivered writes are removed from the directory, and the command can
+    safely be run again.
+
+    Exits with status 1 if some writes are damaged, and 3 if some are undelivered at the timeout.
+    """
+    if dry_run:
+        keys = offline.read(directory).kept
+        say_done(request, {"keys": keys}, f"would deliver the hinted writes of {keys:,} keys\n")
+        return
+    lock = node_directory.NodeLock(directory)
+    try:
+        keeper = run(_salvage(request, directory), write=True)
+    finally:
+        lock.release()
+    delivered, siblings = keeper.counts["delivered"], keeper.counts["copied"]
+    damaged = keeper.about().damaged
+    say_done(
+        request,
+        {"node": keeper.node, "delivered": delivered, "siblings": siblings, "damaged": damaged},
+        f"{keeper.node}: {delivered} delivered, {siblings} stored as siblings\n",
+    )
+    if damaged:
+        raise refused(f"{damaged} hinted writes are damaged and could not be delivered")
+
+
+async def _salvage(request: Request, directory: Path) -> Keeper:
+    disk = LevelDB.open(directory / node_directory.LOG_DATABASE, LOG_OPTIONS, trust_log=True)
+    try:
+        identity = decode_identity(disk.get(IDENTITY_KEY))
+        async with controller(request, "ctl") as (client, reached):
+            reached.needs_operator()
+            if identity.cluster != reached.cluster:
+                raise refused(
+                    f"{quoted(str(directory))} belongs to another cluster; nothing was delivered. "
+                    "Name its cluster with --endpoints"
+                )
+            rng = SystemRandom()
+            deliveries = Deliveries(reached.transport, client, rng=rng)
+            keeper = Keeper(
+                identity.node,
+                (),
+                disk=disk,
+                routing=await deliveries.routing(request.timeout),
+                deliveries=deliveries,
+                clerk=Clerk(reached.transport, client, rng=rng),
+                replicas=Replicas({}),
+                rng=rng,
+                wall_ms=wall_ms,
+            )
+            await _deliver(keeper, request.timeout)
+            await disk.sync([])
+            return keeper
+    finally:
+        await disk.close()
+
+
+async def _deliver(keeper: Keeper, seconds: float) -> None:
+    """Run a keeper until its queue is empty. Raises Unfinished at the timeout."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + seconds
+    try:
+        keeper.open()
+        while left := keeper.about().keys:
+            if loop.time() > deadline:
+                raise Unfinished(
+                    f"the hinted writes of {left:,} keys are still undelivered; run the command "
+                    "again when their groups have a quorum"
+                )
+            await asyncio.sleep(LOOK_SECONDS)
+    finally:
+        await keeper.close()

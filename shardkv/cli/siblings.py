@@ -1,0 +1,83 @@
+"""Lets commands that act on a prefix include the siblings of its keys.
+
+A sibling of `cart/7` is stored as `{cart/7}/copy/ID`, outside the prefix `cart/`.
+"""
+
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING
+
+import click
+
+from shardkv.cli.options import Reading
+from shardkv.cli.request import Request
+from shardkv.errors import NotAllowed
+from shardkv.limits import KEY_BYTES_MAX
+from shardkv.protocol.kept import original_of, place_of
+from shardkv.protocol.lists import Listed
+from shardkv.text import quoted
+
+if TYPE_CHECKING:
+    from shardkv.client.clerk import Clerk
+
+
+async def outside(
+    store: "Clerk", prefix: bytes, values: bool, how: Reading
+) -> AsyncIterator[Listed]:
+    """Yield the siblings of keys with this prefix that a list of the prefix does not include.
+
+    Raises:
+        NotAllowed: The user may not list them.
+    """
+    if not 0 < len(prefix) < KEY_BYTES_MAX:
+        return
+    async for row in store.list(b"{" + prefix, values=values, **how):
+        key = original_of(row.key)
+        if key is not None and key.startswith(prefix) and not row.key.startswith(prefix):
+            yield row
+
+
+async def with_siblings(
+    request: Request, store: "Clerk", prefix: bytes, values: bool, how: Reading
+) -> AsyncIterator[Listed]:
+    """Yield the keys with this prefix and then their siblings, or warn that those are missing."""
+    async for row in store.list(prefix, values=values, **how):
+        yield row
+    try:
+        async for row in outside(store, prefix, values, how):
+            yield row
+    except NotAllowed:
+        if await _takes_hinted_writes(request, prefix):
+            click.echo(
+                "shardkv: warning: any siblings of these keys were left out, because listing them "
+                f"requires permission to read {quoted(b'{' + prefix)}",
+                err=True,
+            )
+
+
+async def warn_of_unlisted(store: "Clerk", prefix: bytes, how: Reading) -> None:
+    """Tell the user if a plain list of the prefix has left siblings out."""
+    try:
+        count = sum([1 async for _ in outside(store, prefix, False, how)])
+    except NotAllowed:
+        return  # the user asked only for the keys; `--all` explains the missing permission
+    if count:
+        siblings = "1 sibling" if count == 1 else f"{count:,} siblings"
+        click.echo(f"shardkv list: {siblings} of these keys not listed; add --all", err=True)
+
+
+def prefixed(prefix: bytes, key: bytes) -> bytes:
+    """Put a prefix before a key. A sibling becomes a sibling of the prefixed key."""
+    original = original_of(key) if prefix else None
+    place = None if original is None else place_of(prefix + original)
+    return prefix + key if place is None else place + key.rpartition(b"/")[2]
+
+
+async def _takes_hinted_writes(request: Request, prefix: bytes) -> bool:
+    """Whether any node accepts hinted writes for keys with this prefix."""
+    from shardkv.cli.connection import reach
+    from shardkv.cli.kept import kept_by
+
+    async with reach(request, "cli") as reached:
+        nodes = await kept_by(reached, await reached.survey())
+    covered = [each.encode() for about in nodes.values() for each in about.prefixes]
+    return any(each.startswith(prefix) or prefix.startswith(each) for each in covered)
