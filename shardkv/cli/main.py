@@ -181,6 +181,8 @@ CTL_COMMANDS: Final = {
     "transfer": ("shardkv.cli.replicas:transfer", "Let a node lead a group."),
     "wait": ("shardkv.cli.replicas:wait", "Wait until every group has all its voters."),
     "forget": ("shardkv.cli.replicas:forget", "Forget a node that is gone for good."),
+    "pre-rollout": ("shardkv.cli.rollout:pre_rollout", "Check a Kubernetes rollout for safety."),
+    "post-rollout": ("shardkv.cli.rollout:post_rollout", "Forget the pods that a rollout removed."),
     "recover": ("shardkv.cli.recover:recover", "Go on where a majority is lost: plan, apply."),
     "abandon": ("shardkv.cli.recover:abandon", "Give up a group of which nothing is left."),
     "salvage": ("shardkv.cli.salvage:salvage", "Deliver the hinted writes of a damaged node."),
