@@ -17,7 +17,7 @@ import logging
 import os
 import secrets
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -46,6 +46,7 @@ from shardctrler.types import NodeAddresses
 from shardkv import __version__, portable
 from shardkv.access import who
 from shardkv.access.who import TABLE
+from shardkv.admin.cordons import out_of_service
 from shardkv.admin.operator import Operator
 from shardkv.admin.protecting import ADMIN, NO_NODE
 from shardkv.aio import clerk_maker
@@ -814,7 +815,8 @@ class Node:
             if looking is not None:
                 await looking.close()
         if self._host is not None and hand_over:
-            await _hand_over(self._host)
+            view = self._assembly.feed.view if self._assembly is not None else None
+            await _hand_over(self._host, () if view is None else out_of_service(view.directory))
         await self._space.close()
         if self._front is not None:
             await self._front.close()
@@ -840,7 +842,7 @@ class Node:
             await self._export.close()
 
 
-async def _hand_over(host: Host) -> None:
+async def _hand_over(host: Host, avoid: Collection[str]) -> None:
     """Have every group led here led by somebody else, if there is anybody; ask again where
     the first heir did not make it."""
     loop = asyncio.get_running_loop()
@@ -848,7 +850,7 @@ async def _hand_over(host: Host) -> None:
     led = [replica for replica in host.replicas.values() if replica.leads]
     wanted = [replica for replica in led if replica.core.best_successor() is not None]
     while loop.time() < began + HAND_OVER_SECONDS:
-        host.hand_over()
+        host.hand_over(avoid)
         if not any(replica.leads for replica in wanted):
             break
         await asyncio.sleep(HAND_OVER_LOOK_SECONDS)
