@@ -10,6 +10,7 @@ from random import Random
 from typing import Final
 
 from simulator.cluster import SimCluster
+from simulator.faults.addresses import AddressStrikes
 from simulator.faults.arena import Arena, Strike
 from simulator.faults.clocks import ClockStrikes
 from simulator.faults.deaths import DeathStrikes
@@ -39,6 +40,7 @@ FAULTS: Final = (
     # network again; what comes later stands last, so that known seeds draw as before
     "corruption", "lonely", "transfer-cut", "unheard",
     "second-candidate", "newer-snapshot", "swaps",
+    "address-reuse",
 )  # fmt: skip
 """Every kind; a seed draws each with probability 1/2."""
 
@@ -100,6 +102,7 @@ class Nemesis:
         self._sources = (
             NetworkStrikes(self._arena), NodeStrikes(self._arena), disks,
             DeathStrikes(self._arena), stories, ClockStrikes(self._arena),
+            AddressStrikes(self._arena),
         )  # fmt: skip
         self._strikes: dict[str, Strike] = {}
         for source in self._sources:

@@ -89,6 +89,7 @@ REQUIRED_PROBES: Final = (
     "controller's leader changed during a change",
     "two administrators at once",
     "old frames replayed",
+    "wrong peer at a reused address",
     "damaged frame dropped",
     "pre-vote refused under a live leader",
     "read waited for apply",

@@ -19,9 +19,11 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Final
 
+from labrpc.address_book import AddressBook
 from labrpc.errors import AddressInUse, Refused, RpcError, Unknown, Unreachable
 from labrpc.limits import BODY_BYTES_MAX, CHANNEL_QUEUED_BYTES_MAX, CLOSE_GRACE_SECONDS
 from labrpc.sim.chance import Chance
+from labrpc.sim.names import Resolver
 from labrpc.transport import Address, CallHandler, FrameHandler
 
 log = logging.getLogger(__name__)
@@ -84,6 +86,8 @@ class Counts:
     frames: int = 0
     frame_bytes: int = 0
     lost: int = 0
+    wrong_peers: int = 0
+    """Connections that were closed because the wrong process answered."""
     calls_by_method: Counter[str] = field(default_factory=Counter)
 
 
@@ -143,6 +147,8 @@ class SimNetwork:
         """Whether a request sent over a cut link arrives after the link is repaired.
 
         TCP does this: the bytes wait in the send queue, even after the caller has given up."""
+        self.stale_names: dict[Address, Address] = {}
+        """Names for which new connections lead to another process (`names.py`)."""
         self._chance = chance
         self._faults = faults
         self.archive: deque[tuple[Address, bytes]] | None = None
@@ -260,6 +266,8 @@ class SimTransport:
         self.context = copy_context()
         """In which handlers run: what comes in belongs to this process, not to its sender's."""
         self.alive = True
+        self.book = AddressBook()
+        self.resolver = Resolver(network.stale_names, network.process, self.book, self._hung_up)
         self._handlers: dict[str, CallHandler] = {}
         self.frame_handler: FrameHandler | None = None
         """Takes what peers' channels bring; None: nobody listens."""
@@ -338,6 +346,9 @@ class SimTransport:
             task.cancel()
         self._break_connections()
 
+    def _hung_up(self) -> None:
+        self.network.counts.wrong_peers += 1
+
     def _leave(self) -> None:
         self.alive = False
         self.network.gone(self)
@@ -407,7 +418,7 @@ class _Call:
             network.counts.lost += 1
             self.certainly_unsent = link.rng.random() < 0.5
             return
-        server = network.process(self.to)
+        server = self.caller.resolver.reach(self.to)
         if server is None:
             # The peer's machine says that nobody listens; that news may be lost as well.
             back = network.link(self.to, self.caller.address)
@@ -511,7 +522,7 @@ class SimChannel:
         seconds = (size + ENVELOPE_BYTES) / faults.bytes_per_second
         free_at = self._free_at
         self._free_at = (free_at if free_at > now else now) + seconds
-        target = network.process(self._to)
+        target = source.resolver.reach(self._to)
         if not queued and seconds < AT_ONCE_SECONDS_MAX:
             # Nothing is before it: no timer for the common case. (Nobody waits for room, either.)
             self._depart(frame, target, self._free_at)

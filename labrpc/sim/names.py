@@ -1,0 +1,68 @@
+"""Stale name resolution in the simulated network.
+
+While a name is stale, a new connection to it leads to another process. As with TCP, that connection
+outlives the stale record: it lasts until the other process ends or the dialling side hangs up.
+"""
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Final, Generic, Protocol, TypeVar
+
+from labrpc.address_book import AddressBook, Peer
+from labrpc.transport import Address
+
+DOUBT_SECONDS: Final = 5.0
+"""How long a connection to a peer that cannot be verified lasts, as in the gRPC transport."""
+
+
+class _Process(Protocol):
+    address: Address
+    alive: bool
+
+
+P = TypeVar("P", bound=_Process)
+
+
+class Resolver(Generic[P]):
+    """Decides which process one transport reaches under each name.
+
+    Args:
+        stale: The network's stale records: a name, and the process that now has its old IP address.
+        process: Returns the process that really has a name, or None if it is down.
+        hung_up: Called whenever the book rejects a peer.
+    """
+
+    def __init__(
+        self,
+        stale: Mapping[Address, Address],
+        process: Callable[[Address], P | None],
+        book: AddressBook,
+        hung_up: Callable[[], None],
+    ) -> None:
+        self._stale, self._process, self._book, self._hung_up = stale, process, book, hung_up
+        self._misdirected: dict[Address, tuple[P, float]] = {}  # with the time of the dial
+
+    def reach(self, to: Address) -> P | None:
+        """Return the process that receives what is sent to `to`, or None without a connection."""
+        if to not in self._stale and to not in self._misdirected:
+            return self._process(to)
+        now = asyncio.get_running_loop().time()
+        connection = self._misdirected.pop(to, None)
+        if connection is None or self._is_over(to, *connection, now):
+            found = self._process(self._stale.get(to, to))
+            if found is None or found.address == to:
+                return found
+            connection = found, now
+        if self._book.mismatch(to, _peer(connection[0])):
+            self._hung_up()
+            return None
+        self._misdirected[to] = connection
+        return connection[0]
+
+    def _is_over(self, to: Address, process: P, since: float, now: float) -> bool:
+        expired = now - since >= DOUBT_SECONDS and self._book.is_in_doubt(to, _peer(process))
+        return expired or not process.alive
+
+
+def _peer(process: _Process) -> Peer:
+    return Peer(process.address, process.address)  # a simulated node is named after its address

@@ -1,0 +1,41 @@
+"""Address reuse: nodes restart with each other's IP addresses while name resolution is stale."""
+
+import asyncio
+from typing import Final
+
+from simulator.faults.arena import Arena, Strike
+
+NODES_MAX: Final = 3
+
+
+class AddressStrikes:
+    """See `strikes`."""
+
+    def __init__(self, arena: Arena) -> None:
+        self._arena, self._rng, self._network = arena, arena.rng, arena.cluster.network
+
+    def strikes(self) -> dict[str, Strike]:
+        """Return the strikes by kind."""
+        return {"address-reuse": self._reuse}
+
+    def heal(self) -> None:
+        """Correct all records. Connections that they have misdirected stay open."""
+        self._network.stale_names.clear()
+
+    async def _reuse(self) -> None:
+        arena, stale = self._arena, self._network.stale_names
+        nodes = arena.nodes()
+        if len(nodes) < 2:
+            return
+        moved = self._rng.sample(nodes, self._rng.randint(2, min(NODES_MAX, len(nodes))))
+        hang_ups = self._network.counts.wrong_peers
+        for node, successor in zip(moved, [*moved[1:], moved[0]], strict=True):
+            arena.end(node, type(node).kill)
+            stale[node.address] = successor.address
+        await arena.up(moved)
+        await asyncio.sleep(arena.lasts())
+        for node in moved:  # caches expire one by one
+            stale.pop(node.address, None)
+            await asyncio.sleep(self._rng.uniform(0.0, 0.3))
+        if self._network.counts.wrong_peers > hang_ups:
+            arena.probe("wrong peer at a reused address")
