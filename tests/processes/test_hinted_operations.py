@@ -50,8 +50,9 @@ def hint_on_n1(cluster: Cluster, program: tuple[str, ...] | None = None) -> None
             wait_for(lambda key=key: kv.get(key, consistency="one"), "n1 has applied the write")
         for name in ("n2", "n3"):
             cluster.kill(name)
-        for key, value in (("cart/both", "ours"), ("cart/new", "ours"), ("cart/gone", None)):
-            assert kv.write_or_keep(key, value).kept_by == "n1"
+        for key in ("cart/both", "cart/new"):
+            assert kv.put(key, "ours", consistency="one") == 0
+        kv.delete("cart/gone", consistency="one")
     cluster.kill("n1")
     for name in ("n2", "n3"):
         cluster.restart(name, program=program)

@@ -92,9 +92,10 @@ export async function remove(key: Uint8Array, only: Condition, name: string): Pr
   await ask(at('/kv/', key), { method: 'DELETE', headers: headers(only, name) })
 }
 
-export type Siblings = { own: Uint8Array | null; copies: Uint8Array[]; seen: string }
+/** A sibling that stands for a conflicting delete is null. */
+export type Siblings = { own: Uint8Array | null; copies: (Uint8Array | null)[]; seen: string }
 
-type Valued = { value?: string; value_base64?: string }
+type Valued = { value?: string; value_base64?: string; deletion?: boolean }
 
 /** The first of the keys that have copies, and how many there are. */
 export async function withCopies(prefix: Uint8Array): Promise<{ keys: Uint8Array[]; count: number }> {
@@ -104,7 +105,7 @@ export async function withCopies(prefix: Uint8Array): Promise<{ keys: Uint8Array
 
 export async function siblings(key: Uint8Array): Promise<Siblings> {
   const found = (await (await ask(at('/copies/', key))).json()) as { own: Valued; copies: Valued[]; seen: string }
-  return { own: valueOf(found.own), copies: found.copies.map((copy) => valueOf(copy) ?? new Uint8Array()), seen: found.seen }
+  return { own: valueOf(found.own), copies: found.copies.map((copy) => (copy.deletion ? null : (valueOf(copy) ?? new Uint8Array()))), seen: found.seen }
 }
 
 /** Writes the key (unless `value` is null) and deletes its siblings, if none has changed since `seen`. The TTL is preserved. */

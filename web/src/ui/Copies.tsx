@@ -59,6 +59,7 @@ export function Copies({ name, merged }: { name: Uint8Array; merged: () => void 
   }, [isKept, load])
   if (found === null || found.copies.length === 0) return null
 
+  const values = found.copies.filter((copy) => copy !== null)
   const shown = draft ?? draftOf(found.own ?? new Uint8Array())
   const value = bytesOfDraft(shown)
   const wrong = typeof value === 'string' ? value : tooLong('value', value)
@@ -76,7 +77,10 @@ export function Copies({ name, merged }: { name: Uint8Array; merged: () => void 
   return (
     <Panel title={plural(found.copies.length, 'copy', 'copies')} id="copies">
       <p className="soft">A node kept these values while others wrote the key, too.</p>
-      {found.copies.map(draftOf).map((copy, at) => (
+      {found.copies.includes(null) && (
+        <p>A delete of this key conflicted with another write and was not applied. To apply it, drop the copies and delete the key.</p>
+      )}
+      {values.map(draftOf).map((copy, at) => (
         <div className="value" key={at}>
           <div className="value-head">
             <h3>Copy {at + 1}</h3>
