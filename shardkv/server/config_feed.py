@@ -24,9 +24,10 @@ log = logging.getLogger("shardkv.feed")
 
 CONFIGS_MAX: Final = 256
 """How many configurations are kept, so that a group which lags asks for each only once."""
-WATCH_SECONDS: Final = 1.0
+WATCH_SECONDS: Final = 2.0
 """How long the controller holds one poll. This also bounds how long a hung leader or a lost reply
-delays a change of configuration or permissions: the poll times out one second later."""
+delays a change of configuration or permissions: the poll times out one second later. A shorter poll
+would multiply the messages of an idle cluster."""
 SILENT_SECONDS: Final = 10.0
 _AT_ONCE_SECONDS: Final = 0.1
 
