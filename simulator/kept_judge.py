@@ -1,4 +1,4 @@
-"""Check the history of a run with hinted writes: invariants W1 to W4 and W6 of `invariants.py`.
+"""Check a run with hinted writes against W1, W2, W3, W4 and W6 of `invariants.py`.
 
 Every written value is unique, and the simulator records each state that each key went through. The
 checker therefore needs no knowledge of the implementation. It uses only those states, what clients
