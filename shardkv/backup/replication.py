@@ -104,7 +104,7 @@ async def _attempt(plan: RestorePlan, client: ControllerClient, transport: Trans
     running = groups_of(await operator.observe())
     for gid, nodes in plan.groups:
         if gid not in running:
-            raise Unfinished(f"group {gid} is in the directory of {nodes[0]}, which does not run")
+            raise Unfinished(f"waiting for {nodes[0]}, whose directory has the data of group {gid}")
     await operator.grow(groups, deadline=asyncio.get_running_loop().time() + ATTEMPT_SECONDS)
     await client.wish_copies(lambda _: Wishes(plan.replication_factor), timeout=ATTEMPT_SECONDS)
     await client.let_grow(plan.grows, timeout=ATTEMPT_SECONDS)

@@ -262,7 +262,8 @@ def _names(manifest: Manifest, shape: Shape, old: Directory) -> tuple[str, ...]:
             raise ConfigError(f"--names must list at most {NODES_MAX} names, each only once")
         names = shape.names
     else:
-        known = {*old.nodes} or {node for group in manifest.groups for node in group.nodes}
+        voters = {node for group in manifest.groups for node in group.nodes}
+        known = set(map(str, old.nodes)) or voters
         count = shape.nodes or manifest.nodes or max(len(known), 1)
         if count > len(known) or all(re.fullmatch(r"n[0-9]+", name) for name in known):
             return tuple(f"n{number}" for number in range(1, count + 1))

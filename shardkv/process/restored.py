@@ -16,12 +16,17 @@ from shardkv.settings.carried import CARRIED
 from shardkv.settings.table import NodeConfig
 
 
-def restored_settings(directory: Path) -> dict[str, sources.Given]:
-    """Return the settings from the backup. They also apply if `--config` replaces `node.yaml`."""
+def inherited_settings(directory: Path) -> dict[str, sources.Given]:
+    """Return the settings in `node.yaml` that still apply when `--config` replaces that file.
+
+    These are the ones that came from the cluster: `restore` writes all of `CARRIED` there, and `up`
+    and `init` write `keep_writes`.
+    """
     own = directory / node_directory.SETTINGS_FILE
-    if not (directory / cluster_file.RESTORED).exists() or not own.exists():
+    if not own.exists():
         return {}
-    return {key: given for key, given in sources.read_file(own).items() if key in CARRIED}
+    keys = CARRIED if (directory / cluster_file.RESTORED).exists() else ("keep_writes",)
+    return {key: given for key, given in sources.read_file(own).items() if key in keys}
 
 
 def must_complete_restore(directory: Path, *, is_child: bool) -> bool:

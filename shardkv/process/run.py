@@ -64,7 +64,7 @@ def run(
             flags=flags,
             environment=sources.environment(),
             file=file if file is not None else directory / node_directory.SETTINGS_FILE,
-            fallback=restored.restored_settings(directory),
+            fallback=restored.inherited_settings(directory),
         )
         check_identity(directory, settings.config, identity)
         if (nshards := shard_count.remembered(directory)) is not None:

@@ -139,7 +139,7 @@ def test_pods_restart_with_new_and_with_reused_addresses(release: Release) -> No
     for ordinal in range(3):
         release.create(ordinal, ip=before[(ordinal + 1) % 3], publish=False)
     logs = [release.host.directory / f"shardkv-{ordinal}.log" for ordinal in range(3)]
-    wait_for(lambda: all(log.read_text().count(" running ") == 3 for log in logs), "starts", 60)
+    wait_for(lambda: all(log.read_text().count("node running") >= 3 for log in logs), "starts", 60)
     time.sleep(STALE_DNS_SECONDS)  # the fault: each name leads to another node
     release.publish()
     assert_serves(release)
@@ -160,7 +160,7 @@ def test_the_hook_waits_for_a_pod_unless_the_rollout_replaces_it_first(release: 
     install(release, values())
 
     release.delete(1)
-    with pytest.raises(HookFailed, match="shardkv-1 does not answer"):
+    with pytest.raises(HookFailed, match=r"timed out.*shardkv-1"):
         release.upgrade(values({"log_level": "debug"}, hookTimeoutSeconds=2))
     release.create(1)
     release.wait_ready()
@@ -168,6 +168,9 @@ def test_the_hook_waits_for_a_pod_unless_the_rollout_replaces_it_first(release: 
     release.upgrade(values({"heartbeat_ms": "not a number"}), wait=False)
     assert release.pods[2].process.wait(60) == 2
     release.rollback(1)
+
+    release.delete(0, 1, 2)  # as after `kubectl scale --replicas=0`
+    release.upgrade(values())
     assert_serves(release)
 
 

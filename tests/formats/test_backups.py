@@ -15,7 +15,7 @@ from shardkv.backup.files import read_manifest
 from shardkv.backup.replication import PLAN_FILE, RestorePlan, pending_plan
 from shardkv.backup.restoring import Shape, restore_to
 from shardkv.backup.rows import BackupDamaged
-from shardkv.process.restored import restored_settings
+from shardkv.process.restored import inherited_settings
 from shardkv.settings import sources
 from shardkv.settings.carried import Carried, carried_by, merged
 from shardkv.settings.table import ConfigError, NodeConfig
@@ -112,8 +112,16 @@ def test_any_prefixes_are_restored_and_survive_a_shared_settings_file(
 
     restore_to(with_settings(carried_by(old), tmp_path), tmp_path / "new", Shape(nodes=1), print)
 
-    loaded = sources.load(file=shared, fallback=restored_settings(tmp_path / "new" / "kv-0"))
+    loaded = sources.load(file=shared, fallback=inherited_settings(tmp_path / "new" / "kv-0"))
     assert loaded.config == replace(old, heal_grace_seconds=88)
+
+
+def test_a_node_that_was_not_restored_inherits_only_keep_writes(tmp_path: Path) -> None:
+    (tmp_path / "node.yaml").write_text("node: n1\nkeep_writes: [cart/]\nheal: false\n")
+
+    loaded = sources.load(flags={"node": "n1"}, fallback=inherited_settings(tmp_path))
+
+    assert loaded.config == NodeConfig(node="n1", keep_writes=("cart/",))
 
 
 def test_a_setting_that_this_version_does_not_restore_is_reported(tmp_path: Path) -> None:
