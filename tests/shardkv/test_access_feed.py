@@ -15,7 +15,7 @@ from shardkv.access.tokens import Credential, digest_of
 from shardkv.datadir import access_file, node_directory
 from shardkv.errors import Unavailable, WrongLogin
 from shardkv.node.access_feed import AccessFeed
-from shardkv.server.config_feed import ConfigFeed
+from shardkv.server.config_feed import WATCH_SECONDS, ConfigFeed
 from tests.support.controllers import ControllerWorld, group
 
 SHOWN = Credential("web", b"w" * 32)
@@ -292,6 +292,6 @@ def test_users_are_heard_from_the_new_leader_when_the_old_one_hangs(
         world.network.isolate(hung, [*map(Address, world.nodes.keys() - {hung}), *clients])
 
         table = await ops.set_access(WITH, expected=0)
-        assert await node.until_heard(table.version) < 1.2
+        assert await node.until_heard(table.version) < WATCH_SECONDS + 0.2
 
     run(main())

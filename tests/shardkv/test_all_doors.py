@@ -78,6 +78,7 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
         news.NEWS: news.encode_news(watch),
         locks.QUEUE: locks.encode_queue(locks.QueueQuestion(gid, 0, 0, key, key)),
         kept.KEEP: kept.encode_question(kept.Question(kept.Act.GET, key, None, 1000)),
+        kept.KEEP_2: kept.encode_question(kept.Question(kept.Act.PEEK, key, None, 1), kept.KEEP_2),
     }
     writing = {
         kv.KV: kv.encode_frame(gid, 0, [encode(Mutation(Op.DELETE, 0, 9, 1, 1, key))]),
@@ -85,6 +86,7 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
         kv.KV_3: kv.encode_frame(gid, 0, [encode(Prolong(0, ((key, 1),)))]),
         kv.KV_4: kv.encode_frame(gid, 0, [commit]),
         kept.KEEP: kept.encode_question(kept.Question(kept.Act.PUT, key, b"1", 1000)),
+        kept.KEEP_2: kept.encode_question(kept.Question(kept.Act.PUT, key, b"1", 1), kept.KEEP_2),
     }
     return reading, writing
 
