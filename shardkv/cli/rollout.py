@@ -100,8 +100,9 @@ def _pods_of(request: Request, count: int) -> _Pods:
 @_pods_option
 @click.option("--no-wait", is_flag=True, help="Check only the pods that would be removed.")
 @click.option("--cordon", is_flag=True, help="Keep the pods that will be removed empty.")
+@click.option("--dry-run", is_flag=True, help="Run the checks, but cordon nothing.")
 @talking(PRE_SECONDS)
-def pre_rollout(request: Request, pods: int, no_wait: bool, cordon: bool) -> None:
+def pre_rollout(request: Request, pods: int, no_wait: bool, cordon: bool, dry_run: bool) -> None:
     """Check that the cluster's Kubernetes StatefulSet can safely be resized and updated.
 
     Exits with status 1 if a pod that would be removed holds a replica or a hinted write. Otherwise
@@ -111,6 +112,7 @@ def pre_rollout(request: Request, pods: int, no_wait: bool, cordon: bool) -> Non
     The first endpoint must be the DNS name of one of the pods.
     """
     found = _pods_of(request, pods)
+    cordon = cordon and not dry_run
     check = partial(_obstacle, request, found, wait=not no_wait)
 
     async def work() -> None:
@@ -205,8 +207,9 @@ async def _observe(reached: Reached) -> Observation:
 
 @click.command("post-rollout", epilog="Example, in a pod: shardkv ctl post-rollout --pods 3")
 @_pods_option
+@click.option("--dry-run", is_flag=True, help="Check that they can be forgotten; change nothing.")
 @talking(POST_SECONDS)
-def post_rollout(request: Request, pods: int) -> None:
+def post_rollout(request: Request, pods: int, dry_run: bool) -> None:
     """Forget the nodes whose pods were removed from the cluster's Kubernetes StatefulSet.
 
     Waits for the pods to stop, then runs `ctl forget` for each. If the StatefulSet grows again,
@@ -217,7 +220,7 @@ def post_rollout(request: Request, pods: int) -> None:
     found = _pods_of(request, pods)
     forgotten: list[str] = []
 
-    async def forget(*, dry_run: bool) -> str:
+    async def forget(*, only_check: bool) -> str:
         try:
             async with controller(found.request(request), "ctl") as (client, reached):
                 reached.needs_operator()
@@ -230,7 +233,7 @@ def post_rollout(request: Request, pods: int) -> None:
                     progress=partial(_tell, "post-rollout"),
                 )
                 for node in found.target.removed(directory.nodes):
-                    if dry_run:
+                    if only_check:
                         await relocation.may_be_forgotten(node)
                     elif await relocation.forgotten(node):
                         forgotten.append(node)
@@ -241,10 +244,15 @@ def post_rollout(request: Request, pods: int) -> None:
     async def work() -> None:
         clock = asyncio.get_running_loop().time
         deadline = clock() + request.timeout
-        await _until_clear(partial(forget, dry_run=True), "post-rollout", request.timeout)
-        await _until_clear(partial(forget, dry_run=False), "post-rollout", deadline - clock(), 1)
+        await _until_clear(partial(forget, only_check=True), "post-rollout", request.timeout)
+        if not dry_run:
+            forget_all = partial(forget, only_check=False)
+            await _until_clear(forget_all, "post-rollout", deadline - clock(), 1)
 
-    run(work(), write=True)
+    run(work(), write=not dry_run)
+    if dry_run:
+        say_done(request, {"forgotten": []}, "dry run: every removed pod can be forgotten\n")
+        return
     text = f"forgot {', '.join(forgotten)}" if forgotten else "no removed pod is registered"
     say_done(request, {"forgotten": forgotten}, f"{text}\n")
 
