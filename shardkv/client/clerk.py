@@ -557,6 +557,8 @@ class Clerk:
         told = await self.at_one_node(act, key_of(key), data, timeout)
         if told is None:
             done: Version = await self._operations.run(pending, timeout)
+            if done:
+                self._acknowledged.append((pending.key, done, value is None))
             return Taken(Version(0) if value is None else done)
         return Taken(told.version, told.node if told.end is End.KEPT else "")
 

@@ -113,7 +113,7 @@ class Keepers:
             if told.end is not End.SUPERSEDED:  # if a concurrent call overtook it, stamp it again
                 assert own is not None, "a write has a stamp"
                 self.own.acknowledged(key, own.stamp, value, told)
-                return told
+                return told._replace(end=End.KEPT) if told.end is End.FORKED else told
 
     async def _ask(
         self,
@@ -125,7 +125,8 @@ class Keepers:
         own: OwnWrite | None,
     ) -> Told:
         own = own or OwnWrite()
-        question = Question(act, key, value, max(1, int(seconds * 1000)), own.base, own.stamp)
+        stamp = own.row_stamp if act is Act.GET else own.stamp
+        question = Question(act, key, value, max(1, int(seconds * 1000)), own.base, stamp)
         if self._loop.time() > self._old_until:
             try:
                 return await self._call(to, KEEP_2, question, seconds)
@@ -232,5 +233,5 @@ def _checked(told: Told) -> Told | None:
             raise Unavailable(told.why)
         case End.UNKNOWN:
             raise OutcomeUnknown(told.why)
-        case End.DONE | End.KEPT | End.SUPERSEDED:
+        case End.DONE | End.KEPT | End.SUPERSEDED | End.FORKED:
             return told

@@ -39,6 +39,8 @@ class OwnWrite(NamedTuple):
     row: Row | None = None
     """What a read of it returns; None for an ordinary write, whose value is not remembered."""
     is_hinted: bool = False
+    row_stamp: Stamp = NO_STAMP
+    """The stamp of the write in `row`. `stamp` is later if a write has begun or failed since."""
 
 
 class OwnWrites:
@@ -75,7 +77,8 @@ class OwnWrites:
         last = self.last(key)
         if last is None or last.stamp == stamp:
             row = Row(value, told.version)
-            self._set(key, OwnWrite(told.base, stamp, row, told.end is End.KEPT))
+            stamp = stamp.forked() if told.end is End.FORKED else stamp
+            self._set(key, OwnWrite(told.base, stamp, row, told.end is not End.DONE, stamp))
 
     def read(self, key: bytes, before: OwnWrite | None, told: Told) -> Told:
         """Return a node's response to a read, or the client's own write if the node is behind it.

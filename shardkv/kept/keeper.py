@@ -34,7 +34,7 @@ from shardkv.client.deliveries import (
 )
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.kept import writes
-from shardkv.kept.replicas import Replicas
+from shardkv.kept.replicas import Replicas, Seen
 from shardkv.kept.rows import encoded, kept_on
 from shardkv.kept.view import LOOK_SECONDS, NodeView, size_of
 from shardkv.kept.writes import Hint, Kept, Number
@@ -181,7 +181,7 @@ class Keeper:
         """Return the key as this node knows it, however stale.
 
         Args:
-            stamp: The stamp of the reader's own last write to the key.
+            stamp: The stamp of the reader's last acknowledged write to the key.
 
         Raises:
             Unavailable: The node has no replica of the key, and none responds.
@@ -191,18 +191,17 @@ class Keeper:
             end = End.SUPERSEDED if stamp.follows(held.newest.stamp) else End.DONE
             return Told(end, value=held.newest.value, node=self.node)
         seconds = min(seconds / 2, LOOK_SECONDS)
-        value, base, changed_at = await self._view.read(
-            key, seconds, has_quorum=self._may_answer(key)
-        )
-        return Told(End.DONE, base.version, value, self.node, "", base, changed_at)
+        seen = await self._view.read(key, seconds, stamp, has_quorum=self._may_answer(key))
+        return self._shown(seen, stamp)
 
-    def peek(self, key: bytes) -> Told:
+    def peek(self, key: bytes, stamp: Stamp = NO_STAMP) -> Told:
         """Return the key as a replica on this node has it, for a node that has none."""
         seen = self._replicas.seen(key)
-        if seen is None:
-            return Told(End.NOT_HERE)
-        value, base, changed_at = seen
-        return Told(End.DONE, base.version, value, self.node, "", base, changed_at)
+        return Told(End.NOT_HERE) if seen is None else self._shown(seen, stamp)
+
+    def _shown(self, seen: Seen, reader: Stamp) -> Told:
+        end = End.SUPERSEDED if reader.follows(seen.stamp) else End.DONE
+        return Told(end, seen.base.version, seen.value, self.node, "", seen.base, seen.changed_at)
 
     def _may_answer(self, key: bytes) -> bool:
         """Whether it is worth waiting for the key's group."""
@@ -284,7 +283,10 @@ class Keeper:
         if hint.stamp.is_covered_by(held.newest.stamp):
             raise Superseded
         handed_over.clear()
-        told = await self._keep(key, writes.queued(held, hint))
+        held = writes.queued(held, hint)
+        told = await self._keep(key, held)
+        if held.newest.stamp != hint.stamp:
+            told = told._replace(end=End.FORKED)
         if key in self._in_flight and self._may_answer(key):
             try:
                 async with asyncio.timeout_at(until):
@@ -326,15 +328,14 @@ class Keeper:
             result: Base = attempt.future.result()
         except Forgotten:
             raise OutcomeUnknown("the session expired before an answer came") from None
-        self._view.wrote(key, hint.value, result)
+        self._view.wrote(key, hint, result)
         return Told(End.DONE, result.version, node=self.node, base=result)
 
     async def _keep_attempt(self, key: bytes, hint: Hint, attempt: Delivery) -> Told:
         """Hint a write to which the group has not responded in time."""
-        self._silent[self._routing(key)] = None
         if not attempt.unknown:
             self._deliveries.withdraw(attempt)
-            return await self._keep(key, Kept(head=hint, since_ms=self._wall_ms()))
+            return await self._keep_unanswered(key, Kept(head=hint, since_ms=self._wall_ms()))
         # The attempt may still be applied, so it becomes the delivery, with its ID and its base.
         assert attempt.base is not None, "an unconditional attempt is never hinted"
         head, number = hint._replace(base=attempt.base), Number(*attempt.number)
@@ -347,6 +348,12 @@ class Keeper:
         attempt.note = partial(self._note, key)
         attempt.noted()
         self._in_flight[key] = attempt
+        return await self._keep_unanswered(key, held)
+
+    async def _keep_unanswered(self, key: bytes, held: Kept) -> Told:
+        """As `_keep`, and stop waiting for the key's group until it responds to a delivery."""
+        self._expect_room(key, held)  # without a queued write, no delivery would end the silence
+        self._silent[self._routing(key)] = None
         return await self._keep(key, held)
 
     async def _keep(self, key: bytes, held: Kept) -> Told:
@@ -488,5 +495,5 @@ class Keeper:
 
     def _delivered(self, key: bytes, result: Base) -> Kept | None:
         self.counts["delivered"] += 1
-        self._view.wrote(key, self._kept[key].head.value, result)
+        self._view.wrote(key, self._kept[key].head, result)
         return writes.applied(self._kept[key], result)

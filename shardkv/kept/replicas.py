@@ -8,9 +8,9 @@ from raft.host.replica import Replica
 from raft.types import NOBODY, GroupId
 from shardkv.protocol import hinted_codec
 from shardkv.protocol.command_codec import encode
-from shardkv.protocol.commands import Base, TrackKeys
+from shardkv.protocol.commands import NO_STAMP, Base, Stamp, TrackKeys
 from shardkv.server.group import GroupServer
-from shardkv.types import Answer, Row
+from shardkv.types import Row
 
 REST_SECONDS: Final = 1.0
 """Applied entries are flushed once the replicas have been idle for this long."""
@@ -27,6 +27,8 @@ class Seen(NamedTuple):
     base: Base
     changed_at: int | None
     """The version of the key's last put or delete, or an upper bound; None if it is unknown."""
+    stamp: Stamp = NO_STAMP
+    """The stamp of the write that made this state, if it is known."""
 
     def or_newer(self, other: "Seen | None") -> "Seen":
         return self if other is None or self.base.or_newer(other.base) is self.base else other
@@ -49,11 +51,12 @@ class Replicas:
         if found is None:
             return None
         server, (value, version) = found
+        rows, shard = server.replica.store.reader, server.routing(key)
+        stamp = server.machine.writer(rows, shard, key, version)
         if version:
-            return Seen(value, Base(version), version)
-        rows = server.replica.store.reader
-        horizon, last_delete = server.machine.absence(rows, server.routing(key), key)
-        return Seen(None, Base(version, horizon), last_delete)
+            return Seen(value, Base(version), version, stamp)
+        horizon, last_delete = server.machine.absence(rows, shard, key)
+        return Seen(None, Base(version, horizon), last_delete, stamp)
 
     def hears_leader(self, key: bytes) -> bool:
         """Return False only if a replica here knows that the key's group has no leader."""
@@ -99,8 +102,8 @@ class Replicas:
 
     def _found(self, key: bytes) -> tuple[GroupServer, Row] | None:
         for server in self._groups.values():
-            row = server.machine.get(server.replica.store.reader, server.routing(key), key)
-            if not isinstance(row, Answer):
+            row = server.machine.applied_row(server.replica.store.reader, server.routing(key), key)
+            if row is not None:
                 return server, row
         return None
 

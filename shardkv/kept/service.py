@@ -85,7 +85,7 @@ class KeepService:
         """As `Keepers.ask`, on this node. HTTP and typed gRPC requests call this directly."""
         keeper = self._keeper
         if act is Act.PEEK:
-            return keeper.peek(key)
+            return keeper.peek(key, stamp)
         if not keeper.covers(key):
             return None
         if act is Act.GET:

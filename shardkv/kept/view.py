@@ -17,8 +17,9 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.network import Network
 from shardkv.errors import ShardKVError, Unavailable
 from shardkv.kept.replicas import Replicas, Seen
+from shardkv.kept.writes import Hint
 from shardkv.limits import MIB
-from shardkv.protocol.commands import Base
+from shardkv.protocol.commands import NO_STAMP, Base, Stamp
 from shardkv.protocol.kept import KEEP_2, Act, End, Question, decode_told, encode_question
 from shardkv.protocol.kv import BadFrame
 from shardkv.routing import Routing
@@ -51,8 +52,14 @@ class NodeView:
         self._recent: dict[bytes, Seen] = {}  # oldest first
         self._recent_bytes = 0
 
-    async def seen(self, key: bytes, seconds: float = LOOK_SECONDS) -> Seen:
+    async def seen(
+        self, key: bytes, seconds: float = LOOK_SECONDS, reader: Stamp = NO_STAMP
+    ) -> Seen:
         """Return the newest state of a key that this node can find.
+
+        Args:
+            reader: The stamp of the reading client's last write. Another node reveals the state's
+                writer only if it is that client.
 
         Raises:
             Unavailable: The node has no replica, none responds, and it has not written the key.
@@ -60,16 +67,16 @@ class NodeView:
         found = self._replicas.seen(key)
         if found is None:
             try:
-                found = await self._remote(key, seconds)
+                found = await self._remote(key, seconds, reader)
             except ShardKVError:
                 if key not in self._recent:
                     raise
                 return self._recent[key]
         return found.or_newer(self._recent.get(key))
 
-    async def read(self, key: bytes, seconds: float, *, has_quorum: bool) -> Seen:
+    async def read(self, key: bytes, seconds: float, reader: Stamp, *, has_quorum: bool) -> Seen:
         """As `seen`, but confirm a remembered write if a replica could not be compared with it."""
-        found = await self.seen(key, seconds)
+        found = await self.seen(key, seconds, reader)
         if has_quorum and found is self._recent.get(key) and self._replicas.seen(key) is None:
             with suppress(ShardKVError):  # the remembered write is still a valid answer
                 row = await self._clerk.row_of(key, seconds)
@@ -78,11 +85,11 @@ class NodeView:
                     return _of_row(row)
         return found
 
-    def wrote(self, key: bytes, value: bytes | None, result: Base) -> None:
+    def wrote(self, key: bytes, write: Hint, result: Base) -> None:
         """Remember that a write through this node left the key in this state."""
         self._forget(key)
-        self._recent[key] = Seen(value, result, result.position)
-        self._recent_bytes += size_of(key, len(value or b""))
+        self._recent[key] = Seen(write.value, result, result.position, write.stamp)
+        self._recent_bytes += size_of(key, len(write.value or b""))
         while self._recent_bytes > RECENT_BYTES_MAX:
             self._forget(next(iter(self._recent)))
 
@@ -91,17 +98,17 @@ class NodeView:
         if seen is not None:
             self._recent_bytes -= size_of(key, len(seen.value or b""))
 
-    async def _remote(self, key: bytes, seconds: float) -> Seen:
+    async def _remote(self, key: bytes, seconds: float, reader: Stamp) -> Seen:
         """Read a key from any node that has a replica of it."""
         try:
             async with asyncio.timeout(seconds):
-                found = await self._peek_any(key)
+                found = await self._peek_any(key, reader)
                 # A 0.3.0 node answers only ordinary stale reads, which lack the horizon.
                 return found or _of_row(await self._clerk.near_row_of(key))
         except TimeoutError:
             raise Unavailable("this node has no replica of the key, and none responds") from None
 
-    async def _peek_any(self, key: bytes) -> Seen | None:
+    async def _peek_any(self, key: bytes, reader: Stamp) -> Seen | None:
         """Ask the members of the key's group, the leader first, and return the first answer."""
         view = await self._network.view(False, True)
         if view is None:
@@ -111,7 +118,7 @@ class NodeView:
         members = sorted(self._network.members(view, gid), key=lambda member: member != leader)
         ended: asyncio.Queue[asyncio.Task[Seen | None]] = asyncio.Queue()
         peeks = [
-            asyncio.create_task(self._peek(member, key, HEDGE_SECONDS * rank))
+            asyncio.create_task(self._peek(member, key, reader, HEDGE_SECONDS * rank))
             for rank, member in enumerate(members)
         ]
         for peek in peeks:
@@ -124,14 +131,16 @@ class NodeView:
             await end_tasks(*peeks)
         return None
 
-    async def _peek(self, node: Address, key: bytes, delay: float) -> Seen | None:
+    async def _peek(self, node: Address, key: bytes, reader: Stamp, delay: float) -> Seen | None:
         await asyncio.sleep(delay)
-        question = encode_question(Question(Act.PEEK, key, None, 1), KEEP_2)
+        question = encode_question(Question(Act.PEEK, key, None, 1, stamp=reader), KEEP_2)
         try:
             body = await self._network.transport.call(node, KEEP_2, question, timeout=PEEK_SECONDS)
             told = decode_told(body, KEEP_2)
         except (RpcError, BadFrame):
             return None  # another member may respond
+        if told.end is End.SUPERSEDED:  # the state is an earlier write of the reader
+            return Seen(told.value, told.base, told.changed_at, Stamp(reader.writer, 0))
         return Seen(told.value, told.base, told.changed_at) if told.end is End.DONE else None
 
 

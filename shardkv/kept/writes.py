@@ -21,6 +21,10 @@ like any other, so a key that was created and deleted in the meantime is in conf
 - For case 2 the client stamps its writes and passes on the newest version it has written itself
   (`shardkv/client/own_writes.py`). The stamp also lets the group discard a hinted write that its
   own client has overwritten since.
+- Cases 2 and 3 combine only through an acknowledged write. A request that its client has abandoned
+  can reach a node late and replace another client's write there. If the client's retry superseded
+  that request, both would vanish, although the retry came first. A write that replaces another
+  writer's therefore gets a new writer ID, which its client learns only from the acknowledgement.
 
 **Why a write is applied at most once.** It has a deduplication ID in a session of the group, and
 the ID is on disk before the node acknowledges or resends the write. If the session expires, the
@@ -58,7 +62,10 @@ class Hint(NamedTuple):
 
     def after(self, earlier: "Hint") -> "Hint":
         """Return this write as the successor of one on the same node, whose base it inherits."""
-        return self._replace(base=earlier.base.or_newer(self.base), is_plain=earlier.is_plain)
+        stamp = self.stamp
+        if stamp.writer not in (0, earlier.stamp.writer):
+            stamp = stamp.forked()
+        return Hint(self.value, earlier.base.or_newer(self.base), stamp, earlier.is_plain)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

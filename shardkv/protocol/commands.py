@@ -176,6 +176,11 @@ class Stamp(NamedTuple):
         """Whether `other` is this very write, or a later one of the same known writer."""
         return self.writer != 0 and self.writer == other.writer and self.counter <= other.counter
 
+    def forked(self) -> "Stamp":
+        """Return this stamp under a new writer ID, which a client and a node derive alike."""
+        digest = blake2b(b"%d %d" % (self.writer, self.counter), digest_size=7).digest()
+        return Stamp(int.from_bytes(digest, "big") + 1, self.counter)
+
 
 NO_BASE: Final = Base(Version(0), 0)
 """The base of a write whose node knows nothing about the key."""

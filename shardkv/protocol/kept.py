@@ -62,6 +62,7 @@ class End(IntEnum):
     REFUSED = 4  # not done
     UNKNOWN = 5  # perhaps done
     SUPERSEDED = 6  # `keep.2` only: the client has a later write than this one, or than this value
+    FORKED = 7  # `keep.2` only: as KEPT, and the write's stamp is now `Stamp.forked()`
 
 
 class Question(NamedTuple):

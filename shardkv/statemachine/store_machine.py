@@ -161,10 +161,27 @@ class StoreMachine(OwnedShards):
         row = rows.get(row_key)
         return ABSENT if row is None else decode_row(row_key, row)
 
+    def applied_row(self, rows: Reader, shard: ShardId, key: bytes) -> Row | None:
+        """As `get`, but ignore locks. Return None if the shard is not served here."""
+        held = self._shards[shard]
+        if not self._answers_about(held):
+            return None
+        row_key = held.data_prefix + key
+        row = rows.get(row_key)
+        return ABSENT if row is None else decode_row(row_key, row)
+
+    def writer(self, rows: Reader, shard: ShardId, key: bytes, version: int) -> Stamp:
+        """Return the stamp of the write that left the key at its current version, if it had one."""
+        stamp, is_current = self._shards[shard].history.last_writer(rows, key, version)
+        return stamp if is_current else NO_STAMP
+
     def absence(self, rows: Reader, shard: ShardId, key: bytes) -> tuple[int, int]:
         """Return the shard's horizon and the version of an absent key's last delete."""
         held = self._shards[shard]
-        return held.highest_deleted, held.last_delete(rows, key)
+        last_delete = held.last_delete(rows, key)
+        # A prepared put already has its version, and the shard's horizon may have passed it since.
+        is_locked = key in held.unfinished.written
+        return last_delete if is_locked else held.highest_deleted, last_delete
 
     def untracked(self, prefixes: Sequence[bytes]) -> Iterator[tuple[ShardId, list[bytes]]]:
         """Yield each shard served here that does not track all of these prefixes, and which."""

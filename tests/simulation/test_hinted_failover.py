@@ -1,0 +1,214 @@
+"""Hinted writes under combined faults: failovers, late requests, locks and full disks."""
+
+import asyncio
+
+import pytest
+
+from shardkv.errors import OutcomeUnknown, Unavailable
+from shardkv.kept.keeper import Keeper
+from shardkv.protocol.command_codec import encode
+from shardkv.protocol.commands import BatchWrite, Op, OpenSession, Prepare, TransactionId
+from shardkv.protocol.kept import End
+from shardkv.types import Delete, Put
+from tests.support.hinted import KEPT, Sides, told
+
+OLD, NEW = b"cart/7", b"cart/8"
+"""A key that has the value "tea" at the start, and one that is absent."""
+
+
+def keeper_of(sides: Sides, name: str) -> Keeper:
+    keeper = sides.cluster.nodes[name].keeper
+    assert keeper is not None
+    return keeper
+
+
+async def isolate_every_node(sides: Sides) -> None:
+    """Leave every node without a quorum. Clients still reach all of them."""
+    sides.cluster.network.partition(*[[node.address] for node in sides.cluster.nodes.values()])
+    await asyncio.sleep(3)
+
+
+async def deliver_in_order(sides: Sides, *names: str) -> None:
+    """Restart these nodes one by one, so that each delivers its writes before the next."""
+    for name in names:
+        if sides.cluster.nodes[name].keeper is not None:
+            sides.cluster.nodes[name].crash()
+    sides.cluster.network.heal()
+    for name in names:
+        await sides.cluster.nodes[name].start()
+        await asyncio.sleep(8)
+
+
+@pytest.mark.parametrize("order", [("n1", "n2"), ("n2", "n1")], ids="-".join)
+def test_an_abandoned_request_does_not_make_another_clients_write_vanish(
+    order: tuple[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story(sides: Sides) -> None:
+        kv, keeper, arrives = sides.here, sides.keeper, asyncio.Event()
+        write, late = keeper.write, list[asyncio.Task[object]]()
+
+        async def arrive_late(*request: object) -> object:
+            await arrives.wait()
+            return await write(*request)
+
+        async def delayed(*request: object) -> object:
+            late.append(asyncio.create_task(arrive_late(*request)))
+            return await asyncio.shield(late[0])
+
+        await isolate_every_node(sides)
+        with monkeypatch.context() as patch, pytest.raises(OutcomeUnknown):
+            patch.setattr(keeper, "write", delayed)
+            await kv.put(OLD, "abandoned", consistency="one")
+        keeper.is_stopping = True
+        assert (await kv.write_or_keep(OLD, "retried")).kept_by == "n2"
+        assert (await write(OLD, b"theirs", 5)).end is End.KEPT
+        arrives.set()
+        await late[0]
+
+        await deliver_in_order(sides, *order)
+        value, siblings = await sides.values(OLD)
+        assert {value, *siblings} == {b"abandoned", b"retried"}, "n1's last write has to arrive"
+
+    told(story)
+
+
+@pytest.mark.parametrize("order", [("n1", "n2"), ("n2", "n1")], ids="-".join)
+def test_a_client_supersedes_its_acknowledged_write_that_replaced_another_clients(
+    order: tuple[str, str],
+) -> None:
+    async def story(sides: Sides) -> None:
+        await isolate_every_node(sides)
+        assert await sides.there.write_or_keep(OLD, "theirs") == KEPT
+        assert await sides.here.write_or_keep(OLD, "first") == KEPT
+        sides.n1.crash()
+        assert await sides.here.get(OLD, consistency="one") == b"first"
+        assert (await sides.here.write_or_keep(OLD, "second")).kept_by == "n2"
+
+        await deliver_in_order(sides, *order)
+        assert await sides.values(OLD) == (b"second", [])
+
+    told(story)
+
+
+@pytest.mark.parametrize("has_replica", [True, False], ids=["replica", "no replica"])
+@pytest.mark.parametrize("first", [b"first", None], ids=["put", "delete"])
+def test_a_client_reads_its_last_write_after_only_an_earlier_one_was_delivered(
+    first: bytes | None, has_replica: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story(sides: Sides) -> None:
+        kv = sides.here
+        await isolate_every_node(sides)
+        for name, value in (("n1", first), ("n2", b"second")):
+            assert (await kv.write_or_keep(OLD, value)).kept_by == name
+            sides.cluster.nodes[name].crash()
+        await deliver_in_order(sides, "n1")
+        if not has_replica:
+            monkeypatch.setattr(sides.keeper._replicas, "_groups", {})
+            sides.keeper._view._recent.clear()
+
+        assert await kv.get(OLD, consistency="one") == b"second"
+        await kv.put(OLD, "third", consistency="one")
+        await deliver_in_order(sides, "n2")
+        assert await sides.values(OLD) == (b"third", [])
+
+    told(story)
+
+
+def test_a_failed_write_does_not_hide_the_current_value_from_its_client() -> None:
+    async def story(sides: Sides) -> None:
+        kv = sides.here
+        await kv.put(OLD, "first", consistency="one")
+        own = kv._keepers.own
+        unanswered = own.begin(OLD)
+        await sides.keeper.write(OLD, b"applied", 5, unanswered.base, unanswered.stamp)
+        own.begin(OLD)  # this one reaches no node
+
+        assert await kv.get(OLD, consistency="one") == b"applied"
+
+    told(story)
+
+
+@pytest.mark.parametrize("value", [b"second", None], ids=["put", "delete"])
+def test_a_client_remembers_a_write_that_went_straight_to_the_group(value: bytes | None) -> None:
+    async def story(sides: Sides) -> None:
+        kv, keepers = sides.here, [keeper_of(sides, name) for name in sides.cluster.nodes]
+        await kv.put(OLD, "first", consistency="one")
+        await asyncio.sleep(1)
+        for keeper in keepers:
+            keeper.is_stopping = True
+        await kv.write_or_keep(OLD, value)
+        for keeper in keepers:
+            keeper.is_stopping = False
+        sides.n1.crash()
+        await isolate_every_node(sides)
+        assert keeper_of(sides, "n2").peek(OLD).value == b"first"
+
+        assert (await kv.write_or_keep(OLD, "third")).kept_by == "n2"
+        await deliver_in_order(sides, "n1")
+        assert await sides.values(OLD) == (b"third", [])
+
+    told(story)
+
+
+def test_a_write_that_could_not_be_hinted_does_not_block_writes_once_the_quorum_is_back() -> None:
+    async def story(sides: Sides) -> None:
+        keeper = sides.keeper
+        keeper._roomy = lambda: False
+        await sides.part(0)
+        with pytest.raises((Unavailable, OutcomeUnknown), match="is full"):
+            await keeper.write(OLD, b"refused", 5)
+        await sides.heal()
+
+        assert (await keeper.write(OLD, b"rum", 5)).end is End.DONE
+
+    told(story)
+
+
+@pytest.mark.parametrize(("key", "before"), [(OLD, b"tea"), (NEW, None)], ids=["present", "absent"])
+def test_an_isolated_node_knows_a_key_that_a_transaction_has_locked(
+    key: bytes, before: bytes | None
+) -> None:
+    async def story(sides: Sides) -> None:
+        async def submit(command: OpenSession | Prepare) -> tuple[int, ...]:
+            leader = next(server for server in sides.cluster.servers(1) if server.rsm.leads)
+            return (await leader.rsm.submit(encode(command))).facts
+
+        await sides.there.put(NEW, "salt")
+        await sides.there.delete(NEW)
+        shard = sides.keeper._routing(key)
+        (session,), (at_home,) = (
+            await submit(OpenSession(shard)),
+            await submit(OpenSession(1 - shard)),
+        )
+        id_ = TransactionId(1 - shard, at_home, 1)
+        await submit(Prepare(shard, session, 1, 1, id_, 1, (), (BatchWrite(Op.PUT, key, b"rum"),)))
+        await asyncio.sleep(0.2)
+        await sides.part(0)
+        sides.n1.pause()
+        await sides.there.get(key, timeout=60)  # it returns once the others have aborted it
+        sides.n1.resume()
+        await asyncio.sleep(3)
+
+        assert await sides.here.get(key, consistency="one") == before
+        assert await sides.here.write_or_keep(key, "gin") == KEPT
+        await sides.heal()
+        assert await sides.values(key) == (b"gin", [])
+
+    told(story)
+
+
+def test_a_transaction_over_two_groups_leaves_tombstones_in_both() -> None:
+    async def story(sides: Sides) -> None:
+        by_shard = {sides.keeper._routing(key): key for key in (b"cart/a%d" % n for n in range(20))}
+        keys, config = [*by_shard.values()], sides.there.config
+        assert config is not None and len({config.shards[shard] for shard in by_shard}) == 2
+        await sides.part()
+        for key in keys:
+            assert await sides.here.write_or_keep(key, "salt") == KEPT
+        await sides.there.txn([], [Put(key, "pepper") for key in keys])
+        await sides.there.txn([], [Delete(key) for key in keys])
+
+        await sides.heal()
+        assert [await sides.values(key) for key in keys] == [(None, [b"salt"])] * 2
+
+    told(story, groups=2)
