@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from raft.host.host import CompactionConfig
 from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.kept.keeper import Keeper
 from shardkv.protocol.command_codec import encode
@@ -212,3 +213,26 @@ def test_a_transaction_over_two_groups_leaves_tombstones_in_both() -> None:
         assert [await sides.values(key) for key in keys] == [(None, [b"salt"])] * 2
 
     told(story, groups=2)
+
+
+def test_a_replica_that_caught_up_by_snapshot_knows_the_tombstones() -> None:
+    async def story(sides: Sides) -> None:
+        keys = (NEW, b"{cart/8}x")
+        await sides.part()
+        for key in keys:
+            assert await sides.here.write_or_keep(key, "salt") == KEPT
+        await sides.there.put(NEW, "pepper")
+        await sides.there.delete(NEW)
+        for _ in range(60):
+            await sides.there.put("other", "")
+        await asyncio.sleep(3)
+        await sides.heal()
+
+        assert sides.cluster.observer.probes["snapshot installed"]
+        assert [await sides.values(key) for key in keys] == [(None, [b"salt"]), (b"salt", [])]
+        for key in (*keys, b"{cart/8}never written"):
+            states = {keeper_of(sides, name).peek(key)._replace(node="") for name in ("n1", "n2")}
+            assert len(states) == 1
+
+    compaction = CompactionConfig(log_entries_max=20, keep_entries=5)
+    told(story, keeps=("cart/", "{cart/"), compaction=compaction)

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
+from raft.host.host import CompactionConfig
 from shardctrler.client import ControllerClient
 from shardkv.client.clerk import Clerk
 from shardkv.client.copies import siblings
@@ -57,11 +58,14 @@ def told(
     *,
     groups: int = 1,
     older: str = "",
+    compaction: CompactionConfig | None = None,
 ) -> None:
     """Play a story on a new cluster, in which the node `older` reads only command format 4."""
 
     async def main() -> None:
-        cluster = SimCluster(Chance("kept"), nodes=3, groups=groups, nshards=2, keeps=keeps)
+        cluster = SimCluster(
+            Chance("kept"), nodes=3, groups=groups, nshards=2, keeps=keeps, compaction=compaction
+        )
         await cluster.start()
         if older:
             run_as_older(cluster.nodes[older], 4)
