@@ -1,6 +1,7 @@
 """Rights by prefix on our own protocol, in a simulated cluster."""
 
 import asyncio
+from collections import deque
 from itertools import product
 from random import Random
 from typing import Any, cast
@@ -15,6 +16,7 @@ from shardkv.client import files
 from shardkv.client.clerk import Clerk
 from shardkv.client.keepers import Keepers
 from shardkv.client.lock_queue import place_of as claims_of
+from shardkv.client.own_writes import OwnWrites
 from shardkv.errors import OutcomeUnknown
 from shardkv.node.guarded import Guarded
 from shardkv.protocol import kv, lists, locks, news, reads
@@ -654,7 +656,11 @@ def test_writes_that_a_node_keeps_are_judged_by_their_key() -> None:
         judged.cluster.network.isolate(node.address, others)
         await asyncio.sleep(3)
         writer, reader = [
-            Keepers(cast(Any, judged.connections(who)), lambda: [node.address])
+            Keepers(
+                cast(Any, judged.connections(who)),
+                lambda: [node.address],
+                OwnWrites(deque(), Random(who.name)),
+            )
             for who in (WRITER, READER)
         ]
 
