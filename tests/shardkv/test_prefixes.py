@@ -665,7 +665,7 @@ def test_writes_that_a_node_keeps_are_judged_by_their_key() -> None:
         ]
 
         await writer.ask(Act.PUT, b"web/a", b"1", 5)
-        assert await reader.ask(Act.GET, b"web/a", None, 5) == (End.DONE, 0, b"1", "n1", "")
+        assert (await reader.ask(Act.GET, b"web/a", None, 5))[:5] == (End.DONE, 0, b"1", "n1", "")
         for asked in (
             reader.ask(Act.DELETE, b"web/a", None, 5),
             writer.ask(Act.GET, b"billing", None, 5),
