@@ -5,6 +5,7 @@ import asyncio
 import logging
 import math
 import ssl
+import weakref
 from collections.abc import Callable
 from typing import Final, NamedTuple, NoReturn
 
@@ -272,7 +273,9 @@ class Opener:
         self._connection, self._direct = connection, direct
         self._hang_up = hang_up
         self._book = book
-        self._dialled: grpc.aio.Channel | None = None  # the connection of the latest stream
+        # The connection of the latest stream. The reference is weak because gRPC's poller lives as
+        # long as any connection object does, and would report late events to a closed event loop.
+        self._dialled: weakref.ref[grpc.aio.Channel] | None = None
         self._paused: RpcError | None = None  # why the address is not dialled for now
         self._paused_until = -math.inf  # loop seconds
         self._redial_seconds = REDIAL_SECONDS
@@ -331,8 +334,8 @@ class Opener:
     def hang_up(self) -> None:
         """Close the connection of the latest stream."""
         dialled, self._dialled = self._dialled, None
-        if dialled is not None:
-            self._hang_up(dialled)
+        if dialled is not None and (connection := dialled()) is not None:
+            self._hang_up(connection)
 
     def _after_failure(self, lost: StreamLost) -> None:
         """Hang up where a new stream on the same connection would fail in the same way.
@@ -390,7 +393,8 @@ class Opener:
 
     async def _greeted(self, direct: DirectWay | None, patient: bool) -> Stream:
         method = self._kind.method
-        connection = self._dialled = self._connection()
+        connection = self._connection()
+        self._dialled = weakref.ref(connection)
         call: ByteStream = connection.stream_stream(method)(wait_for_ready=patient)
         stream = Stream(call, self.address)
         try:
