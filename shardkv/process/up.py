@@ -58,7 +58,7 @@ from shardkv.admin.operator import Operator
 from shardkv.admin.protecting import admin_password, protect_new
 from shardkv.backup.replication import complete_restore
 from shardkv.client.credentials import without_logins
-from shardkv.datadir import cluster_file, node_directory, node_secret, room
+from shardkv.datadir import access_file, cluster_file, node_directory, node_secret, room
 from shardkv.datadir.cluster_file import ClusterFile, NodePlace
 from shardkv.errors import ShardKVError, Unavailable
 from shardkv.settings import sources, tls
@@ -358,6 +358,7 @@ class Launcher:
                 await self._grow_restored(operator, founders, finish)
                 deadline = asyncio.get_running_loop().time() + START_SECONDS  # it may take long
                 await join_founders(client, operator, founders, deadline=deadline)
+                await self._until_users_are_known(deadline)
                 cluster_file.replace_file(founded, "Step 4 of `shardkv up` is done.\n")
             await groups_complete(client, operator, deadline=deadline)
             await remember_founding(
@@ -369,6 +370,16 @@ class Launcher:
             )
         finally:
             await client.close()
+
+    async def _until_users_are_known(self, deadline: float) -> None:
+        """Wait until every new node has stored the table of users. A node refuses clients until
+        then, and would keep refusing them if the controller lost its quorum."""
+        for name, place in self._file.nodes.items():
+            self._waits_for = f"{name} to receive the table of users"
+            while access_file.read(Path(place.data)) is None:
+                if asyncio.get_running_loop().time() > deadline:
+                    raise Unavailable(f"{name} has not received the users; see {place.log}")
+                await asyncio.sleep(0.05)
 
     async def _grow_restored(
         self, operator: Operator, founders: list[Wish], finish: Callable[[Path], Awaitable[None]]
