@@ -48,8 +48,8 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "P06", "a waiting `news` is not judged again",
-        Edit(LIMITED, "if method != KEEP or",
-             "if method not in (KEEP, NEWS) or method == KEEP and"),
+        Edit(LIMITED, "if method not in (KEEP, KEEP_2) or",
+             "if method not in (KEEP, KEEP_2, NEWS) or method != NEWS and"),
         PREFIXES + "test_what_waits_is_judged_again_before_it_is_answered",
     ),
     (

@@ -87,11 +87,11 @@ def test_a_shard_is_served_where_it_is_while_its_next_owner_has_no_room(
         routing = SlotRouting(2)
         key = next(key for key in map(b"%d".__mod__, range(999)) if routing(key) == shard)
         source, target = cluster.machines(ONE)[0], cluster.machines(TWO)[0]
-        while not (
-            source.record(shard).restarts == RESTARTS_MAX
-            and source.record(shard).copy_id == target.record(shard).copy_id
-        ):
+        while source.record(shard).restarts < RESTARTS_MAX:
             await clerk.put(key, b"")
+            await asyncio.sleep(0.12)
+        # No writes meanwhile: too many of them would freeze the shard before the disks are full.
+        while source.record(shard).copy_id != target.record(shard).copy_id:  # noqa: ASYNC110
             await asyncio.sleep(0.12)
         short_of_room(cluster, placement[TWO])
 

@@ -56,8 +56,11 @@ def test_a_stalled_first_attempt_does_not_replace_a_newer_write(
         sides.cluster.network.retransmits = True
         await sides.part(0)
 
-        assert (await sides.keeper.write(key, value, 1)).end is End.KEPT
-        sides.n1.pause()  # so that no retry overtakes the first attempt
+        writing = asyncio.create_task(sides.keeper.write(key, value, 1))
+        await asyncio.sleep(0.05)
+        sides.cluster.network.retransmits = False  # no retry may overtake the first attempt
+        assert (await writing).end is End.KEPT
+        sides.n1.pause()
         await sides.there.put(key, "newer")
         sides.cluster.network.heal()
         await asyncio.sleep(2)

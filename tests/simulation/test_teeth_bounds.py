@@ -222,7 +222,7 @@ def test_a_node_that_comes_back_and_does_not_believe_its_leader_breaks_l9(
     monkeypatch.setattr(RaftConfig, "checks_quorum", property(lambda self: False))
 
     with pytest.raises(Played, match=r"elections, and only .* came back") as failed:
-        play("teeth/L9/4", ScenarioConfig(seconds=1.0, topology="T0", faults=("loss",)))
+        play("teeth/L9/21", ScenarioConfig(seconds=1.0, topology="T0", faults=("loss",)))
 
     assert failed.value.invariant == "L9"
 
