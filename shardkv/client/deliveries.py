@@ -16,19 +16,12 @@ from shardkv.errors import ShardKVError
 from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import NO_STAMP, Base, HintedWrite, Op, Stamp
+from shardkv.protocol.kept import Conflict
 from shardkv.protocol.kv import Get, Result
 from shardkv.types import Answer, Code, SessionId, Version
 
 Note = Callable[[SessionId, int], "asyncio.Future[None]"]
 """Keeps a write's session and sequence; resolves when they are durable."""
-
-
-class Conflict(ShardKVError):
-    """The key is no longer in the write's base state."""
-
-    def __init__(self, current: Base) -> None:
-        super().__init__(f"the key has changed; its version is {current.version}")
-        self.current = current
 
 
 class Superseded(ShardKVError):

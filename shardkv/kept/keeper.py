@@ -25,7 +25,6 @@ from raft.ports import Disk, Write
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.client.deliveries import (
-    Conflict,
     Deliveries,
     Delivery,
     Forgotten,
@@ -45,6 +44,7 @@ from shardkv.protocol.kept import (
     KEPT_BYTES_MAX,
     KEPT_KEYS_MAX,
     About,
+    Conflict,
     End,
     Told,
     is_covered,

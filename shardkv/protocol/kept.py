@@ -17,7 +17,7 @@ import re
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from shardkv.errors import BadCommand
+from shardkv.errors import BadCommand, ShardKVError
 from shardkv.limits import KEY_BYTES_MAX, KIB, MIB, VALUE_BYTES_MAX
 from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
 from shardkv.protocol.fields import key_of, name, optional, raw, whole
@@ -99,6 +99,14 @@ class Taken(NamedTuple):
     """That its key has since; 0 if it was deleted, or the write is kept."""
     kept_by: str = ""
     """The node that keeps it; "": the key's group has done it."""
+
+
+class Conflict(ShardKVError):
+    """The key is no longer in the write's base state."""
+
+    def __init__(self, current: Base) -> None:
+        super().__init__(f"the key has changed; its version is {current.version}")
+        self.current = current
 
 
 class About(NamedTuple):
