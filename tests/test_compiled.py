@@ -142,6 +142,30 @@ def test_no_interpreted_class_is_made_of_a_compiled_one_without_its_leave() -> N
     assert heirs(modules, names) == []
 
 
+def errors_with_attributes(source: str) -> list[str]:
+    """Name the subclasses of the interpreted `ShardKVError` that set attributes of their own.
+
+    Compiled, such a class overwrites the fields of its base, and the garbage collector crashes.
+    """
+    return [
+        node.name
+        for node in ast.parse(source).body
+        if isinstance(node, ast.ClassDef)
+        and "ShardKVError" in map(ast.unparse, node.bases)
+        and any(
+            isinstance(each, ast.Attribute) and isinstance(each.ctx, ast.Store)
+            for each in ast.walk(node)
+        )
+    ]
+
+
+def test_no_compiled_error_adds_attributes_to_an_interpreted_one() -> None:
+    wrong = "class Mine(ShardKVError):\n  def __init__(self): self.version = 1"
+
+    assert errors_with_attributes(wrong) == ["Mine"]
+    assert [name for file in compiled() for name in errors_with_attributes(file.read_text())] == []
+
+
 def test_an_heir_without_leave_is_found() -> None:
     fast = (
         "@mypyc_attr(allow_interpreted_subclasses=True)\nclass Open: pass\n"

@@ -124,9 +124,10 @@ def mapping(given: Mapping[Key, T], what: str, example: str) -> dict[Key, T]:
     """Return a mapping, or an iterable of pairs, as a dict. The arguments are as in `several`."""
     if hasattr(given, "keys"):
         return dict(given)
+    items: Iterable[Any] = given  # not the keys of a mapping, which compiled code would check for
     pairs: list[Any] = [
         several(pair, f"each item of {what}", "(key, value)")
-        for pair in several(given, what, example)
+        for pair in several(items, what, example)
     ]
     if any(len(pair) != 2 for pair in pairs):
         raise InvalidArgument(f"{what} must be a mapping such as {example}, or a list of pairs")
