@@ -363,7 +363,7 @@ def test_who_leads_again_after_a_snapshot_remembers_nothing_of_before() -> None:
 
     async def main() -> None:
         cluster = SimCluster(
-            Chance("again"), nodes=3, groups=1,
+            Chance("again5"), nodes=3, groups=1,
             compaction=CompactionConfig(log_entries_max=5, keep_entries=0),
         )  # fmt: skip
         await cluster.start()
