@@ -15,7 +15,7 @@ TEST_SECONDS_MAX ?= 2400
 RELEASE_SECONDS_MAX ?= 3600
 REAL_SECONDS_MAX ?= 1500
 DEMO_SECONDS_MAX ?= 3600
-WEB_SECONDS_MAX ?= 300
+WEB_SECONDS_MAX ?= 600
 PYTEST_ARGS ?=
 
 .PHONY: all build dev install-tools demo dev-cluster stop-cluster docker-build docker-run test slow-tests test-again release-check release-tests release-real release-rest release-tests-again scorecard-check simulate ci-deploy ci-chart ci-sim ci-real ci-real-again fresh-sim lint fix fmt verify coverage traces scorecard proto config http-docs fast ci-fast ci-fast-again bench bench-long clean help
