@@ -54,7 +54,9 @@ async def find_cluster(
             try:
                 answer = await cluster_at(Address(address), timeout=left, tls=tls)
             except RpcError as error:
-                troubles[address] = str(error).removeprefix(f"{address} ")
+                # The last attempt may time out only because it has so little time left.
+                if address not in troubles or loop.time() < until:
+                    troubles[address] = str(error).removeprefix(f"{address} ")
                 is_in_vain = isinstance(error, Refused) and error.code not in _LATER
             else:
                 if len(answer.cluster) == CLUSTER_BYTES:
