@@ -10,6 +10,7 @@ import pytest
 
 import shardkv
 from shardkv import aio
+from tests.support.processes import wait_for
 
 
 @pytest.fixture(autouse=True)
@@ -83,7 +84,7 @@ def test_overwritten_values_are_freed() -> None:
         try:
             for n in range(120):
                 kv.put("large", bytes([n]) * 1_000_000)
-            held, _ = tracemalloc.get_traced_memory()
+            # The log is truncated periodically, so the memory is not freed at once.
+            wait_for(lambda: tracemalloc.get_traced_memory()[0] < 20_000_000, "memory is freed")
         finally:
             tracemalloc.stop()
-    assert held < 60_000_000
