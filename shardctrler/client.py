@@ -298,7 +298,7 @@ class ControllerClient:
         await self.change(RegisterNode(node, addresses), timeout=timeout)
 
     async def forget_node(self, node: NodeId, *, timeout: float | None = None) -> None:
-        """Forget a node that is gone for good, and its placement state.
+        """Forget a permanently lost node and its placement state.
 
         The controller refuses while any known group has a member on the node. If the caller dies
         between the two changes, healing resets the state.

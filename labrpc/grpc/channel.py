@@ -97,7 +97,7 @@ class PeerChannel:
         await waiter
 
     def redial(self) -> None:
-        """If a dial is under way, begin it again: its connection is no longer the current one."""
+        """Restart a dial in progress, because its connection has been replaced."""
         if self._dialling is not None:
             self._dialling.cancel()
 

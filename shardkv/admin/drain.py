@@ -206,7 +206,7 @@ class Drain:
 
 
 class _MoveLog:
-    """Works out from successive observations where the replicas went, whoever moved them."""
+    """Infers from successive observations where replicas went, whichever process moved them."""
 
     def __init__(self, nodes: Sequence[str]) -> None:
         self.moved: dict[str, dict[int, str]] = {node: {} for node in nodes}

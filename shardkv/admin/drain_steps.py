@@ -41,8 +41,8 @@ class Observation(NamedTuple):
 
 
 class Unfilled(NamedTuple):
-    """Learners have no replica yet. Whoever added them may be about to create the replicas, so the
-    caller waits a while before it takes the step."""
+    """Some learners have no replica yet. The process that added them may be about to create the
+    replicas, so the caller waits before it takes the step."""
 
     strike: Strike
 

@@ -1,4 +1,4 @@
-"""Refuse new replicas on nodes that are cordoned, draining or drained, whoever asks for them.
+"""Refuse every request for a new replica on a cordoned, draining or drained node.
 
 Planners choose targets from states that may be stale, and tools of older releases do not know the
 states at all. The nodes therefore check again, with a linearizable read from the controller.
