@@ -8,7 +8,14 @@ import pytest
 
 from labrpc.sim.loop import run
 from raft.errors import NotLeader, OutcomeUnknown, Overloaded, ReplicaStopped, StopReplica
-from raft.host.rsm import GIVE_WAY_COMMANDS, ReplicatedStateMachine, decode_entry, encode_entry
+from raft.host.rsm import (
+    GIVE_WAY_COMMANDS,
+    HOLD_COMMANDS,
+    HOLD_SECONDS,
+    ReplicatedStateMachine,
+    decode_entry,
+    encode_entry,
+)
 from raft.ports import Reader, Rows, Write
 from raft.types import Entry, EntryId, EntryKind, Index, Member, NodeId, ReplicaId, Term
 from tests.support.memory_rows import MemoryRows
@@ -113,17 +120,100 @@ async def test_commands_of_one_turn_are_one_entry_and_each_sees_those_before_it(
 
 
 @in_loop
-async def test_commands_of_another_turn_are_another_entry(scene: Scene) -> None:
+async def test_a_lone_client_never_waits_for_a_batch(scene: Scene) -> None:
     rsm, replica = scene
-    first = rsm.submit(b"a")
-    await turn()
-    second = rsm.submit(b"b")
-    await turn()
+    for count in range(1, 4):
+        answer = rsm.submit(b"a")
+        await turn()
+
+        assert len(replica.log) == count
+        replica.commit()
+        assert await answer == b"a" * count
+
+
+@in_loop
+async def test_commands_that_arrive_during_a_round_share_the_next_entry(scene: Scene) -> None:
+    rsm, replica = scene
+    answers = []
+    for command in (b"a", b"b", b"c", b"d"):
+        answers.append(rsm.submit(command))
+        await turn()
+    assert len(replica.log) == 1
 
     replica.commit()
+    await turn()
 
-    assert (await first, await second) == (b"a", b"ab")
+    assert [decode_entry(entry) for entry in replica.log] == [[b"a"], [b"b", b"c", b"d"]]
+    replica.commit()
+    assert [await answer for answer in answers] == [b"a", b"ab", b"abc", b"abcd"]
+
+
+@pytest.mark.parametrize(
+    ("commands", "urgent"),
+    [([b"123456789"], False), ([b""] * (HOLD_COMMANDS - 1), False), ([b"u"], True)],
+    ids=["enough bytes", "enough commands", "an urgent command"],
+)
+def test_a_full_or_urgent_batch_does_not_wait_for_the_round(commands, urgent):
+    @in_loop
+    async def scenario(scene):
+        rsm, replica = scene
+        rsm.submit(b"a")
+        await turn()
+        rsm.submit(b"b")
+        await turn()
+
+        rsm.submit_frame(commands, urgent=urgent)
+        await turn()
+
+        proposed = chain.from_iterable(map(decode_entry, replica.log))
+        assert sorted(proposed) == sorted([b"a", b"b", *commands])
+        replica.commit()
+
+    scenario()
+
+
+@in_loop
+async def test_a_slow_round_holds_commands_for_a_bounded_time(scene: Scene) -> None:
+    rsm, replica = scene
+    rsm.submit(b"a")
+    await turn()
+    for entries in range(1, 4):
+        rsm.submit(b"b")
+        await asyncio.sleep(0.8 * HOLD_SECONDS)
+        assert len(replica.log) == entries
+        await asyncio.sleep(0.21 * HOLD_SECONDS)
+        assert len(replica.log) == entries + 1
+    replica.commit()
+
+
+@in_loop
+async def test_a_command_is_not_held_behind_an_old_proposal(scene: Scene) -> None:
+    rsm, replica = scene
+    rsm.submit(b"a")
+    await asyncio.sleep(HOLD_SECONDS)
+
+    rsm.submit(b"b")
+    await turn()
+
     assert len(replica.log) == 2
+    replica.commit()
+
+
+@in_loop
+async def test_a_held_command_fails_definitely_when_leadership_is_lost(scene: Scene) -> None:
+    rsm, replica = scene
+    proposed = rsm.submit(b"a")
+    await turn()
+    held = rsm.submit(b"b")
+    await turn()
+
+    replica.leads = False
+    rsm.leadership_changed(False)
+    await turn()
+
+    assert isinstance(proposed.exception(), OutcomeUnknown)
+    assert isinstance(held.exception(), NotLeader)
+    assert [decode_entry(entry) for entry in replica.log] == [[b"a"]]
 
 
 @in_loop
@@ -330,7 +420,7 @@ async def test_lost_leadership_is_unknown_at_once_and_the_command_may_yet_be_app
 async def test_leadership_lost_and_won_within_a_turn_is_unknown(scene: Scene) -> None:
     rsm, replica = scene
     old = rsm.submit(b"old")
-    await turn()
+    await asyncio.sleep(HOLD_SECONDS)
     replica.truncate(0)
     replica.term = Term(3)
     new = rsm.submit(b"new")
@@ -347,7 +437,7 @@ async def test_leadership_lost_and_won_within_a_turn_is_unknown(scene: Scene) ->
 async def test_a_snapshot_over_the_index_is_unknown_and_spares_later_ones(scene: Scene) -> None:
     rsm, replica = scene
     covered = rsm.submit(b"a")
-    await turn()
+    await asyncio.sleep(HOLD_SECONDS)
     later = rsm.submit(b"b")
     await turn()
 

@@ -116,3 +116,39 @@ def test_an_operation_costs_no_more_than_it_did(
     print(f"{cost}, at most {most}")
     over = [name for name, is_, may in zip(Cost._fields, cost, most, strict=True) if is_ > may]
     assert not over, f"more {' and '.join(over)} an operation: {cost}, at most {most}"
+
+
+def test_independent_clients_share_log_entries():
+    """Each client has one put in flight, as the worker processes of a web server do."""
+    clients, puts = 32, 30
+    entries = []
+
+    async def main():
+        cluster = SimCluster(Chance("cost"), nodes=3, groups=1)
+        await cluster.start()
+        gid = cluster.gids[0]
+        connected = [cluster.client() for _ in range(clients)]
+        await connected[0][1].join([cluster.joining(gid)])
+
+        async def work(number, clerk, count):
+            for _ in range(count):
+                await clerk.put(b"key %d" % number, VALUE)
+
+        async def everyone(count):
+            await asyncio.gather(*(work(n, clerk, count) for n, (clerk, _) in enumerate(connected)))
+
+        def log_length():
+            return max(node.host.replicas[gid].applied for node in cluster.nodes.values())
+
+        await everyone(1)  # opens the sessions
+        before = log_length()
+        await everyone(puts)
+        entries.append(log_length() - before)
+        for clerk, controller in connected:
+            await clerk.close()
+            await controller.close()
+
+    run(main(), seed=1)
+
+    print(f"{entries[0] / (clients * puts):.3f} entries per put")
+    assert entries[0] <= 0.1 * clients * puts
