@@ -173,7 +173,7 @@ def test_the_numbers() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert "Python 3.11 or newer" in README and project["requires-python"] == ">=3.11"
     tried = (ROOT / ".ci" / "pythons").read_text()
-    assert "with 3.11, 3.12 and 3.13" in README and "for version in 3.12 3.13; do" in tried
+    assert "with 3.11, 3.12 and 3.13" in README and "for version in 3.11 3.12 3.13;" in tried
     assert "MIT license" in README and (ROOT / "LICENSE").read_text().startswith("MIT License")
 
 

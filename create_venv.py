@@ -1,0 +1,251 @@
+"""Create a virtual environment with the fastest suitable Python on this machine.
+
+Two builds of one Python version can differ in speed by half, and their build flags do not reliably
+tell which is faster, so this script measures them. It prefers interpreters for which every
+dependency has a wheel, and considers the others only if there is none.
+
+The Makefile runs this script with whatever `python3` it finds, so it must work on Python 3.6.
+"""
+
+import argparse
+import json
+import os
+import re
+import statistics
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import NamedTuple
+
+OLDEST_SUPPORTED = (3, 11)
+NEWEST_WITH_WHEELS = (3, 12)  # plyvel publishes no wheels for later versions.
+NEWEST_TESTED = (3, 13)
+SYSTEM_DIRECTORIES = ("/usr/bin", "/usr/local/bin")
+INSPECT_SECONDS_MAX = 30
+ROUNDS = 41
+TIE_RATIO = 1.15
+"""Interpreters within this factor of the fastest count as equally fast, and the first one found
+wins. Measurement noise therefore does not decide between similar builds."""
+
+INSPECT = """
+import importlib, json, os, platform, sys, sysconfig
+
+def importable(name):
+    try:
+        importlib.import_module(name)
+    except ImportError:
+        return False
+    return True
+
+print(json.dumps({
+    "path": os.path.realpath(getattr(sys, "_base_executable", sys.executable)),
+    "version": sys.version_info[:3],
+    "implementation": platform.python_implementation(),
+    "platform": sysconfig.get_config_var("MULTIARCH") or sysconfig.get_platform(),
+    "missing_modules": [m for m in ("venv", "ensurepip", "ssl", "zlib") if not importable(m)],
+    "has_headers": os.path.isfile(os.path.join(sysconfig.get_path("include"), "Python.h")),
+}))
+"""
+
+BENCHMARK = """
+import os, sys, time
+
+class Table:
+    def __init__(self):
+        self.rows = {}
+
+    def put(self, key, value):
+        self.rows[key] = (len(self.rows), value)
+
+if hasattr(os, "sched_setaffinity"):
+    os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
+while sys.stdin.readline():
+    table, start = Table(), time.process_time()
+    for number in range(5000):
+        table.put(str(number % 99).encode(), [number])
+    print(time.process_time() - start, flush=True)
+"""
+"""Runs about 2 ms of work for each input line, and prints the CPU time that the work took."""
+
+
+class Python(NamedTuple):
+    """An installed interpreter, as `INSPECT` describes it."""
+
+    path: str
+    version: "tuple[int, ...]"
+    implementation: str
+    platform: str
+    missing_modules: "Sequence[str]"
+    has_headers: bool
+
+    def __str__(self) -> str:
+        return f"{self.path} (Python {'.'.join(map(str, self.version))})"
+
+    @property
+    def has_wheels(self) -> bool:
+        """Whether the dependencies install without a compiler."""
+        on_x86_64_linux = self.platform in ("x86_64-linux-gnu", "linux-x86_64")
+        return on_x86_64_linux and self.version[:2] <= NEWEST_WITH_WHEELS
+
+    def problem(self, needs_headers: bool) -> "str | None":
+        """Return why shardkv cannot be installed with this interpreter, or None if it can."""
+        if self.version < OLDEST_SUPPORTED:
+            return "is older than Python 3.11"
+        if self.implementation != "CPython":
+            return "is not CPython"
+        if self.missing_modules:
+            venv_only = set(self.missing_modules) <= {"venv", "ensurepip"}
+            hint = "; on Debian: apt-get install python3-venv" if venv_only else ""
+            return f"cannot import {', '.join(self.missing_modules)}{hint}"
+        if needs_headers and not self.has_headers:
+            return "has no C headers; on Debian: apt-get install python3-dev"
+        return None
+
+
+class Unusable(Exception):
+    """No usable interpreter was found. The message says why."""
+
+
+def main(arguments: "Sequence[str] | None" = None) -> None:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("directory", help="where to create the environment")
+    parser.add_argument("--python", help="use this interpreter instead of searching")
+    parser.add_argument("--headers", action="store_true", help="require Python's C headers")
+    options = parser.parse_args(arguments)
+    try:
+        if options.python:
+            python, reason = requested(options.python, options.headers), "as requested"
+        else:
+            python, reason = choose(discover(search_path(os.environ)), options.headers)
+    except Unusable as error:
+        sys.exit(str(error))
+    print(f"Creating {options.directory} with {python}, {reason}.", flush=True)
+    if not python.has_wheels:
+        print(
+            "plyvel has no wheel for this Python, so pip will compile it; on Debian that needs: "
+            "apt-get install g++ python3-dev libleveldb-dev",
+            flush=True,
+        )
+    sys.exit(subprocess.call([python.path, "-m", "venv", options.directory]))
+
+
+def requested(command: str, needs_headers: bool) -> Python:
+    """Return the interpreter that the user named. Raises Unusable if it is not suitable."""
+    python = inspect(command)
+    problem = python.problem(needs_headers)
+    if problem:
+        raise Unusable(f"{python} {problem}. Leave PYTHON unset to let make choose another.")
+    return python
+
+
+def choose(pythons: "Sequence[Python]", needs_headers: bool) -> "tuple[Python, str]":
+    """Return the fastest suitable interpreter and the reason for the choice."""
+    usable = [python for python in pythons if not python.problem(needs_headers)]
+    if not usable:
+        lines = [
+            "No suitable Python was found. Install Python 3.11 or newer, or name one with "
+            "`make PYTHON=/path/to/python`.",
+            *(f"  {python} {python.problem(needs_headers)}" for python in pythons),
+        ]
+        raise Unusable("\n".join(lines))
+    buildable = [python for python in usable if python.has_headers] or usable
+    candidates = (
+        [python for python in usable if python.has_wheels]
+        or [python for python in buildable if python.version[:2] <= NEWEST_TESTED]
+        or buildable
+    )
+    if len(candidates) == 1:
+        return candidates[0], "the only suitable Python here"
+    winner = candidates[fastest(measure(candidates))]
+    return winner, f"the fastest of {len(candidates)} suitable Pythons (override with PYTHON=...)"
+
+
+def search_path(environment: "Mapping[str, str]") -> "list[Path]":
+    """Return the directories to search, in the order that breaks ties.
+
+    The system's Python comes first, because it gets security updates and is rarely removed.
+    """
+    home = Path(environment.get("HOME", "/"))
+    pyenv = Path(environment.get("PYENV_ROOT") or home / ".pyenv") / "versions"
+    uv = Path(environment.get("UV_PYTHON_INSTALL_DIR") or home / ".local/share/uv/python")
+    on_path = [entry for entry in environment.get("PATH", "").split(os.pathsep) if entry]
+    managed = [*sorted(pyenv.glob("*/bin")), *sorted(uv.glob("*/bin"))]
+    return [*map(Path, SYSTEM_DIRECTORIES), *map(Path, on_path), *managed]
+
+
+def discover(directories: "Sequence[Path]") -> "list[Python]":
+    """Return each working interpreter in these directories once, in order."""
+    commands = [
+        os.path.realpath(str(file))
+        for directory in directories
+        if os.access(str(directory), os.R_OK | os.X_OK)
+        for file in sorted(directory.glob("python3*"))
+        if re.fullmatch(r"python3(\.[1-9]\d)?", file.name)
+    ]
+    found: dict[str, Python] = {}
+    for command in dict.fromkeys(commands):
+        try:
+            python = inspect(command)
+        except Unusable:
+            continue  # For example, a pyenv shim for a version that is not active.
+        found.setdefault(python.path, python)
+    return list(found.values())
+
+
+def inspect(command: str) -> Python:
+    """Ask an interpreter to describe itself. Raises Unusable if it does not run."""
+    try:
+        output = subprocess.check_output(
+            [command, "-I", "-c", INSPECT],
+            stdin=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            timeout=INSPECT_SECONDS_MAX,
+        )
+        facts = json.loads(output)
+    except (OSError, ValueError, subprocess.SubprocessError) as error:
+        raise Unusable(
+            f"{command} is not a working Python 3 interpreter. Check the value of PYTHON, or "
+            "leave it unset to let make choose."
+        ) from error
+    return Python(**{**facts, "version": tuple(facts["version"])})
+
+
+def measure(pythons: "Sequence[Python]") -> "list[list[float]]":
+    """Return the CPU time of each interpreter in each round.
+
+    CPU time excludes waiting for a core, but a busy neighbouring core can still double it. The
+    interpreters therefore take short turns on one core, so that a round treats them all alike.
+    """
+    with ExitStack() as stack:
+        processes = [
+            stack.enter_context(
+                subprocess.Popen(
+                    [python.path, "-I", "-c", BENCHMARK],
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    bufsize=0,
+                )
+            )
+            for python in pythons
+        ]
+        return [[_take_turn(process) for process in processes] for _ in range(ROUNDS)]
+
+
+def _take_turn(process: "subprocess.Popen[bytes]") -> float:
+    assert process.stdin is not None and process.stdout is not None
+    process.stdin.write(b"\n")
+    # A coarse CPU clock, as in some sandboxes, can report zero.
+    return max(float(process.stdout.readline()), 1e-6)
+
+
+def fastest(rounds: "Sequence[Sequence[float]]") -> int:
+    """Return the index of the fastest interpreter. Only times of the same round are compared."""
+    relative = [[seconds / min(times) for seconds in times] for times in rounds]
+    costs = [statistics.median(row[index] for row in relative) for index in range(len(rounds[0]))]
+    return next(index for index, cost in enumerate(costs) if cost <= min(costs) * TIE_RATIO)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,142 @@
+"""How `make` chooses a Python interpreter."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import create_venv
+from create_venv import Python, Unusable, choose, discover, fastest, inspect, search_path
+
+ROOT = Path(__file__).parents[1]
+
+
+def python(path: str, minor: int = 11, **changes: Any) -> Python:
+    return Python(path, (3, minor, 0), "CPython", "x86_64-linux-gnu", [], True)._replace(**changes)
+
+
+def script(path: Path, body: str) -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(f"#!/bin/sh\n{body}\n")
+    path.chmod(0o755)
+    return path
+
+
+ARM = "aarch64-linux-gnu"
+
+
+@pytest.mark.parametrize(
+    ("other", "expected"),
+    [
+        pytest.param(python("a", 10), python("b", 13), id="too old"),
+        pytest.param(python("a", implementation="PyPy"), python("b"), id="not CPython"),
+        pytest.param(python("a", missing_modules=["ensurepip"]), python("b", 13), id="no pip"),
+        pytest.param(python("a", 13), python("b", 12, has_headers=False), id="no wheels"),
+        pytest.param(python("a", platform="x86_64-linux-musl"), python("b"), id="musl"),
+        pytest.param(python("a", 14), python("b", 13), id="untested version"),
+        pytest.param(
+            python("a", platform=ARM, has_headers=False),
+            python("b", 13, platform=ARM),
+            id="cannot compile plyvel",
+        ),
+    ],
+)
+def test_suitability_comes_before_speed(other: Python, expected: Python) -> None:
+    assert choose([other, expected], needs_headers=False)[0] == expected
+
+
+def test_the_compiled_build_needs_headers() -> None:
+    pythons = [python("a", has_headers=False), python("b", 13)]
+
+    assert choose(pythons, needs_headers=True)[0].path == "b"
+
+
+def test_the_error_says_what_is_wrong_with_each_interpreter() -> None:
+    pythons = [python("/old", 9), python("/bare", missing_modules=["ensurepip"])]
+
+    with pytest.raises(Unusable) as raised:
+        choose(pythons, needs_headers=False)
+
+    assert str(raised.value).splitlines()[1:] == [
+        "  /old (Python 3.9.0) is older than Python 3.11",
+        "  /bare (Python 3.11.0) cannot import ensurepip; on Debian: apt-get install python3-venv",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("rounds", "expected"),
+    [
+        pytest.param([[3, 2, 4]] * 3, 1, id="clear winner"),
+        pytest.param([[2.1, 2.0]] * 3, 0, id="a tie goes to the first"),
+        pytest.param([[3, 2], [3, 90], [3, 2]], 1, id="one disturbed turn"),
+        pytest.param([[3, 4], [6, 4], [6, 4]], 1, id="load starts after the first turn"),
+    ],
+)
+def test_noise_does_not_change_the_winner(rounds: list[list[float]], expected: int) -> None:
+    assert fastest(rounds) == expected
+
+
+def test_the_faster_interpreter_wins_although_it_is_found_later(tmp_path: Path) -> None:
+    slow = script(tmp_path / "slow", "while read line; do echo 60; done")
+
+    winner, reason = choose([python(str(slow)), python(sys.executable)], needs_headers=False)
+
+    assert winner.path == sys.executable
+    assert "fastest of 2" in reason
+
+
+def test_discovery_skips_broken_commands_and_duplicates(tmp_path: Path) -> None:
+    script(tmp_path / "a/python3", "exit 127")
+    script(tmp_path / "a/python3.12", "echo not Python")
+    script(tmp_path / "a/python3-config", f"touch {tmp_path}/ran")
+    script(tmp_path / "b/python3.11", f'exec {sys.executable} "$@"')
+    (tmp_path / "b/python3").symlink_to(sys.executable)
+
+    (found,) = discover([tmp_path / "a", tmp_path / "absent", tmp_path / "b"])
+
+    assert found.version == sys.version_info[:3]
+    assert found.problem(needs_headers=False) is None
+    assert not (tmp_path / "ran").exists()
+
+
+def test_the_search_covers_the_system_then_path_then_version_managers(tmp_path: Path) -> None:
+    managed = [tmp_path / ".pyenv/versions/3.12.1/bin", tmp_path / ".local/share/uv/python/x/bin"]
+    for directory in managed:
+        directory.mkdir(parents=True)
+
+    found = search_path({"HOME": str(tmp_path), "PATH": "/opt/bin:"})
+
+    assert found == [Path("/usr/bin"), Path("/usr/local/bin"), Path("/opt/bin"), *managed]
+
+
+def test_a_requested_interpreter_that_does_not_run_is_not_replaced(tmp_path: Path) -> None:
+    with pytest.raises(SystemExit, match="absent is not a working Python 3 interpreter"):
+        create_venv.main(["--python", str(tmp_path / "absent"), str(tmp_path / "venv")])
+
+    assert not (tmp_path / "venv").exists()
+
+
+def make(*arguments: str) -> str:
+    environment = {"PATH": os.environ["PATH"]}
+    return subprocess.check_output(["make", *arguments], cwd=ROOT, env=environment, text=True)
+
+
+@pytest.mark.release
+def test_make_creates_the_environment_once_with_the_requested_interpreter(tmp_path: Path) -> None:
+    arguments = (f"VENV={tmp_path}", f"PYTHON={sys.executable}", f"{tmp_path}/pyvenv.cfg")
+
+    first, second = make(*arguments), make(*arguments)
+
+    assert f"with {inspect(sys.executable)}, as requested" in first
+    assert "Creating" not in second
+    assert inspect(f"{tmp_path}/bin/python") == inspect(sys.executable)
+
+
+@pytest.mark.parametrize(("target", "flags"), [("all", ""), ("fast", " --headers")])
+def test_make_and_make_fast_use_the_script(tmp_path: Path, target: str, flags: str) -> None:
+    commands = make("--dry-run", f"VENV={tmp_path}", "PYTHON=mine", target)
+
+    assert f"create_venv.py --python 'mine'{flags} {tmp_path}" in commands
