@@ -3,21 +3,26 @@
 # A node needs one writable directory, /var/lib/shardkv; run it with a read-only root.
 
 FROM python:3.12-slim-bookworm AS build
-# LevelDB's binding has wheels for x86-64 alone; for others, ARM among them, it is compiled. Debian
-# keeps no older versions of a package, so none is named.
+# mypyc needs a C compiler. plyvel has wheels only for x86-64; elsewhere it needs a C++ compiler and
+# LevelDB's headers. Package versions are not pinned because Debian removes old ones.
 # hadolint ignore=DL3008
-RUN test "$(uname -m)" = x86_64 || { apt-get update \
-    && apt-get install --yes --no-install-recommends g++ libleveldb-dev; }
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends gcc libc6-dev \
+    && { test "$(uname -m)" = x86_64 || apt-get install --yes --no-install-recommends g++ libleveldb-dev; }
 WORKDIR /src
-COPY pyproject.toml README.md LICENSE ./
+COPY pyproject.toml hatch_build.py README.md LICENSE ./
+COPY stubs stubs
 COPY raft raft
 COPY labrpc labrpc
 COPY shardctrler shardctrler
 COPY shardkv shardkv
 COPY labs labs
+# The variable turns on the compiled build (`hatch_build.py`). The last command fails unless the
+# compiled modules load.
 RUN python -m venv /opt/shardkv \
-    && /opt/shardkv/bin/pip install --no-cache-dir '.[fast,redis]' \
-    && /opt/shardkv/bin/pip check
+    && HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 /opt/shardkv/bin/pip install --no-cache-dir '.[fast,redis]' \
+    && /opt/shardkv/bin/pip check \
+    && /opt/shardkv/bin/python -I -c 'import raft.core.raft as module; assert module.__file__.endswith(".so")'
 
 FROM python:3.12-slim-bookworm
 LABEL org.opencontainers.image.title="shardkv" \

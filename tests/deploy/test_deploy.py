@@ -64,6 +64,16 @@ def test_the_image_runs_commands_that_exist() -> None:
     assert "USER 65532:65532" in text and text.count("\nFROM ") + 1 >= 2
 
 
+def test_the_image_has_the_compiled_build_and_no_compiler() -> None:
+    _, build, final = (DEPLOY / "Dockerfile").read_text().split("\nFROM ")
+    copied = {name for line in re.findall(r"(?m)^COPY (.+) \S+$", build) for name in line.split()}
+    in_context = set(re.findall(r"(?m)^!(.+)$", (ROOT / ".dockerignore").read_text()))
+
+    assert re.search(r"HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 \S+/pip install", build)
+    assert {"hatch_build.py", "stubs"} <= copied == in_context
+    assert re.findall(r"apt-get install (?:--\S+ )*(.*?) \\", final) == ["libleveldb1d"]
+
+
 @pytest.mark.parametrize("nodes", [3, 6])
 def test_a_compose_file_starts_a_cluster_that_can_be_founded(nodes: int) -> None:
     file = yaml(DEPLOY / "compose" / f"compose.{nodes}.yaml")
