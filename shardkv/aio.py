@@ -81,9 +81,9 @@ def clerk_maker(tracer_provider: "TracerProvider | None") -> Callable[..., Clerk
     """What makes a clerk: `Clerk`, or if there is a provider one whose operations are traced."""
     if tracer_provider is None:
         return Clerk
-    from shardkv.client.tracing import TracedOperations  # OpenTelemetry: only where it is wanted
+    from shardkv.client.tracing import SpanTracer  # OpenTelemetry: only where it is wanted
 
-    return partial(Clerk, engine=partial(TracedOperations, tracer_provider))
+    return partial(Clerk, tracer=SpanTracer(tracer_provider))
 
 
 def open(  # as the builtin: it opens a store

@@ -14,7 +14,7 @@ import pytest
 from shardctrler.machine import GROUPS_MAX
 from shardkv import limits
 from shardkv.cli import demo
-from shardkv.client import operations, watch_state
+from shardkv.client import shared_state, watch_state
 from shardkv.http import limits as http
 from shardkv.node import grpc_kv
 from shardkv.protocol import commands
@@ -179,7 +179,7 @@ def test_the_numbers() -> None:
 
 def test_the_table_of_limits_has_those_of_the_code() -> None:
     number, day = f"{limits.INTEGER_MAX:,}", 24 * 3600
-    most, pending = limits.VALUE_BYTES_MAX, operations.OPERATIONS_BYTES_MAX
+    most, pending = limits.VALUE_BYTES_MAX, shared_state.OPERATIONS_BYTES_MAX
     assert session_expiry.SESSION_IDLE_SECONDS_WHEN_FULL == 120, "two minutes"
     rows = {
         "a key": f"{limits.KEY_BYTES_MIN} to {limits.KEY_BYTES_MAX:,} bytes",
@@ -200,7 +200,7 @@ def test_the_table_of_limits_has_those_of_the_code() -> None:
         "keys that one watch follows": f"{watch_state.KEYS_MAX:,}",
         "watches of other languages at a node": f"{http.STREAMS_MAX} by HTTP, "
         f"{grpc_kv.WATCHES_MAX} by gRPC",
-        "operations in flight": f"{operations.OPERATIONS_MAX:,} of a client, or "
+        "operations in flight": f"{shared_state.OPERATIONS_MAX:,} of a client, or "
         f"{pending // limits.MIB} MiB; {limits.NODE_OPERATIONS_MAX:,} at a node",
         "clients that write to one shard within two minutes": f"{limits.SESSIONS_MAX:,}; those of "
         "HTTP and gRPC count as their node",

@@ -43,6 +43,7 @@ from shardkv.client.operations import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Oper
 from shardkv.client.optimistic import Transaction, Trials, transact
 from shardkv.client.read_session import ReadSession
 from shardkv.client.replica_link import ReadPending
+from shardkv.client.shared_state import Tracer
 from shardkv.client.snapshots import snapshot
 from shardkv.client.transaction import HomedPending, Write, checked, listed, transaction, written
 from shardkv.client.transactions import Transactions
@@ -132,7 +133,7 @@ class Clerk:
         questions: Makes a transport for the questions of watches, which wait long: a connection has
             room for so many calls. None: they share `transport`.
         clock: Seconds that pass while the machine sleeps, too; None: the loop's.
-        engine: Makes what carries out its reads and writes: one that traces them, or a plain one.
+        tracer: Records a span for each operation; None: nothing is traced.
     """
 
     def __init__(
@@ -147,10 +148,10 @@ class Clerk:
         nodes: Callable[[], Sequence[Address]] | None = None,
         questions: Callable[[], Transport] | None = None,
         clock: Callable[[], float] | None = None,
-        engine: Callable[..., Operations] = Operations,
+        tracer: Tracer | None = None,
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._operations = engine(
+        self._operations = Operations(
             transport,
             controller,
             rng=rng,
@@ -158,6 +159,7 @@ class Clerk:
             timeout=timeout,
             cluster=cluster,
             nodes=nodes,
+            tracer=tracer,
         )
         self._lists = Lists(self._operations.network, routing, timeout)
         self._cluster = cluster

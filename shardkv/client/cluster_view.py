@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence, Sized
 from random import Random
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
@@ -40,6 +40,17 @@ class Controller(Protocol):
         ...
 
 
+class Subscriber(NamedTuple):
+    """A request engine that routes by a `ClusterView`."""
+
+    waiting: Sized
+    """Its operations in flight. The view stops asking while no subscriber has any."""
+    changed: Callable[[View, bool], None]
+    """Called with each accepted view, and with whether its configuration is a new one."""
+    denied: Callable[[ShardKVError], None]
+    """Called with the reason when the cluster rejects this client permanently."""
+
+
 class ClusterView:
     """The newest view that one clerk has, and how it comes by a newer one.
 
@@ -47,9 +58,6 @@ class ClusterView:
         controller: Where configurations come from.
         nodes: Who may be asked for the configuration that it knows, and how it is. None: nobody.
         routing: Key to shard; None: the store's own, for as many shards as the configuration has.
-        waiting: The operations that wait for answers. While there are none, nothing is asked.
-        heard: Told each view that comes in; it calls `take`.
-        denied: Called with the reason when the cluster rejects this client permanently.
     """
 
     def __init__(
@@ -59,9 +67,6 @@ class ClusterView:
         nodes: Callable[[], Sequence[Address]] | None,
         rng: Random,
         routing: Routing | None,
-        waiting: Sized,
-        heard: Callable[[View], None],
-        denied: Callable[[ShardKVError], None],
     ) -> None:
         self.view: View | None = None
         self.routing = routing
@@ -70,14 +75,21 @@ class ClusterView:
         self.controller = controller
         self.nodes = nodes
         self._rng = rng
-        self._waiting = waiting
-        self._heard, self._denied = heard, denied
+        self._subscribers: list[Subscriber] = []
         self._loop = asyncio.get_running_loop()
         self._diagnosis = Diagnosis(transport, nodes, self._is_lost) if nodes is not None else None
         self._refreshing: asyncio.Task[None] | None = None
         self._looking_around: asyncio.Task[None] | None = None
         self._lists_waiting = 0  # for any configuration
         self._closed = False
+
+    def subscribe(self, subscriber: Subscriber) -> None:
+        """Tell an engine about every later view."""
+        self._subscribers.append(subscriber)
+
+    @property
+    def _waiting(self) -> bool:
+        return any(len(subscriber.waiting) for subscriber in self._subscribers)
 
     def close(self) -> "list[asyncio.Task[None]]":
         """Ask no more; returns what has yet to end."""
@@ -92,19 +104,21 @@ class ClusterView:
         """None before the first one was heard."""
         return None if self.view is None else self.view.config
 
-    def take(self, view: View) -> bool:
-        """Route by `view` from here on. False: it was overtaken on its way, and is not taken."""
+    def adopt(self, view: View) -> None:
+        """Make all engines route by `view`, unless a newer view has overtaken it."""
         before = self.view
         if before is not None and (
             view.config.number < before.config.number
             or view.directory.version < before.directory.version
         ):
-            return False
+            return
         if self.routing is None:
             self.routing = SlotRouting(len(view.config.shards))
         self.view = view
         self.trouble = ""
-        return True
+        is_new = before is None or view.config.number != before.config.number
+        for subscriber in list(self._subscribers):  # rerouting may create another engine
+            subscriber.changed(view, is_new)
 
     def members(self, gid: GroupId) -> tuple[Address, ...]:
         """Where a group's members take clients' calls, as far as is known now."""
@@ -132,9 +146,10 @@ class ClusterView:
                 self.trouble = f"controller: {error}"
                 log.debug("no configuration from the controller: %s", error)
                 if denied := self._denial(error):
-                    self._denied(denied)
+                    for subscriber in list(self._subscribers):
+                        subscriber.denied(denied)
             else:
-                self._heard(view)
+                self.adopt(view)
                 return
             if not self._waiting:
                 return  # nobody waits for it any more
@@ -165,7 +180,7 @@ class ClusterView:
             await asyncio.sleep(GRACE_SECONDS)
             view = await ask_around(self._transport, nodes())
             if view is not None:
-                self._heard(view)
+                self.adopt(view)
         self._looking_around = None
 
     async def current(self, refresh: bool, stale: bool) -> View | None:
@@ -182,14 +197,14 @@ class ClusterView:
         if stale and self.view is None and self.nodes is not None:
             view = await ask_around(self._transport, self.nodes())
             if view is not None:
-                self._heard(view)
+                self.adopt(view)
         if refresh or self.view is None:
             if self.view is None and self._diagnosis is not None:
                 self._diagnosis.suspect()
             self._lists_waiting += 1
             try:
                 async with asyncio.timeout(None if self.view is None else REFRESH_SECONDS):
-                    self._heard(await self.controller.newest())
+                    self.adopt(await self.controller.newest())
             except TimeoutError:
                 self.trouble = "controller: no answer in time"
             except ShardCtrlerError as error:  # the caller asks again, within its time

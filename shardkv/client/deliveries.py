@@ -122,8 +122,7 @@ class Deliveries(Operations):
     def begin(self, delivery: Delivery) -> None:
         """Send it, and go on until its future has the answer."""
         self.expect_open()
-        self._pending[delivery] = None
-        self._pending_bytes += delivery.size
+        self._track(delivery)
         # Its owner may look later, or never: it has the number, and goes on in its next life.
         delivery.future.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
         self._route(delivery)
@@ -147,8 +146,7 @@ class Deliveries(Operations):
         if not isinstance(pending, Delivery) or pending.note is None or pending.session is None:
             super()._forget(pending)
         elif pending in self._pending:
-            del self._pending[pending]
-            self._pending_bytes -= pending.size
+            self._untrack(pending)
 
     def _route(self, pending: Pending) -> None:
         if isinstance(pending, Delivery) and self._known.routing is not None:

@@ -358,7 +358,7 @@ class LeaderLink(Link[Pending]):
 
 def traced(batch: Sequence[Pending], contexts: Mapping[Pending, str]) -> Sequence[tuple[int, str]]:
     """Which operations of a frame are traced, by their place."""
-    found = [(at, contexts[pending]) for at, pending in enumerate(batch) if pending in contexts]
+    found = [(at, parent) for at, each in enumerate(batch) if (parent := contexts.get(each))]
     return found[:TRACES_MAX]
 
 

@@ -42,13 +42,14 @@ from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId, View
 from shardkv import forks
 from shardkv.access.rules import denial_of
 from shardkv.client.arguments import no_time, seconds_of
-from shardkv.client.cluster_view import ClusterView, Controller, members_of
+from shardkv.client.cluster_view import ClusterView, Controller, Subscriber, members_of
 from shardkv.client.leader_link import LeaderLink
 from shardkv.client.link import Router
 from shardkv.client.network import Network
 from shardkv.client.operation import NO_SHARD, Deadlines, Pending, ShardSessions
 from shardkv.client.redirects import Next, Redirects
 from shardkv.client.replica_link import ReadPending, ReplicaLink, ReplicaLinks
+from shardkv.client.shared_state import SharedState, Tracer
 from shardkv.errors import (
     Closed,
     DiskFull,
@@ -57,7 +58,6 @@ from shardkv.errors import (
     NotAllowed,
     NotOneShard,
     OutcomeUnknown,
-    Overloaded,
     SequenceReused,
     ShardKVError,
     Unavailable,
@@ -75,9 +75,6 @@ _OK: Final = Code.OK  # to look it up in the enum takes 60 ns, and every answer 
 TIMEOUT_SECONDS: Final = 10.0
 """An operation's deadline where its caller names none."""
 TIMEOUT_SECONDS_MAX: Final = 3600.0
-OPERATIONS_MAX: Final = 16_384
-"""Operations of one clerk that wait for answers; past it the next is refused at once."""
-OPERATIONS_BYTES_MAX: Final = 64 * 1024 * 1024
 PARKED_MIN: Final = 64
 """While no more than this wait for a shard, those that have ended are left among them."""
 LOCKED_SECONDS_MIN: Final = 0.001
@@ -111,6 +108,9 @@ class Operations:
         cluster: The cluster's id; it goes into the tokens of sessions.
         nodes: Who may be asked for the configuration that it knows, when the controller does not
             answer and a stale read waits; and how it is, when no answer comes. None: nobody.
+        tracer: Records a span for each operation; None: nothing is traced.
+        shared: The state of the client that this engine joins (see `beside`). It replaces
+            `controller`, `routing`, `nodes` and `tracer`.
 
     Attributes:
         network: How lists, watches and snapshots ask groups, and what is known of these.
@@ -126,6 +126,8 @@ class Operations:
         timeout: float = TIMEOUT_SECONDS,
         cluster: bytes = b"",
         nodes: Callable[[], Sequence[Address]] | None = None,
+        tracer: Tracer | None = None,
+        shared: SharedState | None = None,
     ) -> None:
         self._transport = transport
         self._cluster = cluster
@@ -135,11 +137,15 @@ class Operations:
         self._forks = forks.count()
         self._deadlines = Deadlines(self._loop, self._expired)
         self._pending: dict[Pending, None] = {}
-        self._contexts: dict[Pending, str] = {}  # of those that are traced (`node/tracing.py`)
-        self._pending_bytes = 0
-        self._known = ClusterView(
-            transport, controller, nodes, rng, routing, self._pending, self._adopt, self._deny_all
-        )
+        self._owns_view = shared is None
+        if shared is None:
+            shared = SharedState(ClusterView(transport, controller, nodes, rng, routing), tracer)
+        self._shared = shared
+        self._known = shared.view
+        self._budget = shared.budget
+        self._tracer = shared.tracer
+        self._contexts = shared.contexts
+        self._known.subscribe(Subscriber(self._pending, self._view_changed, self._deny_all))
         self._router = Router(
             self._answered, self._fail, self._refused, self._rerouted, self._denied, self._in_vain
         )
@@ -161,16 +167,15 @@ class Operations:
         self._ending: list[asyncio.Task[None]] = []  # what still runs after `stop`
 
     def beside(self, kind: type[Kind]) -> Kind:
-        """Another client of the same store, with links and sessions of its own: what holds up one
-        of them does not hold up the other."""
+        """Create another engine of this client. It shares the `SharedState`, and has its own links
+        and sessions, so that neither engine holds up the other. Close it before this one."""
         return kind(
             self._transport,
             self._known.controller,
             rng=self._rng,
-            routing=self._known.routing,
             timeout=self._timeout,
             cluster=self._cluster,
-            nodes=self._known.nodes,
+            shared=self._shared,
         )
 
     def stop(self) -> None:
@@ -184,7 +189,8 @@ class Operations:
         for link in self._links.values():
             self._ending += link.close()
         self._ending += self._reads.close()
-        self._ending += self._known.close()
+        if self._owns_view:
+            self._ending += self._known.close()
         for parked in self._parked.values():
             if parked.timer is not None:
                 parked.timer.cancel()
@@ -219,6 +225,9 @@ class Operations:
 
     async def run(self, pending: Pending, timeout: object) -> Any:
         """Have it done; returns, or raises, what came of it."""
+        if self._tracer is not None and pending not in self._contexts:
+            with self._tracer.span(pending, self._contexts):
+                return await self.run(pending, timeout)
         future = self.ask(pending, timeout)
         try:
             return await future
@@ -238,19 +247,23 @@ class Operations:
             raise no_time(seconds)
         if seconds > TIMEOUT_SECONDS_MAX:
             seconds = TIMEOUT_SECONDS_MAX
-        if (
-            len(self._pending) >= OPERATIONS_MAX
-            or self._pending_bytes + pending.size > OPERATIONS_BYTES_MAX
-        ):
-            raise Overloaded(
-                f"this clerk has {len(self._pending)} operations of {self._pending_bytes} bytes"
-                f" in flight; the limits are {OPERATIONS_MAX} and {OPERATIONS_BYTES_MAX}"
-            )
-        self._pending[pending] = None
-        self._pending_bytes += pending.size
+        if not self._budget.has_room(pending.size):
+            raise self._budget.overloaded()
+        self._track(pending)
         self._deadlines.add(pending, self._loop.time() + seconds)
         self._route(pending)
         return pending.future
+
+    def _track(self, pending: Pending) -> None:
+        """Count the operation as in flight."""
+        self._pending[pending] = None
+        self._budget.operations += 1
+        self._budget.size += pending.size
+
+    def _untrack(self, pending: Pending) -> None:
+        del self._pending[pending]
+        self._budget.operations -= 1
+        self._budget.size -= pending.size
 
     def _route(self, pending: Pending) -> None:
         """Hand the operation to the link of the group that should serve it, or park it."""
@@ -325,8 +338,7 @@ class Operations:
         """The operation has ended. Its sequence counts as acknowledged from here on."""
         if pending not in self._pending:
             return
-        del self._pending[pending]
-        self._pending_bytes -= pending.size
+        self._untrack(pending)
         self._deadlines.discard(pending)
         session = pending.session
         if session is not None:
@@ -642,15 +654,14 @@ class Operations:
             if self._is_there(previous):
                 self._redirects.unheard(config, ShardId(number), gid)
 
-    def _adopt(self, view: View) -> None:
+    def _view_changed(self, view: View, is_new_config: bool) -> None:
         """Route by `view` from here on: where members are, and where each operation goes."""
-        before = self.config
-        if not self._known.take(view):
+        if self._closed:
             return
         for gid, link in self._links.items():
             link.members_are(members_of(view, gid), view.config.number)
         self._reads.adopt()
-        if before is not None and view.config.number == before.number:
+        if not is_new_config:
             return  # what is parked keeps its pause
         self._redirects.clear()
         moved = [pending for link in self._links.values() for pending in link.take_back()]

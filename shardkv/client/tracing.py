@@ -1,14 +1,17 @@
 """Spans of a clerk's operations, for programs that trace (OpenTelemetry)."""
 
-from typing import Any, Final
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
 
 from opentelemetry import trace
 from opentelemetry.trace import Span, SpanKind, StatusCode, TracerProvider
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from shardkv.client.operation import Pending
-from shardkv.client.operations import Operations
-from shardkv.protocol.commands import Op
+from shardkv.client.transaction import TransactionPending
+from shardkv.client.ttl_client import ProlongPending
+from shardkv.protocol.commands import BatchWrite, Op
 
 NAME: Final = "shardkv"
 PARENT: Final = "traceparent"
@@ -23,31 +26,40 @@ def traceparent(span: Span) -> str:
     return carrier.get(PARENT, "")
 
 
-class TracedOperations(Operations):
-    """Each operation is a span if the sampler of `provider` wants it. All other arguments are those
-    of `Operations`."""
+class SpanTracer:
+    """The `Tracer` of a client: each operation is a span if the provider's sampler wants it."""
 
-    def __init__(self, provider: TracerProvider, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
+    def __init__(self, provider: TracerProvider) -> None:
         self._spans = provider.get_tracer(NAME)
 
-    async def run(self, pending: Pending, timeout: object) -> Any:
-        name = "get" if pending.op is None else _OPERATIONS[pending.op]
+    @contextmanager
+    def span(self, pending: Pending, contexts: dict[Pending, str]) -> Iterator[None]:
+        """See `Tracer.span`. Any thread may call it."""
         with self._spans.start_as_current_span(
-            f"clerk.{name}",
+            f"clerk.{_name_of(pending)}",
             kind=SpanKind.CLIENT,
             record_exception=False,  # an error's text may show what a user wrote
             set_status_on_exception=False,
         ) as span:
-            if not span.get_span_context().trace_flags.sampled:
-                return await super().run(pending, timeout)
-            self._contexts[pending] = traceparent(span)
             try:
-                return await super().run(pending, timeout)
+                is_sampled = span.get_span_context().trace_flags.sampled
+                contexts[pending] = traceparent(span) if is_sampled else ""
+                yield
             except BaseException as error:
                 span.set_status(StatusCode.ERROR, type(error).__name__)
                 raise
             finally:
-                del self._contexts[pending]
+                contexts.pop(pending, None)
                 span.set_attribute("shardkv.shard", pending.shard)
                 span.set_attribute("shardkv.frames", pending.sent)
+
+
+def _name_of(pending: Pending) -> str:
+    if isinstance(pending, TransactionPending):
+        if pending.checks or len(pending.writes) != 1:
+            return "txn"
+        (write,) = pending.writes  # a write with a TTL travels as a transaction
+        return _OPERATIONS[write.op] if isinstance(write, BatchWrite) else "add"
+    if isinstance(pending, ProlongPending):
+        return "renew" if pending.op is None else "expire"
+    return "get" if pending.op is None else _OPERATIONS[pending.op]

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final
 
 from raft.types import GroupId
-from shardctrler.types import NO_GROUP, ShardId, View
+from shardctrler.types import NO_GROUP, ShardId
 from shardkv.client.coordinator import (
     AskHome,
     Await,
@@ -37,13 +37,9 @@ from shardkv.client.coordinator import (
 from shardkv.client.key_turns import Turns
 from shardkv.client.leader_link import LeaderLink
 from shardkv.client.operation import Pending
-from shardkv.client.operations import (
-    OPERATIONS_BYTES_MAX,
-    OPERATIONS_MAX,
-    TIMEOUT_SECONDS_MAX,
-    Operations,
-)
+from shardkv.client.operations import TIMEOUT_SECONDS_MAX, Operations
 from shardkv.client.read_session import ReadSession
+from shardkv.client.shared_state import Budget
 from shardkv.client.transaction import (
     CommitPending,
     Errand,
@@ -52,7 +48,7 @@ from shardkv.client.transaction import (
     PreparePending,
 )
 from shardkv.client.transaction_link import ErrandLink, TransactionLink
-from shardkv.errors import OutcomeUnknown, Overloaded, ShardKVError, Unavailable
+from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.commands import Commit, Finish, Forget, Settle, TransactionId
 from shardkv.protocol.kv import KV_3, Result
 from shardkv.transactions import Done
@@ -78,10 +74,9 @@ class Errands(Operations):
     def __init__(self, *args: Any, **more: Any) -> None:
         super().__init__(*args, **more)
         self._too_early: dict[GroupId, float] = {}  # groups that need not be asked before then
-
-    def adopt(self, view: View) -> None:
-        """Route by this view from here on, unless there is a newer one."""
-        self._adopt(view)
+        # Steps are exempt from the client's budget, where `Runner` has counted their transaction:
+        # a full budget must never keep a transaction from committing or unlocking its keys.
+        self._budget = Budget()
 
     def start(
         self,
@@ -98,8 +93,7 @@ class Errands(Operations):
         if self._closed:
             pending.future.set_exception(Unavailable("the clerk was closed"))
             return
-        self._pending[pending] = None
-        self._pending_bytes += pending.size
+        self._track(pending)
         seconds = min(seconds, TIMEOUT_SECONDS_MAX)
         self._deadlines.add(pending, self._loop.time() + seconds)
         self._route(pending)
@@ -129,8 +123,7 @@ class Errands(Operations):
             return False
         if not sessions.number(pending, self._loop.time()):
             return False
-        self._pending[pending] = None
-        self._pending_bytes += pending.size
+        self._track(pending)
         pending.future.set_result(None)
         return True
 
@@ -257,15 +250,14 @@ _LATER: Final = object()
 class Runner:
     """The transactions over several groups of one client, from their first step to their last."""
 
-    def __init__(self, edge: Errands, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, edge: Errands, loop: asyncio.AbstractEventLoop, budget: Budget) -> None:
         self.edge = edge
         self.loop = loop
         self.turns = Turns()
         self.runs: dict[_Run, None] = {}
         """Those that have not ended."""
         self._tasks: dict[asyncio.Task[None], None] = {}
-        self._callers = 0
-        self._bytes = 0  # what they have given, together
+        self._budget = budget
         self._forgettable: dict[ShardId, list[TransactionId]] = {}
         self._forgetting: asyncio.TimerHandle | None = None
         self._full: dict[ShardId, float] = {}  # homes that may have their fill, until when
@@ -278,13 +270,10 @@ class Runner:
         Args:
             size: Of its keys and values, in bytes.
         """
-        if self._callers >= OPERATIONS_MAX or self._bytes + size > OPERATIONS_BYTES_MAX:
-            raise Overloaded(
-                f"this clerk has {self._callers} transactions of {self._bytes} bytes in flight; "
-                f"the limits are {OPERATIONS_MAX} and {OPERATIONS_BYTES_MAX}"
-            )
-        self._callers += 1
-        self._bytes += size
+        if not self._budget.has_room(size):
+            raise self._budget.overloaded()
+        self._budget.operations += 1
+        self._budget.size += size
         told: asyncio.Future[Done] = self.loop.create_future()
         try:
             _Run(self, coordinator, coordinator.run(), told, marks).begin()
@@ -293,8 +282,8 @@ class Runner:
             coordinator.deadline = self.loop.time()
             raise
         finally:
-            self._callers -= 1
-            self._bytes -= size
+            self._budget.operations -= 1
+            self._budget.size -= size
 
     def begin(self, work: Coroutine[Any, Any, None]) -> None:
         """Do it beside all else."""

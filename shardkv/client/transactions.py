@@ -48,6 +48,9 @@ class Transactions(Operations):
 
     async def transact(self, pending: TransactionPending, timeout: object) -> Done:
         """Returns, or raises, what became of it."""
+        if self._tracer is not None and pending not in self._contexts:
+            with self._tracer.span(pending, self._contexts):
+                return await self.transact(pending, timeout)
         begun = self._loop.time()
         seconds = self.seconds(timeout)
         if not self._is_known_apart(pending) or not seconds > 0:
@@ -132,9 +135,7 @@ class Transactions(Operations):
         if self._runner is None:
             errands = self.beside(Errands)
             errands.method = max(KV_3, self._method)
-            assert self._known.view is not None, "a transaction was routed by it"
-            errands.adopt(self._known.view)
-            self._runner = Runner(errands, self._loop)
+            self._runner = Runner(errands, self._loop, self._budget)
         return self._runner
 
     def _new_link(self, gid: GroupId) -> LeaderLink:

@@ -492,7 +492,7 @@ def test_one_slow_frame_holds_up_nobody() -> None:
 def test_past_its_bound_the_next_operation_is_refused_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("shardkv.client.operations.OPERATIONS_MAX", 3)
+    monkeypatch.setattr("shardkv.client.shared_state.OPERATIONS_MAX", 3)
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         three = [asyncio.ensure_future(clerk.get(KEY)) for _ in range(3)]
@@ -713,7 +713,7 @@ def test_a_write_that_comes_back_goes_where_its_shard_is_by_then() -> None:
         lost = asyncio.ensure_future(clerk.append(KEY, b"b"))
         await asyncio.sleep(0.01)
         store.configure([3 - before.gid] * 4)
-        clerk._operations._adopt(View(store.config, Directory()))
+        clerk._operations._known.adopt(View(store.config, Directory()))
         before.members = ("nobody",)
 
         await asyncio.wait_for(lost, 2.0)
@@ -731,12 +731,12 @@ def test_a_newer_configuration_ends_every_detour() -> None:
         source = store.groups[store.config.shards[shard]]
         await clerk.append(KEY, b"a")
         store.configure([3 - source.gid] * 4, hand_over=False)
-        clerk._operations._adopt(View(store.config, Directory()))
+        clerk._operations._known.adopt(View(store.config, Directory()))
         await asyncio.wait_for(clerk.append(KEY, b"b"), 0.1)  # its source serves it
         store.hand_over()
         store.configure([3 - source.gid] * 4)
         source.members = ("nobody",)
-        clerk._operations._adopt(View(store.config, Directory()))
+        clerk._operations._known.adopt(View(store.config, Directory()))
 
         await asyncio.wait_for(clerk.append(KEY, b"c"), 0.1)
 
@@ -750,9 +750,9 @@ def test_a_configuration_that_was_overtaken_on_its_way_changes_nothing() -> None
         await clerk.put(KEY, b"v")
         old = View(store.config, Directory())
         store.configure([1] * 4)
-        clerk._operations._adopt(View(store.config, Directory()))
+        clerk._operations._known.adopt(View(store.config, Directory()))
 
-        clerk._operations._adopt(old)
+        clerk._operations._known.adopt(old)
 
         assert clerk.config == store.config
 
@@ -766,7 +766,7 @@ def test_a_leader_that_is_no_member_any_more_is_not_asked() -> None:
         group.members = ("newcomer",)
         group.leader = "newcomer"
         store.configure(store.config.shards)
-        clerk._operations._adopt(View(store.config, Directory()))
+        clerk._operations._known.adopt(View(store.config, Directory()))
         store.frames.clear()
 
         assert await clerk.get(KEY) == b"v"

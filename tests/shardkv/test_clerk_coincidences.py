@@ -1,7 +1,6 @@
 """What a clerk and the controller's client say when several things come together."""
 
 import asyncio
-from functools import partial
 from math import nextafter
 from random import Random
 
@@ -23,7 +22,7 @@ from shardctrler.types import Directory, View, first_config
 from shardkv.client.clerk import Clerk
 from shardkv.client.leader_link import NO_ROOM_SECONDS, ROOM_MAX
 from shardkv.client.link import LINGER_SECONDS
-from shardkv.client.tracing import TracedOperations
+from shardkv.client.tracing import SpanTracer
 from shardkv.protocol.kv import OPERATION_OVERHEAD_BYTES, Frame, Proposal, Trouble
 from shardkv.protocol.kv import Reply as GroupReply
 from shardkv.protocol.kv import Status as GroupStatus
@@ -134,9 +133,7 @@ def test_a_stale_read_asks_all_members_again_after_nobody_could_be_reached(moves
 def test_a_full_frame_has_room_for_its_traces() -> None:
     async def main() -> list[int]:
         store = FakeStore(gids=(1,), nshards=1)
-        clerk = Clerk(
-            store, store, rng=Random("clerk"), engine=partial(TracedOperations, TracerProvider())
-        )
+        clerk = Clerk(store, store, rng=Random("clerk"), tracer=SpanTracer(TracerProvider()))
         try:
             await clerk.put(KEY, b"v")
             count = 16

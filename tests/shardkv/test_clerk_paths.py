@@ -454,7 +454,7 @@ def test_a_shard_of_nobody_is_looked_for_with_growing_pauses() -> None:
 def test_past_its_bytes_the_next_operation_is_refused_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("shardkv.client.operations.OPERATIONS_BYTES_MAX", 1000)
+    monkeypatch.setattr("shardkv.client.shared_state.OPERATIONS_BYTES_MAX", 1000)
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         large = asyncio.ensure_future(clerk.put(KEY, bytes(900)))

@@ -9,7 +9,7 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardkv import Overloaded, Put
-from shardkv.client import transaction_runner
+from shardkv.client import shared_state
 from shardkv.limits import NODE_OPERATIONS_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Finish, Forget, Op, Prepare, TransactionId
@@ -47,7 +47,7 @@ def test_many_large_ones_at_once_are_all_done() -> None:
 @pytest.mark.patches
 def test_a_client_has_a_bound_on_what_it_has_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each one that is done, or refused, makes room."""
-    monkeypatch.setattr(transaction_runner, "OPERATIONS_BYTES_MAX", 10_000)
+    monkeypatch.setattr(shared_state, "OPERATIONS_BYTES_MAX", 10_000)
 
     async def main() -> None:
         cluster = SimCluster(Chance("bound"), nodes=3, groups=2)

@@ -12,7 +12,7 @@ from typing import Final
 import pytest
 
 from labrpc.sim.network import HEALTHY
-from shardkv.client import operations
+from shardkv.client import shared_state
 from shardkv.client.clerk import Clerk
 from shardkv.client.lock_queue import _LOST, _SURE
 from shardkv.client.locks import RENEWALS, TRIES, Held, Lock
@@ -210,7 +210,7 @@ def test_who_waits_hears_nothing_of_the_requests_that_are_made_for_it(wait: floa
 
 def test_the_end_of_a_lease_deletes_all_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also more than a client may ask for at once."""
-    monkeypatch.setattr(operations, "OPERATIONS_MAX", 300)
+    monkeypatch.setattr(shared_state, "OPERATIONS_MAX", 300)
 
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks

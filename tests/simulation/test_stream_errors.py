@@ -8,7 +8,7 @@ import pytest
 
 from labrpc.errors import Refused
 from labrpc.grpc.handshake import Identity
-from shardkv.client import operations
+from shardkv.client import shared_state
 from shardkv.client.clerk import Clerk
 from shardkv.errors import IncompatibleCluster, NotAllowed, Unavailable
 from shardkv.limits import MIB
@@ -145,7 +145,7 @@ def test_a_watch_survives_an_overloaded_client(monkeypatch: pytest.MonkeyPatch) 
     async def story(world: World) -> None:
         watch = await client(world).watch(key="a")
         with monkeypatch.context() as patch:
-            patch.setattr(operations, "OPERATIONS_MAX", 0)
+            patch.setattr(shared_state, "OPERATIONS_MAX", 0)
             await world.kill_leaders()
             assert watch.failure is None
         await world.kv.put("a", "1")

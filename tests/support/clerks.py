@@ -25,7 +25,7 @@ def with_clerk(
             result = await story(world, clerk)
             engine = clerk._operations
             assert not engine._pending, "an operation has ended and is still on the books"
-            assert engine._pending_bytes == 0
+            assert (engine._budget.operations, engine._budget.size) == (0, 0)
             assert not any(engine._deadlines._ticks.values()), "and is still waited for"
             return result
         finally:

@@ -1,0 +1,56 @@
+"""The state that all request engines of one client share.
+
+A clerk has one engine (`Operations` or a subclass) for each RPC version, and more for two-phase
+commit. Each engine has its own queues, links and sessions, so that a plain write never waits for a
+node that needs upgrading. What describes the client as a whole exists only once, and is kept here.
+"""
+
+from contextlib import AbstractContextManager
+from typing import Final, Protocol
+
+from shardkv.client.cluster_view import ClusterView
+from shardkv.client.operation import Pending
+from shardkv.errors import Overloaded
+
+OPERATIONS_MAX: Final = 16_384
+"""The number of operations that one client may have in flight. The next one is rejected."""
+OPERATIONS_BYTES_MAX: Final = 64 * 1024 * 1024
+"""The total size of the operations that one client may have in flight."""
+
+
+class Budget:
+    """Counts the operations in flight and their bytes."""
+
+    def __init__(self) -> None:
+        self.operations = 0
+        self.size = 0
+
+    def has_room(self, size: int) -> bool:
+        """Return whether one more operation of this size is within the limits."""
+        return self.operations < OPERATIONS_MAX and self.size + size <= OPERATIONS_BYTES_MAX
+
+    def overloaded(self) -> Overloaded:
+        """Return the error for an operation that does not fit."""
+        return Overloaded(
+            f"this clerk has {self.operations} operations of {self.size} bytes"
+            f" in flight; the limits are {OPERATIONS_MAX} and {OPERATIONS_BYTES_MAX}"
+        )
+
+
+class Tracer(Protocol):
+    """Records a client span for each operation. `tracing.py` has the implementation."""
+
+    def span(self, pending: Pending, contexts: dict[Pending, str]) -> AbstractContextManager[None]:
+        """Return a span, which keeps its entry in `SharedState.contexts` while it is open."""
+        ...
+
+
+class SharedState:
+    """One client's cluster view, in-flight budget and tracing hook."""
+
+    def __init__(self, view: ClusterView, tracer: Tracer | None) -> None:
+        self.view = view
+        self.budget = Budget()
+        self.tracer = tracer
+        self.contexts: dict[Pending, str] = {}
+        """The W3C `traceparent` of each operation that has a span; "" if it is not sampled."""
