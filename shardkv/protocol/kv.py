@@ -57,7 +57,7 @@ from shardkv.protocol.commands import (
     Prepare,
     Prolong,
 )
-from shardkv.protocol.fields import T, array, group_id, integer, key_of, octets, text
+from shardkv.protocol.fields import GID_MAX, T, array, integer, key_of, octets, text
 from shardkv.protocol.lifetime_codec import FORMAT as LIFE_FORMAT
 from shardkv.protocol.lifetime_codec import oldest_format, timed_shards
 from shardkv.protocol.transaction_codec import commit_format
@@ -240,24 +240,24 @@ def decode_frame(body: bytes, method: str = KV) -> Frame:
     if len(body) > FRAME_BYTES_MAX:
         raise BadFrame(f"a frame is at most {FRAME_BYTES_MAX} bytes, not {len(body)}")
     try:
-        gid, config_number, rows, *more = unpack(body, 3, most=5)
-        if more and type(more[0]) is not bool:
+        fields = unpack(body, 3, most=5)
+        gid, config_number, rows = fields[0], fields[1], fields[2]
+        marks = len(fields) > 3 and fields[3]
+        if type(marks) is not bool:
             raise BadFrame("marks are wanted or not: a flag")
         if type(rows) is not list or not 1 <= len(rows) <= FRAME_OPERATIONS_MAX:
             raise BadFrame(f"a frame holds 1 to {FRAME_OPERATIONS_MAX} operations")
-        if method == KV:
-            operations = tuple([_operation(row) for row in rows])
-        else:
-            operations = tuple([_transaction(row, method) for row in rows])
-        return Frame(
-            group_id(gid),
+        operations = tuple(map(_operation, rows)) if method == KV else _transactions(rows, method)
+        frame = (
+            integer("gid", gid, 0, GID_MAX),
             integer("config number", config_number),
             operations,
-            bool(more and more[0]),
-            _traces(more[1], len(rows)) if len(more) > 1 else (),
+            marks,
+            _traces(fields[4], len(rows)) if len(fields) > 4 else (),
             method in _TIMED and any(map(_frees_keys, operations)),
             method in _TIMED and any(map(_is_timed, operations)),
         )
+        return _new(Frame, frame)
     except (InvalidArgument, StopReplica) as error:
         # A command that only a newer client knows is, at the door, no reason to stop anything.
         raise BadFrame(str(error)) from None
@@ -285,9 +285,9 @@ def _traces(rows: Any, operations: int) -> tuple[tuple[int, str], ...]:
 
 
 def encode_reply(reply: Reply) -> bytes:
-    results = [_wire_result(result) for result in reply.results]
-    fields = (FORMAT, reply.status, reply.config_number, reply.leader, results)
-    return pack((*fields, reply.applied, reply.epochs) if reply.epochs else fields)
+    status, config_number, leader, results, applied, epochs = reply
+    fields = (FORMAT, status, config_number, leader, tuple(map(_wire_result, results)))
+    return pack((*fields, applied, epochs) if epochs else fields)
 
 
 def decode_reply(body: bytes, marks: int | None = None) -> Reply:
@@ -319,6 +319,10 @@ def decode_reply(body: bytes, marks: int | None = None) -> Reply:
         )
     except InvalidArgument as error:
         raise BadFrame(str(error)) from None
+
+
+def _transactions(rows: list[Any], method: str) -> tuple[Operation, ...]:
+    return tuple([_transaction(row, method) for row in rows])
 
 
 def _transaction(row: object, method: str) -> Operation:
@@ -353,7 +357,7 @@ def _operation(row: object) -> Operation:
         raise BadFrame(f"{type(command).__name__} is no command of a client")
     if type(row) is list and len(row) == 1 and type(row[0]) is bytes:
         commands.check_key(row[0])
-        return Get(row[0])
+        return _new(Get, row)
     raise BadFrame("an operation is an array of a key, or the bytes of a command")
 
 
@@ -455,20 +459,22 @@ def message(
     return decode
 
 
-def pack(fields: object) -> bytes:
-    return msgpack.packb(fields)
+pack: Final[Callable[[object], bytes]] = msgpack.Packer().pack
+"""`msgpack.packb` would create a packer for each message. Threads may share this one, because it
+holds the GIL throughout a call."""
 
 
 def unpack(body: bytes, count: int, *, most: int = 0) -> list[Any]:
     """The `count` fields after the format number, or up to `most`; raises BadFrame."""
     try:
-        fields = msgpack.unpackb(body, use_list=True, strict_map_key=True)
+        fields = msgpack.unpackb(body)
     except (ValueError, msgpack.UnpackException) as error:
         raise BadFrame(f"not msgpack: {type(error).__name__}") from None
     if type(fields) is not list or not fields or type(fields[0]) is not int:
         raise BadFrame("not an array that begins with a format number")
     if fields[0] != FORMAT:
         raise BadFrame(f"format {fields[0]}; this version speaks {FORMAT}")
-    if not count <= len(fields) - 1 <= max(count, most):
-        raise BadFrame(f"{len(fields) - 1} fields where {count} are expected")
-    return fields[1:]
+    del fields[0]
+    if not count <= len(fields) <= (most or count):
+        raise BadFrame(f"{len(fields)} fields where {count} are expected")
+    return fields

@@ -52,7 +52,7 @@ from shardctrler.types import ConfigNumber, ShardId
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.commands import COPY_END, COUNTER
 from shardkv.statemachine.phases import Phase
-from shardkv.types import NO_COPY, NO_GENERATION, CopyId, Generation, Row, Version
+from shardkv.types import NO_COPY, NO_GENERATION, CopyId, Generation, Row
 
 CONFIG_KEY: Final = b"c"
 RECORDS: Final = (b"r", b"s")
@@ -216,7 +216,7 @@ def decode_row(key: bytes, row: bytes) -> Row:
     """Raises RowDamaged."""
     if len(row) < ROW_OVERHEAD_BYTES or row[0] != _FORMAT:
         raise RowDamaged(key, row)
-    return Row(row[ROW_OVERHEAD_BYTES:], Version(_VERSION.unpack_from(row)[1]))
+    return tuple.__new__(Row, (row[ROW_OVERHEAD_BYTES:], _VERSION.unpack_from(row)[1]))
 
 
 def row_version(key: bytes, row: bytes) -> int:
