@@ -9,7 +9,7 @@ import logging
 from collections.abc import Awaitable
 
 from labrpc.errors import Refused, Unknown, Unreachable
-from labrpc.transport import Address, CallHandler, FrameHandler
+from labrpc.transport import Address, CallHandler, FrameHandler, PeerDownHandler
 
 log = logging.getLogger(__name__)
 
@@ -81,6 +81,9 @@ class InprocTransport:
     def listen(self, handler: FrameHandler) -> None:
         """See `labrpc.transport.Transport`."""
         self._listener = handler
+
+    def on_peer_down(self, handler: PeerDownHandler) -> None:
+        """Never call `handler`, because this transport has no peers."""
 
     def take_frame(self, to: Address, frame: bytes) -> bool:
         """Hand a frame to this process's listener; False if it is for another address."""

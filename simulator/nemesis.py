@@ -40,7 +40,7 @@ FAULTS: Final = (
     # network again; what comes later stands last, so that known seeds draw as before
     "corruption", "lonely", "transfer-cut", "unheard",
     "second-candidate", "newer-snapshot", "swaps",
-    "address-reuse",
+    "address-reuse", "reset",
 )  # fmt: skip
 """Every kind; a seed draws each with probability 1/2."""
 

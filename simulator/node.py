@@ -255,6 +255,7 @@ class SimNode:
         self.host.asked = {}
         self.host.world = cluster
         transport.listen(self.host.receive)
+        transport.on_peer_down(self.host.peer_down)
         space = self.disk_space = DiskSpace(lambda: self.space or PLENTY)
         self.assembly = Assembly(
             self.host,
@@ -358,19 +359,24 @@ class SimNode:
 
     def kill(self) -> None:
         """kill -9: the process is gone, what it handed to the disk lands."""
-        self._end("killed", self.drive.end_process)
+        self._end("killed", self.drive.end_process, SimTransport.kill)
 
     def _failed(self, error: DiskFailed) -> None:
         self._end(f"disk failed: {error}", self.drive.crash)
 
-    def _end(self, how: str, end_drive: Callable[[], None]) -> None:
+    def _end(
+        self,
+        how: str,
+        end_drive: Callable[[], None],
+        end_transport: Callable[[SimTransport], None] = SimTransport.crash,
+    ) -> None:
         if not self.alive:
             return
         self._cluster.observer.tell(f"{self.name} {how}")
         self.tell_counts()
         self.resume()
         if self.transport is not None:
-            self.transport.crash()  # nothing leaves any more, and nothing comes in
+            end_transport(self.transport)  # nothing leaves any more, and nothing comes in
         self._count_hand_overs()
         if self._starting is not None:
             self._starting.cancel()

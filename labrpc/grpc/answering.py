@@ -65,6 +65,7 @@ class WireServices:
         self._exchanges: list[Exchange] = []
         self._readers: list[asyncio.Task[None]] = []
         self._feed_checks: dict[asyncio.Task[None], Callable[[], None]] = {}  # by reader
+        self._feed_senders: list[str] = []  # one name for each open stream of frames
         self._refusals: dict[str, None] = {}  # that were logged
         self._partners: dict[object, tuple[Partner, float]] = {}
         """Who is connected for calls, and since when, in loop seconds."""
@@ -92,6 +93,10 @@ class WireServices:
             )
             for service, (method, behaviour) in methods.items()
         )
+
+    def has_feed_from(self, name: str) -> bool:
+        """Return whether the process with this name has a stream of frames open to this port."""
+        return name in self._feed_senders
 
     def check_feeds(self) -> None:
         """End the streams of frames that have turned out to be meant for another node.
@@ -154,7 +159,12 @@ class WireServices:
 
         async with self._way(context, met.hello, lambda hello: hello) as way:
             hear = partial(self._hear, met.partner.sender)
-            await self._until_closed(context, met.partner, lambda: way.each(hear), judge, feed=True)
+            read = partial(way.each, hear)
+            self._feed_senders.append(met.hello.sender)
+            try:
+                await self._until_closed(context, met.partner, read, judge, feed=True)
+            finally:
+                self._feed_senders.remove(met.hello.sender)
 
     @asynccontextmanager
     async def _way(

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -38,6 +39,9 @@ class PeerChannel:
     It is `connected` once the peer's hello has come. During the first dial frames wait, for
     `DIAL_SECONDS` at most. After a loss they are dropped until the next hello: messages of Raft are
     soon out of date, and are always sent again.
+
+    Args:
+        on_lost: Called with the peer's name when an established stream has ended.
     """
 
     def __init__(
@@ -46,7 +50,9 @@ class PeerChannel:
         *,
         queued_bytes_max: int = CHANNEL_QUEUED_BYTES_MAX,
         closed: bool = False,
+        on_lost: Callable[[str], None] | None = None,
     ) -> None:
+        self._on_lost = on_lost
         self._opener = opener
         self._address = opener.address
         self._queued_bytes_max = queued_bytes_max
@@ -178,6 +184,8 @@ class PeerChannel:
             await done_beside(ended, self._send_until(ended, stream))
         finally:
             stream.cancel()
+            if self._on_lost is not None:
+                self._on_lost(stream.peer.name)
 
     async def _send_until(self, ended: "asyncio.Task[bytes]", stream: Stream) -> None:
         try:

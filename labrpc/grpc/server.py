@@ -77,6 +77,10 @@ class GrpcServer:
         in (`Tls.admits`)."""
         self._wire.named_frame_handler = handler
 
+    def has_feed_from(self, name: str) -> bool:
+        """See `WireServices.has_feed_from`."""
+        return self._wire.has_feed_from(name)
+
     def check_feeds(self) -> None:
         """See `WireServices.check_feeds`."""
         self._wire.check_feeds()

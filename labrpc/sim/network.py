@@ -7,7 +7,8 @@ as no reordering was asked for.
 
 A process is a `SimTransport`. When it crashes, what was on its way *to* it is lost and those who
 call it learn that the connection broke; what it had already sent arrives all the same, as from a
-real one: that is the harder case for whoever promised something in it.
+real one: that is the harder case for whoever promised something in it. A process that is killed
+or closed is also reported to its peers (`on_peer_down`); one that loses power is not.
 """
 
 import asyncio
@@ -24,12 +25,14 @@ from labrpc.errors import AddressInUse, Refused, RpcError, Unknown, Unreachable
 from labrpc.limits import BODY_BYTES_MAX, CHANNEL_QUEUED_BYTES_MAX, CLOSE_GRACE_SECONDS
 from labrpc.sim.chance import Chance
 from labrpc.sim.names import Resolver
-from labrpc.transport import Address, CallHandler, FrameHandler
+from labrpc.transport import Address, CallHandler, FrameHandler, PeerDownHandler
 
 log = logging.getLogger(__name__)
 
 BYTES_PER_SECOND: Final = 125_000_000
 REDIAL_SECONDS: Final = 0.1
+PROBE_SECONDS: Final = (0.005, 0.02)
+"""The least and the most time that a process takes to confirm that a peer is down."""
 RETRANSMIT_SECONDS_MAX: Final = 1.0
 AT_ONCE_SECONDS_MAX: Final = 0.0005  # what takes less to put on the wire is on it at once
 GARBAGE_BYTES_MAX: Final = 8
@@ -173,7 +176,24 @@ class SimNetwork:
         """End the process at `address` at once, as a power cut does."""
         self._processes[address].crash()
 
+    def kill(self, address: Address) -> None:
+        """End the process at `address` at once, as `kill -9` does."""
+        self._processes[address].kill()
+
     # Faults
+
+    def reset(self, one: Address, other: Address, *, rejects: bool = False) -> None:
+        """Reset the connections between two processes, which reconnect after `REDIAL_SECONDS`.
+
+        Args:
+            rejects: Whether new connections are rejected meanwhile, as by a proxy that is down.
+                Each process then gets a false report that the other one is down.
+        """
+        for here, there in ((one, other), (other, one)):
+            if (process := self._processes.get(here)) is not None:
+                process.reset(there)
+                if rejects:
+                    process.probe(there, after=0.0)
 
     def set_faults(
         self, faults: Faults, source: Address | None = None, target: Address | None = None
@@ -254,6 +274,11 @@ class SimNetwork:
     def process(self, address: Address) -> "SimTransport | None":
         return self._processes.get(address)
 
+    def closed_by_kernel(self, process: "SimTransport") -> None:
+        """Let the peers of a process that has ended notice its closed connections."""
+        for peer in self._processes.values():
+            peer.probe(process.address, after=process.last_arrival(peer.address))
+
     def gone(self, process: "SimTransport") -> None:
         del self._processes[process.address]
 
@@ -271,6 +296,7 @@ class SimTransport:
         self._handlers: dict[str, CallHandler] = {}
         self.frame_handler: FrameHandler | None = None
         """Takes what peers' channels bring; None: nobody listens."""
+        self._peer_down: PeerDownHandler | None = None
         self._channels: dict[tuple[Address, bool], SimChannel] = {}
         self._answering: dict[asyncio.Task[None], None] = {}
         self._asked: dict[_Call, None] = {}  # calls on their way to this process, or in it
@@ -317,6 +343,10 @@ class SimTransport:
         """Hand every frame that a peer's channel brings to `handler`."""
         self.frame_handler = handler
 
+    def on_peer_down(self, handler: PeerDownHandler) -> None:
+        """See `Transport.on_peer_down`."""
+        self._peer_down = handler
+
     async def close(self) -> None:
         """Stop serving, let running handlers end within the grace, drop the rest."""
         if not self.alive:
@@ -329,6 +359,7 @@ class SimTransport:
             except TimeoutError:
                 log.warning("%s: handlers were still running when it closed", self.address)
         self._break_connections()
+        self.network.closed_by_kernel(self)
 
     @property
     def channels(self) -> "list[SimChannel]":
@@ -345,6 +376,46 @@ class SimTransport:
         for task in self._answering:
             task.cancel()
         self._break_connections()
+
+    def kill(self) -> None:
+        """Crash, but on a machine that stays up and closes the process's connections."""
+        if self.alive:
+            self.crash()
+            self.network.closed_by_kernel(self)
+
+    def reset(self, peer: Address) -> None:
+        """Break the connections that this process has dialled to `peer`."""
+        for (to, _), channel in self._channels.items():
+            if to == peer:
+                channel.reset()
+        for call in list(self._asking):
+            if call.to == peer:
+                call.fail(Unknown(f"the connection to {peer} was reset"))
+
+    def last_arrival(self, peer: Address) -> float:
+        """Return when the last frame sent to `peer` arrives, in loop seconds."""
+        channel = self._channels.get((peer, False))
+        return 0.0 if channel is None else channel.last_arrival
+
+    def probe(self, peer: Address, *, after: float) -> None:
+        """Report `peer` as down, if there is a channel to it and the probe gets through.
+
+        Args:
+            after: When the peer's own connection closes, which is after its last frame.
+        """
+        if self._peer_down is None or (peer, False) not in self._channels:
+            return
+        out, back = self.network.link(self.address, peer), self.network.link(peer, self.address)
+        if out.loses() or back.loses():
+            return
+        loop = asyncio.get_running_loop()
+        seconds = back.delay() + out.delay() + back.delay() + out.rng.uniform(*PROBE_SECONDS)
+        at = max(loop.time(), after) + seconds
+        loop.call_at(at, self._report_down, peer, context=self.context)
+
+    def _report_down(self, peer: Address) -> None:
+        if self.alive and self._peer_down is not None:
+            self._peer_down(peer)
 
     def _hung_up(self) -> None:
         self.network.counts.wrong_peers += 1
@@ -538,6 +609,16 @@ class SimChannel:
             self._waiting.append(future)
             await future
 
+    @property
+    def last_arrival(self) -> float:
+        """When the last frame that is on the wire arrives, in loop seconds."""
+        return self._last_arrival
+
+    def reset(self) -> None:
+        """Lose the connection, and drop frames until it has been dialled again."""
+        self._refuses_until = self._loop.time() + REDIAL_SECONDS
+        self.disconnected()
+
     def disconnected(self) -> None:
         """The connection broke: what was queued is lost, and who waits is woken."""
         self._life += 1
@@ -609,11 +690,7 @@ class SimChannel:
         # Nobody, or another than the frame was sent to: the connection is reset.
         self._source.network.counts.lost += 1
         if self._source.network.process(self._to) is None:
-            self._loop.call_soon(self._refused, context=self._source.context)
-
-    def _refused(self) -> None:
-        self._refuses_until = self._loop.time() + REDIAL_SECONDS
-        self.disconnected()
+            self._loop.call_soon(self.reset, context=self._source.context)
 
 
 def _corrupted(frame: bytes, rng: Random) -> bytes:

@@ -13,7 +13,7 @@ import msgpack
 
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.sim.labnet import Handler, LabEnd
-from labrpc.transport import Address, CallHandler, FrameHandler
+from labrpc.transport import Address, CallHandler, FrameHandler, PeerDownHandler
 
 ANSWERED: Final = b"\0"
 REFUSED: Final = b"\1"
@@ -64,6 +64,9 @@ class LabTransport:
 
     def listen(self, handler: FrameHandler) -> NoReturn:
         raise NotImplementedError("the labs' network has calls only")
+
+    def on_peer_down(self, handler: PeerDownHandler) -> None:
+        """Never call `handler`, because the labs' network has no connections that could close."""
 
     async def close(self) -> None:
         """The ends are the tester's to delete."""

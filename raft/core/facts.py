@@ -114,6 +114,10 @@ class Facts:
             return self._leader.deadline
         return self._state.election_at if self._state.promotable else NEVER
 
+    def is_failing_over(self, now: float) -> bool:
+        """Return whether the leader was just reported down, so an early election is expected."""
+        return self._state.failover_at(now) is not None
+
     def successors(self, now: float) -> dict[NodeId, ReplicaId]:
         """Of a leader: the nodes whose voters could lead at once; none otherwise."""
         return self._leader.successors(now) if self._leader is not None else {}

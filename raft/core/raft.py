@@ -23,6 +23,7 @@ from raft.core import election
 from raft.core.config import RaftConfig
 from raft.core.election import Candidacy
 from raft.core.facts import Facts
+from raft.core.failover import Failover
 from raft.core.leader import Leader
 from raft.core.log import Log
 from raft.core.messages import (
@@ -131,6 +132,20 @@ class Raft(Facts):
             else:
                 self._become_pre_candidate(now)
 
+    def leader_down(self, now: float) -> None:
+        """Forget the leader, whose process was reported down, and schedule an early pre-vote.
+
+        A false report is safe; `raft/core/failover.py` states the invariant.
+        """
+        self._now = now
+        state = self._state
+        leader = state.leader
+        if state.role is not Role.FOLLOWER or leader == NOBODY or not state.config.checks_quorum:
+            return
+        self._become_follower(state.term, NOBODY, now)
+        state.failover = Failover(state.config, state.log.membership, state.id, leader, now)
+        state.election_at = state.failover.first_attempt(now)
+
     # Messages
 
     def step(self, message: AnyMessage, now: float) -> None:
@@ -211,6 +226,12 @@ class Raft(Facts):
             election.refuse(state, request)
             return
         election.answer(state, request, now)
+        failover = state.failover_at(now)
+        if failover is not None and request.pre and election.would_vote(state, request):
+            # The rival may win, so do not compete with it.
+            state.election_at = max(state.election_at, failover.attempt_after_grant(now))
+            if failover.yields_to(request, state.log.last):
+                self._become_follower(state.term, NOBODY, now)
 
     def _on_vote_reply(self, reply: VoteReply, now: float) -> None:
         state, candidacy = self._state, self._candidacy
@@ -425,6 +446,9 @@ class Raft(Facts):
         led, self._leader = self._leader, None
         self._candidacy = None
         leader_before = state.leader
+        if state.failover is not None and (term > state.term or leader != NOBODY):
+            state.failover = None
+            state.restart_election_timer(now)
         if term > state.term:
             state.term, state.vote = term, NOBODY
         state.role, state.leader = Role.FOLLOWER, leader
@@ -443,6 +467,8 @@ class Raft(Facts):
         # Without a leader from here on: so this replica votes for others (openraft#1796).
         state.role, state.leader = Role.PRE_CANDIDATE, NOBODY
         state.restart_election_timer(now)
+        if (failover := state.failover_at(now)) is not None:
+            state.election_at = min(state.election_at, failover.next_attempt(now))
         self._candidacy = Candidacy(pre=True)
         election.ask_for_votes(state, pre=True, transfer=False)
         own = VoteReply(state.id, state.id, Term(state.term + 1), granted=True, pre=True)
@@ -455,6 +481,7 @@ class Raft(Facts):
         self._forwarded.refuse_all()
         state.term = Term(state.term + 1)
         state.vote = state.id
+        state.failover = None
         state.role, state.leader = Role.CANDIDATE, NOBODY
         state.restart_election_timer(now)
         self._candidacy = Candidacy(pre=False, transfer=transfer)

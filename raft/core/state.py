@@ -5,6 +5,7 @@ from random import Random
 from typing import Final
 
 from raft.core.config import RaftConfig
+from raft.core.failover import Failover
 from raft.core.log import Log, entry_bytes
 from raft.core.messages import AnyMessage, AppendEntries, Heartbeat
 from raft.core.patience import Patience
@@ -40,6 +41,7 @@ class State:
         applied: Entries up to here were applied. Invariant R7: applied <= emitted <= commit.
         heard_at: When the leader of `term` was last heard, in loop seconds.
         election_at: When this replica will campaign unless it hears a leader or votes.
+        failover: The schedule of early pre-votes, if the leader of `term` was reported down.
         slow_disk_at: When this replica, leading, was last held up by its own disk alone.
         installing: A snapshot that is replacing state and log; durable when `persisted` says so.
         holds_back: Whether one page at a time is handed out to be applied, and no more.
@@ -51,8 +53,8 @@ class State:
     __slots__ = (
         "__dict__",
         "_counted", "_electorate", "_is_counted", "_unapplied", "_unapplied_bytes", "agreed",
-        "applied", "commit", "config", "early", "election_at", "emitted", "heard_at", "id",
-        "installing", "leader", "log", "messages", "patience", "reads", "rng", "role",
+        "applied", "commit", "config", "early", "election_at", "emitted", "failover", "heard_at",
+        "id", "installing", "leader", "log", "messages", "patience", "reads", "rng", "role",
         "send_snapshot", "slow_disk_at", "term", "vote",
     )  # fmt: skip
 
@@ -81,6 +83,7 @@ class State:
         self.applied = applied
         self.heard_at = -NEVER
         self.election_at = NEVER
+        self.failover: Failover | None = None
         self.led_term = self.term  # the last one in which a leader was known
         self.slow_disk_at = -NEVER
         self.installing: SnapshotMeta | None = None
@@ -154,6 +157,11 @@ class State:
         if in_vain > 0 and config.checks_quorum:
             wait *= min(1 + in_vain / 2, WAIT_FACTOR_MAX)
         self.election_at = now + wait
+
+    def failover_at(self, now: float) -> Failover | None:
+        """Return the schedule of early pre-votes, unless there is none or it has expired."""
+        failover = self.failover
+        return failover if failover is not None and now < failover.until else None
 
     def commit_to(self, index: Index) -> None:
         """Raise the commit index; a lower one is old news."""

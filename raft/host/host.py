@@ -353,6 +353,11 @@ class Host:
         else:
             replica.take(content, address, traces)
 
+    def peer_down(self, address: str) -> None:
+        """Start early elections in the groups that the process at `address` led until it died."""
+        for replica in self.replicas.values():
+            replica.peer_down(address)
+
     # Room on the disks
 
     def watch_disk(self, roomy: Callable[[], bool]) -> None:

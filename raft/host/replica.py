@@ -344,6 +344,12 @@ class Replica:
         if reply is None or heartbeat.asks or reads.asked:
             self._wake(self)
 
+    def peer_down(self, address: str) -> None:
+        """Start an early election if the process at `address`, which is down, was the leader."""
+        if self.stopped_because is None and self._address(self.core.leader) == address:
+            self._guarded(partial(self.core.leader_down, self._loop.time()))
+            self._wake(self)
+
     def timeout(self, now: float) -> float:
         """Let the core's deadline have its effect, if it has come; returns the next one.
         Heartbeats alone leave without a turn."""

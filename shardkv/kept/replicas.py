@@ -109,7 +109,10 @@ class Replicas:
 
     def _is_led(self, replica: Replica) -> bool:
         """A leader without a quorum steps down within an election timeout (CheckQuorum), and a
-        follower receives several heartbeats in that time."""
-        core = replica.core
-        heard = self._loop.time() - core.heard_at < core.config.election_seconds_max
+        follower receives several heartbeats in that time. A failover is worth waiting for: it takes
+        a fraction of that time, and a hinted write could leave a sibling."""
+        core, now = replica.core, self._loop.time()
+        if core.is_failing_over(now):
+            return True
+        heard = now - core.heard_at < core.config.election_seconds_max
         return core.leader != NOBODY and (replica.leads or heard)

@@ -45,6 +45,7 @@ class NetworkStrikes:
             "one-way": lambda: self._cut_for(self._one_way),
             "partial": lambda: self._cut_for(self._partial),
             "flapping": self._flapping,
+            "reset": self._reset,
             "swizzle": self._swizzle,
             "clients": lambda: self._cut_for(self._clients),
             "controller": self._controller,
@@ -132,6 +133,21 @@ class NetworkStrikes:
             await asyncio.sleep(self._rng.uniform(0.01, 0.6))
             self._network.heal()
             await asyncio.sleep(self._rng.uniform(0.01, 0.6))
+
+    async def _reset(self) -> None:
+        """Reset some or all of one node's connections repeatedly, as a failing proxy does.
+
+        If the proxy also rejects new connections, nodes get false reports that a peer is down.
+        """
+        victim, rng = self._arena.victim().address, self._rng
+        peers = [address for address in self._addresses() if address != victim]
+        peers += self._cluster.client_addresses
+        share, rejects = rng.choice([0.5, 1.0]), rng.random() < 0.5
+        for _ in range(rng.randint(1, 6)):
+            for peer in peers:
+                if rng.random() < share:
+                    self._network.reset(victim, peer, rejects=rejects)
+            await asyncio.sleep(rng.uniform(0.01, 0.6))
 
     async def _swizzle(self) -> None:
         """Clog a random half one by one, then unclog it in another order (FoundationDB)."""

@@ -445,3 +445,22 @@ def test_after_closing_every_frame_is_dropped(play: Play) -> None:
         assert not me.channel(there, bulk=True).send(b"b")
 
     play(scenario)
+
+
+def test_a_peer_that_has_ended_is_reported_to_those_with_a_channel_to_it(play: Play) -> None:
+    async def scenario(bench: Bench) -> None:
+        got: list[bytes] = []
+        down: list[Address] = []
+        there, peer = await bench.start(lambda transport: transport.listen(got.append))
+        _, me = await bench.start(lambda transport: transport.on_peer_down(down.append))
+        await bench.start(lambda transport: transport.on_peer_down(down.append))
+        me.channel(there).send(b"frame")
+        me.channel(there, bulk=True).send(b"bulk")
+        await until(lambda: len(got) == 2)
+
+        await peer.close()
+
+        await until(lambda: down)
+        assert down == [there]
+
+    play(scenario)

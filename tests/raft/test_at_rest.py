@@ -291,6 +291,7 @@ def test_an_answer_is_not_heard_at_rest_where_more_follows(
 
 STIRRING: dict[str, Callable[[QuiescentRaft], object]] = {
     "timeout": lambda r: r.timeout(r._now),
+    "leader_down": lambda r: r.leader_down(r._now),
     "step": lambda r: r.step(beat_reply(2, r, 2, 1), r._now),
     "propose": lambda r: r.propose(b"x"),
     "read_index": lambda r: r.read_index(b"r"),

@@ -8,7 +8,7 @@ import json
 import os
 from typing import Any
 
-from labrpc.grpc import transport
+from labrpc.grpc import liveness, transport
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from shardkv.cli import main
@@ -25,6 +25,12 @@ def install(places: dict[str, str]) -> None:
         return dial(Address(places.get(to, to)), *more)
 
     transport.dial = mapped  # type: ignore[assignment]
+    is_down = liveness.is_down
+
+    def probed(to: Address, *more: Any) -> Any:
+        return is_down(Address(places.get(to, to)), *more)
+
+    liveness.is_down = probed  # type: ignore[assignment]
     # Direct connections would go past the proxies.
     opener = GrpcTransport._opener
 

@@ -97,6 +97,7 @@ class Node:
             compaction=world.compaction,
         )
         transport.listen(self.host.receive)
+        transport.on_peer_down(self.host.peer_down)
         for record in self.host.records():
             await self.start_replica(record.gid)
         return self.host
@@ -107,6 +108,14 @@ class Node:
         replica = await self.host.start_replica(gid, self.machine)
         self.machine.attach(replica)
         return replica
+
+    def kill(self) -> None:
+        """End the process as `kill -9` does, so that its peers see its connections close."""
+        assert self.host is not None
+        self.host.stop("killed")
+        self.host = None
+        self.world.network.kill(self.address)
+        self.drive.end_process()
 
     def crash(self) -> None:
         assert self.host is not None

@@ -1,0 +1,91 @@
+"""Early elections after the leader's process has died.
+
+A follower normally waits for an election timeout before it gives up on its leader. When the
+transport reports that the leader's process is down (`labrpc.transport.Transport.on_peer_down`), the
+follower forgets the leader at once, so it grants pre-votes, and it soon asks for pre-votes itself.
+
+**Invariant: a report changes only when a pre-vote is held, never what is needed to win it.** The
+report changes no term, vote or log entry, and the next message from the leader cancels it. The
+leader and every voter that hears it still refuse pre-votes. So false reports at a minority of
+the voters cannot depose a leader or raise a term, however often they come. A connection that is
+merely reset produces no report at all. `tests/raft/test_failover.py` checks both.
+
+False reports at a majority cause one unnecessary election, as a short partition would. That is
+safe because nothing depends on how long a voter stays loyal to its leader; leadership transfers and
+restarts already cut that time short. There are no leases. Reads, including those with bounded
+staleness, are confirmed by a quorum after they were requested; TTLs and locks expire only through
+log entries; and CheckQuorum counts only the replies that the leader receives.
+
+All followers get the report at almost the same time, so random timeouts would have to be long to
+avoid split votes. Instead the voters take turns, in the order of their node names. All groups use
+the same order, which keeps their leaders together (see `patience.py`). If a voter's log is behind,
+its pre-vote fails and the next voter follows one turn later.
+"""
+
+from typing import Final
+
+from raft.core.config import RaftConfig
+from raft.core.messages import RequestVote
+from raft.types import EntryId, Membership, ReplicaId
+
+TURNS_PER_HEARTBEAT: Final = 5
+"""A turn lasts 20 ms by default, and longer where the heartbeat is set for a slow network."""
+
+
+class Failover:
+    """One replica's schedule of early pre-votes, in loop seconds.
+
+    It ends when the replica hears a leader or enters a new term, and at the latest after the
+    shortest election timeout. The ordinary random timeouts then apply again.
+
+    Args:
+        id: This replica. If it is not a voter, it comes last in the order.
+        leader: The leader that was reported down.
+    """
+
+    def __init__(
+        self,
+        config: RaftConfig,
+        membership: Membership,
+        id: ReplicaId,
+        leader: ReplicaId,
+        now: float,
+    ) -> None:
+        voters = {(voter.node, voter.id) for voter in (*membership.voters, *membership.outgoing)}
+        order = [voter for _, voter in sorted(voters) if voter != leader]
+        self._ahead = order[: order.index(id)] if id in order else order
+        self._turn = config.heartbeat_seconds / TURNS_PER_HEARTBEAT
+        self._retry_seconds = self._turn * max(len(order), 1)
+        self.until: Final = now + config.election_seconds_min
+
+    def first_attempt(self, now: float) -> float:
+        """Return when to hold the first pre-vote.
+
+        The first voter waits half a turn, so that the others have their reports by then.
+        """
+        return now + (len(self._ahead) + 0.5) * self._turn
+
+    def next_attempt(self, now: float) -> float:
+        """Return when to repeat the pre-vote that starts now.
+
+        A voter whose report came late has refused it. The interval doubles, because the group may
+        also have lost its quorum.
+        """
+        seconds = self._retry_seconds
+        self._retry_seconds *= 2
+        return now + seconds
+
+    def attempt_after_grant(self, now: float) -> float:
+        """Return the earliest time for a pre-vote that lets another candidate finish first."""
+        return now + (len(self._ahead) + 1) * self._turn
+
+    def yields_to(self, rival: RequestVote, last: EntryId) -> bool:
+        """Return whether to abandon this replica's pre-vote after granting the rival's.
+
+        On a slow network two pre-votes can cross. If both succeeded, the votes would split. The
+        replica with the better log continues, or the earlier one if the logs are equal.
+
+        Args:
+            last: The last entry of this replica's log.
+        """
+        return rival.last != last or rival.source in self._ahead
