@@ -58,6 +58,11 @@ FRAME_OPERATIONS: Final = 256
 """Operations that a frame of this clerk carries at most. The node takes more; but frames that are
 answered one after the other keep client, leader and followers busy at the same time, where one
 large frame would keep them busy in turns."""
+QUICK_RETRIES: Final = 16
+QUICK_RETRY_SECONDS: Final = 0.025
+"""The first retries after the leader is lost pause for at most this long, about 0.2 s in total.
+A group replaces a dead leader process within that time (`raft/core/failover.py`), so exponential
+backoff from the start would cause most of the outage."""
 _REDIRECTS_MAX: Final = 3
 _DEFINITE: Final = frozenset({"RESOURCE_EXHAUSTED", "UNAVAILABLE", "FAILED_PRECONDITION"})
 """Refusals that come before anything is done. (INTERNAL does not.)"""
@@ -89,6 +94,8 @@ class LeaderLink(Link[Pending]):
         self._leader: Address | None = None
         self._turn = 0  # whose turn it is while the leader is unknown
         self._redirects = 0
+        self._rng = rng
+        self._quick_retries = 0  # since the leader last responded
         self._patience = CALL_SECONDS
         self._fit = FRAME_OPERATIONS  # operations of a frame whose values had room in one reply
         self._frames = 0
@@ -195,6 +202,8 @@ class LeaderLink(Link[Pending]):
             for pending in batch:
                 pending.doubtful = True
             self.trouble = f"{to}: {error or 'no answer in time'}"
+            if self._loop.time() - begun > patience / 2:  # a slow node, not a dead process
+                self._quick_retries = QUICK_RETRIES
             if reads and self._patience > CALL_SECONDS:  # not the first in a row
                 self._fit = max(1, len(batch) // 2)
             self._patience = min(self._patience * 2, patience_max)
@@ -276,7 +285,7 @@ class LeaderLink(Link[Pending]):
             self._redirect(to, reply.leader)
             return
         self._leader = to
-        self._redirects = 0
+        self._redirects = self._quick_retries = 0
         if busy:
             self.trouble = f"{to}: group {self.gid} has too much to commit"
             self._wait(RETRY_SECONDS)
@@ -353,7 +362,11 @@ class LeaderLink(Link[Pending]):
             self._turn += 1  # also after a leader failed: who named it may know no better
             if members and self._turn % len(members) == 0:
                 self._tell_of_round()
-        self._wait()
+        if self._quick_retries == QUICK_RETRIES:
+            self._wait()
+        elif self._pause is None:
+            self._quick_retries += 1
+            self._pause_for(self._rng.uniform(0, QUICK_RETRY_SECONDS))
 
 
 def traced(batch: Sequence[Pending], contexts: Mapping[Pending, str]) -> Sequence[tuple[int, str]]:

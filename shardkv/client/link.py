@@ -209,9 +209,11 @@ class Link(Generic[P]):
 
     def _wait(self, least: float = 0.0) -> None:
         """Send nothing for a while."""
-        pause = least + self._backoff.next()
+        self._pause_for(least + self._backoff.next())
+
+    def _pause_for(self, seconds: float) -> None:
         if self._pause is None:
-            self._pause = self._loop.call_later(pause, self._on_pause)
+            self._pause = self._loop.call_later(seconds, self._on_pause)
 
     def _on_pause(self) -> None:
         self._pause = None

@@ -4,6 +4,7 @@ from tests.raft import test_safeguards as consensus
 from tests.scorecard import (
     coordination,
     decisions,
+    failover,
     healing,
     kept,
     reading,
@@ -22,7 +23,7 @@ NOT_THERE: dict[str, str] = {}
 """Safeguards of parts that do not exist."""
 
 _IDS = (
-    "A01 A03 A06 A07 A09 A11 A14 A16 A17 A19 A24 A26 "
+    "A01 A03 A06 A07 A09 A11 A14 A16 A17 A19 A24 A26 A30 A31 A32 A33 A34 "
     "B01 B02 B03 B04 B06 B07 B12 B13 B20 B21 B22 B28 B29 B30 "
     "C01 C02 C04 C05 C08 C09 C18 D01 D02 D05 D11 D13 E01 E02 E05 E14 "
     "F01 F03 F04 F05 F06 F08 F09 F10 F13 F18 F21 F24 F27 F31 "
@@ -68,6 +69,7 @@ def rows() -> list[Row]:
         *transactions.rows(),
         *coordination.rows(),
         *decisions.rows(),
+        *failover.rows(),
         *healing.rows(),
         *redis_gateway.rows(),
         *rights.rows(),

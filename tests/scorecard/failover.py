@@ -1,0 +1,46 @@
+"""Safeguards of the early election that follows the death of a leader's process."""
+
+from collections.abc import Iterator
+
+from tests.scorecard.edits import Edit
+from tests.scorecard.trials import Row, tests
+
+RAFT = "tests/raft/test_failover.py::"
+TRANSPORT = "tests/labrpc/test_peer_down.py::"
+
+_ROWS = (
+    (
+        "A30", "a follower campaigns without a pre-vote when its leader is reported down",
+        RAFT + "test_false_reports_at_a_minority_never_depose_the_leader",
+        Edit(
+            "raft.core.raft",
+            "state.election_at = state.failover.first_attempt(now)",
+            "self._become_candidate(now, transfer=False)",
+        ),
+    ),
+    (
+        "A31", "two early pre-votes that cross both continue",
+        RAFT + "test_pre_votes_that_cross_on_a_slow_link_do_not_split_the_votes",
+        Edit("raft.core.raft", "if failover.yields_to(request, state.log.last):", "if False:"),
+    ),
+    (
+        "A32", "an early pre-vote is not repeated",
+        RAFT + "test_a_pre_vote_is_repeated_for_a_voter_whose_report_came_late",
+        Edit("raft.core.raft", "failover.next_attempt(now)", "state.election_at"),
+    ),
+    (
+        "A33", "a closed connection alone is reported as a dead peer",
+        TRANSPORT + "test_two_probes_in_a_row_must_be_rejected",
+        Edit("labrpc.grpc.liveness", "elif await _rejects(address):", "elif True:"),
+    ),
+    (
+        "A34", "a peer is reported down while its own stream is open",
+        TRANSPORT + "test_a_peer_whose_own_stream_is_open_is_not_reported",
+        Edit("labrpc.grpc.transport", "server.has_feed_from(name)", "False"),
+    ),
+)  # fmt: skip
+
+
+def rows() -> Iterator[Row]:
+    for id_, what, test, edit in _ROWS:
+        yield Row(id_, what, edit, ("test",), tests(test))
