@@ -44,8 +44,9 @@ class Cost(NamedTuple):
 class Calls:
     """Counts calls while it is the profiler."""
 
-    def __init__(self) -> None:
+    def __init__(self, ignored: tuple[str, ...] = (SIMULATED,)) -> None:
         self.count = 0
+        self._ignored = ignored
         self._ours: dict[str, bool] = {}
 
     def __call__(self, frame: FrameType, event: str, _: object) -> None:
@@ -53,7 +54,7 @@ class Calls:
             file = frame.f_code.co_filename
             ours = self._ours.get(file)
             if ours is None:
-                ours = file.startswith(PRODUCT) and not file.startswith(SIMULATED)
+                ours = file.startswith(PRODUCT) and not file.startswith(self._ignored)
                 self._ours[file] = ours
             self.count += ours
 
@@ -118,10 +119,13 @@ def test_an_operation_costs_no_more_than_it_did(
     assert not over, f"more {' and '.join(over)} an operation: {cost}, at most {most}"
 
 
-def test_independent_clients_share_log_entries():
-    """Each client has one put in flight, as the worker processes of a web server do."""
-    clients, puts = 32, 30
-    entries = []
+def cost_with_independent_clients(operation):
+    """Return the log entries and the function calls outside the client per operation.
+
+    Each client has one operation in flight, as the worker processes of a web server do.
+    """
+    clients, repeats = 32, 30
+    calls = Calls(ignored=(SIMULATED, str(ROOT / "shardkv/client")))
 
     async def main():
         cluster = SimCluster(Chance("cost"), nodes=3, groups=1)
@@ -129,26 +133,43 @@ def test_independent_clients_share_log_entries():
         gid = cluster.gids[0]
         connected = [cluster.client() for _ in range(clients)]
         await connected[0][1].join([cluster.joining(gid)])
+        keys = {clerk: b"key %d" % number for number, (clerk, _) in enumerate(connected)}
 
-        async def work(number, clerk, count):
-            for _ in range(count):
-                await clerk.put(b"key %d" % number, VALUE)
-
-        async def everyone(count):
-            await asyncio.gather(*(work(n, clerk, count) for n, (clerk, _) in enumerate(connected)))
+        async def work(clerk):
+            for _ in range(repeats):
+                await operation(clerk, keys[clerk])
 
         def log_length():
             return max(node.host.replicas[gid].applied for node in cluster.nodes.values())
 
-        await everyone(1)  # opens the sessions
+        await asyncio.gather(*(clerk.put(key, VALUE) for clerk, key in keys.items()))
         before = log_length()
-        await everyone(puts)
-        entries.append(log_length() - before)
+        sys.setprofile(calls)
+        try:
+            await asyncio.gather(*map(work, keys))
+        finally:
+            sys.setprofile(None)
+        entries = log_length() - before
         for clerk, controller in connected:
             await clerk.close()
             await controller.close()
+        return entries
 
-    run(main(), seed=1)
+    entries = run(main(), seed=1)
+    return entries / (clients * repeats), calls.count / (clients * repeats)
 
-    print(f"{entries[0] / (clients * puts):.3f} entries per put")
-    assert entries[0] <= 0.1 * clients * puts
+
+def test_puts_of_independent_clients_share_log_entries():
+    entries, calls = cost_with_independent_clients(lambda clerk, key: clerk.put(key, VALUE))
+
+    print(f"{entries:.3f} entries and {calls:.0f} calls per put")
+    assert entries <= 0.1
+    assert calls <= 200
+
+
+def test_gets_of_independent_clients_are_cheap_and_log_nothing():
+    entries, calls = cost_with_independent_clients(lambda clerk, key: clerk.get(key))
+
+    print(f"{calls:.0f} calls per get")
+    assert entries == 0
+    assert calls <= 130
