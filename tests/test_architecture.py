@@ -44,7 +44,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
         "shardkv/process/span_export.py",
         "shardkv/aio.py",
     ),
-    "uvicorn": ("shardkv/http/server.py",),
+    "httptools": ("shardkv/http/server.py",),
     "lupa": ("shardkv/redis/lua.py",),
     "fsspec": ("shardkv/filesystem.py",),
     "prometheus_client": ("shardkv/http/metrics.py", "shardkv/process/gateway.py"),

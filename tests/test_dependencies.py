@@ -10,7 +10,7 @@ import pytest
 PROJECT = Path(__file__).parents[1] / "pyproject.toml"
 
 
-@pytest.mark.parametrize("library", ["uvicorn", "plyvel"])
+@pytest.mark.parametrize("library", ["plyvel"])
 def test_a_library_whose_insides_we_use_is_no_newer_than_the_one_that_is_tested(
     library: str,
 ) -> None:

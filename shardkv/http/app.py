@@ -25,6 +25,7 @@ from shardkv.http.browser_origin import (
     unknown_page_reply,
 )
 from shardkv.http.conditions import check_any, check_write
+from shardkv.http.message import ClientGone, Header, Headers, Request
 from shardkv.http.metrics import HttpMeasures
 from shardkv.http.problems import Problem, internal, no_such_path, problem_of
 from shardkv.http.replies import (
@@ -38,18 +39,8 @@ from shardkv.http.replies import (
     events_later,
     problem_reply,
 )
-from shardkv.http.requests import (
-    Asked,
-    Body,
-    Budget,
-    ClientGone,
-    Headers,
-    Message,
-    Receive,
-    Send,
-    staying,
-)
-from shardkv.http.visitors import Scope, Visitors
+from shardkv.http.requests import Asked, Body, Budget, staying
+from shardkv.http.visitors import Visitors
 from shardkv.node.audit import OK
 from shardkv.node.visitor import Visitor
 
@@ -58,29 +49,25 @@ if TYPE_CHECKING:
     from shardkv.node.tracing import Tracing
 
 
-async def send_streamed(streamed: Streamed, receive: Receive, send: Send) -> None:
-    """Send all pieces, and close what they come from. Raises ClientGone if the client leaves.
+async def send_streamed(streamed: Streamed, request: Request) -> None:
+    """Send all pieces, or only the headers in response to HEAD, and close the pieces' source.
 
-    If the client does not read, `send` waits for it, until `GuardedProtocol` cuts it off.
+    If the client does not read, this waits until the server cuts the client off.
+
+    Raises:
+        ClientGone: The client disconnected.
     """
-    pieces = cast(AsyncGenerator[bytes, None], streamed.pieces)
+    pieces, connection = cast(AsyncGenerator[bytes, None], streamed.pieces), request.connection
     try:
-        async with staying(receive):
-            await send(_start(streamed))
-            async for piece in pieces:
-                await send({"type": "http.response.body", "body": piece, "more_body": True})
-            await send({"type": "http.response.body", "body": b"", "more_body": False})
+        connection.start_stream(request, streamed.status, _stream_headers(streamed))
+        if request.method != "HEAD":
+            async with staying(request):
+                async for piece in pieces:
+                    await connection.write_stream(request, piece)
+        connection.end_stream(request)
     finally:
         streamed.ended()
         await pieces.aclose()
-
-
-async def send_head(streamed: Streamed, send: Send) -> None:
-    """Answer HEAD: send the headers only."""
-    streamed.ended()
-    await cast(AsyncGenerator[bytes, None], streamed.pieces).aclose()
-    await send(_start(streamed))
-    await send({"type": "http.response.body", "body": b"", "more_body": False})
 
 
 async def _judged(streamed: Streamed, by: Visitor) -> AsyncIterator[bytes]:
@@ -110,10 +97,9 @@ _LAST_WORDS: Final = {
 }
 
 
-def _start(streamed: Streamed) -> Message:
-    headers = [(b"content-type", streamed.media_type.encode()), *streamed.headers]
-    headers += AT_ONCE if streamed.media_type == EVENT_STREAM else ALWAYS
-    return {"type": "http.response.start", "status": streamed.status, "headers": headers}
+def _stream_headers(streamed: Streamed) -> tuple[Header, ...]:
+    caching = AT_ONCE if streamed.media_type == EVENT_STREAM else ALWAYS
+    return ((b"content-type", streamed.media_type.encode()), *streamed.headers, *caching)
 
 
 log = logging.getLogger("shardkv.http.door")
@@ -131,6 +117,7 @@ PROBES: Final = (b"/livez", b"/readyz")
 (A protected cluster asks for a user instead, whatever shows who that is.)"""
 
 
+_OPERATE: Final = Rule.OPERATE  # Looking up an enum member is slow, and every request needs it.
 _LASTING: Final = frozenset({"file", "list", "snapshot", "watch"})
 """Kinds of routes whose answers may take long."""
 
@@ -140,7 +127,7 @@ KEYS: Final = (b"/kv", b"/get", b"/watch", b"/files")
 
 
 class App:
-    """The ASGI application of a node.
+    """The HTTP application of a node; a `shardkv.http.message.Application`.
 
     Args:
         routes: With their handlers bound.
@@ -174,30 +161,26 @@ class App:
         self._host = host
         self._budget = Budget()
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http":
-            return
-        raw: bytes = scope["raw_path"]
-        methods, rest = self._found(raw)
-        route = methods.get(scope["method"])
+    async def __call__(self, request: Request) -> None:
+        methods, rest = self._found(request.path)
+        route = methods.get(request.method)
         kind = "other" if route is None else route.kind
-        if kind == "get" and b"wait=" in scope["query_string"]:
+        if request.query and kind == "get" and b"wait=" in request.query:
             kind = "wait"  # how long that takes says nothing of the node
         begun = self._measures.began()
         status = GONE
         try:
             reply = await (
-                self._handled(methods, rest, scope, receive)
+                self._handled(methods, route, rest, request)
                 if self._tracing is None
-                else self._traced(self._tracing, methods, rest, scope, receive)
+                else self._traced(self._tracing, methods, route, rest, request)
             )
             status = reply.status
             if isinstance(reply, Reply):
-                await send_reply(reply, send)
-            elif scope["method"] == "HEAD":
-                await send_head(reply, send)
+                headers = reply.headers + (AS_IT_IS if reply.kept else ALWAYS)
+                request.connection.respond(request, status, headers, reply.body)
             else:
-                await send_streamed(reply, receive, send)
+                await send_streamed(reply, request)
         except ClientGone:
             log.debug("a client left before its answer")
         finally:
@@ -211,45 +194,42 @@ class App:
         return self._exact.get(raw, {}), b""
 
     async def _traced(
-        self, tracing: "Tracing", methods: Methods, rest: bytes, scope: Scope, receive: Receive
+        self,
+        tracing: "Tracing",
+        methods: Methods,
+        route: "Route | None",
+        rest: bytes,
+        request: Request,
     ) -> Reply | Streamed:
-        parents = [value for name, value in scope["headers"] if name == TRACE]
+        parents = request.headers.values(TRACE)
         parent = parents[0].decode("latin-1") if len(parents) == 1 else ""
-        path = next((route.path for route in methods.values()), "")
-        with tracing.request(scope["method"], path, parent, _about(scope)) as answered:
-            reply = await self._handled(methods, rest, scope, receive)
+        path = next((each.path for each in methods.values()), "")
+        with tracing.request(request.method, path, parent, _about(request)) as answered:
+            reply = await self._handled(methods, route, rest, request)
             answered(reply.status)
             return reply
 
     async def _handled(
-        self, methods: Methods, rest: bytes, scope: Scope, receive: Receive
+        self, methods: Methods, route: "Route | None", rest: bytes, request: Request
     ) -> Reply | Streamed:
-        route = methods.get(scope["method"])
         rule, path = (None, "*") if route is None else (route.rule, route.path)
-        by = self._visitors.visitor(scope, rule, path)
-        body = Body(receive, scope["headers"], self._budget, by.still)
+        by = self._visitors.visitor(request, rule, path)
+        body = Body(request, self._budget, by.still)
         try:
-            self._check(scope)
+            self._check(request)
             if not methods:
                 raise no_such_path()
             if route is None:
-                if scope["method"] == "OPTIONS":
+                if request.method == "OPTIONS":
                     return Reply(200, b"", (_allow(methods),))
                 return method_not_allowed(methods)
             by.lasts = route.kind in _LASTING
             await by.still()
             if route.takes is not None:
-                check_write(scope["headers"], route.takes, route.instead)
-            asked = Asked(
-                scope["method"],
-                rest,
-                scope["query_string"],
-                scope["headers"],
-                body,
-                (scope["client"] or ("",))[0],
-                by,
-            )
-            reply = await (_noted(route, asked) if rule is Rule.OPERATE else route.handler(asked))
+                check_write(request.headers, route.takes, route.instead)
+            client = request.connection.peer.address
+            asked = Asked(request.method, rest, request.query, request.headers, body, client, by)
+            reply = await (_noted(route, asked) if rule is _OPERATE else route.handler(asked))
             if isinstance(reply, Streamed):
                 return reply._replace(pieces=_judged(reply, by))
             if route.takes is None:  # it may have waited long, and what it tells is not told yet
@@ -259,10 +239,10 @@ class App:
             by.failed(error)
             if isinstance(error, Problem) and error.status == 403:  # its words may quote headers
                 by.audit.refusal(by.deed, error.name)
-            if isinstance(error, UnknownPage) and shows_pages(scope["headers"]):
+            if isinstance(error, UnknownPage) and shows_pages(request.headers):
                 return unknown_page_reply()
             answer = refusal(error)
-            if answer.status in (429, 503) and _is_event_source(scope["headers"]):
+            if answer.status in (429, 503) and _is_event_source(request.headers):
                 return events_later(answer)
             return answer
         except ClientGone:
@@ -273,10 +253,10 @@ class App:
         finally:
             body.close()
 
-    def _check(self, scope: Scope) -> None:
-        headers = scope["headers"]
-        is_stranger = not scope.get("shardkv.certified", True)
-        if is_stranger and scope["raw_path"] not in PROBES and self._visitors.is_open:
+    def _check(self, request: Request) -> None:
+        headers = request.headers
+        is_stranger = not request.connection.peer.is_certified
+        if is_stranger and request.path not in PROBES and self._visitors.is_open:
             raise Problem(
                 403,
                 "certificate-required",
@@ -285,7 +265,7 @@ class App:
             )
         if self._host is not None:
             check_host(headers, self._host)
-        reads = scope["method"] in SAFE_METHODS and scope["raw_path"] != b"/set"
+        reads = request.method in SAFE_METHODS and request.path != b"/set"
         check_any(headers, reads=reads)
         if not may_be_of_browser(headers):
             return
@@ -293,7 +273,7 @@ class App:
             check_same_origin(headers)
         else:
             check_not_embedded(headers)
-            if scope["raw_path"].startswith(KEYS):
+            if request.path.startswith(KEYS):
                 check_known_page(headers)
 
 
@@ -319,15 +299,16 @@ def _is_event_source(headers: Headers) -> bool:
     return (b"accept", EVENT_STREAM.encode()) in headers and may_be_of_browser(headers)
 
 
-def _about(scope: Scope) -> dict[str, str | int]:
+def _about(request: Request) -> dict[str, str | int]:
     """What traces say of a request besides its route: nothing that may hold a key or a value."""
+    peer = request.connection.peer
     about: dict[str, str | int] = {
-        "url.scheme": scope["scheme"],
-        "network.protocol.version": scope["http_version"],
+        "url.scheme": peer.scheme,
+        "network.protocol.version": request.version,
     }
-    if scope["query_string"]:
+    if request.query:
         about["url.query"] = "REDACTED"
-    for name, place in (("server", scope["server"]), ("client", scope["client"])):
+    for name, place in (("server", peer.server), ("client", peer.client)):
         if place is not None:
             about |= {f"{name}.address": place[0], f"{name}.port": place[1]}
     return about
@@ -351,12 +332,3 @@ def method_not_allowed(handlers: Iterable[str]) -> Reply:
 
 def _allow(handlers: Iterable[str]) -> tuple[bytes, bytes]:
     return b"allow", ", ".join((*handlers, "OPTIONS")).encode()
-
-
-async def send_reply(reply: Reply, send: Send) -> None:
-    """A whole answer, in two ASGI messages."""
-    headers = [*reply.headers, *(AS_IT_IS if reply.kept else ALWAYS)]
-    if reply.status not in (204, 304):
-        headers.append((b"content-length", b"%d" % len(reply.body)))
-    await send({"type": "http.response.start", "status": reply.status, "headers": headers})
-    await send({"type": "http.response.body", "body": reply.body})

@@ -27,9 +27,10 @@ from functools import lru_cache
 from ipaddress import ip_address
 from typing import Final
 
+from shardkv.http.message import Headers
 from shardkv.http.problems import Bad, Problem
 from shardkv.http.replies import Reply
-from shardkv.http.requests import Headers, header, listed, qualities
+from shardkv.http.requests import header, listed, qualities
 from shardkv.text import quoted
 
 PAGE: Final = b"shardkv-page"
@@ -98,7 +99,7 @@ def may_be_of_browser(headers: Headers) -> bool:
 
     Every browser sends at least one of these headers, and no page can keep it from that.
     """
-    return not _TELLING.isdisjoint(dict(headers))
+    return not _TELLING.isdisjoint(headers.by_name)
 
 
 def check_same_origin(headers: Headers) -> None:
@@ -167,7 +168,7 @@ def _is_unknown_page(headers: Headers) -> bool:
     Browsers are told by two headers that no page can take away. Some programs that are none send
     such a `User-Agent`, too (PowerShell), but no `Accept-Language`.
     """
-    given = dict(headers)
+    given = headers.by_name
     if b"accept-language" not in given or b"sec-fetch-site" in given or PAGE in given:
         return False
     if not given.get(b"user-agent", b"").startswith(b"Mozilla/"):
@@ -186,7 +187,7 @@ def is_typed(headers: Headers, client: str) -> bool:
     Else whatever follows links would write. A browser is never taken for that. A page can name its
     requests as it likes only to its own origin, and an address or `localhost` is none but ours.
     """
-    given = dict(headers)
+    given = headers.by_name
     return (
         is_loopback(client)
         and given.get(b"user-agent", b"").lower().startswith(_TYPED)

@@ -21,8 +21,9 @@ from email.utils import parsedate_to_datetime
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
+from shardkv.http.message import Headers
 from shardkv.http.problems import Bad, Problem
-from shardkv.http.requests import Headers, header, listed
+from shardkv.http.requests import header, listed
 from shardkv.limits import INTEGER_MAX
 from shardkv.text import quoted
 
@@ -135,6 +136,11 @@ def at_version(version: int) -> There:
     return There((b"%d" % version,)) if version else NOTHING
 
 
+_CONDITIONS: Final = frozenset(
+    {b"if-match", b"if-none-match", b"if-unmodified-since", b"if-modified-since"}
+)
+
+
 def condition_of(headers: Headers, *, reads: bool = False) -> Condition:
     """The condition of a request.
 
@@ -147,9 +153,9 @@ def condition_of(headers: Headers, *, reads: bool = False) -> Condition:
         Bad: a list of tags is none; or of a write a date is none.
     """
     found = ALWAYS
-    for name, value in headers:  # most requests have none of these
-        if not name.startswith(b"if-"):
-            continue
+    if _CONDITIONS.isdisjoint(headers.by_name):
+        return found
+    for name, value in headers:
         if name == b"if-match":
             found = found._replace(match=_tags(headers, name, "If-Match"))
         elif name == b"if-none-match":
@@ -230,6 +236,7 @@ _DEMANDS: Final[Mapping[bytes, str]] = {
     b"x-method-override": _METHOD,
 }
 """Headers that change what a write means, and what to say where a route has no words of its own."""
+_CHECKED: Final = frozenset({*_DEMANDS, b"content-encoding"})
 
 
 def taken(spec: Mapping[str, Any]) -> frozenset[bytes]:
@@ -248,7 +255,9 @@ def check_write(headers: Headers, takes: frozenset[bytes], instead: str) -> None
     Raises:
         Problem: it does.
     """
-    names = [name for name, _ in headers]
+    names = headers.by_name
+    if _CHECKED.isdisjoint(names) and not _may_have_ours(headers):
+        return
     for name in names:
         if (name in _DEMANDS or name.startswith(OURS)) and name not in takes:
             if name in _ADDING or (name == b"if-unmodified-since" and b"if-match" in names):
@@ -267,6 +276,8 @@ def check_any(headers: Headers, *, reads: bool) -> None:
     Raises:
         Problem: it expects something that is not known here, or has a header that is misspelt.
     """
+    if b"expect" not in headers.by_name and not _may_have_ours(headers):
+        return
     for name, value in headers:
         if name == b"expect" and value.strip().lower() != b"100-continue":
             raise Problem(
@@ -279,6 +290,11 @@ def check_any(headers: Headers, *, reads: bool) -> None:
         if name not in _KNOWN:
             known = ", ".join(_shown(one) for one in sorted(_KNOWN))
             raise Bad(f"unknown header {quoted(_shown(name))}; of ours there are {known}")
+
+
+def _may_have_ours(headers: Headers) -> bool:
+    """Return False if no header's name begins with `OURS`. This is cheaper than a loop."""
+    return b" ".join(headers.by_name).find(OURS) >= 0
 
 
 def check_unpacked(headers: Headers) -> None:

@@ -25,12 +25,13 @@ from shardkv.http.conditions import (
 from shardkv.http.idempotency_key import Name, name_of
 from shardkv.http.limits import JSON_BODY_BYTES_MAX, STREAMS_MAX
 from shardkv.http.listing import shown
+from shardkv.http.message import ClientGone
+from shardkv.http.message import Headers as RequestHeaders
 from shardkv.http.problems import Problem, retry_after
 from shardkv.http.replies import Headers, Reply, Streamed, json_reply
 from shardkv.http.requests import (
     OCTETS,
     Asked,
-    ClientGone,
     header,
     key_of,
     query_of,
@@ -292,7 +293,7 @@ async def _pieces(source: FileReader, first: bytes, size: int) -> AsyncIterator[
         await source.close()
 
 
-def part_of(headers: Headers, size: int) -> Part | None:
+def part_of(headers: RequestHeaders, size: int) -> Part | None:
     """What `Range` asks for of a file of `size` bytes; None: everything, also where it asks for
     several parts, or for a part of an empty file (RFC 9110, section 14.2, allows both).
 

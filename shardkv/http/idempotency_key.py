@@ -21,8 +21,9 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from shardkv.errors import OutcomeUnknown, RequestNameReused, VersionMismatch
+from shardkv.http.message import Headers
 from shardkv.http.problems import Bad, not_ready
-from shardkv.http.requests import Headers, header
+from shardkv.http.requests import header
 from shardkv.limits import INTEGER_MAX
 from shardkv.node.guarded import Store
 from shardkv.protocol.commands import NAME_BYTES_MAX, IdempotencyKey

@@ -6,7 +6,7 @@ wrong with the request itself is found before the clerk is asked.
 
 import json
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Final, Protocol, TypeVar
 
 from shardkv.client.read_session import ReadSession
@@ -26,13 +26,13 @@ from shardkv.http.limits import (
     RAW_BODY_BYTES_MAX,
     TIMEOUT_SECONDS_MAX,
 )
+from shardkv.http.message import Headers
 from shardkv.http.problems import Bad, Problem, problem_of
 from shardkv.http.replies import (
     APPENDED,
     BY_FORM,
     DELETED,
     STORED,
-    Headers,
     Reply,
     etag,
     key_text,
@@ -107,7 +107,7 @@ class Keys:
         asked.by.lasts = "wait" in query
         clerk = self._clerk(asked.by)
         session = session_of(clerk, asked.headers)
-        if _wants_life(query, session):
+        if "ttl" in query and _wants_life(query, session):
             living = await clerk.get_living(key, timeout=how.timeout)
             row = Row(living.value, living.version)
             return _as_known(row, condition) or living_reply(key, living, form)
@@ -261,7 +261,7 @@ def _wait_of(
 
 def _wants_life(query: Mapping[str, bytes], session: ReadSession | None) -> bool:
     """Whether a read is to tell how long the key still lives. Raises Bad."""
-    asked = query.get("ttl", b"false").lower()
+    asked = query["ttl"].lower()
     if asked == b"false":
         return False
     if asked != b"true":
@@ -437,15 +437,23 @@ def marked(reply: Reply, session: ReadSession | None) -> Reply:
     return reply._replace(headers=(*reply.headers, (SESSION, str(session).encode())))
 
 
+def marked_too(session: ReadSession | None) -> AbstractContextManager[None]:
+    """Return a context that adds the session's token to errors.
+
+    An error also reveals what a key holds, or that it is absent, and later reads of the session
+    must not return anything older.
+    """
+    return _WITHOUT_SESSION if session is None else _marking_errors(session)
+
+
+_WITHOUT_SESSION: Final = nullcontext()
+
+
 @contextmanager
-def marked_too(session: ReadSession | None) -> Iterator[None]:
-    """Have errors carry the session's token, too: they also tell what a key holds, or that it holds
-    nothing, and later reads of the session must not show anything older."""
+def _marking_errors(session: ReadSession) -> Iterator[None]:
     try:
         yield
     except (Problem, ShardKVError) as error:
-        if session is None:
-            raise
         problem = error if isinstance(error, Problem) else problem_of(error)
         problem.headers += ((SESSION, str(session).encode()),)
         raise problem from error

@@ -17,9 +17,10 @@ from shardkv.access.table import User
 from shardkv.errors import WrongLogin
 from shardkv.http.browser_origin import PAGE
 from shardkv.http.limits import JSON_BODY_BYTES_MAX
+from shardkv.http.message import Headers
 from shardkv.http.problems import Bad
 from shardkv.http.replies import Reply, json_reply
-from shardkv.http.requests import Asked, Headers, expect_json, json_of, json_text, query_of
+from shardkv.http.requests import Asked, expect_json, json_of, json_text, query_of
 from shardkv.node.logins import Logins
 
 LOGIN_SECONDS: Final = 12 * 3600

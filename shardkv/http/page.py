@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from shardkv.http.conditions import There, Verdict, condition_of
+from shardkv.http.message import Headers as RequestHeaders
 from shardkv.http.problems import Problem, no_such_path
 from shardkv.http.replies import Headers, Reply
 from shardkv.http.requests import Asked, takes_gzip
@@ -85,7 +86,7 @@ class Page:
         """A file whose name has its hash."""
         return self.reply(HASHED + asked.rest.decode("latin-1"), asked.headers)
 
-    def reply(self, name: str, headers: Headers) -> Reply:
+    def reply(self, name: str, headers: RequestHeaders) -> Reply:
         """The answer to a request for a file.
 
         Raises:

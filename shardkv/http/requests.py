@@ -9,9 +9,10 @@ A body that is too long or too slow is refused while it still comes.
 import asyncio
 import json
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, MutableMapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Any, Final, NamedTuple
+from functools import lru_cache
+from typing import Any, Final, NamedTuple, NoReturn
 
 from shardkv.client.arguments import life_ms
 from shardkv.consistency import ONE, Consistency, reading
@@ -26,6 +27,7 @@ from shardkv.http.limits import (
     TIMEOUT_SECONDS_MIN,
     URL_BYTES_MAX,
 )
+from shardkv.http.message import CLOSE, ClientGone, Headers, Request
 from shardkv.http.problems import ANY_SIZE, Bad, Problem, problem_of, retry_after
 from shardkv.limits import INTEGER_MAX
 from shardkv.node.visitor import Visitor
@@ -37,11 +39,10 @@ JSON: Final = "application/json"
 OCTETS: Final = "application/octet-stream"
 
 _HEX: Final = re.compile(rb"%([0-9A-Fa-f]{2})?")
+_PERCENT: Final = ord("%")
 _BOM: Final = b"\xef\xbb\xbf"
 _TIMEOUT: Final = re.compile(r"[0-9]{1,5}(\.[0-9]{1,6})?", re.ASCII)
 _WHOLE: Final = re.compile(r"0|[1-9][0-9]{0,18}", re.ASCII)
-
-Headers = Iterable[tuple[bytes, bytes]]
 
 SETS_TTL: Final = (
     "to write a value with a TTL, send a header such as `Shardkv-Ttl: 60` (seconds); to change a "
@@ -72,7 +73,7 @@ class How(NamedTuple):
 
 def percent_decoded(raw: bytes, what: str = "the path") -> bytes:
     """Percent-decode once. Raises Bad if a `%` is not followed by two hexadecimal digits."""
-    if b"%" not in raw:
+    if _PERCENT not in raw:
         return raw
 
     def byte(match: re.Match[bytes]) -> bytes:
@@ -178,23 +179,17 @@ def header(headers: Headers, name: bytes) -> bytes | None:
     Raises:
         Bad: it is there twice. A proxy on the way may have taken the other one.
     """
-    found: bytes | None = None
-    for each, value in headers:
-        if each == name:
-            if found is not None:
-                raise Bad(f"header {name.decode()} is given twice")
-            found = value
-    return found
+    if headers.has_repeats and len(headers.values(name)) > 1:
+        raise Bad(f"header {name.decode()} is given twice")
+    return headers.by_name.get(name)
 
 
 def listed(headers: Headers, name: bytes) -> bytes | None:
     """The value of a header that is a list; None when it is absent. Its items may stand in several
     lines, which mean the same as one (RFC 9110, section 5.3)."""
-    found: bytes | None = None
-    for each, value in headers:
-        if each == name:
-            found = value if found is None else found + b", " + value
-    return found
+    if headers.has_repeats and name in headers.by_name:
+        return b", ".join(headers.values(name))
+    return headers.by_name.get(name)
 
 
 def media_type(headers: Headers) -> str:
@@ -204,8 +199,11 @@ def media_type(headers: Headers) -> str:
         Problem: the body is not in UTF-8.
     """
     value = header(headers, b"content-type")
-    if value is None:
-        return ""
+    return "" if value is None else _media_type(value)
+
+
+@lru_cache(32)  # Clients send the same few values with every request.
+def _media_type(value: bytes) -> str:
     name, _, rest = value.decode("latin-1").partition(";")
     charset = rest.lower().replace(" ", "").replace('"', "")
     if "charset=" in charset and "charset=utf-8" not in charset:
@@ -220,8 +218,11 @@ def wanted(headers: Headers, *offered: str) -> str:
         Problem: the client accepts none of them.
     """
     value = listed(headers, b"accept")
-    if value is None or value == b"*/*":
-        return offered[0]
+    return offered[0] if value is None else _best_offer(value, offered)
+
+
+@lru_cache(32)  # Clients send the same few values with every request.
+def _best_offer(value: bytes, offered: tuple[str, ...]) -> str:
     best, best_quality = "", 0.0
     ranges = qualities(value)
     for offer in offered:
@@ -276,19 +277,8 @@ def json_of(
         Bad: the body is no JSON object, or has a field that is unknown, wrong or there twice; or
             not the one that is needed.
     """
-
-    def once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        found = dict(pairs)
-        if len(found) != len(pairs):
-            raise Bad("the JSON body has a field twice")
-        return found
-
-    def no_constant(name: str) -> None:
-        raise Bad(f"{name} is no JSON")
-
     try:
-        text = body.removeprefix(_BOM).decode()
-        document = json.loads(text, object_pairs_hook=once, parse_constant=no_constant)
+        document = _DECODER.decode(body.removeprefix(_BOM).decode())
     except UnicodeDecodeError:
         raise Bad("the JSON body is not valid UTF-8") from None
     except (ValueError, RecursionError) as error:
@@ -300,6 +290,20 @@ def json_of(
     if needed and needed not in given:
         raise Bad(f'the JSON body must have the field "{needed}"')
     return given
+
+
+def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    found = dict(pairs)
+    if len(found) != len(pairs):
+        raise Bad("the JSON body has a field twice")
+    return found
+
+
+def _no_constant(name: str) -> NoReturn:
+    raise Bad(f"{name} is no JSON")
+
+
+_DECODER: Final = json.JSONDecoder(object_pairs_hook=_without_repeats, parse_constant=_no_constant)
 
 
 def json_fields(
@@ -362,20 +366,8 @@ def query_whole(query: Mapping[str, bytes], name: str, default: int, least: int,
     return int(text)
 
 
-Message = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[Message]]
-Send = Callable[[Message], Awaitable[None]]
-
-CLOSE: Final = ((b"connection", b"close"),)
-"""The rest of a refused body is never read, so the connection cannot be used again."""
-
-
-class ClientGone(Exception):
-    """The client closed the connection: there is nobody to answer."""
-
-
 @asynccontextmanager
-async def staying(receive: Receive) -> AsyncIterator[None]:
+async def staying(request: Request) -> AsyncIterator[None]:
     """Do what is inside for as long as the client stays; what it still sends is ignored.
 
     It ends at once, and not when there is something to tell: others wait for the place.
@@ -384,7 +376,7 @@ async def staying(receive: Receive) -> AsyncIterator[None]:
         ClientGone: the client left.
     """
     loop = asyncio.get_running_loop()
-    leaving = loop.create_task(_left(receive))
+    leaving = loop.create_task(request.wait_closed())
     try:
         async with asyncio.timeout(None) as there:
 
@@ -402,11 +394,6 @@ async def staying(receive: Receive) -> AsyncIterator[None]:
         raise
     finally:
         leaving.cancel()
-
-
-async def _left(receive: Receive) -> None:
-    while (await receive())["type"] != "http.disconnect":
-        pass
 
 
 class Budget:
@@ -435,18 +422,13 @@ class Body:
             headers, by which it was judged.
     """
 
-    __slots__ = ("_budget", "_headers", "_receive", "_still", "_taken")
+    __slots__ = ("_budget", "_request", "_still", "_taken")
 
     def __init__(
-        self,
-        receive: Receive,
-        headers: Headers,
-        budget: Budget,
-        still: Callable[[], Awaitable[None]],
+        self, request: Request, budget: Budget, still: Callable[[], Awaitable[None]]
     ) -> None:
         self._still = still
-        self._receive = receive
-        self._headers = headers
+        self._request = request
         self._budget = budget
         self._taken = 0
 
@@ -458,9 +440,8 @@ class Body:
             ClientGone: the client left before the body's end.
         """
         self._check_announced(bytes_max)
-        message = await self._next(BODY_SECONDS)
-        body: bytes = message.get("body", b"")
-        if not message.get("more_body", False):  # most bodies come in one piece
+        body, is_last = await self._next(BODY_SECONDS)
+        if is_last:  # most bodies come in one piece
             self._check(len(body), bytes_max)
             return body
         pieces = [body]
@@ -468,9 +449,8 @@ class Body:
         size = len(body)
         loop = asyncio.get_running_loop()
         until = loop.time() + BODY_SECONDS
-        while message.get("more_body", False):
-            message = await self._next(until + size / BODY_RATE_MIN - loop.time())
-            piece = message.get("body", b"")
+        while not is_last:
+            piece, is_last = await self._next(until + size / BODY_RATE_MIN - loop.time())
             size += len(piece)
             self._check(size, bytes_max)
             self._hold(len(piece), bytes_max)
@@ -485,35 +465,34 @@ class Body:
             Problem: it comes too slowly.
             ClientGone: the client left before the body's end.
         """
-        more = True
-        while more:
-            message = await self._next(FILE_SECONDS)
-            more = message.get("more_body", False)
-            if piece := message.get("body", b""):
+        is_last = False
+        while not is_last:
+            piece, is_last = await self._next(FILE_SECONDS)
+            if piece:
                 yield piece
 
     def staying(self) -> AbstractAsyncContextManager[None]:
         """See `staying`. The body is not read any more."""
-        return staying(self._receive)
+        return staying(self._request)
 
     def close(self) -> None:
-        self._budget.give_back(self._taken)
-        self._taken = 0
+        if self._taken:
+            self._budget.give_back(self._taken)
+            self._taken = 0
 
-    async def _next(self, seconds: float) -> Message:
+    async def _next(self, seconds: float) -> tuple[bytes, bool]:
+        """Return the next piece of the body, and whether it is the last one."""
         try:
-            async with asyncio.timeout(seconds):
-                message = await self._receive()
+            piece = await self._request.receive(seconds)
         except TimeoutError:
             words = "the body comes too slowly, or has stopped: nothing was done"
             raise Problem(408, "body-too-slow", words, CLOSE) from None
-        if message["type"] == "http.disconnect":
-            raise ClientGone
+        is_last = self._request.is_complete  # More may arrive during the next line.
         await self._still()
-        return message
+        return piece, is_last
 
     def _check_announced(self, bytes_max: int) -> None:
-        length = header(self._headers, b"content-length")
+        length = header(self._request.headers, b"content-length")
         if length is not None and length.isdigit():
             self._check(int(length[:20]), bytes_max)
 
@@ -572,7 +551,7 @@ class Asked(NamedTuple):
     method: str
     rest: bytes  # what follows the route's own path in the raw path
     query: bytes
-    headers: tuple[tuple[bytes, bytes], ...]  # their names are in small letters
+    headers: Headers
     body: Body
     client: str  # the address that it came from
     by: Visitor

@@ -1,14 +1,16 @@
-"""Runs uvicorn's HTTP protocol in the node's own loop, with bounds that it lacks.
+"""The HTTP/1.1 server of a node. It runs on the node's event loop and parses with httptools.
 
-Only uvicorn's protocol is used: its server would take the process's signals, and wake up ten times
-a second. Its parser, httptools, bounds neither the URL nor the headers, and waits for them for
-ever. So `GuardedProtocol` counts and watches. A connection that exceeds a bound gets one short
-answer and is closed.
+Each connection has one task, which passes the connection's requests to the application in order.
+A request that arrives in one packet therefore needs no task or timer of its own, and a complete
+response takes one write.
 
-It is closed so that the client can still read that answer. If a socket is closed while the other
-side is still sending, the kernel resets the connection, and the client may lose what it has not
-read yet, for example why its body was refused. So the node first ends only its own side, and drops
-what the client still sends, until that closes as well (RFC 9112, section 9.6).
+httptools limits neither the URL nor the headers, and would wait for them for ever, so
+`HttpConnection` enforces the limits in `limits.py`. A connection that exceeds one gets a short
+response and is closed.
+
+If a socket is closed while the client is still sending, the kernel resets the connection and the
+client may lose the response that explains the refusal. So the server first shuts down only its own
+side, and discards input until the client closes too (RFC 9112, section 9.6).
 """
 
 import asyncio
@@ -16,20 +18,21 @@ import logging
 import re
 import socket
 import ssl
-import sys
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Coroutine, Sequence
 from email.utils import formatdate
+from http import HTTPStatus
 from struct import pack
-from typing import Any, Final, cast
+from typing import Any, Final, NoReturn, cast
 
-from httptools import HttpParserInvalidMethodError, HttpParserInvalidURLError
-from uvicorn.config import Config
-from uvicorn.protocols.http.httptools_impl import (
-    STATUS_LINE,
-    HttpToolsProtocol,
-    RequestResponseCycle,
+from httptools import (
+    HttpParserError,
+    HttpParserInvalidMethodError,
+    HttpParserInvalidURLError,
+    HttpParserUpgrade,
+    HttpRequestParser,
+    parse_url,
 )
-from uvicorn.server import ServerState
 
 from labrpc.grpc.silence import ASKED_MIN, keep_alive, socket_of, under_way
 from labrpc.grpc.tls_port import TlsPort
@@ -48,9 +51,552 @@ from shardkv.http.limits import (
     STOP_SECONDS,
     URL_BYTES_MAX,
 )
-from shardkv.http.problems import MEDIA_TYPE, Problem, retry_after
+from shardkv.http.message import CLOSE, Application, Header, Headers, Peer, Request
+from shardkv.http.problems import MEDIA_TYPE, Problem, internal, retry_after
 from shardkv.node.node_tls import has_certificate, names_shown
 from shardkv.node.open_files import allowed, shares
+
+log = logging.getLogger("shardkv.http.wire")
+app_log = logging.getLogger("uvicorn.error")
+"""Reports exceptions that escape from the application, under the name that operators know."""
+
+BACKLOG: Final = 4096
+"""How many connections the kernel holds until they are accepted; its own bound may be lower. If one
+does not fit, its client may take it for open, and nobody serves it."""
+
+
+LOOK_SECONDS: Final = 1.0
+"""How often the node looks whether its answers arrive, while anybody is connected."""
+ASK_SECONDS: Final = 5
+"""How long a connection is silent before the kernel asks whether its client is still there."""
+SPARE_CONNECTIONS: Final = 32
+"""Past `CONNECTIONS_MAX` this many more connections may ask whether the node lives. If a probe got
+no answer, the node would be killed, and all its clients would go to the next one."""
+STRANGERS_PART: Final = 8
+"""Where users are asked for, connections on which none has shown itself are sure of one place in so
+many. They may have more, until the port is full: at first every connection is a stranger's."""
+_NO_UPGRADE: Final = Problem(
+    501,
+    "no-upgrade",
+    "a request with a body, or with others behind it, asks for no other protocol: let the client "
+    "speak HTTP/1.1",
+)
+_HOST: Final = re.compile(rb"(\[[0-9A-Za-z.:%~-]+\]|[0-9A-Za-z._~!$&'()*+,;=%-]*)(:[0-9]*)?")
+"""What a `Host` header may be (RFC 9110, section 7.2)."""
+_REQUEST_LINE: Final = re.compile(rb"(\r\n)*[A-Za-z-]{1,40} [!-~]+ HTTP/1\.[01]\r\n")
+_ABSOLUTE: Final = re.compile(rb"(https?)://([^/?]*)(/?)(.*)", re.IGNORECASE | re.DOTALL)
+"""A target with scheme and host, as clients send it to proxies (RFC 9112, section 3.2.2)."""
+
+
+def _bad(detail: str) -> Problem:
+    return Problem(400, "bad-request", detail)
+
+
+def _too_many(connections_max: int) -> Problem:
+    words = f"this node has {connections_max} connections, its limit: ask another, or again"
+    return Problem(503, "too-many-connections", words, retry_after())
+
+
+_RESET: Final = pack("ii", 1, 0)
+"""Linger for 0 s: what is not sent is dropped, and the client told so."""
+_STATUS_LINES: Final = {
+    status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode() for status in HTTPStatus
+}
+_HASH: Final = ord("#")
+_WITHOUT_BODY: Final = (204, 304)
+_CONTROLS: Final = bytes([*range(0x09), *range(0x0A, 0x20), 0x7F])
+"""The bytes that no header may contain."""
+
+
+class _Refused(Exception):
+    """Stops the parser after a request has been refused."""
+
+
+class HttpConnection(asyncio.Protocol):
+    """One client connection; a `shardkv.http.message.Connection`.
+
+    Attributes:
+        idle_since: The loop time from which the connection has been waiting for another request,
+            or None if it has not completed one yet or is busy.
+    """
+
+    peer: Peer
+
+    def __init__(self, app: Application, state: "_State") -> None:
+        self._app, self._state = app, state
+        self._loop = asyncio.get_running_loop()
+        self._parser = HttpRequestParser(self)
+        # Ignore what follows a request with `Connection: close`, so that the request is answered.
+        self._parser.set_dangerous_leniencies(lenient_data_after_close=True)
+        self.idle_since: float | None = None
+        self._is_spare = False  # It exceeds the connection limit, and may only send one probe.
+
+        # The request that is being parsed.
+        self._in_message = self._in_headers = False
+        self._method = self._url = b""
+        self._lines: list[Header] = []
+        self._header_bytes = 0
+        self._unread_bytes = 0  # Received since the parser last completed anything.
+        self._valid_host = b""  # Clients repeat their Host header, so it is validated once.
+        self._headers_timer: asyncio.TimerHandle | None = None
+        self._incoming: Request | None = None  # The request whose body is still arriving.
+
+        # The requests that have not been answered completely, oldest first.
+        self._requests: deque[Request] = deque()
+        self._refusal: Problem | None = None  # To be sent after the responses to `_requests`.
+        self._task: asyncio.Task[None] | None = None
+        self._wakeup: asyncio.Future[None] | None = None  # The task waits for this when blocked.
+
+        # The response to the oldest request.
+        self._continued: Request | None = None  # The last request that got `100 Continue`.
+        self._is_streaming = self._is_chunked = False
+        self._bytes_due: int | None = None  # What remains of a stream with a Content-Length.
+
+        self._is_read_paused = self._is_write_paused = False
+        self._arrived = 0  # This figure changes whenever the client has taken any output.
+        self._taken_at: float | None = None  # When it last did; None if no output is waiting.
+
+    # Serving requests
+
+    async def _serve(self) -> None:
+        """Pass the requests to the application one at a time, until the connection closes."""
+        requests = self._requests
+        try:
+            while not self._transport.is_closing():
+                if not requests or self._is_write_paused:
+                    self._wakeup = self._loop.create_future()
+                    await self._wakeup
+                    continue
+                request = requests[0]
+                try:
+                    await self._app(request)
+                except Exception:
+                    app_log.exception("unexpected error while answering an HTTP request")
+                    if not request.is_closed and not self._is_streaming:
+                        self._send_problem(internal(), request.method == "HEAD")
+                if not request.is_closed:
+                    return  # Closing the connection tells the client that the body is incomplete.
+        finally:
+            self._transport.close()
+
+    def _wake(self) -> None:
+        wakeup, self._wakeup = self._wakeup, None
+        if wakeup is not None and not wakeup.done():
+            wakeup.set_result(None)
+
+    def respond(
+        self, request: Request, status: int, headers: Sequence[Header], body: bytes
+    ) -> None:
+        if request.is_closed:
+            return
+        if status in _WITHOUT_BODY:
+            self._transport.write(self._head(request, status, headers, b""))
+        else:
+            head = self._head(request, status, headers, b"content-length: %d\r\n" % len(body))
+            self._transport.write(head if request.method == "HEAD" else head + body)
+        self._finish(request)
+
+    def start_stream(self, request: Request, status: int, headers: Sequence[Header]) -> None:
+        if request.is_closed:
+            return
+        length = dict(headers).get(b"content-length")
+        has_body = request.method != "HEAD" and status not in _WITHOUT_BODY
+        self._bytes_due = 0 if not has_body else None if length is None else int(length)
+        # HTTP/1.0 has no chunks; there the body ends with the connection (RFC 9112, section 6.3).
+        self._is_chunked = self._bytes_due is None and request.version != "1.0"
+        framing = b"transfer-encoding: chunked\r\n" if self._is_chunked else b""
+        self._transport.write(self._head(request, status, headers, framing))
+        self._is_streaming = True
+
+    async def write_stream(self, request: Request, piece: bytes) -> None:
+        while self._is_write_paused and not request.is_closed:
+            self._wakeup = self._loop.create_future()
+            await self._wakeup
+        if request.is_closed or not piece or request.method == "HEAD":
+            return
+        if self._bytes_due is not None:
+            if len(piece) > self._bytes_due:
+                raise RuntimeError("the response body is longer than its Content-Length")
+            self._bytes_due -= len(piece)
+        self._transport.write(b"%x\r\n%b\r\n" % (len(piece), piece) if self._is_chunked else piece)
+
+    def end_stream(self, request: Request) -> None:
+        if request.is_closed:
+            return
+        if self._bytes_due:
+            raise RuntimeError("the response body is shorter than its Content-Length")
+        if self._is_chunked:
+            self._transport.write(b"0\r\n\r\n")
+        self._is_streaming = False
+        self._finish(request)
+
+    def want_input(self, request: Request) -> None:
+        if request.is_closed:
+            return
+        if request.expects_continue and request is not self._continued and not self._is_streaming:
+            self._continued = request
+            self._transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        self._resume_reading()
+
+    def authenticated(self) -> None:
+        self._state.strangers.pop(self, None)
+
+    def _head(
+        self, request: Request, status: int, headers: Sequence[Header], framing: bytes
+    ) -> bytes:
+        """Encode the head of a response, and decide whether the connection outlives it."""
+        lines = b"\r\n".join([*map(b": ".join, headers), b""])
+        if len(lines.translate(None, _CONTROLS)) != len(lines) - 2 * len(headers):
+            raise RuntimeError("a response header contains a control character")
+        if request.expects_continue and not request.is_complete:
+            # The client may or may not send the body now, so the next request could be taken
+            # for it.
+            request.keep_alive = False
+        end = b"\r\n"
+        if CLOSE[0] in headers:
+            request.keep_alive = False
+        elif not request.keep_alive:
+            end = b"connection: close\r\n\r\n"
+        return b"".join((_STATUS_LINES[status], self._state.date_line(), lines, framing, end))
+
+    def _finish(self, request: Request) -> None:
+        """Go on to the next request, now that the oldest one has been answered."""
+        request.close()
+        self._requests.popleft()
+        if not request.keep_alive:
+            self._transport.close()
+        elif self._requests:
+            return
+        elif self._refusal is not None:
+            self._send_problem(self._refusal, self._method == b"HEAD")
+        else:
+            self.idle_since = None if self._in_headers else self._loop.time()
+            if self._is_read_paused:
+                self._resume_reading()
+
+    # Callbacks of the transport
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        transport = cast(asyncio.Transport, transport)
+        self._transport = LingeringTransport(transport, self._is_sending)
+        self.peer = _peer_of(transport)
+        keep_alive(socket_of(transport), ASK_SECONDS)
+        state = self._state
+        state.connections[self] = None
+        state.look_later()
+        if len(state.connections) > state.connections_max:
+            state.make_room()
+        state.strangers[self] = None
+        self._is_spare = len(state.connections) > state.connections_max
+        if len(state.connections) > state.connections_max + SPARE_CONNECTIONS:
+            self._refuse(_too_many(state.connections_max))
+            return
+        self._await_headers()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._state.connections.pop(self, None)
+        self._state.strangers.pop(self, None)
+        self._stop_awaiting_headers()
+        self._transport.closed()
+        while self._requests:
+            self._requests.pop().close()
+        self._wake()
+        # Break the reference cycles, so that the buffers are freed at once.
+        self._incoming = self._continued = None
+        del self._parser
+
+    def data_received(self, data: bytes) -> None:
+        if self._refusal is not None or self._transport.is_closing():
+            return
+        self._unread_bytes += len(data)
+        try:
+            self._parser.feed_data(data)
+        except HttpParserError as error:
+            self._refuse_malformed(error, data)
+            return
+        except HttpParserUpgrade as upgrade:
+            # The server ignores the wish for another protocol and answers the request. But the
+            # parser has stopped after the headers, so any further requests in `data` are lost.
+            if upgrade.args[0] < len(data):
+                self._refuse(_NO_UPGRADE)
+                return
+        if self._unread_bytes > URL_BYTES_MAX + HEADERS_BYTES_MAX:
+            # The parser buffers an unfinished header or trailer without reporting it.
+            self._refuse(Problem(431, "headers-too-long", "the request's headers are too long"))
+        elif self._in_headers:
+            self._await_headers()
+
+    def pause_writing(self) -> None:
+        self._is_write_paused = True
+
+    def resume_writing(self) -> None:
+        self._is_write_paused = False
+        self._wake()
+
+    def _pause_reading(self) -> None:
+        if not self._is_read_paused and not self._transport.is_closing():
+            self._is_read_paused = True
+            self._transport.pause_reading()
+
+    def _resume_reading(self) -> None:
+        if self._is_read_paused and not self._transport.is_closing():
+            self._is_read_paused = False
+            self._transport.resume_reading()
+
+    # Callbacks of the parser. An exception in one reaches `data_received` as a parser error.
+
+    def on_message_begin(self) -> None:
+        self._in_message = self._in_headers = True
+        self._method = self._url = b""
+        self._lines = []
+        self._header_bytes = 0
+        self.idle_since = None
+
+    def on_url(self, url: bytes) -> None:
+        self._url += url
+        self._method = self._parser.get_method()
+        if len(self._url) > URL_BYTES_MAX:
+            self._stop(Problem(414, "url-too-long", f"a URL is at most {URL_BYTES_MAX} bytes"))
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        # The parser keeps trailing whitespace, which is not part of the value (RFC 9110, 5.5).
+        name, value = name.lower(), value.rstrip(b" \t")
+        self._lines.append((name, value))
+        self._header_bytes += len(name) + len(value) + 4
+        if self._header_bytes > HEADERS_BYTES_MAX or len(self._lines) > HEADERS_MAX:
+            words = f"a request has at most {HEADERS_MAX} headers of {HEADERS_BYTES_MAX} bytes"
+            self._stop(Problem(431, "headers-too-long", words))
+        if name == b"transfer-encoding" and value.strip().lower() != b"chunked":
+            # A proxy may have interpreted this header differently, and seen a different body.
+            self._stop(Problem(501, "unknown-transfer-coding", "a body comes whole or chunked"))
+
+    def on_headers_complete(self) -> None:
+        self._unread_bytes = 0
+        self._in_headers = False
+        if self._headers_timer is not None:
+            self._stop_awaiting_headers()
+        version = self._parser.get_http_version()
+        headers = self._checked_headers(version)
+        self._lines = []  # Trailers must not become request headers.
+        url = parse_url(self._url)
+        if self._is_spare and url.path not in PROBES:
+            self._stop(_too_many(self._state.connections_max))
+        keeps = version == "1.1" and self._parser.should_keep_alive() and not self._is_spare
+        request = self._incoming = Request(
+            self, self._method.decode(), url.path, url.query or b"", headers, version, keeps
+        )
+        if b"expect" in headers.by_name and version == "1.1":  # RFC 9110, section 10.1.1
+            request.expects_continue = b"100-continue" in map(
+                bytes.lower, headers.values(b"expect")
+            )
+        self._requests.append(request)
+        if len(self._requests) > 1:
+            self._pause_reading()
+            if len(self._requests) - 1 > PIPELINE_MAX:
+                words = f"at most {PIPELINE_MAX} requests of a connection wait for their answers"
+                self._stop(Problem(503, "too-many-requests", words, retry_after()))
+        elif self._task is not None:
+            self._wake()
+        else:
+            self._task = self._state.start(self._serve())
+
+    def on_body(self, body: bytes) -> None:
+        self._unread_bytes = 0
+        request = self._incoming
+        assert request is not None, "a body follows its headers"
+        if request.is_closed:  # It was answered early, so the body is discarded.
+            self.idle_since = self._loop.time()
+        elif not request.feed(body):
+            self._pause_reading()
+
+    def on_message_complete(self) -> None:
+        self._unread_bytes = 0
+        self._in_message = False
+        request, self._incoming = self._incoming, None
+        assert request is not None, "a request ends after its headers"
+        request.feed_end()
+
+    def _checked_headers(self, version: str) -> Headers:
+        """Validate the request's version, target and headers, and return the headers.
+
+        A target with a scheme and a host is reduced to its path, and its host replaces `Host`.
+        """
+        if version not in ("1.1", "1.0"):
+            self._stop(Problem(505, "http-version", "this node speaks HTTP/1.1 and HTTP/1.0"))
+        headers = Headers(self._lines)
+        hosts = headers.values(b"host")
+        if len(hosts) != 1 and (hosts or version == "1.1"):
+            self._stop(_bad("a request has one Host header"))
+        is_path = self._url.startswith(b"/")
+        if not is_path and (absolute := _ABSOLUTE.fullmatch(self._url)):
+            scheme, host, _, rest = absolute.groups()
+            if scheme.lower() == b"https" and self.peer.scheme == "http":
+                self._stop(Problem(421, "wrong-scheme", "this port speaks HTTP, not HTTPS"))
+            hosts, is_path, self._url = [host], True, b"/" + rest
+            headers = Headers([*(line for line in headers if line[0] != b"host"), (b"host", host)])
+        elif self._url == b"*" and self._method == b"OPTIONS":
+            is_path, self._url = True, b"/"
+        if hosts and hosts[0] != self._valid_host:
+            if not _HOST.fullmatch(hosts[0]):
+                self._stop(_bad("the Host header is a host, and a port if you like"))
+            self._valid_host = hosts[0]
+        if not is_path:  # CONNECT
+            self._stop(_bad("the request's target must be a path"))
+        if _HASH in self._url:  # Dropping the fragment would address a different key.
+            self._stop(_bad("a target has no '#'; in a key it is %23"))
+        if version == "1.0" and b"transfer-encoding" in headers.by_name:
+            self._stop(_bad("HTTP/1.0 has no Transfer-Encoding: send a Content-Length"))
+        if self._parser.should_upgrade() and _announces_body(headers):
+            # The parser would take the body for the other protocol: the value would be empty, and
+            # its bytes would be read as further requests.
+            self._stop(_NO_UPGRADE)
+        return headers
+
+    # Refusing requests
+
+    def _stop(self, problem: Problem) -> NoReturn:
+        """Refuse the request from within a callback of the parser."""
+        self._refuse(problem)
+        raise _Refused
+
+    def _refuse_malformed(self, error: HttpParserError, data: bytes) -> None:
+        if self._refusal is not None or self._transport.is_closing():
+            return  # `_stop` has refused it.
+        is_first = self._unread_bytes == len(data)  # Nothing in `data` was complete.
+        if isinstance(error, HttpParserInvalidURLError):
+            words = "a URL is plain ASCII: percent-encode the rest (`curl -G --data-urlencode`)"
+            self._refuse(_bad(words))
+        elif (
+            isinstance(error, HttpParserInvalidMethodError)
+            and is_first
+            and _REQUEST_LINE.match(data)
+        ):
+            self._refuse(Problem(501, "unknown-method", "this node knows no such method"))
+        else:
+            self._refuse(_bad("this is no HTTP/1.1 request"))
+
+    def _refuse(self, problem: Problem) -> None:
+        """Send a problem and close, after answering the requests that have arrived completely."""
+        self._stop_awaiting_headers()
+        if self._transport.is_closing():
+            return
+        log.debug("refusing an HTTP connection: %s", problem.name)
+        self._state.count_refusal(problem.name)
+        if self._incoming is not None and not self._incoming.is_closed:
+            # The rest of its body will not arrive. Its handler sees a disconnect, so it does not
+            # carry the request out.
+            self._requests.pop().close()
+            if self._is_streaming and not self._requests:
+                self.close()
+                return
+        if self._requests:
+            self._refusal = problem
+            self._pause_reading()
+        else:
+            self._send_problem(problem, self._method == b"HEAD")
+
+    def _send_problem(self, problem: Problem, is_head: bool) -> None:
+        body = problem.body()
+        self._transport.write(
+            b"".join(
+                (
+                    _STATUS_LINES[problem.status],
+                    self._state.date_line(),
+                    b"content-type: %b\r\n" % MEDIA_TYPE.encode(),
+                    b"content-length: %d\r\n" % len(body),
+                    *(b"%b: %b\r\n" % header for header in problem.headers),
+                    b"connection: close\r\n\r\n",
+                    b"" if is_head else body,
+                )
+            )
+        )
+        self.close()
+
+    # Timeouts and closing
+
+    def _await_headers(self) -> None:
+        if self._headers_timer is None:
+            self._headers_timer = self._loop.call_later(HEADERS_SECONDS, self._headers_late)
+
+    def _stop_awaiting_headers(self) -> None:
+        if self._headers_timer is not None:
+            self._headers_timer.cancel()
+            self._headers_timer = None
+
+    def _headers_late(self) -> None:
+        self._headers_timer = None
+        if (
+            self._is_read_paused
+        ):  # The server is busy with earlier requests; the client is not slow.
+            self._await_headers()
+            return
+        self._refuse(Problem(408, "headers-too-slow", f"no request within {HEADERS_SECONDS:g} s"))
+
+    def _is_sending(self) -> bool:
+        """Return whether to wait for the client to finish sending before closing the socket."""
+        return self._in_message and not self._is_spare
+
+    def look(self, now: float) -> None:
+        """Close the connection if it has been idle for too long, or its client takes no output.
+
+        Output that has left asyncio's buffer waits in the kernel's, which holds megabytes, so a
+        slow client may read for a minute without any change here. Progress is therefore measured
+        by what the client has acknowledged, where the system reports that.
+        """
+        if self.idle_since is not None and now - self.idle_since >= KEEP_ALIVE_SECONDS:
+            self.close()
+        waiting = self._transport.get_write_buffer_size()
+        if not waiting and not self._requests:
+            self._taken_at = None
+            return
+        connection = socket_of(self._transport)
+        sent = under_way(connection)
+        if not waiting and sent is None:
+            self._taken_at = None
+            return
+        arrived = -waiting if sent is None else sent.arrived
+        if self._taken_at is None or arrived != self._arrived:
+            self._arrived, self._taken_at = arrived, now
+            return
+        is_silent = sent is not None and sent.asked >= ASKED_MIN
+        if now - self._taken_at >= (GONE_SECONDS if is_silent else SEND_SECONDS):
+            # Else the kernel would keep what it has for a client that does not take it.
+            if connection is not None:
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+            self._transport.abort()
+
+    def shutdown(self) -> None:
+        """Close the connection after answering the requests that it has received."""
+        if self._requests:
+            self._requests[-1].keep_alive = False
+        else:
+            self.close()
+
+    def close(self) -> None:
+        """Close the connection after sending the buffered output."""
+        self._transport.close()
+        self._wake()
+
+    def abort(self) -> None:
+        """Close the connection at once."""
+        self._transport.abort()
+
+
+def _announces_body(headers: Headers) -> bool:
+    given = headers.by_name
+    return b"transfer-encoding" in given or bool(given.get(b"content-length", b"").strip(b" \t0"))
+
+
+def _peer_of(transport: asyncio.Transport) -> Peer:
+    client, server = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
+    return Peer(
+        client[:2] if client else None,
+        server[:2] if server else None,
+        "https" if transport.get_extra_info("sslcontext") else "http",
+        has_certificate(transport),
+        names_shown(transport),
+        client[0] if client else "",
+    )
 
 
 class LingeringTransport:
@@ -98,440 +644,51 @@ class LingeringTransport:
             self._end.cancel()
 
 
-log = logging.getLogger("shardkv.http.wire")
-logging.getLogger("uvicorn.error").setLevel(logging.ERROR)
-"""uvicorn would log a line for each bad request. We count them instead."""
-
-BACKLOG: Final = 4096
-"""How many connections the kernel holds until they are accepted; its own bound may be lower. If one
-does not fit, its client may take it for open, and nobody serves it."""
-
-
-LOOK_SECONDS: Final = 1.0
-"""How often the node looks whether its answers arrive, while anybody is connected."""
-ASK_SECONDS: Final = 5
-"""How long a connection is silent before the kernel asks whether its client is still there."""
-SPARE_CONNECTIONS: Final = 32
-"""Past `CONNECTIONS_MAX` this many more connections may ask whether the node lives. If a probe got
-no answer, the node would be killed, and all its clients would go to the next one."""
-STRANGERS_PART: Final = 8
-"""Where users are asked for, connections on which none has shown itself are sure of one place in so
-many. They may have more, until the port is full: at first every connection is a stranger's."""
-_NO_UPGRADE: Final = Problem(
-    501,
-    "no-upgrade",
-    "a request with a body, or with others behind it, asks for no other protocol: let the client "
-    "speak HTTP/1.1",
-)
-_HOST: Final = re.compile(rb"(\[[0-9A-Za-z.:%~-]+\]|[0-9A-Za-z._~!$&'()*+,;=%-]*)(:[0-9]*)?")
-"""What a `Host` header may be (RFC 9110, section 7.2)."""
-_REQUEST_LINE: Final = re.compile(rb"(\r\n)*[A-Za-z-]{1,40} [!-~]+ HTTP/1\.[01]\r\n")
-_ABSOLUTE: Final = re.compile(rb"(https?)://([^/?]*)(/?)(.*)", re.IGNORECASE | re.DOTALL)
-"""A target with scheme and host, as clients send it to proxies (RFC 9112, section 3.2.2)."""
-
-
-def _bad(detail: str) -> Problem:
-    return Problem(400, "bad-request", detail)
-
-
-def _too_many(connections_max: int) -> Problem:
-    words = f"this node has {connections_max} connections, its limit: ask another, or again"
-    return Problem(503, "too-many-connections", words, retry_after())
-
-
-_RESET: Final = pack("ii", 1, 0)
-"""Linger for 0 s: what is not sent is dropped, and the client told so."""
-
-
-class _Refused(Exception):
-    """Stops the parser, after the connection was answered and closed."""
-
-
-class GuardedProtocol(HttpToolsProtocol):
-    """One connection, with bounds on what its client may send and on how long it may take."""
-
-    server_state: "_State"
-
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self._is_spare = False  # whether it is past the limit, and so only for one probe
-        self._kept = False  # whether to keep the connection if the body comes after `100-continue`
-        self._given = b""  # what the parser has been given, while it reads
-        self._unread_bytes = 0  # how many came since the parser last completed anything
-        self._in_headers = False
-        self._watch: asyncio.TimerHandle | None = None
-        self._arrived = 0  # a figure that changes when the client has taken anything
-        self._taken_at: float | None = None  # since when it has not; None: nothing waits for it
-        self._refusal: Problem | None = None  # to be sent once earlier requests are answered
-        self._in_message = False  # whether the newest request has not come completely
-        self._begun: RequestResponseCycle | None = None  # the oldest request not answered yet
-        self._is_head = False  # whether the newest request is a HEAD, whose answer has no body
-
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        self._parting = LingeringTransport(transport, self._is_sending)
-        super().connection_made(cast(asyncio.Transport, self._parting))
-        self._certified, self._names = has_certificate(transport), names_shown(transport)
-        keep_alive(socket_of(transport), ASK_SECONDS)
-        self.server_state.look_later()
-        connections_max = self.server_state.connections_max
-        if len(self.connections) > connections_max:
-            self._make_room()
-        self.server_state.strangers[self] = None
-        self._is_spare = len(self.connections) > connections_max
-        if len(self.connections) > connections_max + SPARE_CONNECTIONS:
-            self._refuse(_too_many(connections_max))
-            return
-        self._await_headers()
-
-    def _make_room(self) -> None:
-        """Close the oldest connection of a stranger, if those have more than their part. Else close
-        the one that has been idle for the longest, if that is long enough."""
-        state = self.server_state
-        if len(state.strangers) > state.connections_max // STRANGERS_PART and state.is_protected():
-            stranger = next(iter(state.strangers))
-            del state.strangers[stranger]
-            self.connections.discard(stranger)
-            stranger.transport.abort()
-            state.refused["stranger"] = state.refused.get("stranger", 0) + 1
-            return
-        waiting = [
-            (one.timeout_keep_alive_task.when(), one)
-            for one in self.connections
-            if isinstance(one, GuardedProtocol) and one.timeout_keep_alive_task is not None
-        ]
-        if waiting:
-            ends, oldest = min(waiting, key=lambda each: each[0])
-            if self.loop.time() - (ends - oldest.timeout_keep_alive) >= GIVES_WAY_SECONDS:
-                self.connections.discard(oldest)
-                oldest.transport.close()
-
-    def _no_stranger(self) -> None:
-        self.server_state.strangers.pop(self, None)
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self._no_stranger()
-        self._headers_came()
-        self._unset_keepalive_if_required()
-        self._parting.closed()
-        super().connection_lost(exc)  # tells only the newest request
-        if self._begun is not None:
-            self._begun.disconnected = True
-            self._begun.message_event.set()
-
-    def data_received(self, data: bytes) -> None:
-        if self.transport.is_closing() or self._refusal is not None:
-            return
-        if not self._in_headers and self._is_idle() and not (self.cycle and self.cycle.more_body):
-            self._await_headers()
-        self._unread_bytes += len(data)
-        self._given = data
-        super().data_received(data)
-        self._given = b""
-        # The parser has no bound for headers, nor for what may follow the last chunk of a body.
-        if self._unread_bytes > URL_BYTES_MAX + HEADERS_BYTES_MAX:
-            self._refuse(Problem(431, "headers-too-long", "the request's headers are too long"))
-        elif self._is_idle() and not self._in_headers:
-            self._await_next()
-
-    def _await_next(self) -> None:
-        """Close the connection if no request follows. What came belongs to a body whose request is
-        answered already, and nothing else watches the time now."""
-        self._unset_keepalive_if_required()
-        self.timeout_keep_alive_task = self.loop.call_later(
-            self.timeout_keep_alive, self.timeout_keep_alive_handler
-        )
-
-    def _is_sending(self) -> bool:
-        """Whether the client is still sending a request. Spare connections are not waited for."""
-        return self._in_message and not self._is_spare
-
-    def _is_idle(self) -> bool:
-        return self.cycle is None or self.cycle.response_complete
-
-    def _await_headers(self) -> None:
-        self._in_headers = True
-        self._watch = self.loop.call_later(HEADERS_SECONDS, self._headers_late)
-
-    def _headers_came(self) -> None:
-        self._in_headers = False
-        if self._watch is not None:
-            self._watch.cancel()
-            self._watch = None
-
-    def _headers_late(self) -> None:
-        self._watch = None
-        self._refuse(Problem(408, "headers-too-slow", f"no request within {HEADERS_SECONDS:g} s"))
-
-    # What the parser calls. An exception here reaches `data_received` as a parser error.
-
-    def on_url(self, url: bytes) -> None:
-        super().on_url(url)
-        self._is_head = self.parser.get_method() == b"HEAD"
-        if len(self.url) > URL_BYTES_MAX:
-            self._refuse(Problem(414, "url-too-long", f"a URL is at most {URL_BYTES_MAX} bytes"))
-            raise _Refused
-
-    def on_header(self, name: bytes, value: bytes) -> None:
-        super().on_header(name, value)
-        size = sum(len(n) + len(v) for n, v in self.headers[-1:]) + 4
-        self._counted += size
-        if len(self.headers) > HEADERS_MAX or self._counted > HEADERS_BYTES_MAX:
-            self._refuse(
-                Problem(
-                    431,
-                    "headers-too-long",
-                    f"a request has at most {HEADERS_MAX} headers of {HEADERS_BYTES_MAX} bytes",
-                )
-            )
-            raise _Refused
-        if self.headers[-1][0] == b"transfer-encoding" and value.strip().lower() != b"chunked":
-            # A proxy on the way may have read it in another way, and so have seen another body.
-            self._refuse(Problem(501, "unknown-transfer-coding", "a body comes whole or chunked"))
-            raise _Refused
-
-    def on_message_begin(self) -> None:
-        self._counted = 0
-        self._in_message, self._is_head = True, False
-        if not self._in_headers:  # `data_received` did not wait, as an earlier request is open
-            self._await_headers()
-        super().on_message_begin()
-        self.scope["shardkv.certified"] = self._certified  # type: ignore[typeddict-unknown-key]
-        self.scope["shardkv.known"] = self._no_stranger  # type: ignore[typeddict-unknown-key]
-        self.scope["shardkv.names"] = self._names  # type: ignore[typeddict-unknown-key]
-
-    def on_body(self, body: bytes) -> None:
-        self._unread_bytes = 0
-        super().on_body(body)
-
-    def on_message_complete(self) -> None:
-        self._unread_bytes = 0
-        self._in_message = False
-        super().on_message_complete()
-        if self._kept and not self.cycle.response_started:
-            self.cycle.keep_alive = True
-        self._kept = False
-
-    def on_headers_complete(self) -> None:
-        self._unread_bytes = 0
-        self._headers_came()
-        version = self.parser.get_http_version()
-        problem = self._wrong(version)
-        if problem is not None:
-            self._refuse(problem)
-            raise _Refused
-        if self.parser.should_upgrade() and self._has_body():
-            # The parser takes what follows the headers for the other protocol. So the value would
-            # be empty, and its bytes would be taken for the next requests.
-            self._refuse(_NO_UPGRADE)
-            raise _Refused
-        if self._is_spare and self.url.partition(b"?")[0] not in PROBES:
-            self._refuse(_too_many(self.server_state.connections_max))
-            raise _Refused
-        if version == "1.0":
-            self.expect_100_continue = False  # it knows no such answer (RFC 9110, section 10.1.1)
-        super().on_headers_complete()
-        if version == "1.0":
-            _end_by_closing(self.cycle)
-        if not self.pipeline:
-            self._begun = self.cycle
-        if self._is_spare:
-            self.cycle.keep_alive = False
-        if self.expect_100_continue:
-            # If the answer comes before the body is read, the client may send the body or not, and
-            # the next request could be taken for it. So the connection is closed after the answer,
-            # unless the body has come first.
-            self._kept, self.cycle.keep_alive = self.cycle.keep_alive, False
-        self.headers = []  # what may follow a body's last chunk must not become request headers
-        if len(self.pipeline) > PIPELINE_MAX:
-            words = f"at most {PIPELINE_MAX} requests of a connection wait for their answers"
-            self._refuse(Problem(503, "too-many-requests", words, retry_after()))
-            raise _Refused
-
-    def _wrong(self, version: str) -> Problem | None:
-        """What is wrong with a request by its target and its headers; None: nothing.
-
-        A target that names scheme and host is made a path, and its host takes the place of `Host`.
-        """
-        if version not in ("1.1", "1.0"):
-            return Problem(505, "http-version", "this node speaks HTTP/1.1 and HTTP/1.0")
-        hosts = [value for name, value in self.headers if name == b"host"]
-        if len(hosts) > 1 or (version == "1.1" and not hosts):
-            return _bad("a request has one Host header")
-        absolute = _ABSOLUTE.fullmatch(self.url)
-        if absolute is not None:
-            scheme, host, _, rest = absolute.groups()
-            if scheme.lower() == b"https" and self.scheme == "http":
-                return Problem(421, "wrong-scheme", "this port speaks HTTP, not HTTPS")
-            hosts = [host]
-            self.headers[:] = [each for each in self.headers if each[0] != b"host"]
-            self.headers.append((b"host", host))
-            self.url = b"/" + rest
-        elif self.url == b"*" and self.parser.get_method() == b"OPTIONS":
-            self.url = b"/"  # what may be asked of the node at all
-        if hosts and not _HOST.fullmatch(hosts[0]):
-            return _bad("the Host header is a host, and a port if you like")
-        if not self.url.startswith(b"/"):  # CONNECT
-            return _bad("the request's target must be a path")
-        if b"#" in self.url:  # the rest would be dropped, which makes it another key
-            return _bad("a target has no '#'; in a key it is %23")
-        if version == "1.0" and any(name == b"transfer-encoding" for name, _ in self.headers):
-            return _bad("HTTP/1.0 has no Transfer-Encoding: send a Content-Length")
-        return None
-
-    def _has_body(self) -> bool:
-        return any(
-            name == b"transfer-encoding" or (name == b"content-length" and value.strip(b" \t0"))
-            for name, value in self.headers
-        )
-
-    def on_response_complete(self) -> None:
-        last = not self.pipeline  # whether no further request waits
-        self._begun = None if last else self.pipeline[-1][0]
-        super().on_response_complete()
-        if self._refusal is not None and last and not self.transport.is_closing():
-            self._say(self._refusal)
-
-    def send_400_response(self, msg: str) -> None:
-        if self.transport.is_closing() or self._refusal is not None:
-            return
-        error = sys.exception()
-        is_first = self._unread_bytes == len(self._given)  # nothing in this data was complete
-        if (
-            isinstance(error, HttpParserInvalidMethodError)
-            and is_first
-            and _REQUEST_LINE.match(self._given)
-        ):
-            self._refuse(Problem(501, "unknown-method", "this node knows no such method"))
-            return
-        words = "this is no HTTP/1.1 request"
-        if isinstance(error, HttpParserInvalidURLError):
-            words = "a URL is plain ASCII: percent-encode the rest (`curl -G --data-urlencode`)"
-        self._refuse(_bad(words))
-
-    def _unsupported_upgrade_warning(self) -> None:
-        """uvicorn calls this for a request to change the protocol, which is ignored.
-
-        A request without a body is simply answered. But the parser stops behind its headers. If
-        more came in the same data, that is lost, and what comes next cannot be read as requests. So
-        then the connection is refused.
-        """
-        stopped = sys.exception()
-        if stopped is None or stopped.args[0] < len(self._given):
-            self._refuse(_NO_UPGRADE)
-
-    # A client that does not read
-
-    def look(self, now: float) -> None:
-        """Cut the client off if it is gone, or has taken nothing for too long of what waits for it.
-
-        What has left asyncio's buffer lies in the kernel's, which has room for megabytes. A slow
-        client reads these for a minute, and nothing moves here. So what it has acknowledged counts,
-        where the system tells that.
-        """
-        waiting = self.transport.get_write_buffer_size()
-        if not waiting and self._is_idle():
-            self._taken_at = None
-            return
-        connection = socket_of(self.transport)
-        sent = under_way(connection)
-        if not waiting and sent is None:
-            self._taken_at = None
-            return
-        arrived = -waiting if sent is None else sent.arrived
-        if self._taken_at is None or arrived != self._arrived:
-            self._arrived, self._taken_at = arrived, now
-            return
-        is_silent = sent is not None and sent.asked >= ASKED_MIN
-        if now - self._taken_at >= (GONE_SECONDS if is_silent else SEND_SECONDS):
-            # Else the kernel would keep what it has for a client that does not take it.
-            if connection is not None:
-                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
-            self.transport.abort()
-
-    def _refuse(self, problem: Problem) -> None:
-        """Answer with a problem and close, once all requests that came completely are answered."""
-        self._headers_came()
-        if self.transport.is_closing():
-            return
-        refused = self.server_state.refused
-        refused[problem.name] = refused.get(problem.name, 0) + 1
-        if not self._is_idle():
-            self._drop_unfinished()
-        if self._is_idle():
-            self._say(problem)
-        else:
-            self._refusal = problem
-            self.flow.pause_reading()
-
-    def _drop_unfinished(self) -> None:
-        """If the newest request lacks a part of its body, that will not come any more. Its handler
-        is told that the client has left, so the request is not carried out."""
-        cycle = self.cycle
-        if not cycle.more_body:
-            return
-        cycle.disconnected = True
-        cycle.message_event.set()
-        if self.pipeline and self.pipeline[0][0] is cycle:
-            self.pipeline.popleft()  # its handler was not begun: an earlier request is still open
-        elif not cycle.response_started:
-            cycle.response_complete = True  # `_say` answers it
-        else:
-            self.transport.close()
-
-    def _say(self, problem: Problem) -> None:
-        body = problem.body()
-        self.transport.write(
-            b"".join(
-                (
-                    STATUS_LINE[problem.status],
-                    *(b"%b: %b\r\n" % header for header in self.server_state.default_headers),
-                    b"content-type: %b\r\n" % MEDIA_TYPE.encode(),
-                    b"content-length: %d\r\n" % len(body),
-                    *(b"%b: %b\r\n" % header for header in problem.headers),
-                    b"connection: close\r\n\r\n",
-                    b"" if self._is_head else body,
-                )
-            )
-        )
-        self.transport.close()
-
-
-def _end_by_closing(cycle: RequestResponseCycle) -> None:
-    """Answer a client of HTTP/1.0, which knows no chunks. An answer whose length is not known ends
-    with the connection (RFC 9112, section 6.3)."""
-    send = cycle.send
-    is_open = False
-
-    async def sending(message: Any) -> None:
-        nonlocal is_open
-        if message["type"] == "http.response.start":
-            is_open = all(name.lower() != b"content-length" for name, _ in message["headers"])
-            if is_open:
-                cycle.chunked_encoding = False
-        elif is_open:
-            cycle.expected_content_length = len(message.get("body", b""))
-        await send(message)
-
-    cycle.send = sending  # type: ignore[method-assign]
-
-
-class _State(ServerState):
-    """uvicorn's shared state. Its `Date` header is made when needed, once a second at most."""
+class _State:
+    """What the connections of one server share."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, wall_clock: Callable[[], float]) -> None:
         self._loop, self._wall_clock = loop, wall_clock
         self._date_at = float("-inf")
-        self._date: list[tuple[bytes, bytes]] = []
-        self.refused: dict[str, int] = {}
-        self.connections_max = min(CONNECTIONS_MAX, shares(allowed(), tls=False).http)
-        self.strangers: dict[GuardedProtocol, None] = {}
-        """Connections on which no user has shown itself, the oldest first."""
-        self.is_protected: Callable[[], bool] = lambda: False
+        self._date_line = b""
         self._looks = False
-        super().__init__()
+        self.connections: dict[HttpConnection, None] = {}
+        self.connections_max = min(CONNECTIONS_MAX, shares(allowed(), tls=False).http)
+        self.strangers: dict[HttpConnection, None] = {}
+        """The connections on which no user has logged in, oldest first."""
+        self.tasks: dict[asyncio.Task[None], None] = {}
+        self.refused: dict[str, int] = {}
+        self.is_protected: Callable[[], bool] = lambda: False
+
+    def start(self, serving: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+        """Start the task of a connection. `HttpServer.close` waits for these."""
+        task = self._loop.create_task(serving)
+        self.tasks[task] = None
+        task.add_done_callback(self.tasks.pop)
+        return task
+
+    def count_refusal(self, name: str) -> None:
+        self.refused[name] = self.refused.get(name, 0) + 1
+
+    def make_room(self) -> None:
+        """Close the oldest unauthenticated connection if those exceed their share. Otherwise close
+        the connection that has been idle the longest, if that is `GIVES_WAY_SECONDS` or more."""
+        if len(self.strangers) > self.connections_max // STRANGERS_PART and self.is_protected():
+            stranger = next(iter(self.strangers))
+            del self.strangers[stranger]
+            self.connections.pop(stranger, None)
+            stranger.abort()
+            self.count_refusal("stranger")
+            return
+        idle = {each: each.idle_since for each in self.connections if each.idle_since is not None}
+        if idle:
+            oldest = min(idle, key=idle.__getitem__)
+            if self._loop.time() - idle[oldest] >= GIVES_WAY_SECONDS:
+                del self.connections[oldest]
+                oldest.close()
 
     def look_later(self) -> None:
-        """From here on look at all connections now and then, until there are none."""
+        """Check all connections every `LOOK_SECONDS`, until there are none."""
         if not self._looks:
             self._looks = True
             self._loop.call_later(LOOK_SECONDS, self._look)
@@ -539,53 +696,36 @@ class _State(ServerState):
     def _look(self) -> None:
         self._looks = False
         now = self._loop.time()
-        for connection in self.connections:
-            assert isinstance(connection, GuardedProtocol), "no other protocol is served here"
+        for connection in list(self.connections):
             connection.look(now)
         if self.connections:
             self.look_later()
 
-    @property
-    def default_headers(self) -> list[tuple[bytes, bytes]]:
+    def date_line(self) -> bytes:
+        """Return the `Date` header, which is formatted at most once a second."""
         now = self._loop.time()
         if now - self._date_at >= 1.0:
             self._date_at = now
-            self._date = [(b"date", formatdate(self._wall_clock(), usegmt=True).encode())]
-        return self._date
-
-    @default_headers.setter
-    def default_headers(self, headers: list[tuple[bytes, bytes]]) -> None:
-        """Ignored: uvicorn's state sets them, and ours are made above."""
+            self._date_line = f"date: {formatdate(self._wall_clock(), usegmt=True)}\r\n".encode()
+        return self._date_line
 
 
 class HttpServer:
-    """Listens for HTTP until it is closed. It handles no signals, and does not wake up by itself.
+    """Serves HTTP until it is closed. It handles no signals, and sets no timer without clients.
 
     Args:
-        app: An ASGI application.
-        wall_clock: Seconds since the epoch, for `Date`.
-        is_protected: Whether who shows nothing may do nothing, at the moment.
+        app: Answers the requests.
+        wall_clock: Returns seconds since the epoch, for `Date`.
+        is_protected: Returns whether the cluster currently requires authentication.
     """
 
     def __init__(
         self,
-        app: Any,
+        app: Application,
         wall_clock: Callable[[], float],
         is_protected: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._config = Config(
-            app,
-            http=GuardedProtocol,
-            ws="none",
-            lifespan="off",
-            log_config=None,
-            access_log=False,
-            proxy_headers=False,
-            server_header=False,
-            timeout_keep_alive=KEEP_ALIVE_SECONDS,
-            interface="asgi3",
-        )
-        self._config.load()
+        self._app = app
         self._loop = asyncio.get_running_loop()
         self._state = _State(self._loop, wall_clock)
         self._state.is_protected = is_protected
@@ -615,8 +755,8 @@ class HttpServer:
             await listening.open(host, port, backlog=BACKLOG)
             self._server = listening
 
-    def _protocol(self) -> GuardedProtocol:
-        return GuardedProtocol(self._config, self._state, {}, self._loop)
+    def _protocol(self) -> HttpConnection:
+        return HttpConnection(self._app, self._state)
 
     async def close(self) -> None:
         """Accept no more connections, give requests a moment to end, and cut off the rest."""
@@ -631,8 +771,7 @@ class HttpServer:
         for task in list(self._state.tasks):
             task.cancel()
         for connection in list(self._state.connections):
-            if connection.transport is not None:
-                connection.transport.abort()
+            connection.abort()
         await asyncio.gather(*tasks, return_exceptions=True)
         await asyncio.sleep(0)  # in this turn of the loop the connections are told that they ended
         self._server = None

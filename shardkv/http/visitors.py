@@ -1,18 +1,17 @@
 """Says who sends a request."""
 
-from collections.abc import MutableMapping
-from typing import Any, Final
+from functools import partial
+from typing import Final
 
 from shardkv.access.rules import Rule
 from shardkv.access.table import ANYBODY, User
 from shardkv.errors import NotLoggedIn, Unavailable
 from shardkv.http.browser_origin import is_forwarded
 from shardkv.http.login import PageLogins
+from shardkv.http.message import Request
 from shardkv.node.audit import Deed
 from shardkv.node.logins import Logins
 from shardkv.node.visitor import Visitor
-
-Scope = MutableMapping[str, Any]
 
 AUTHORIZATION: Final = b"authorization"
 
@@ -32,32 +31,31 @@ class Visitors:
         except Unavailable:
             return False
 
-    def visitor(self, scope: Scope, rule: Rule | None, path: str) -> Visitor:
-        """Whoever sends a request, not judged yet.
+    def visitor(self, request: Request, rule: Rule | None, path: str) -> Visitor:
+        """Return the sender of a request, who has not been authenticated yet.
 
         Args:
-            path: The route's, which has no key.
+            path: The route's path for the audit log; it contains no key.
         """
+        who, deed = partial(self._who, request), partial(_deed, request, path)
+        return Visitor(self._logins.keeper, rule, who, deed)
 
-        def deed(name: str) -> Deed:
-            return Deed(name, (scope["client"] or ("",))[0], "http", f"{scope['method']} {path}")
-
-        return Visitor(self._logins.keeper, rule, lambda: self._met(scope), deed)
-
-    async def _met(self, scope: Scope) -> User:
-        """Who it is. A user's connection keeps its place when the port is full (`server.py`)."""
-        user = await self._who(scope)
-        if user.name != ANYBODY and (known := scope.get("shardkv.known")) is not None:
-            known()
+    async def _who(self, request: Request) -> User:
+        headers, peer = request.headers, request.connection.peer
+        if shown := headers.values(AUTHORIZATION):
+            user = await self._logins.who(shown, peer.address)
+        elif request.path != b"/set" and (at_page := self._pages.who(request.path, headers)):
+            user = at_page  # `GET /set` is excluded because following a link would write.
+        elif not peer.is_certified:
+            raise NotLoggedIn
+        else:
+            # A proxy would lend its own certificate to everybody who comes through it.
+            names = () if is_forwarded(headers) else peer.names
+            user = await self._logins.who((), peer.address, names)
+        if user.name != ANYBODY:
+            request.connection.authenticated()
         return user
 
-    async def _who(self, scope: Scope) -> User:
-        headers, path = scope["headers"], scope["raw_path"]
-        shown = [value for name, value in headers if name == AUTHORIZATION]
-        if not shown and path != b"/set" and (user := self._pages.who(path, headers)) is not None:
-            return user  # but `GET /set` writes for whoever follows a link
-        if not shown and not scope.get("shardkv.certified", True):
-            raise NotLoggedIn
-        # A proxy would lend its own certificate to everybody who comes through it.
-        names = () if is_forwarded(headers) else scope.get("shardkv.names", ())
-        return await self._logins.who(shown, (scope["client"] or ("",))[0], names)
+
+def _deed(request: Request, path: str, name: str) -> Deed:
+    return Deed(name, request.connection.peer.address, "http", f"{request.method} {path}")

@@ -55,7 +55,9 @@ class Doorkeeper:
     def __init__(
         self, users: Users | None, ask: Callable[[], Awaitable[None]], *, founding: bool = False
     ) -> None:
-        self._users, self._ask = users, ask
+        self.current = users
+        """The table of users, or None until it is known. Every change replaces the object."""
+        self._ask = ask
         self._founding = founding
         self._is_due = False  # the founding has just ended, and the table is being asked for
         self.audit = Audit()
@@ -66,29 +68,29 @@ class Doorkeeper:
     @property
     def users(self) -> Users:
         """Raises Unavailable: nobody but nodes is let in until the table is heard."""
-        if self._users is None:
+        if self.current is None:
             raise Unavailable("this node has yet to hear who may do what")
-        return self._users
+        return self.current
 
     @property
     def is_heard(self) -> bool:
         """Whether it is known who may do what."""
-        return self._users is not None
+        return self.current is not None
 
     @property
     def is_founding(self) -> bool:
         """Whether nothing needs protecting here: the node is new, and has heard of no configuration
         yet. Whoever founds the cluster need not show anything then."""
-        return self._founding and self._users is None
+        return self._founding and self.current is None
 
     @property
     def has_users(self) -> bool:
         """Whether the cluster has a table of users, or may have one."""
-        return not self.is_founding and (self._users is None or self._users.version > 0)
+        return not self.is_founding and (self.current is None or self.current.version > 0)
 
     def known_name(self, name: str) -> str:
         """`name` if a user has it, else "": any other may be a secret in the wrong place."""
-        return name if self._users is not None and self._users.called(name) else ""
+        return name if self.current is not None and self.current.called(name) else ""
 
     def end_founding(self) -> None:
         """There is a configuration."""
@@ -99,13 +101,13 @@ class Doorkeeper:
 
     def close(self) -> None:
         """Let nobody but nodes in, until `replace`."""
-        self._users = None
+        self.current = None
         self._tell()
 
     def replace(self, users: Users) -> None:
         """From here on these hold, for whoever is connected, too: all within this turn of the loop,
         so that no door judges by another table than the next one."""
-        self._users, self._is_due = users, False
+        self.current, self._is_due = users, False
         self._tell()
 
     def _tell(self) -> None:

@@ -3,17 +3,30 @@
 shardkv's own clients derive a token from a password. These clients send the password itself, so the
 node derives the token and throttles guessing (`passwords.py`). Tokens cannot be guessed, so they
 are never throttled.
+
+These clients send their credentials with every request, so a successful login is cached. The cache
+never changes an outcome, because it maintains these invariants:
+
+- An entry is valid only for the table of users that it was verified against.
+- A cached password is not used while its source is throttled. Otherwise a guesser could go on
+  guessing, and recognize the correct password by its success.
+- The cache holds keyed hashes of the credentials, not the credentials.
 """
 
 import binascii
 from base64 import b64decode
 from collections.abc import Callable, Sequence
+from hashlib import blake2s
+from typing import Final
 
 from shardkv.access import tokens
-from shardkv.access.table import User
+from shardkv.access.table import ANYBODY, User, Users
 from shardkv.errors import InvalidArgument, NotLoggedIn, TooManyLogins, WrongLogin
 from shardkv.node.doorkeeper import Doorkeeper
-from shardkv.node.passwords import Aside, PasswordChecker
+from shardkv.node.passwords import Aside, PasswordChecker, Source
+
+CACHED_MAX: Final = 4096
+"""Maximum number of (credential, address) pairs whose login is cached."""
 
 
 class Logins:
@@ -33,7 +46,10 @@ class Logins:
         draw: Callable[[int], bytes],
     ) -> None:
         self.keeper, self.now, self.draw = keeper, now, draw
-        self._passwords = PasswordChecker(aside, now, draw(32))
+        self._key = draw(32)
+        self._passwords = PasswordChecker(aside, now, self._key)
+        self._cache: dict[tuple[bytes, str], tuple[User, Source | None]] = {}
+        self._cached_for: Users | None = None
 
     async def who(
         self, authorization: Sequence[bytes], address: str, certificate: Sequence[str] = ()
@@ -53,13 +69,33 @@ class Logins:
             return await self.keeper.who(None, certificate)
         if len(authorization) > 1:
             raise InvalidArgument("a request has one Authorization header")
-        kind, _, rest = authorization[0].strip().partition(b" ")
+        users = self.keeper.current
+        if users is not self._cached_for:
+            self._cache.clear()
+            self._cached_for = users
+        tag = blake2s(authorization[0], key=self._key).digest(), address
+        if (cached := self._cache.get(tag)) is not None:
+            user, source = cached
+            if source is None or not self._passwords.is_throttled(source):
+                return user
+        user, source = await self._verify(authorization[0], address)
+        if user.name != ANYBODY and users is self.keeper.current is self._cached_for:
+            if len(self._cache) >= CACHED_MAX:
+                del self._cache[next(iter(self._cache))]
+            self._cache[tag] = user, source
+        return user
+
+    async def _verify(self, authorization: bytes, address: str) -> tuple[User, Source | None]:
+        """Return the user, and the source to throttle if the credential is a password."""
+        kind, _, rest = authorization.strip().partition(b" ")
         match kind.lower():
             case b"bearer":
-                return await self.token(rest.decode(errors="replace"))
+                return await self.token(rest.decode(errors="replace")), None
             case b"basic":
                 name, secret = _basic(rest.strip())
-                return await self.password(name, secret, address)
+                user = await self.password(name, secret, address)
+                is_token = tokens.read_token(secret) is not None
+                return user, None if is_token else self._passwords.source(name, address)
         raise NotLoggedIn
 
     async def token(self, text: str) -> User:

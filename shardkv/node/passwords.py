@@ -99,6 +99,14 @@ class PasswordChecker:
                     return result
         return await self._check(name, last, salt, address, verify)
 
+    def source(self, name: str, address: str) -> Source:
+        """Return the key under which guesses for this user from this address are counted."""
+        return self._digest(name.encode()), network_of(address)
+
+    def is_throttled(self, source: Source) -> bool:
+        """Return whether `check` would reject every password from this source now."""
+        return self._guesses.wait(source, self._now()) > 0
+
     async def _check(
         self,
         name: str,
@@ -107,8 +115,7 @@ class PasswordChecker:
         address: str,
         verify: Callable[[Credential], Awaitable[T]],
     ) -> T:
-        user, network = self._digest(name.encode()), network_of(address)
-        source = user, network
+        user, network = source = self.source(name, address)
         if seconds := self._guesses.wait(source, self._now()):
             raise TooManyLogins(name, network, max(1.0, round(seconds)))
         tag = self._digest(user + self._digest(salt) + password.encode())

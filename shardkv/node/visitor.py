@@ -14,6 +14,7 @@ from shardkv.node.doorkeeper import Doorkeeper
 from shardkv.node.guarded import Guarded, Store
 
 NOBODY: Final = User(ANYBODY)
+_OPEN: Final = Rule.OPEN  # Looking up an enum member is slow, and every request needs it.
 _FOUNDING: Final = Users(0, OPEN)
 
 
@@ -69,11 +70,11 @@ class Visitor:
             Unavailable: the users were not heard of yet.
             And what `who` raises.
         """
-        if self._rule is Rule.OPEN:
+        if self._rule is _OPEN:
             if self.users is not None:
                 self.user = self.users.table.anybody
             return
-        while (users := self._present()) is not self._judged:
+        while (users := self._keeper.current or self._present()) is not self._judged:
             if users.is_open:
                 self.user = users.table.anybody
             else:
@@ -83,7 +84,7 @@ class Visitor:
                 check(self._rule, self.user)
                 if self.user.name == ANYBODY:
                     self._keeper.nameless.note(self.deed, asyncio.get_running_loop().time())
-            if isinstance(self._clerk, Guarded):
+            if type(self._clerk) is Guarded:
                 self._clerk.reach = self.user.reach
                 self._clerk.still()
             self._judged = users
@@ -142,7 +143,8 @@ class Visitor:
 
     def logged_in(self, user: User) -> None:
         """Tell the audit that the visitor has proved to be this user."""
-        self.audit.login(Deed(user.name, *self._deed("")[1:3], "login"))
+        _, address, door, _ = self._deed("")
+        self._keeper.audit.login(Deed(user.name, address, door, "login"))
 
     def failed(self, error: BaseException) -> None:
         """Tell the audit of an error that ends the call, if it is a refusal."""

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from labrpc.errors import Refused, RpcError
 from labrpc.grpc import discovery
@@ -68,6 +68,9 @@ from shardkv.settings.sources import Settings, variable
 from shardkv.settings.table import ConfigError, NodeConfig
 from shardkv.settings.values import host_of
 from shardkv.version import __version__
+
+if TYPE_CHECKING:
+    from shardkv.http.message import Request
 
 log = logging.getLogger("shardkv.auto")
 
@@ -274,14 +277,9 @@ class _Blank:
         await server.start(host_of(bound), int(bound.rpartition(":")[2]), tls)
         return server.close
 
-    async def _answer(
-        self,
-        scope: Mapping[str, object],
-        _receive: object,
-        send: Callable[[Mapping[str, object]], Awaitable[None]],
-    ) -> None:
+    async def _answer(self, request: "Request") -> None:
         """Whatever is asked for: alive, and not ready."""
-        alive = scope.get("path") == "/livez"
+        alive = request.path == b"/livez"
         document = {
             "status": "unhealthy",
             "node": self._config.node,
@@ -290,10 +288,7 @@ class _Blank:
         }
         body = b"alive\n" if alive else json.dumps(document).encode()
         kind = b"text/plain; charset=utf-8" if alive else b"application/json"
-        headers = [(b"content-type", kind), (b"content-length", b"%d" % len(body))]
-        status = 200 if alive else 503
-        await send({"type": "http.response.start", "status": status, "headers": headers})
-        await send({"type": "http.response.body", "body": body})
+        request.connection.respond(request, 200 if alive else 503, [(b"content-type", kind)], body)
 
     # Deciding
 

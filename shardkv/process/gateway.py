@@ -9,7 +9,8 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Final
+from urllib.parse import unquote
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
@@ -23,6 +24,7 @@ from shardkv.access.who import GATEWAY, GATEWAY_ITSELF, Who
 from shardkv.client.credentials import Login, see_who
 from shardkv.client.discovery import find_cluster
 from shardkv.errors import NotLoggedIn, Unavailable
+from shardkv.http.message import Request
 from shardkv.http.metrics import MEDIA_TYPE, Family, buckets_of
 from shardkv.http.server import HttpServer
 from shardkv.node import open_files
@@ -168,11 +170,9 @@ async def _http(gateway: Gateway, host: str, port: int, tls: ssl.SSLContext | No
             return 200, b"ok\n"
         return 404, b"here are /metrics, /livez and /readyz\n"
 
-    async def app(scope: dict[str, Any], receive: Any, send: Any) -> None:
-        status, body = page(scope["path"])
-        headers = [(b"content-type", MEDIA_TYPE.encode()), (b"content-length", b"%d" % len(body))]
-        await send({"type": "http.response.start", "status": status, "headers": headers})
-        await send({"type": "http.response.body", "body": body})
+    async def app(request: Request) -> None:
+        status, body = page(unquote(request.path))
+        request.connection.respond(request, status, [(b"content-type", MEDIA_TYPE.encode())], body)
 
     server = HttpServer(app, time.time)
     try:

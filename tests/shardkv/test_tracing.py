@@ -43,6 +43,7 @@ from shardkv.admin.configuration import join_founders
 from shardkv.admin.operator import Operator
 from shardkv.datadir import node_directory
 from shardkv.http.app import App
+from shardkv.http.message import Peer
 from shardkv.http.metrics import HttpMeasures
 from shardkv.http.problems import not_ready
 from shardkv.http.routes import Route
@@ -50,7 +51,7 @@ from shardkv.node.tracing import ENTRIES_MAX, GroupTracer, Tracing, context_of
 from shardkv.process.node import Node
 from shardkv.settings.sources import Settings
 from shardkv.settings.table import NodeConfig
-from tests.support.http import visitors
+from tests.support.http import answer_to, visitors
 from tests.support.processes import free_base_port
 
 SECONDS = 60.0
@@ -430,21 +431,13 @@ def test_the_span_of_a_request_has_what_opentelemetry_asks_of_a_server() -> None
     async def handler(asked: object) -> Any:
         raise not_ready("nobody leads")
 
-    async def send(message: object) -> None:
-        pass
-
     async def main() -> None:
         routes = [Route("GET", "/kv/{key}", "get", handler)]
-        nothing: Any = None
         tracing = Tracing(recorder.provider, "n1")
         measures = HttpMeasures(lambda: 0.0)
         app = App(routes, measures, visitors(), host=None, tracing=tracing)
-        scope = {
-            "type": "http", "method": "GET", "raw_path": b"/kv/" + SECRET, "headers": [],
-            "query_string": b"after=" + SECRET, "scheme": "https", "http_version": "1.1",
-            "server": ("10.0.0.1", 7402), "client": ("10.0.0.2", 50000),
-        }  # fmt: skip
-        await app(scope, nothing, send)
+        peer = Peer(("10.0.0.2", 50000), ("10.0.0.1", 7402), "https")
+        await answer_to(app, b"/kv/%b?after=%b" % (SECRET, SECRET), peer=peer)
 
     asyncio.run(main())
     (span,) = recorder.spans()

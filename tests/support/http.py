@@ -3,12 +3,11 @@
 import asyncio
 import json
 import re
-from collections.abc import Awaitable, Callable, MutableMapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
-from urllib.parse import unquote
 
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
@@ -16,6 +15,7 @@ from shardctrler.types import View
 from shardkv.access.table import OPEN, Table, Users
 from shardkv.client.clerk import Clerk
 from shardkv.http.login import PageLogins
+from shardkv.http.message import Application, ClientGone, Header, Headers, Peer, Request
 from shardkv.http.node_view import RunningNode, StartingNode
 from shardkv.http.setup import HttpConfig, NodeHttp
 from shardkv.http.status import Warnings, no_warnings
@@ -77,14 +77,63 @@ def visitors() -> Visitors:
     return Visitors(shown, PageLogins(shown, 7402, is_secure=False))
 
 
+class RecordingConnection:
+    """A `Connection` without a socket, which keeps the response to one request."""
+
+    def __init__(self, peer: Peer) -> None:
+        self.peer = peer
+        self.answer: Answer | None = None
+        self.wants_input = asyncio.Event()
+
+    def respond(
+        self, request: Request, status: int, headers: Sequence[Header], body: bytes
+    ) -> None:
+        length = [] if status in (204, 304) else [(b"content-length", b"%d" % len(body))]
+        self._record(status, [*headers, *length], body)
+
+    def start_stream(self, request: Request, status: int, headers: Sequence[Header]) -> None:
+        self._record(status, headers, b"")
+
+    async def write_stream(self, request: Request, piece: bytes) -> None:
+        assert self.answer is not None
+        self.answer = replace(self.answer, body=self.answer.body + piece)
+
+    def end_stream(self, request: Request) -> None:
+        request.close()
+
+    def want_input(self, request: Request) -> None:
+        self.wants_input.set()
+
+    def authenticated(self) -> None:
+        """There is no port that could be full."""
+
+    def _record(self, status: int, headers: Sequence[Header], body: bytes) -> None:
+        assert self.answer is None, "a request gets one response"
+        found = {name.decode(): value.decode("latin-1") for name, value in headers}
+        self.answer = Answer(status, found, body)
+
+
+async def answer_to(
+    app: Application, target: bytes, lines: Sequence[Header] = (), peer: Peer | None = None
+) -> Answer:
+    """Return an application's response to a GET with exactly these headers."""
+    connection = RecordingConnection(peer or Peer())
+    path, _, query = target.partition(b"?")
+    request = Request(connection, "GET", path, query, Headers(lines))
+    request.feed_end()
+    await app(request)
+    assert connection.answer is not None
+    return connection.answer
+
+
 class HttpClient:
-    """Asks an ASGI application as uvicorn would.
+    """Passes requests to an application as the server would.
 
     Args:
         peer: The client's address.
     """
 
-    def __init__(self, app: Any, peer: str = "127.0.0.1") -> None:
+    def __init__(self, app: Application, peer: str = "127.0.0.1") -> None:
         self._app = app
         self._peer = peer
         self.certificate: Sequence[str] = ()
@@ -108,51 +157,42 @@ class HttpClient:
             read_seconds: When the client leaves; None: it stays to the end.
         """
         pieces = [body] if isinstance(body, bytes) else list(body)
-        said: list[MutableMapping[str, Any]] = []
-        gone = asyncio.Event()
-
-        async def receive() -> MutableMapping[str, Any]:
-            if pieces:
-                if pieces_seconds:
-                    await asyncio.sleep(pieces_seconds)
-                piece = pieces.pop(0)
-                return {"type": "http.request", "body": piece, "more_body": bool(pieces)}
-            await gone.wait()
-            return {"type": "http.disconnect"}
-
-        async def send(message: MutableMapping[str, Any]) -> None:
-            said.append(message)
-
-        task = asyncio.ensure_future(
-            self._app(self._scope(method, target, headers or {}), receive, send)
+        client, server = (self._peer, 50000), ("127.0.0.1", 7402)
+        connection = RecordingConnection(
+            Peer(client, server, names=self.certificate, address=self._peer)
         )
-        if read_seconds is not None:
-            await asyncio.sleep(read_seconds)
-            gone.set()
-        await task
-        start, *rest = said
-        found = {name.decode(): value.decode("latin-1") for name, value in start["headers"]}
-        return Answer(start["status"], found, b"".join(part.get("body", b"") for part in rest))
+        path, _, query = target.encode("latin-1").partition(b"?")
+        named = {"host": "127.0.0.1:7402"} | {k.lower(): v for k, v in (headers or {}).items()}
+        lines = [(k.encode(), v.encode("latin-1")) for k, v in named.items() if v]
+        request = Request(connection, method, path, query, Headers(lines))
 
-    def _scope(self, method: str, target: str, headers: dict[str, str]) -> dict[str, Any]:
-        raw, _, query = target.partition("?")
-        named = {"host": "127.0.0.1:7402"} | {k.lower(): v for k, v in headers.items()}
-        return {
-            "type": "http",
-            "asgi": {"version": "3.0", "spec_version": "2.3"},
-            "http_version": "1.1",
-            "method": method,
-            "scheme": "http",
-            "path": unquote(raw),
-            "raw_path": raw.encode("latin-1"),
-            "query_string": query.encode("latin-1"),
-            "root_path": "",
-            "headers": [(k.encode(), v.encode("latin-1")) for k, v in named.items() if v],
-            "client": (self._peer, 50000),
-            "server": ("127.0.0.1", 7402),
-            "state": {},
-            "shardkv.names": self.certificate,
-        }
+        async def send_pieces() -> None:
+            """Send each piece when the application asks for it."""
+            while pieces:
+                await connection.wants_input.wait()
+                connection.wants_input.clear()
+                await asyncio.sleep(pieces_seconds)
+                request.feed(pieces.pop(0))
+            request.feed_end()
+
+        sending = None
+        if len(pieces) == 1 and not pieces_seconds:
+            request.feed(pieces[0])
+            request.feed_end()
+        else:
+            sending = asyncio.ensure_future(send_pieces())
+        task = asyncio.ensure_future(self._app(request))
+        try:
+            if read_seconds is not None:
+                await asyncio.sleep(read_seconds)
+                request.close()
+            await task
+        finally:
+            if sending is not None:
+                sending.cancel()
+        if connection.answer is None:
+            raise ClientGone
+        return connection.answer
 
     async def get(self, target: str, **headers: str) -> Answer:
         return await self.ask("GET", target, headers=_dashed(headers))

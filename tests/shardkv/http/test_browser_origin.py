@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.http.browser_origin import is_typed
+from shardkv.http.message import Headers
 from tests.support.http import HttpClient, World, with_world
 
 BROWSER = {
@@ -96,7 +97,7 @@ def test_only_what_somebody_typed_on_this_machine_writes_by_a_get(
     headers: dict[str, str], client: str, typed: bool
 ) -> None:
     """A page that rebinds its name to 127.0.0.1 may call itself curl, but its `Host` tells."""
-    given = [(name.encode(), value.encode()) for name, value in (CURL | headers).items()]
+    given = Headers([(name.encode(), value.encode()) for name, value in (CURL | headers).items()])
 
     assert is_typed(given, client) is typed
 

@@ -14,8 +14,9 @@ from shardkv.http.conditions import (
     date_of,
     takes_part,
 )
+from shardkv.http.message import Headers
 from shardkv.http.problems import Bad
-from shardkv.http.requests import Headers, takes_gzip, wanted
+from shardkv.http.requests import takes_gzip, wanted
 from tests.support.http import JSON, OCTETS, Answer, World, with_world
 
 ABSENT = 0
@@ -25,7 +26,7 @@ FILE = There((b"x",), 784_111_777)
 
 
 def of(headers: dict[str, str]) -> Headers:
-    return [(name.lower().encode(), value.encode()) for name, value in headers.items()]
+    return Headers([(name.lower().encode(), value.encode()) for name, value in headers.items()])
 
 
 @pytest.mark.parametrize(
@@ -139,12 +140,12 @@ def test_a_range_is_of_the_very_bytes_that_the_client_has(
 
 def test_a_list_may_stand_in_several_lines() -> None:
     """RFC 9110, section 5.3: they mean the same as one line with commas."""
-    tags: Headers = [(b"if-match", b'"1"'), (b"if-match", b'"3"')]
-    types: Headers = [(b"accept", b"text/html"), (b"accept", b"application/json")]
+    tags = Headers([(b"if-match", b'"1"'), (b"if-match", b'"3"')])
+    types = Headers([(b"accept", b"text/html"), (b"accept", b"application/json")])
 
     assert [condition_of(tags).holds(version) for version in (1, 2, 3)] == [True, False, True]
     assert wanted(types, "application/octet-stream", "application/json") == "application/json"
-    assert takes_gzip([(b"accept-encoding", b"br"), (b"accept-encoding", b"gzip")])
+    assert takes_gzip(Headers([(b"accept-encoding", b"br"), (b"accept-encoding", b"gzip")]))
 
 
 def test_a_condition_of_one_version_goes_with_the_write() -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.http.files import part_of
+from shardkv.http.message import Headers
 from shardkv.http.problems import Problem
 from tests.support.http import World, with_world
 
@@ -168,7 +169,7 @@ def test_a_file_is_no_newer_than_the_answer(tmp_path: Path) -> None:
     ],
 )
 def test_odd_ranges_are_read_as_they_are_meant(text: bytes, part: object) -> None:
-    asked = [(b"range", text)]
+    asked = Headers([(b"range", text)])
     try:
         found: object = part_of(asked, 10)
     except Problem as problem:

@@ -9,6 +9,7 @@ from typing import Any
 from shardkv.client.watches import in_parts
 from shardkv.coordination import Change
 from shardkv.http.limits import STREAMS_MAX
+from shardkv.http.message import ClientGone
 from shardkv.types import Version
 from tests.support.http import Answer, World, with_world
 
@@ -143,7 +144,7 @@ def test_who_leaves_makes_room_at_once(tmp_path: Path) -> None:
         absent = {"if-none-match": '"0"'}
         for target, known in (("/watch?prefix=a", {}), ("/kv/a?wait=30", absent)):
             begun = loop.time()
-            with contextlib.suppress(ValueError):  # it has left before there was an answer
+            with contextlib.suppress(ClientGone):  # it has left before there was an answer
                 await http.ask("GET", target, headers=known, read_seconds=3.0)
             assert loop.time() - begun < 3.1
             assert world.fronts[0].front._watches.count == 0

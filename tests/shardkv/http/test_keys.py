@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from shardkv.http.keys import Asked, Keys
-from shardkv.http.requests import ClientGone
+from shardkv.http.message import ClientGone, Headers
 from tests.support.http import JSON, OCTETS, HttpClient, World, with_world
 
 VALUE_MAX = 1024 * 1024
@@ -290,7 +290,9 @@ def test_a_write_whose_body_is_none_is_not_done() -> None:
     store = cast(Any, SimpleNamespace(delete=clerk, put=clerk))
     keys = Keys(lambda _: store, get_writes=True, another=cast(Any, clerk))
     for handler, query in ((keys.delete, b""), (keys.old_set, b"key=a&value=b")):
-        asked = Asked("POST", b"a", query, (), cast(Any, Broken()), "127.0.0.1", cast(Any, None))
+        asked = Asked(
+            "POST", b"a", query, Headers(), cast(Any, Broken()), "127.0.0.1", cast(Any, None)
+        )
         with pytest.raises(ClientGone):
             asyncio.run(handler(asked))
 

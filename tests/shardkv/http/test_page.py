@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.http.message import Headers
 from shardkv.http.page import INDEX, POLICY, STATIC, Page, shipped
 from shardkv.http.problems import Problem
 from shardkv.http.replies import Reply
@@ -21,8 +22,8 @@ def found(reply: Reply) -> tuple[int, bytes, dict[str, str]]:
 def test_the_page_is_asked_for_again_each_time_and_its_files_are_kept_for_ever() -> None:
     page = Page(lambda: FILES)
 
-    status, body, headers = found(page.reply(INDEX, ()))
-    _, _, script = found(page.reply("assets/app-1a2b.js", ()))
+    status, body, headers = found(page.reply(INDEX, Headers()))
+    _, _, script = found(page.reply("assets/app-1a2b.js", Headers()))
 
     assert (status, body) == (200, FILES["index.html"])
     assert headers["content-type"] == "text/html; charset=utf-8"
@@ -30,14 +31,18 @@ def test_the_page_is_asked_for_again_each_time_and_its_files_are_kept_for_ever()
     assert headers["content-security-policy"] == POLICY
     assert script["content-type"] == "text/javascript; charset=utf-8"
     assert script["cache-control"] == "public, max-age=31536000, immutable"
-    status, body, again = found(page.reply(INDEX, ((b"if-none-match", headers["etag"].encode()),)))
+    status, body, again = found(
+        page.reply(INDEX, Headers([(b"if-none-match", headers["etag"].encode())]))
+    )
     assert (status, body, again["etag"]) == (304, b"", headers["etag"])
-    assert found(page.reply(INDEX, ((b"if-none-match", b'"other"'),)))[0] == 200
+    assert found(page.reply(INDEX, Headers([(b"if-none-match", b'"other"')])))[0] == 200
 
 
 def test_a_browser_that_takes_gzip_gets_it() -> None:
     status, body, headers = found(
-        Page(lambda: FILES).reply("assets/app-1a2b.js", ((b"accept-encoding", b"gzip, br"),))
+        Page(lambda: FILES).reply(
+            "assets/app-1a2b.js", Headers([(b"accept-encoding", b"gzip, br")])
+        )
     )
 
     assert (status, headers["content-encoding"]) == (200, "gzip")
@@ -50,7 +55,7 @@ def test_nothing_else_is_there() -> None:
 
     for name in ("assets/", "assets/../page.py", "/index.html", "assets/app-9.js", ""):
         with pytest.raises(Problem, match="nothing at this path"):
-            page.reply(name, ())
+            page.reply(name, Headers())
 
 
 def test_the_files_are_read_when_the_page_is_first_asked_for() -> None:
@@ -63,8 +68,8 @@ def test_the_files_are_read_when_the_page_is_first_asked_for() -> None:
 
     page = Page(files)
     assert reads == 0
-    page.reply(INDEX, ())
-    page.reply(INDEX, ())
+    page.reply(INDEX, Headers())
+    page.reply(INDEX, Headers())
 
     assert reads == 1
 

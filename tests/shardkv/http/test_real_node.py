@@ -277,7 +277,7 @@ def test_http_can_be_switched_off_and_its_port_must_be_free(
 
 
 def test_a_stop_by_signal_is_the_nodes_own(cluster: Cluster) -> None:
-    """uvicorn takes no signal: SIGTERM still hands leaderships on, and ends with 0."""
+    """The HTTP server takes no signal: SIGTERM still hands leaderships on, and ends with 0."""
     cluster.kill("n2")
     process = cluster.restart("n2")  # a child of ours, so that its status can be seen
     wait_ready(port(cluster, "n2"))

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.http.conditions import check_any, check_write
+from shardkv.http.message import Headers
 from shardkv.http.problems import Bad, Problem
 from tests.support.http import JSON, OCTETS, World, with_world
 
@@ -77,7 +78,7 @@ def test_a_write_does_what_its_headers_ask_for_or_is_refused(
 def test_what_only_adds_something_is_no_reason_to_refuse() -> None:
     harmless = ("accept", "authorization", "cookie", "shardkv-page", "if-modified-since", "x-mine")
 
-    check_write([(name.encode(), b"x") for name in harmless], frozenset(), "")
+    check_write(Headers([(name.encode(), b"x") for name in harmless]), frozenset(), "")
 
 
 def test_a_date_beside_a_tag_does_not_count() -> None:
@@ -85,22 +86,22 @@ def test_a_date_beside_a_tag_does_not_count() -> None:
     dated = (b"if-unmodified-since", DATE.encode())
     takes = frozenset({b"if-match"})
 
-    check_write([(b"if-match", b'"1"'), dated], takes, "")
+    check_write(Headers([(b"if-match", b'"1"'), dated]), takes, "")
     with pytest.raises(Bad, match="has no date: If-Match"):
-        check_write([dated], takes, "")
+        check_write(Headers([dated]), takes, "")
 
 
 def test_a_misspelt_header_of_ours_is_told_with_the_right_ones() -> None:
     with pytest.raises(Bad, match=r"'Shardkv-Sesion'; of ours there are .*Shardkv-Session"):
-        check_any([(b"shardkv-sesion", b"new")], reads=True)
+        check_any(Headers([(b"shardkv-sesion", b"new")]), reads=True)
     with pytest.raises(Problem, match="a-miracle"):
-        check_any([(b"expect", b"a-miracle")], reads=False)
-    check_any([(b"expect", b"100-Continue")], reads=False)
+        check_any(Headers([(b"expect", b"a-miracle")]), reads=False)
+    check_any(Headers([(b"expect", b"100-Continue")]), reads=False)
 
 
 def test_a_read_that_names_a_ttl_is_refused() -> None:
     """Redis has a read that renews a key (GETEX), and here it would do nothing."""
-    ttl = [(b"shardkv-ttl", b"60")]
+    ttl = Headers([(b"shardkv-ttl", b"60")])
 
     check_any(ttl, reads=False)
     with pytest.raises(Bad, match="PUT /ttl/KEY"):

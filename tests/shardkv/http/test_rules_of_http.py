@@ -2,31 +2,29 @@
 
 import asyncio
 import time
-from collections.abc import MutableMapping
-from typing import Any
 
 import pytest
 
 from shardkv.http import server
+from shardkv.http.message import Request
 from shardkv.http.server import HttpServer
 
 SECONDS = 5.0
 H = b"Host: a:7402\r\n"
 
 
-async def app(scope: MutableMapping[str, Any], receive: Any, send: Any) -> None:
-    """Answers what it was asked: in pieces, or whole below `/whole`."""
-    await receive()
-    hosts = b" ".join(value for name, value in scope["headers"] if name == b"host")
-    told = b"%b %b?%b %b" % (
-        scope["method"].encode(), scope["raw_path"], scope["query_string"], hosts
-    )  # fmt: skip
+async def app(request: Request) -> None:
+    """Answers what it was asked: in pieces, and with their length below `/whole`."""
+    await request.receive(SECONDS)
+    hosts = b" ".join(request.headers.values(b"host"))
+    told = b"%b %b?%b %b" % (request.method.encode(), request.path, request.query, hosts)
     headers = []
-    if scope["raw_path"].startswith(b"/whole"):
+    if request.path.startswith(b"/whole"):
         headers = [(b"content-length", b"%d" % (len(told) + 1))]
-    await send({"type": "http.response.start", "status": 200, "headers": headers})
-    await send({"type": "http.response.body", "body": told, "more_body": True})
-    await send({"type": "http.response.body", "body": b".", "more_body": False})
+    request.connection.start_stream(request, 200, headers)
+    await request.connection.write_stream(request, told)
+    await request.connection.write_stream(request, b".")
+    request.connection.end_stream(request)
 
 
 def said(*requests: bytes) -> list[tuple[bytes, bytes]]:

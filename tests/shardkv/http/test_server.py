@@ -1,4 +1,4 @@
-"""The connection's guards, on real sockets of this machine: what httptools and uvicorn let through.
+"""The connection's guards, on real sockets of this machine: what httptools lets through.
 
 Limits of time are shortened by patching, so that nothing here waits for long.
 """
@@ -10,7 +10,7 @@ import socket
 import struct
 import sys
 import time
-from collections.abc import Awaitable, Callable, MutableMapping
+from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import Any
 
@@ -20,39 +20,42 @@ from shardctrler.types import ShardId
 from shardkv.cli.nodes import SHARDS_MAX
 from shardkv.client.read_session import ReadSession
 from shardkv.http.limits import PIPELINE_MAX, URL_BYTES_MAX
+from shardkv.http.message import CLOSE, ClientGone, Request
 from shardkv.http.server import HttpServer, LingeringTransport, _State
 
 SECONDS = 5.0
 LARGE_BYTES = 16 * 1024 * 1024
 
 
-async def app(scope: MutableMapping[str, Any], receive: Any, send: Any) -> None:
+async def app(request: Request) -> None:
     """Answers with the length of what it was sent; `/slow` never answers, `/flood` is long,
     `/large` is written at once, `/early` does not wait for the body, and `/refused` closes.
     Who asks for `/user` is one."""
-    if scope["path"] == "/user":
-        scope["shardkv.known"]()
-    if scope["path"] == "/refused":
-        headers = [(b"connection", b"close")]
-        await send({"type": "http.response.start", "status": 413, "headers": headers})
-        await send({"type": "http.response.body", "body": b""})
+    path, connection = request.path, request.connection
+    if path == b"/user":
+        connection.authenticated()
+    if path == b"/refused":
+        connection.respond(request, 413, CLOSE, b"")
         return
-    size, more = 0, scope["path"] != "/early"
+    size, more = 0, path != b"/early"
     while more:
-        message = await receive()
-        if message["type"] == "http.disconnect":
+        try:
+            size += len(await request.receive(SECONDS))
+        except ClientGone:
             return
-        size, more = size + len(message["body"]), message["more_body"]
-    path = scope["path"]
-    if path == "/slow":
+        more = not request.is_complete
+    if path == b"/slow":
         await asyncio.sleep(60)
-    body = bytes(LARGE_BYTES) if path == "/large" else b"%d" % size
-    headers = [] if path == "/flood" else [(b"content-length", b"%d" % len(body))]
-    await send({"type": "http.response.start", "status": 200, "headers": headers})
-    for _ in range(500 if path == "/flood" else 0):
-        await send({"type": "http.response.body", "body": bytes(65536), "more_body": True})
+    if path != b"/flood":
+        connection.respond(
+            request, 200, (), bytes(LARGE_BYTES) if path == b"/large" else b"%d" % size
+        )
+        return
+    connection.start_stream(request, 200, ())
+    for _ in range(500):
+        await connection.write_stream(request, bytes(65536))
         await asyncio.sleep(0)
-    await send({"type": "http.response.body", "body": body})
+    connection.end_stream(request)
 
 
 @pytest.fixture(autouse=True)
@@ -313,12 +316,11 @@ def test_a_body_that_its_client_sends_when_it_is_asked_to_keeps_the_connection()
 def test_what_follows_the_last_chunk_is_none_of_the_headers() -> None:
     seen: list[Any] = []
 
-    async def noting(scope: MutableMapping[str, Any], receive: Any, send: Any) -> None:
-        await receive()
+    async def noting(request: Request) -> None:
+        await request.receive(SECONDS)
         await asyncio.sleep(0.01)
-        seen.append(dict(scope["headers"]))
-        await send({"type": "http.response.start", "status": 200, "headers": []})
-        await send({"type": "http.response.body", "body": b""})
+        seen.append(dict(request.headers))
+        request.connection.respond(request, 200, (), b"")
 
     async def main() -> None:
         server = HttpServer(noting, time.time)
@@ -464,18 +466,18 @@ def test_a_client_that_does_not_read_is_cut_off_when_the_transport_has_no_socket
 def test_a_stream_ends_with_its_client_though_another_request_waits_behind_it() -> None:
     ended: list[str] = []
 
-    async def stream(scope: MutableMapping[str, Any], receive: Any, send: Any) -> None:
-        await send({"type": "http.response.start", "status": 200, "headers": []})
-        await receive()
-        await send({"type": "http.response.body", "body": b"news", "more_body": True})
-        ended.append((await receive())["type"])
+    async def stream(request: Request) -> None:
+        request.connection.start_stream(request, 200, ())
+        await request.connection.write_stream(request, b"news")
+        await request.wait_closed()
+        ended.append("disconnected")
 
     async def story(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(GET + GET)
         await reader.readuntil(b"news")
         writer.close()
-        await until(lambda: ended == ["http.disconnect"])
+        await until(lambda: ended == ["disconnected"])
 
     with_server(story, stream)
 
@@ -497,13 +499,13 @@ def test_a_stream_ends_when_the_machine_of_its_client_says_nothing_any_more(
     monkeypatch.setattr("shardkv.http.server.SEND_SECONDS", 3600.0)
     has_vanished, ended = asyncio.Event(), asyncio.Queue[str]()
 
-    async def stream(scope: MutableMapping[str, Any], receive: Any, send: Any) -> None:
-        await send({"type": "http.response.start", "status": 200, "headers": []})
-        await receive()
-        await send({"type": "http.response.body", "body": b"ready", "more_body": True})
+    async def stream(request: Request) -> None:
+        request.connection.start_stream(request, 200, ())
+        await request.connection.write_stream(request, b"ready")
         await has_vanished.wait()
-        await send({"type": "http.response.body", "body": b"still here", "more_body": True})
-        ended.put_nowait((await receive())["type"])
+        await request.connection.write_stream(request, b"still here")
+        await request.wait_closed()
+        ended.put_nowait("disconnected")
 
     async def story(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -513,7 +515,7 @@ def test_a_stream_ends_when_the_machine_of_its_client_says_nothing_any_more(
             vanish(writer.get_extra_info("socket"))
             has_vanished.set()
 
-            assert await ended.get() == "http.disconnect"
+            assert await ended.get() == "disconnected"
             assert server.connections == 0
         finally:
             writer.close()
@@ -737,7 +739,7 @@ def test_the_date_of_answers_is_at_most_a_second_old() -> None:
 
     def date(seconds: float) -> bytes:
         clock.now, wall.now = 100.0 + seconds, seconds
-        ((name, value),) = state.default_headers
+        name, _, value = state.date_line().removesuffix(b"\r\n").partition(b": ")
         assert name == b"date"
         return value
 

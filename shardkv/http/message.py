@@ -1,0 +1,202 @@
+"""An HTTP request as the server hands it to an application, and the connection that answers it.
+
+The server (`server.py`) creates a `Request` when httptools has parsed the headers, and feeds it the
+body as that arrives. The application reads the body with `Request.receive` and sends exactly one
+response through `Request.connection`.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Final, NamedTuple, Protocol
+
+Header = tuple[bytes, bytes]
+"""A header's name, in lower case, and its value."""
+
+CLOSE: Final = ((b"connection", b"close"),)
+"""Response headers that make the server close the connection after the response."""
+BUFFER_BYTES_MAX: Final = 64 * 1024
+"""The server stops reading from a connection while a request buffers more of its body than this."""
+
+
+class ClientGone(Exception):
+    """The client has closed the connection, so the request cannot be answered."""
+
+
+class Headers:
+    """The headers of a request. Iteration yields them in the order in which they were sent.
+
+    Attributes:
+        by_name: The last value of each header.
+        has_repeats: Whether any name occurs more than once.
+    """
+
+    __slots__ = ("_lines", "by_name", "has_repeats")
+
+    def __init__(self, lines: Sequence[Header] = ()) -> None:
+        self._lines = lines
+        self.by_name = by_name = dict(lines)
+        self.has_repeats = len(by_name) != len(lines)
+
+    def __iter__(self) -> Iterator[Header]:
+        return iter(self._lines)
+
+    def values(self, name: bytes) -> list[bytes]:
+        """Return all values of a header, in order."""
+        if self.has_repeats:
+            return [value for each, value in self._lines if each == name]
+        return [self.by_name[name]] if name in self.by_name else []
+
+
+class Peer(NamedTuple):
+    """What is known about a client from its connection alone."""
+
+    client: tuple[str, int] | None = None
+    server: tuple[str, int] | None = None
+    scheme: str = "http"
+    is_certified: bool = True
+    """False if the port asks for client certificates and this client presented none."""
+    names: Sequence[str] = ()
+    """The names in the client's certificate."""
+    address: str = ""
+    """The client's IP address, if it is known."""
+
+
+class Connection(Protocol):
+    """What an application may do with a request's connection.
+
+    A response to a client that has disconnected is dropped without an error. The connection adds
+    the `Date` header and the framing, and omits the body if the request's method is HEAD.
+    """
+
+    peer: Peer
+
+    def respond(
+        self, request: "Request", status: int, headers: Sequence[Header], body: bytes
+    ) -> None:
+        """Send a complete response."""
+
+    def start_stream(self, request: "Request", status: int, headers: Sequence[Header]) -> None:
+        """Send the head of a response. The body is chunked unless `headers` give its length."""
+
+    async def write_stream(self, request: "Request", piece: bytes) -> None:
+        """Send a piece of the body, after waiting for the client to take the earlier ones."""
+
+    def end_stream(self, request: "Request") -> None:
+        """Complete the response that `start_stream` began."""
+
+    def want_input(self, request: "Request") -> None:
+        """Resume reading, and send `100 Continue` if the client is waiting for that."""
+
+    def authenticated(self) -> None:
+        """Record that a user has logged in, so that a full port does not evict the connection."""
+
+
+class Request:
+    """One request.
+
+    Attributes:
+        path: The raw path. It is not percent-decoded, because that could change a key.
+        version: "1.1" or "1.0".
+        keep_alive: Whether the connection may stay open after the response.
+        expects_continue: Whether the client sent `Expect: 100-continue`.
+        is_complete: Whether the whole body has arrived.
+        is_closed: Whether the request has been answered, or can no longer be answered.
+    """
+
+    __slots__ = (
+        "_buffer",
+        "_waiter",
+        "connection",
+        "expects_continue",
+        "headers",
+        "is_closed",
+        "is_complete",
+        "keep_alive",
+        "method",
+        "path",
+        "query",
+        "version",
+    )
+
+    def __init__(
+        self,
+        connection: Connection,
+        method: str,
+        path: bytes,
+        query: bytes,
+        headers: Headers,
+        version: str = "1.1",
+        keep_alive: bool = True,
+    ) -> None:
+        self.connection = connection
+        self.method = method
+        self.path = path
+        self.query = query
+        self.headers = headers
+        self.version = version
+        self.keep_alive = keep_alive
+        self.expects_continue = self.is_complete = self.is_closed = False
+        self._buffer = b""
+        self._waiter: asyncio.Future[None] | None = None
+
+    async def receive(self, seconds: float) -> bytes:
+        """Return the next piece of the body. It is the last one if `is_complete` is true now.
+
+        Raises:
+            TimeoutError: Nothing arrived within `seconds`.
+            ClientGone: The client disconnected.
+        """
+        if self.expects_continue or not self.is_complete:
+            self.connection.want_input(self)
+        if not (self._buffer or self.is_complete or self.is_closed):
+            loop = asyncio.get_running_loop()
+            timer = loop.call_later(seconds, self._wake)
+            self._waiter = loop.create_future()
+            try:
+                await self._waiter
+            finally:
+                timer.cancel()
+            if not (self._buffer or self.is_complete or self.is_closed):
+                raise TimeoutError
+        if self.is_closed:
+            raise ClientGone
+        piece, self._buffer = self._buffer, b""
+        return piece
+
+    async def wait_closed(self) -> None:
+        """Return when the client has disconnected. The rest of the body is discarded."""
+        while not self.is_closed:
+            self._buffer = b""
+            self.connection.want_input(self)
+            self._waiter = asyncio.get_running_loop().create_future()
+            await self._waiter
+
+    # The server calls the following methods.
+
+    def feed(self, piece: bytes) -> bool:
+        """Buffer a piece of the body, and return whether the buffer has room for more."""
+        self._buffer += piece
+        if self._waiter is not None:
+            self._wake()
+        return len(self._buffer) <= BUFFER_BYTES_MAX
+
+    def feed_end(self) -> None:
+        """Record that the body is complete."""
+        self.is_complete = True
+        if self._waiter is not None:
+            self._wake()
+
+    def close(self) -> None:
+        """Record that the request has been answered, or that its client is gone."""
+        self.is_closed = True
+        if self._waiter is not None:
+            self._wake()
+
+    def _wake(self) -> None:
+        waiter, self._waiter = self._waiter, None
+        if waiter is not None and not waiter.done():
+            waiter.set_result(None)
+
+
+Application = Callable[[Request], Awaitable[None]]
+"""Answers one request. The server calls it for one request of a connection at a time."""
