@@ -1,16 +1,16 @@
 """Asks a node which cluster it belongs to. A client must know that: its hello names the cluster."""
 
-from typing import NamedTuple
-
-import grpc.aio
+from typing import Final, NamedTuple
 
 from labrpc.errors import Refused, Unreachable
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc import options
 from labrpc.grpc.diagnosis import HANDSHAKE_SECONDS, SPEAKS_HTTP_1, diagnose, in_short
-from labrpc.grpc.kv import KV_SERVICE
+from labrpc.grpc.status import call_errors
 from labrpc.grpc.tls import Tls, dial
 from labrpc.transport import Address
+
+_STATUS: Final = f"/{kv.DESCRIPTOR.services_by_name['Kv'].full_name}/Status"
 
 
 class Found(NamedTuple):
@@ -31,24 +31,24 @@ async def cluster_at(address: Address, *, timeout: float, tls: Tls | None = None
         Unreachable: nobody answered within `timeout` seconds. (To find out why may take as long.)
         Refused: what answered is no node, or refused to say; or TLS prevents the connection.
     """
-    async with dial(address, tls, options.CLIENT) as connection:
+    async with dial(address, tls, options.CLIENT, calls_only=True) as connection:
         ask = connection.unary_unary(
-            f"/{KV_SERVICE}/Status",
+            _STATUS,
             request_serializer=kv.StatusRequest.SerializeToString,
             response_deserializer=kv.StatusReply.FromString,
         )
         try:
             reply: kv.StatusReply = await ask(kv.StatusRequest(), timeout=timeout)
-        except grpc.aio.AioRpcError as error:
-            code, details = error.code(), error.details() or "no answer"
-            if code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
+        except call_errors() as error:
+            code, details = error.code().name, error.details() or "no answer"
+            if code in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
                 patience = min(timeout, HANDSHAKE_SECONDS)
                 if reason := await diagnose(address, tls, seconds=patience):
                     raise Refused("UNAUTHENTICATED", reason) from None
-                if (why := in_short(code.name, details)) == SPEAKS_HTTP_1:
+                if (why := in_short(code, details)) == SPEAKS_HTTP_1:
                     raise Refused("UNIMPLEMENTED", why) from None
                 raise Unreachable(f"{address} cannot be reached: {why}") from None
-            if code is grpc.StatusCode.UNIMPLEMENTED:
+            if code == "UNIMPLEMENTED":
                 details = "what listens there has no service for clients: another port of the node?"
-            raise Refused(code.name, details) from None
+            raise Refused(code, details) from None
     return Found(reply.cluster, reply.salt, reply.protected)

@@ -1,27 +1,24 @@
-"""The dialling side of gRPC in Python alone, for processes in which gRPC's library cannot work.
+"""A gRPC client in pure Python, with the part of the `grpc.aio.Channel` interface that we use.
 
-The library has threads of its own. A forked process lacks them, and under gevent or eventlet they
-stand in the way of all others. There `tls.py` dials by this module. It has what such a client needs
-of HTTP/2 (RFC 9113) and of its headers (RFC 7541), and looks like the library's `grpc.aio.Channel`.
-Little goes this way: after their hellos, streams take direct connections (`direct.py`).
-
-We allow no table of headers, so each comes in full. Texts in Huffman's code are not read: nodes
-send none.
+The gRPC library is slow to load, and its threads do not work after a fork or under gevent or
+eventlet. `tls.dial` decides when this module is used instead. It implements what a client needs of
+HTTP/2 (RFC 9113) and HPACK (RFC 7541), with the dynamic header table turned off. It usually carries
+little traffic: after the hello, a stream moves to a direct connection (`direct.py`).
 """
 
 import asyncio
 import os
+import socket
 import ssl
 from collections import deque
 from collections.abc import Callable
-from errno import ECONNRESET
 from struct import Struct
+from struct import error as StructError
 from typing import Any, Final, Self
 from urllib.parse import unquote
 
-import grpc
-import grpc.aio
-
+from labrpc.grpc import huffman, resolver
+from labrpc.grpc.status import CallError, StatusCode
 from labrpc.limits import (
     KEEPALIVE_ANSWER_SECONDS,
     KEEPALIVE_SECONDS,
@@ -32,6 +29,12 @@ from labrpc.limits import (
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 WINDOW_BYTES: Final = 4 * 1024 * 1024
 """How much may come before we have taken it, on the connection and on each stream."""
+WAIT_SECONDS: Final = RECONNECT_CONNECT_MILLISECONDS / 1000
+"""How long after the start of a connection attempt new streams wait for it. Later ones fail at
+once, so that their callers try another node."""
+CONNECT_SECONDS: Final = KEEPALIVE_ANSWER_SECONDS
+"""How long the attempt itself may take, not counting the name lookup. It outlasts the streams, so
+that a slow link or a busy event loop still gets a connection."""
 _FIRST_WINDOW_BYTES: Final = 65535
 _FRAME_BYTES_MAX: Final = 16384  # what we take, and send unless told that more may come
 _HEAD: Final = Struct(">HBBBI")  # 3 bytes of length, kind, flags, stream
@@ -43,8 +46,10 @@ _DATA, _HEADERS, _RESET, _SETTINGS, _PING, _GO_AWAY, _WINDOW, _MORE_HEADERS = 0,
 _END_STREAM, _ACK, _END_HEADERS, _PADDED, _PRIORITY = 0x1, 0x1, 0x4, 0x8, 0x20
 _TABLE_BYTES, _PUSH, _STREAM_WINDOW, _FRAME_BYTES = 1, 2, 4, 5
 _CANCEL: Final = 8
+_CLOSED: Final = "this end was closed"
+_TIMED_OUT: Final = "to remote host: Connection timed out"
 
-_CODES: Final = {str(code.value[0]): code for code in grpc.StatusCode}
+_CODES: Final = {str(code.value): code for code in StatusCode}
 _STATUS: Final = {8: "200", 9: "204", 10: "206", 11: "304", 12: "400", 13: "404", 14: "500"}
 """The whole headers of RFC 7541's table that an answer may have: `:status`."""
 
@@ -64,7 +69,7 @@ class Call:
         self._part = bytearray()
         self._came = asyncio.Event()
         self._begun: asyncio.Future[None] = loop.create_future()
-        self._end: asyncio.Future[tuple[grpc.StatusCode, str]] = loop.create_future()
+        self._end: asyncio.Future[tuple[StatusCode, str]] = loop.create_future()
         self.room = _FIRST_WINDOW_BYTES
 
     @property
@@ -75,11 +80,11 @@ class Call:
     def is_over(self) -> bool:
         return self._end.done()
 
-    async def read(self) -> Any:
-        """The next message; `grpc.aio.EOF` at the end, whatever the reason."""
+    async def read(self) -> bytes | None:
+        """Return the next message, or None once the stream has ended for any reason."""
         while not self._messages:
             if self._end.done():
-                return grpc.aio.EOF
+                return None
             self._came.clear()
             await self._came.wait()
         return self._messages.popleft()
@@ -91,7 +96,7 @@ class Call:
     async def done_writing(self) -> None:
         await self._send(b"", _END_STREAM)
 
-    async def code(self) -> grpc.StatusCode:
+    async def code(self) -> StatusCode:
         return (await asyncio.shield(self._end))[0]
 
     async def details(self) -> str:
@@ -105,7 +110,7 @@ class Call:
             return False
         if self._http is not None:
             self._http.send(_RESET, 0, self._number, _NUMBER.pack(_CANCEL))
-        self.ends(grpc.StatusCode.CANCELLED, "cancelled here")
+        self.ends(StatusCode.CANCELLED, "cancelled here")
         return True
 
     async def _send(self, data: bytes, flags: int = 0) -> None:
@@ -132,7 +137,7 @@ class Call:
         self._http, self._number = http, number
         self._begun.set_result(None)
 
-    def ends(self, code: grpc.StatusCode, details: str) -> None:
+    def ends(self, code: StatusCode, details: str) -> None:
         if not self._end.done():
             self._end.set_result((code, details))
             if self._http is not None:
@@ -201,7 +206,7 @@ class _Http2(asyncio.Protocol):
             self.greeted.set_exception(error or ConnectionResetError(self._why))
             self.greeted.exception()  # it may be that nobody waits for it any more
         for call in list(self._calls.values()):
-            call.ends(grpc.StatusCode.UNAVAILABLE, self._why)
+            call.ends(StatusCode.UNAVAILABLE, self._why)
         self._drained.set()
 
     def pause_writing(self) -> None:
@@ -257,7 +262,7 @@ class _Http2(asyncio.Protocol):
                 frame = bytes(received[_HEAD.size : end])
                 del received[:end]
                 self._hear(kind, flags, stream & 0x7FFFFFFF, frame)
-        except (Broken, IndexError, ValueError) as broken:
+        except (Broken, IndexError, StructError, ValueError) as broken:
             self.abort(str(broken))
 
     def _hear(self, kind: int, flags: int, stream: int, frame: bytes) -> None:
@@ -270,7 +275,7 @@ class _Http2(asyncio.Protocol):
             flags_then, stream, before = self._headers
             self._hear_headers(flags_then | flags, stream, before + frame)
         elif kind == _RESET:
-            self._end(stream, grpc.StatusCode.UNAVAILABLE, "the stream was reset")
+            self._end(stream, StatusCode.UNAVAILABLE, "the stream was reset")
         elif kind == _SETTINGS and not flags & _ACK:
             self._settle(frame)
         elif kind == _PING and flags & _ACK:
@@ -283,7 +288,7 @@ class _Http2(asyncio.Protocol):
             self.is_over = True
             (last,) = _NUMBER.unpack_from(frame)
             for number in [number for number in self._calls if number > last]:
-                self._end(number, grpc.StatusCode.UNAVAILABLE, "it takes no more streams")
+                self._end(number, StatusCode.UNAVAILABLE, "it takes no more streams")
         elif kind == _WINDOW:
             (more,) = _NUMBER.unpack(frame)
             if not stream:
@@ -299,7 +304,7 @@ class _Http2(asyncio.Protocol):
         if (call := self._calls.get(stream)) is not None:
             call.hears(_unpadded(flags, frame))
         if flags & _END_STREAM:
-            self._end(stream, grpc.StatusCode.UNKNOWN, "the stream ended without a status")
+            self._end(stream, StatusCode.UNKNOWN, "the stream ended without a status")
 
     def _hear_headers(self, flags: int, stream: int, block: bytes) -> None:
         if not flags & _END_HEADERS:
@@ -309,9 +314,9 @@ class _Http2(asyncio.Protocol):
         said = _headers(block)
         if said.get(":status", "200") != "200":
             why = f"HTTP status {said[':status']}"
-            self._end(stream, grpc.StatusCode.UNAVAILABLE, why)
+            self._end(stream, StatusCode.UNAVAILABLE, why)
         if flags & _END_STREAM:
-            code = _CODES.get(said.get("grpc-status", ""), grpc.StatusCode.UNKNOWN)
+            code = _CODES.get(said.get("grpc-status", ""), StatusCode.UNKNOWN)
             self._end(stream, code, _unquoted(said.get("grpc-message", "")))
 
     def _settle(self, frame: bytes) -> None:
@@ -331,7 +336,7 @@ class _Http2(asyncio.Protocol):
         told, self._more_room = self._more_room, self._loop.create_future()
         told.set_result(None)
 
-    def _end(self, stream: int, code: grpc.StatusCode, details: str) -> None:
+    def _end(self, stream: int, code: StatusCode, details: str) -> None:
         if (call := self._calls.get(stream)) is not None:
             call.ends(code, details)
 
@@ -346,7 +351,8 @@ class Channel:
     def __init__(self, address: str, tls: Callable[[], ssl.SSLContext] | None) -> None:
         self._address, self._tls = address, tls
         self._http: _Http2 | None = None
-        self._dialling = asyncio.Lock()
+        self._dialling: asyncio.Task[str] | None = None  # the latest connection attempt
+        self._wait_until = 0.0  # loop seconds; see `WAIT_SECONDS`
         self._beginning: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> Self:
@@ -356,15 +362,18 @@ class Channel:
         await self.close()
 
     async def close(self, grace: float | None = None) -> None:
-        for task in list(self._beginning):
+        tasks = [task for task in (*self._beginning, self._dialling) if task is not None]
+        for task in tasks:
             task.cancel()
         if self._http is not None:
-            self._http.abort("this end was closed")
+            self._http.abort(_CLOSED)
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await asyncio.sleep(0)  # An aborted transport closes its socket in the next loop iteration.
 
     def stream_stream(self, method: str) -> Callable[..., Call]:
         def call(*, wait_for_ready: bool = False) -> Call:
             assert not wait_for_ready, "clients do not wait for nodes that are away"
-            return self._call(method)
+            return self._call(method, has_deadline=False)
 
         return call
 
@@ -375,7 +384,7 @@ class Channel:
         response_deserializer: Callable[[bytes], Any],
     ) -> Callable[..., Any]:
         async def call(request: Any, *, timeout: float) -> Any:
-            stream = self._call(method)
+            stream = self._call(method, has_deadline=True)
             answer: Any = None
             try:
                 async with asyncio.timeout(timeout):
@@ -386,54 +395,73 @@ class Channel:
             except asyncio.InvalidStateError:
                 code, details = await stream.code(), await stream.details()
             except TimeoutError:
-                code, details = grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded"
+                code, details = StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded"
             finally:
                 stream.cancel()
-            if code is not grpc.StatusCode.OK:
-                nothing = grpc.aio.Metadata()
-                raise grpc.aio.AioRpcError(code, nothing, nothing, details)
+            if code is not StatusCode.OK:
+                raise CallError(code, details)
+            if answer is None:
+                raise CallError(StatusCode.INTERNAL, "the call ended without a response")
             return response_deserializer(answer)
 
         return call
 
-    def _call(self, method: str) -> Call:
+    def _call(self, method: str, *, has_deadline: bool) -> Call:
+        """Start a call. One with its own deadline waits for the whole connection attempt."""
         call = Call()
-        task = asyncio.get_running_loop().create_task(self._begin(call, method))
+
+        def end_unless_begun(_: object) -> None:
+            if not call.has_begun:
+                call.ends(StatusCode.UNAVAILABLE, _CLOSED)
+
+        task = asyncio.create_task(self._begin(call, method, has_deadline))
         self._beginning.add(task)
         task.add_done_callback(self._beginning.discard)
+        task.add_done_callback(end_unless_begun)
         return call
 
-    async def _begin(self, call: Call, method: str) -> None:
-        why = "this end was closed"
-        try:
-            async with self._dialling:
-                if self._http is None or self._http.is_over:
-                    self._http = await self._dial()
-            if not call.is_over:  # else its caller has given up
-                self._http.begin(call, self._request(method))
-        except TimeoutError:
-            why = "to remote host: Connection timed out"
-        except ConnectionError as error:  # `diagnosis.py` looks for such words
-            why = f"to remote host: {os.strerror(error.errno or ECONNRESET)}"
-        except Exception as error:  # a name that nobody knows, or certificates that do not fit yet
-            why = str(error) or type(error).__name__
-        finally:
-            if not call.has_begun:
-                call.ends(grpc.StatusCode.UNAVAILABLE, why)
+    async def _begin(self, call: Call, method: str, has_deadline: bool) -> None:
+        if self._http is None or self._http.is_over:
+            now = asyncio.get_running_loop().time()
+            if self._dialling is None or self._dialling.done():
+                self._dialling = asyncio.create_task(self._dial())
+                self._wait_until = now + WAIT_SECONDS
+            dialling = self._dialling
+            await asyncio.wait([dialling], timeout=None if has_deadline else self._wait_until - now)
+            if self._http is None or self._http.is_over:
+                why = dialling.result() if dialling.done() else _TIMED_OUT
+                call.ends(StatusCode.UNAVAILABLE, why)
+                return
+        if not call.is_over:  # else its caller has given up
+            self._http.begin(call, self._request(method))
 
-    async def _dial(self) -> _Http2:
+    async def _dial(self) -> str:
+        """Make one connection attempt. Returns what to report if there is no connection then."""
         host, _, port = self._address.rpartition(":")
         host = host.removeprefix("[").removesuffix("]")
-        tls = self._tls() if self._tls is not None else None
-        loop = asyncio.get_running_loop()
-        async with asyncio.timeout(RECONNECT_CONNECT_MILLISECONDS / 1000):
-            transport, http = await loop.create_connection(_Http2, host, int(port), ssl=tls)
-            try:
-                await http.greeted
-            except BaseException:
-                transport.abort()
-                raise
-        return http
+
+        async def connect(ip: str) -> _Http2:
+            async with asyncio.timeout(CONNECT_SECONDS):
+                transport, http = await asyncio.get_running_loop().create_connection(
+                    _Http2, ip, int(port), ssl=tls, server_hostname=host if tls else None
+                )
+                try:
+                    await http.greeted
+                except BaseException:
+                    transport.abort()
+                    raise
+            return http
+
+        try:
+            tls = self._tls() if self._tls is not None else None
+            self._http = await resolver.first_to_connect(
+                await resolver.resolve(host), connect, lambda http: http.abort(_CLOSED)
+            )
+        except TimeoutError:
+            return _TIMED_OUT
+        except Exception as error:  # For example, an unknown name or an unusable certificate.
+            return _reason(error)
+        return "the connection broke"
 
     def _request(self, method: str) -> bytes:
         """The headers of a call. Each is `name: value` in full, but for the first two: these are
@@ -448,6 +476,15 @@ class Channel:
         return block + b"".join(
             b"\0" + _text(name) + _text(value) for name, value in fields.items()
         )
+
+
+def _reason(error: Exception) -> str:
+    """Describe a failed connection attempt in the library's words, which `diagnosis.py` parses."""
+    if isinstance(error, socket.gaierror):
+        return f"DNS resolution failed: {error.strerror}"
+    if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
+        return f"to remote host: {os.strerror(error.errno)}"
+    return str(error) or type(error).__name__
 
 
 def _unpadded(flags: int, frame: bytes) -> bytes:
@@ -497,7 +534,8 @@ def _headers(block: bytes) -> dict[str, str]:
         at += length
         if at > len(block):
             raise IndexError("headers that are cut short")
-        return "" if is_coded else block[at - length : at].decode("latin-1")
+        raw = block[at - length : at]
+        return (huffman.decode(raw) if is_coded else raw).decode("latin-1")
 
     found = {}
     while at < len(block):

@@ -13,14 +13,16 @@ import os
 import ssl
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, cast
-
-import grpc
-import grpc.aio
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from labrpc.grpc import green, http2
+from labrpc.grpc.addresses import UNIX
 from labrpc.grpc.options import Options
 from labrpc.transport import Address
+
+if TYPE_CHECKING:  # Functions import the library when they need it; many clients never do.
+    import grpc
+    import grpc.aio
 
 
 class Material(NamedTuple):
@@ -63,12 +65,14 @@ class Tls:
     flaw: Callable[[], str] = lambda: ""
 
 
-def open_port(server: grpc.aio.Server, address: Address, tls: Tls | None) -> int:
+def open_port(server: "grpc.aio.Server", address: Address, tls: Tls | None) -> int:
     """Open a server's port, with TLS if there is any; returns the port's number.
 
     Raises:
         RuntimeError: it cannot be opened.
     """
+    import grpc
+
     if tls is None:
         return server.add_insecure_port(address)
     shown = tls.current()
@@ -90,7 +94,9 @@ def open_port(server: grpc.aio.Server, address: Address, tls: Tls | None) -> int
     return server.add_secure_port(address, credentials)
 
 
-def _shown(material: Material, ask: bool) -> grpc.ServerCertificateConfiguration:
+def _shown(material: Material, ask: bool) -> "grpc.ServerCertificateConfiguration":
+    import grpc
+
     pairs = [(material.key, material.certificate)]
     return grpc.ssl_server_certificate_configuration(pairs, material.ca if ask else None)
 
@@ -112,20 +118,34 @@ def is_library_s() -> bool:
     return _process == os.getpid()
 
 
-def dial(address: Address, tls: Tls | None, options: Options) -> grpc.aio.Channel:
-    """A connection. It is made when it is first used."""
+def dial(
+    address: Address, tls: Tls | None, options: Options, calls_only: bool = False
+) -> "grpc.aio.Channel":
+    """Return a channel, which connects on first use.
+
+    Args:
+        calls_only: Whether no stream on the channel waits for a peer that is down, as is true of
+            clients. Plain TCP then uses `http2.py`, which saves loading the library. TLS uses the
+            library where possible, because it keeps the last valid certificates during a rotation.
+    """
     if tls is not None:
         return dial_with(address, tls, tls.current(), options)
-    if not is_library_s():
-        return cast(grpc.aio.Channel, http2.Channel(address, None))
+    if not is_library_s() or (calls_only and not address.startswith(UNIX)):
+        return cast("grpc.aio.Channel", http2.Channel(address, None))
+    import grpc.aio
+
     return grpc.aio.insecure_channel(address, options=options)
 
 
-def dial_with(address: Address, tls: Tls, material: Material, options: Options) -> grpc.aio.Channel:
+def dial_with(
+    address: Address, tls: Tls, material: Material, options: Options
+) -> "grpc.aio.Channel":
     """A connection with these certificates, which are those of `tls` by now."""
     if not is_library_s():
         assert tls.context is not None, "a process that can only ask has such settings"
-        return cast(grpc.aio.Channel, http2.Channel(address, tls.context))
+        return cast("grpc.aio.Channel", http2.Channel(address, tls.context))
+    import grpc.aio
+
     credentials = grpc.ssl_channel_credentials(
         material.ca, material.key or None, material.certificate or None
     )

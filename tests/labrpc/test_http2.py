@@ -4,6 +4,8 @@
 """
 
 import asyncio
+import socket
+import threading
 from pathlib import Path
 from random import Random
 
@@ -11,8 +13,9 @@ import grpc
 import pytest
 
 from labrpc.errors import Refused, Unreachable
-from labrpc.grpc import http2, tls
+from labrpc.grpc import http2, huffman, resolver, tls
 from labrpc.grpc.discovery import cluster_at
+from labrpc.grpc.status import StatusCode
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import BODY_BYTES_MAX
 from labrpc.transport import Address
@@ -64,7 +67,7 @@ def test_who_gives_up_before_there_is_a_connection_begins_no_stream() -> None:
             call.cancel()
             await asyncio.gather(*channel._beginning)
             assert channel._http is not None and not channel._http._calls
-            assert await call.code() is grpc.StatusCode.CANCELLED
+            assert await call.code() is StatusCode.CANCELLED
 
     run(scenario())
 
@@ -120,3 +123,95 @@ def test_headers_are_read_as_rfc_7541_has_them() -> None:
     block = b"\x3f\xe1\x1f\x88" + b"\0" + http2._text("grpc-message") + http2._text(long)
 
     assert http2._headers(block) == {":status": "200", "grpc-message": long}
+
+
+def test_huffman_coded_headers_are_decoded() -> None:
+    """The strings are from RFC 7541, appendices C.4.3 and C.6.1."""
+    block = bytes.fromhex("48826402" + "408825a849e95ba97d7f8925a849e95bb8e8b4bf")
+
+    assert http2._headers(block) == {":status": "302", "custom-key": "custom-value"}
+
+
+@pytest.mark.parametrize("coded", ["00", "1fff", "ffffffff"], ids=["zeros", "too long", "EOS"])
+def test_invalid_huffman_padding_is_rejected(coded: str) -> None:
+    with pytest.raises(ValueError, match="invalid Huffman code"):
+        huffman.decode(bytes.fromhex(coded))
+
+
+def test_status_codes_match_those_of_the_library() -> None:
+    assert {c.name: c.value for c in StatusCode} == {c.name: c.value[0] for c in grpc.StatusCode}
+
+
+def test_a_slow_connection_attempt_outlasts_the_calls_that_give_up_on_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(http2, "WAIT_SECONDS", 0.01)
+    monkeypatch.setattr(http2, "CONNECT_SECONDS", SOON)
+
+    async def scenario() -> None:
+        async with server(echo=echo) as peer, Wire(peer.address) as wire:
+            wire.stall()
+            async with http2.Channel(wire.address, None) as channel:
+                start = channel.stream_stream("/no.such/Method")
+                for _ in range(3):
+                    assert "timed out" in await start().details()
+                wire.flow()
+                await until(lambda: channel._http is not None)
+                assert await start().code() is StatusCode.UNIMPLEMENTED
+                assert wire.connections == 1
+
+    run(scenario())
+
+
+def resolves_to(monkeypatch: pytest.MonkeyPatch, *addresses: str) -> None:
+    found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (address, 0)) for address in addresses]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
+
+
+def test_each_address_of_a_host_is_tried(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first address refuses, and the second accepts but never answers."""
+    monkeypatch.setattr(resolver, "NEXT_ADDRESS_SECONDS", 0.01)
+    monkeypatch.setattr(http2, "WAIT_SECONDS", SOON)
+    monkeypatch.setattr(http2, "CONNECT_SECONDS", 10 * SOON)
+
+    async def scenario() -> None:
+        async with server(echo=echo) as peer:
+            port = int(peer.address.rpartition(":")[2])
+            with socket.create_server(("127.0.0.3", port)):
+                resolves_to(monkeypatch, "127.0.0.2", "127.0.0.3", "127.0.0.1")
+                async with http2.Channel(f"node.test:{port}", None) as channel:
+                    call = channel.stream_stream("/no.such/Method")()
+                    assert await call.code() is StatusCode.UNIMPLEMENTED
+
+    run(scenario())
+
+
+def test_a_host_whose_addresses_all_refuse_is_reported_briefly(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        resolves_to(monkeypatch, "127.0.0.1", "127.0.0.2")
+        address = Address(f"node.test:{closed.getsockname()[1]}")
+
+        with pytest.raises(Unreachable, match=r"cannot be reached: Connection refused$"):
+            asyncio.run(cluster_at(address, timeout=SOON))
+
+
+def test_a_hanging_name_lookup_does_not_delay_the_end_of_the_loop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    released, finished = threading.Event(), threading.Event()
+
+    def hang(*_: object, **__: object) -> list[object]:
+        released.wait(SOON)
+        finished.set()
+        return []
+
+    monkeypatch.setattr(socket, "getaddrinfo", hang)
+
+    with pytest.raises(TimeoutError):
+        asyncio.run(asyncio.wait_for(resolver.resolve("node.test"), 0.01))
+
+    assert not finished.is_set()
+    released.set()

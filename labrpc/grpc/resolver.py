@@ -1,0 +1,89 @@
+"""Resolve a host name and connect to the first of its addresses that answers."""
+
+import asyncio
+import socket
+import threading
+from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import Future
+from ipaddress import ip_address
+from typing import Any, Final, TypeVar
+
+from labrpc.grpc import green
+
+T = TypeVar("T")
+
+NEXT_ADDRESS_SECONDS: Final = 0.25
+"""How long an attempt runs alone before the next address is tried too (RFC 8305, section 5)."""
+
+
+async def resolve(host: str) -> list[str]:
+    """Return the IP addresses of a host, in the system's order of preference. Raises OSError."""
+    try:
+        return [str(ip_address(host))]
+    except ValueError:
+        pass  # It is a name.
+    if green.is_here():
+        found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    else:
+        found = await asyncio.wrap_future(_look_up(host))
+    return list(dict.fromkeys(str(address[0]) for *_, address in found))
+
+
+def _look_up(host: str) -> "Future[Any]":
+    """Start a lookup in a daemon thread.
+
+    The loop's executor is not used: a hanging lookup there would delay `asyncio.run` and process
+    exit beyond the caller's timeout, and the executor takes no work from `atexit` handlers.
+    """
+    result: Future[Any] = Future()
+    result.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            result.set_result(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM))
+        except Exception as error:
+            result.set_exception(error)
+
+    try:
+        threading.Thread(target=run, name="shardkv-resolver", daemon=True).start()
+    except RuntimeError:  # Python 3.12 starts no threads during interpreter shutdown.
+        run()
+    return result
+
+
+async def first_to_connect(
+    addresses: Sequence[str],
+    connect: Callable[[str], Coroutine[Any, Any, T]],
+    discard: Callable[[T], None],
+) -> T:
+    """Try the addresses in order, with overlapping attempts, and return the first connection.
+
+    Args:
+        connect: Connects to one address, and cleans up if it is cancelled.
+        discard: Closes a connection that was made but is not returned.
+
+    Raises:
+        Exception: Every attempt failed; this is the error for the first address.
+    """
+    untried = list(addresses)
+    attempts: list[asyncio.Task[T]] = []
+    running: set[asyncio.Task[T]] = set()
+    winner = None
+    try:
+        while winner is None and (untried or running):
+            if untried:
+                attempts.append(asyncio.create_task(connect(untried.pop(0))))
+                running.add(attempts[-1])
+            done, running = await asyncio.wait(
+                running,
+                timeout=NEXT_ADDRESS_SECONDS if untried else None,
+                return_when=asyncio.FIRST_COMPLETED,
+            )
+            winner = next((task for task in done if task.exception() is None), None)
+        return (winner or attempts[0]).result()
+    finally:
+        for task in attempts:
+            if not task.done():
+                task.cancel()
+            elif task is not winner and not task.cancelled() and task.exception() is None:
+                discard(task.result())
