@@ -22,6 +22,7 @@ from shardkv.client.arguments import no_time, seconds_of
 from shardkv.client.clerk import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Clerk
 from shardkv.closing import to_the_end
 from shardkv.errors import InvalidArgument
+from shardkv.lazy_import import fork_safe
 from shardkv.text import quoted
 
 if TYPE_CHECKING:
@@ -169,7 +170,8 @@ def connect(
         NotLoggedIn: the cluster asks who one is, or nobody has this name and secret.
         ConfigError: a file of `tls` cannot be used; an `InvalidArgument`.
     """
-    from shardkv.client import credentials
+    with fork_safe():
+        from shardkv.client import credentials
 
     try:
         login, endpoints = credentials.of_arguments(
@@ -203,11 +205,12 @@ async def connected(
     """
     addresses = _several(endpoints)
     timeout = _usual(timeout)
-    from labrpc.address_book import AddressBook
-    from labrpc.grpc.transport import GrpcTransport  # only needed here, and slow to import
-    from shardkv.client import credentials
-    from shardkv.client.discovery import find_cluster
-    from shardkv.settings import sources, values
+    with fork_safe():  # An embedded store needs none of these.
+        from labrpc.address_book import AddressBook
+        from labrpc.grpc.transport import GrpcTransport
+        from shardkv.client import credentials
+        from shardkv.client.discovery import find_cluster
+        from shardkv.settings import sources, values
 
     for address in addresses:
         try:

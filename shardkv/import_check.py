@@ -9,7 +9,6 @@ that is.
 """
 
 import sys
-from importlib.abc import MetaPathFinder
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NoReturn
@@ -39,8 +38,11 @@ def see_that_none_is_hidden(packages: tuple[str, ...] = PACKAGES) -> None:
             )
 
 
-class Elsewhere(MetaPathFinder):
-    """Asked last, for modules that nobody has found."""
+class Elsewhere:
+    """A meta path finder that runs last, for modules that no other finder has found.
+
+    It does not inherit from `importlib.abc.MetaPathFinder`, which is slow to import.
+    """
 
     def find_spec(self, name: str, path: object, target: object = None) -> None:
         if path is not None and name.partition(".")[0] in {"shardkv", *PACKAGES}:

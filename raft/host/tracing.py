@@ -6,11 +6,13 @@ what a trace costs is paid by what is traced. A tracer only watches: nothing her
 
 import asyncio
 from collections.abc import Sequence
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
-from raft.core.messages import AnyMessage
-from raft.host.snapshot_stream import ChunkReply, SnapshotChunk
 from raft.types import Entry, EntryId, Index
+
+if TYPE_CHECKING:  # Clients import this module for its limits, and do not need Raft's messages.
+    from raft.core.messages import AnyMessage
+    from raft.host.snapshot_stream import ChunkReply, SnapshotChunk
 
 TRACES_MAX: Final = 16
 """Traced operations of one frame, and traced entries that one message names; more go untraced."""
@@ -27,11 +29,11 @@ class EntryTracer(Protocol):
         """Commands were put into the log as one entry, by this replica as the leader."""
         ...
 
-    def sending(self, message: AnyMessage) -> Traces:
+    def sending(self, message: "AnyMessage") -> Traces:
         """A message leaves; returns which of its entries are traced."""
         ...
 
-    def taken(self, content: AnyMessage | SnapshotChunk | ChunkReply, traces: Traces) -> None:
+    def taken(self, content: "AnyMessage | SnapshotChunk | ChunkReply", traces: Traces) -> None:
         """A message came from another replica, with what its sender traces of it."""
         ...
 

@@ -231,7 +231,6 @@ def get(
     stale read that no replica is new enough for: exit status 3.
     """
     from shardkv.cli.failures import not_found
-    from shardkv.redis.values import lines
     from shardkv.types import Living, Row
 
     name = key_bytes(key, escaped=escaped)
@@ -266,12 +265,19 @@ def get(
         sys.stdout.buffer.write(row.value)
     elif _is_text(row.value):
         sys.stdout.buffer.write(row.value.removesuffix(b"\n") + b"\n")
-    elif (made_by := lines(row.value)) is not None:
+    elif (made_by := _redis_commands(row.value)) is not None:
         click.echo("\n".join(made_by))
     else:  # it could leave the terminal unusable
         size = f"{len(row.value)} bytes that are no text"
         click.echo(f"shardkv get: {size}: `shardkv get {_as_typed(key, escaped)} > FILE`", err=True)
     sys.stdout.buffer.flush()
+
+
+def _redis_commands(value: bytes) -> list[str] | None:
+    """Return the commands that build a Redis structure, or None for any other value."""
+    from shardkv.redis.values import lines  # Only binary values on a terminal need this.
+
+    return lines(value)
 
 
 def _print_all(request: Request, name: bytes, typed: str) -> None:

@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 import click
 
 from shardkv.cli import hints, output, spellings
-from shardkv.process.startup import heed_sigterm, silence_grpc
-from shardkv.settings.sources import environment
+from shardkv.process.startup import heed_sigterm, reduce_garbage_collection, silence_grpc
 from shardkv.settings.values import boolean
 from shardkv.version import __version__
 
@@ -244,7 +243,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run a command line, and exit with its status."""
     heed_sigterm()
     output.take_over()
-    sys.exit(run(sys.argv[1:] if arguments is None else arguments))
+    arguments = sys.argv[1:] if arguments is None else arguments
+    if _command_in(arguments) not in SERVERS:
+        reduce_garbage_collection()
+    sys.exit(run(arguments))
+
+
+def _command_in(arguments: Sequence[str]) -> str:
+    return next((word for word in arguments if word in COMMANDS), "")
 
 
 class _End(NamedTuple):
@@ -257,7 +263,7 @@ class _End(NamedTuple):
 
 def run(arguments: Sequence[str]) -> int:
     """Run a command line; returns its exit status."""
-    name = next((word for word in arguments if word in COMMANDS), "")
+    name = _command_in(arguments)
     if name not in SERVERS:
         silence_grpc()
     if name in MAKERS:
@@ -318,6 +324,7 @@ def _misused(error: click.ClickException, arguments: Sequence[str]) -> _End:
 
 def _failed(error: BaseException, arguments: Sequence[str]) -> _End:
     from shardkv.cli.failures import told
+    from shardkv.settings.sources import environment
 
     if boolean(environment().get("SHARDKV_TRACEBACK", "")):
         traceback.print_exception(error)

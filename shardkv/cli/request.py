@@ -21,10 +21,8 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
 import click
 
 from shardkv.cli import output
-from shardkv.datadir import cluster_file as datadir_cluster_file
-from shardkv.diagnosis.homes import Home
+from shardkv.datadir import CLUSTER_FILE
 from shardkv.errors import Unavailable, unavailable
-from shardkv.node.neighbours import homes_in
 from shardkv.settings import secret_files, sources, values
 from shardkv.settings.table import ConfigError
 from shardkv.text import quoted
@@ -32,11 +30,13 @@ from shardkv.text import quoted
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
     from shardkv.client.credentials import Login
+    from shardkv.datadir.cluster_file import ClusterFile
+    from shardkv.diagnosis.homes import Home
     from shardkv.settings.tls import TlsFiles
 
 
-DEFAULT_FILE: Final = Path("data") / datadir_cluster_file.NAME
-PLACES: Final = (DEFAULT_FILE, Path(datadir_cluster_file.NAME))
+DEFAULT_FILE: Final = Path("data") / CLUSTER_FILE
+PLACES: Final = (DEFAULT_FILE, Path(CLUSTER_FILE))
 UP_LOCK: Final = "up.lock"
 NODES_HERE: Final = ("data", "data*", "data/*")
 """Where whoever starts nodes by hand puts their directories, as a rule."""
@@ -45,6 +45,12 @@ NODES_HERE: Final = ("data", "data*", "data/*")
 def cluster_file() -> Path | None:
     """The file that `shardkv up` wrote: below this directory or, if its data is here, in it."""
     return next((file for file in PLACES if file.exists()), None)
+
+
+def _read_cluster_file(path: Path) -> "ClusterFile":
+    from shardkv.datadir.cluster_file import read  # This loads the YAML parser.
+
+    return read(path)
 
 
 def nodes_here() -> tuple[str, ...]:
@@ -60,18 +66,20 @@ def nodes_here() -> tuple[str, ...]:
     return tuple(dict.fromkeys(str(one.text) for one in found if one is not None))
 
 
-def known_homes(addresses: Sequence[str]) -> tuple[Home, ...]:
+def known_homes(addresses: Sequence[str]) -> tuple["Home", ...]:
     """The nodes of the cluster file in this directory, if it is about these addresses."""
+    from shardkv.node.neighbours import homes_in
+
     file = _file_of(addresses)
     if file is None:
         return ()
     return tuple(home._replace(directory=short(home.directory)) for home in homes_in(file).nodes)
 
 
-def _file_of(addresses: Sequence[str]) -> datadir_cluster_file.ClusterFile | None:
+def _file_of(addresses: Sequence[str]) -> "ClusterFile | None":
     try:
         place = cluster_file()
-        file = datadir_cluster_file.read(place) if place is not None else None
+        file = _read_cluster_file(place) if place is not None else None
     except ConfigError:
         return None  # whoever needs it says what is wrong with it
     return file if file is not None and set(addresses) & set(file.endpoints) else None
@@ -155,7 +163,7 @@ class Request:
             return parse_endpoints(nodes, ENDPOINTS_VARIABLE)
         file = cluster_file()
         if file is not None:
-            return datadir_cluster_file.read(file).endpoints
+            return _read_cluster_file(file).endpoints
         if seeds := given.get(SEEDS_VARIABLE):
             return parse_endpoints(seeds, SEEDS_VARIABLE)
         if here := nodes_here():
@@ -220,7 +228,7 @@ class Request:
         }
         if not any(texts.values()):
             return None
-        from shardkv.settings.tls import of_texts  # it imports gRPC, which not every command needs
+        from shardkv.settings.tls import of_texts
 
         return of_texts(texts, sources.flag)
 

@@ -15,11 +15,12 @@ from typing import Final
 from ruamel.yaml import YAML
 
 from raft.core.membership import VOTERS_MAX
+from shardkv.datadir import CLUSTER_FILE
 from shardkv.limits import COPIES
 from shardkv.settings import table, values, yaml_file
 from shardkv.settings.yaml_file import Value
 
-NAME: Final = "cluster.yaml"
+NAME: Final = CLUSTER_FILE
 GROWING: Final = "growing"
 """A file beside it while the groups of a restored cluster have one voter each: `up`
 lets them grow first."""

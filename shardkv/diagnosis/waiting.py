@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from labrpc.transport import Address, Transport
+from shardkv.lazy_import import fork_safe
 
 if TYPE_CHECKING:
     from shardkv.diagnosis.survey import Survey
@@ -64,14 +65,15 @@ class Diagnosis:
         return [self._looking]
 
     async def _look(self) -> None:
-        from shardkv.diagnosis.survey import survey  # few clients ever need it
-
         pause = GRACE_SECONDS
         while True:
             self._suspected = False
             await asyncio.sleep(pause)
             if not (self._suspected or self._lost()):
                 return
+            with fork_safe():  # Every client starts this task, but few get this far.
+                from shardkv.diagnosis.survey import survey
+
             self._found = await survey(self._transport, self._nodes())
             pause = min(max(2 * pause, AGAIN_SECONDS), AGAIN_SECONDS_MAX)
 

@@ -1,16 +1,21 @@
-"""For a container's first process: the system passes it no signal for which it has no handler."""
+"""Process-wide settings that the command line makes before it runs a command."""
 
+import atexit
+import gc
 import os
 import signal
 from typing import Final
 
-from shardkv.settings.yaml_file import ConfigError as ConfigError
-
 ENDED: Final = 128 + signal.SIGTERM
+COLLECT_AFTER_OBJECTS: Final = 100_000
+"""More container objects than a short command allocates, imports included."""
 
 
 def heed_sigterm() -> None:
-    """Let SIGTERM end this process like any other, until there is a handler that does more."""
+    """Let SIGTERM end this process like any other, until there is a handler that does more.
+
+    A container's first process receives only the signals for which it has a handler.
+    """
     if os.getpid() == 1:
         signal.signal(signal.SIGTERM, lambda *_: os._exit(ENDED))
 
@@ -19,3 +24,13 @@ def silence_grpc() -> None:
     """For a command whose standard error is for people: gRPC would add a line of its own to each
     handshake that fails. To be called before gRPC is imported."""
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
+
+
+def reduce_garbage_collection() -> None:
+    """Keep the garbage collector from scanning the imported modules at start and again at exit.
+
+    A long-running command still collects cycles, only less often. Cycles that remain at exit are
+    not finalized, so a command must close the files that it writes.
+    """
+    gc.set_threshold(COLLECT_AFTER_OBJECTS)
+    atexit.register(gc.freeze)

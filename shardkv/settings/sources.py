@@ -3,7 +3,6 @@
 python -m shardkv.settings.sources        # prints config.example.yaml
 """
 
-import difflib
 import json
 import os
 import re
@@ -85,6 +84,8 @@ def load(
 def _mistyped(environment: Mapping[str, str]) -> list[str]:
     """Warnings about names that are nearly those of settings. Other names with our prefix may mean
     something: Kubernetes sets some for each service, and commands have some of their own."""
+    import difflib  # Clients import this module too, and never get here.
+
     known = {variable(key): key for key in TABLE}
     found = []
     for name in sorted(environment):

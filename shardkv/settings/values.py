@@ -1,6 +1,5 @@
 """Reads a setting's text as the kind of value that it must be, or says the rule that it breaks."""
 
-import difflib
 import re
 from collections.abc import Callable, Sequence
 from ipaddress import ip_address
@@ -209,5 +208,7 @@ WORD: Final = Kind("word", _word)
 
 def did_you_mean(word: str, words: list[str]) -> str:
     """`; did you mean 'x'?`, or nothing when no word is near."""
+    import difflib  # Only error messages need it.
+
     near = difflib.get_close_matches(word, words, n=1, cutoff=0.6)
     return f"; did you mean '{near[0]}'?" if near else ""

@@ -1,0 +1,72 @@
+"""Import a module on first use, safely in a process that has threads and forks.
+
+Python's per-module locks make concurrent imports safe. A fork during an import is not safe: the
+child inherits a half-initialised module and its lock, but not the thread that would release it. A
+fork therefore waits until no other thread is inside `fork_safe`.
+"""
+
+# logging holds its lock across a fork, and an import may need that lock. Fork hooks run in reverse
+# order of registration, so importing logging first makes our hook wait before the lock is taken.
+import logging  # noqa: F401
+import os
+import threading
+import time
+from _thread import RLock
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib import import_module
+from types import ModuleType
+from typing import Final
+
+FORK_WAIT_SECONDS_MAX: Final = 10.0
+"""Bounds the wait, because the other thread may need a module that the forking thread is itself
+importing."""
+_POLL_SECONDS: Final = 0.002
+
+_gate: Final = RLock()
+"""Held across a fork, so that no import starts meanwhile. gevent does not replace this class."""
+_importing: Final[list[int]] = []  # One thread ID for each `fork_safe` block in progress.
+
+
+@contextmanager
+def fork_safe() -> Iterator[None]:
+    """Make forks in other threads wait for the imports in this block."""
+    thread = threading.get_ident()
+    with _gate:
+        _importing.append(thread)
+    try:
+        yield
+    finally:
+        _importing.remove(thread)
+
+
+def load(name: str) -> ModuleType:
+    """Import a module and return it."""
+    with fork_safe():
+        return import_module(name)
+
+
+def _before_fork() -> None:
+    _gate.acquire()
+    for _ in range(int(FORK_WAIT_SECONDS_MAX / _POLL_SECONDS)):
+        if set(_importing) <= {threading.get_ident()}:
+            return
+        _gate.release()  # An import in progress may enter `fork_safe` again.
+        try:
+            time.sleep(_POLL_SECONDS)
+        finally:
+            _gate.acquire()
+
+
+def _after_fork_in_parent() -> None:
+    _gate.release()
+
+
+def _after_fork_in_child() -> None:
+    _importing[:] = [thread for thread in _importing if thread == threading.get_ident()]
+    _gate.release()
+
+
+os.register_at_fork(
+    before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child
+)
