@@ -8,51 +8,58 @@
     kv.txn([AtLeast("stock", 1)], [Add("stock", -1), Put("order/7", "Ada")])  # if one is there
     kv.transact(function)                            # reads and writes as if it were alone
 
-`shardkv.aio` has the same for asyncio.
+`shardkv.aio` has the same for asyncio. Each name is imported on first use.
 """
 
 # ruff: noqa: E402 - before anything of ours is imported
+from typing import TYPE_CHECKING
+
 from shardkv.import_check import see_that_none_is_hidden, see_that_the_server_is_named
 
 see_that_none_is_hidden()
 see_that_the_server_is_named()
 
 import labrpc.grpc  # noqa: F401 - a setting of gRPC, before anybody imports that
-from shardkv import aio
-from shardkv.client.blocking import Transaction
-from shardkv.client.files import FileInfo
-from shardkv.client.read_session import ReadSession
-from shardkv.coordination import Change, Holder
-from shardkv.errors import (
-    CheckFailed,
-    Closed,
-    DataUnusable,
-    DiskFull,
-    IncompatibleCluster,
-    InvalidArgument,
-    LockLost,
-    LockTimeout,
-    NamesFull,
-    NotAllowed,
-    NotANumber,
-    NotLoggedIn,
-    NotOneShard,
-    OutcomeUnknown,
-    Overloaded,
-    RequestNameReused,
-    ShardKVError,
-    StoreInUse,
-    TooStale,
-    Unavailable,
-    ValueTooLong,
-    VersionMismatch,
-)
-from shardkv.file_errors import FileError, IsAFile, NotAFile
-from shardkv.protocol.lists import Listed
-from shardkv.sync import Store, connect, open
-from shardkv.transactions import Add, AtLeast, Done, Value, Version
-from shardkv.types import KEEP, Append, Delete, Living, Put, Row
+import raft  # noqa: F401 - found now, so that a later change of sys.path cannot hide it
+import shardctrler  # noqa: F401
+from shardkv.lazy_import import load as _load
 from shardkv.version import __version__
+
+if TYPE_CHECKING:
+    from shardkv import aio
+    from shardkv.client.blocking import Transaction
+    from shardkv.client.files import FileInfo
+    from shardkv.client.read_session import ReadSession
+    from shardkv.coordination import Change, Holder
+    from shardkv.errors import (
+        CheckFailed,
+        Closed,
+        DataUnusable,
+        DiskFull,
+        IncompatibleCluster,
+        InvalidArgument,
+        LockLost,
+        LockTimeout,
+        NamesFull,
+        NotAllowed,
+        NotANumber,
+        NotLoggedIn,
+        NotOneShard,
+        OutcomeUnknown,
+        Overloaded,
+        RequestNameReused,
+        ShardKVError,
+        StoreInUse,
+        TooStale,
+        Unavailable,
+        ValueTooLong,
+        VersionMismatch,
+    )
+    from shardkv.file_errors import FileError, IsAFile, NotAFile
+    from shardkv.protocol.lists import Listed
+    from shardkv.sync import Store, connect, open
+    from shardkv.transactions import Add, AtLeast, Done, Value, Version
+    from shardkv.types import KEEP, Append, Delete, Living, Put, Row
 
 __all__ = [
     "open",
@@ -103,6 +110,41 @@ __all__ = [
     "NotAFile",
     "__version__",
 ]
+
+_EXPORTS = {
+    "shardkv.client.blocking": "Transaction",
+    "shardkv.client.files": "FileInfo",
+    "shardkv.client.read_session": "ReadSession",
+    "shardkv.coordination": "Change Holder",
+    "shardkv.errors": "CheckFailed Closed DataUnusable DiskFull IncompatibleCluster "
+    "InvalidArgument LockLost LockTimeout NamesFull NotAllowed NotANumber NotLoggedIn NotOneShard "
+    "OutcomeUnknown Overloaded RequestNameReused ShardKVError StoreInUse TooStale Unavailable "
+    "ValueTooLong VersionMismatch",
+    "shardkv.file_errors": "FileError IsAFile NotAFile",
+    "shardkv.protocol.lists": "Listed",
+    "shardkv.sync": "Store connect open",
+    "shardkv.transactions": "Add AtLeast Done Value Version",
+    "shardkv.types": "KEEP Append Delete Living Put Row",
+}
+"""The names that each module provides. This repeats the imports above for use at run time."""
+_MODULES = (
+    *("aio", "closing", "consistency", "coordination", "errors", "file_errors", "forks", "limits"),
+    *("pacing", "pem", "routing", "sync", "text", "text_files", "transactions", "types"),
+)
+_PACKAGES = ("access", "client", "diagnosis", "protocol")
+"""Submodules and subpackages that programs may use as attributes after a bare `import shardkv`."""
+
+if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
+
+    def __getattr__(name: str) -> object:
+        if name in _PACKAGES:
+            _load("shardkv.sync")  # This sets their attributes, such as `client.clerk`.
+        if name in _MODULES or name in _PACKAGES:
+            return _load(f"shardkv.{name}")
+        for module, names in _EXPORTS.items():
+            if name in names.split():
+                return globals().setdefault(name, getattr(_load(module), name))
+        raise AttributeError(f"module 'shardkv' has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

@@ -210,7 +210,7 @@ async def connected(
         from labrpc.grpc.transport import GrpcTransport
         from shardkv.client import credentials
         from shardkv.client.discovery import find_cluster
-        from shardkv.settings import sources, values
+        from shardkv.settings import env, values
 
     for address in addresses:
         try:
@@ -218,7 +218,7 @@ async def connected(
         except ValueError as error:
             raise InvalidArgument(f"endpoints: {quoted(address)} {error}") from None
     secured = tls.dialling(time.monotonic) if tls is not None else None
-    login = login or credentials.of_environment(sources.environment())
+    login = login or credentials.of_environment(env.environment())
     if login is not None:
         login.check(addresses, secured)
     found = await find_cluster(addresses, timeout=timeout, tls=secured, again=again)

@@ -73,6 +73,7 @@ EDGE: Final = (
     "shardkv/settings/*",
     "shardkv/datadir/*",
     "shardkv/filesystem.py",
+    "shardkv/lazy_import.py",
     "shardkv/outputs.py",
     "shardkv/portable.py",
     "shardkv/process/*",
@@ -289,8 +290,8 @@ def test_rooms_import_from_the_floors_below() -> None:
 
 
 def test_a_client_loads_no_server() -> None:
-    """`import shardkv` is for programs that store something elsewhere: it is quick, and small."""
-    told = "import shardkv, sys; print(*sys.modules)"
+    """The package's public names are for clients, so loading all of them stays cheap."""
+    told = "from shardkv import *; import sys; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", told], cwd=ROOT, capture_output=True, check=True)
     modules = [
         name for name in done.stdout.decode().split() if name.partition(".")[0] in MAY_IMPORT
@@ -314,6 +315,8 @@ def reached(*files: str) -> set[str]:
         found.add(path)
         source = (ROOT / path).read_text()
         names = sorted(run_time_imports(source, path))
+        if path == "shardkv/__init__.py":  # It loads its type-checking imports on first use.
+            names = [name for name, _ in imports(source, path)]
         todo += [f"{name.replace('.', '/')}.py" for name in names]
     return found
 
@@ -423,7 +426,7 @@ def test_only_the_configuration_reads_the_environment() -> None:
     ]
 
     assert set(readers) <= {
-        "shardkv/settings/sources.py",
+        "shardkv/settings/env.py",
         "shardkv/process/startup.py",
         "labrpc/grpc/__init__.py",
         "labs/harness/edition.py",

@@ -24,7 +24,7 @@ from shardkv.errors import (
     Unavailable,
     Unfinished,
 )
-from shardkv.settings.table import ConfigError
+from shardkv.settings.values import ConfigError
 from shardkv.text import one_line, quoted, shown
 
 MESSAGE_CHARACTERS_MAX: Final = 2000

@@ -14,6 +14,7 @@ import click
 
 from shardkv.cli import hints, output, spellings
 from shardkv.process.startup import heed_sigterm, reduce_garbage_collection, silence_grpc
+from shardkv.settings.env import environment
 from shardkv.settings.values import boolean
 from shardkv.version import __version__
 
@@ -324,7 +325,6 @@ def _misused(error: click.ClickException, arguments: Sequence[str]) -> _End:
 
 def _failed(error: BaseException, arguments: Sequence[str]) -> _End:
     from shardkv.cli.failures import told
-    from shardkv.settings.sources import environment
 
     if boolean(environment().get("SHARDKV_TRACEBACK", "")):
         traceback.print_exception(error)

@@ -23,8 +23,8 @@ import click
 from shardkv.cli import output
 from shardkv.datadir import CLUSTER_FILE
 from shardkv.errors import Unavailable, unavailable
-from shardkv.settings import secret_files, sources, values
-from shardkv.settings.table import ConfigError
+from shardkv.settings import env, secret_files, values
+from shardkv.settings.values import ConfigError
 from shardkv.text import quoted
 
 if TYPE_CHECKING:
@@ -59,6 +59,8 @@ def nodes_here() -> tuple[str, ...]:
     Raises:
         ConfigError: the settings of one are wrong.
     """
+    from shardkv.settings import sources
+
     files = {
         file for place in NODES_HERE for file in Path().glob(f"{place}/{sources.SETTINGS_FILE}")
     }
@@ -126,7 +128,7 @@ TIMEOUT_SECONDS: Final = 10.0
 TIMEOUT_SECONDS_MAX: Final = 3600.0
 ENDPOINTS_VARIABLE: Final = "SHARDKV_ENDPOINTS"
 
-SEEDS_VARIABLE: Final = sources.variable("seeds")
+SEEDS_VARIABLE: Final = env.variable("seeds")
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -154,7 +156,7 @@ class Request:
         Raises:
             ConfigError: none are given, or one is not an address.
         """
-        given = sources.environment()
+        given = env.environment()
         if self.endpoints is not None:
             return parse_endpoints(self.endpoints, "--endpoints")
         if ENDPOINTS_VARIABLE in given:
@@ -179,8 +181,8 @@ class Request:
         from shardkv.client.credentials import TOKEN_FILE
 
         given = zip(TLS_KEYS, self.given_tls, strict=True)
-        more = {sources.variable(key): text for key, text in given if text is not None}
-        if self.endpoints is not None or ENDPOINTS_VARIABLE not in sources.environment():
+        more = {env.variable(key): text for key, text in given if text is not None}
+        if self.endpoints is not None or ENDPOINTS_VARIABLE not in env.environment():
             more[ENDPOINTS_VARIABLE] = ",".join(self.addresses())
         if self.token_file is not None:
             more[TOKEN_FILE] = str(secret_files.path_of(self.token_file, "--token-file").absolute())
@@ -201,7 +203,7 @@ class Request:
             async with aio.connected(
                 addresses, self.timeout, self.tls(), again=self.is_patient, login=self.login()
             ) as clerk:
-                if writes and (text := sources.environment().get(LOCK)):
+                if writes and (text := env.environment().get(LOCK)):
                     from shardkv.cli.fenced_by_env import through_lock
 
                     clerk = cast("Clerk", through_lock(clerk, text))
@@ -220,24 +222,24 @@ class Request:
         Raises:
             ConfigError: there is a certificate without the CA, or something that is not a path.
         """
-        environment = sources.environment()
+        environment = env.environment()
         given = dict(zip(TLS_KEYS, self.given_tls, strict=True))
         texts = {
-            key: text if text is not None else environment.get(sources.variable(key))
+            key: text if text is not None else environment.get(env.variable(key))
             for key, text in given.items()
         }
         if not any(texts.values()):
             return None
         from shardkv.settings.tls import of_texts
 
-        return of_texts(texts, sources.flag)
+        return of_texts(texts, env.flag)
 
     def login(self) -> "Login":
         """Who asks: by `--token-file`, else by the environment, else by the login that
         `shardkv login` keeps for the cluster, if there is any. Raises ConfigError."""
         from shardkv.client import credentials
 
-        environment = sources.environment()
+        environment = env.environment()
         clear = credentials.may_be_seen(environment)
         if self.token_file is not None:
             file = secret_files.path_of(self.token_file, "--token-file").absolute()

@@ -35,8 +35,8 @@ from shardkv.access.tokens import (
 from shardkv.access.who import WHO, Who
 from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.errors import InvalidArgument, NotLoggedIn
+from shardkv.lazy_import import fork_safe
 from shardkv.pem import has_token
-from shardkv.protocol.admin import BadAdmin
 from shardkv.settings import secret_files
 from shardkv.settings.values import ConfigError, boolean, host_of, is_loopback
 
@@ -171,6 +171,9 @@ async def see_who(transport: Transport, addresses: Iterable[str], seconds: float
     Raises:
         NotLoggedIn: nobody has this name and secret.
     """
+    with fork_safe():  # Only a client with a login needs it.
+        from shardkv.protocol.admin import BadAdmin
+
     for address in addresses:
         try:
             return await answer_of(transport, address, WHO, Who, seconds=seconds)

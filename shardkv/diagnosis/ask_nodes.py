@@ -8,8 +8,6 @@ from typing import Any, Final, TypeVar
 from labrpc.errors import RpcError
 from labrpc.transport import Address, Transport
 from shardctrler.types import ConfigNumber, View
-from shardkv.protocol import admin
-from shardkv.protocol.admin import BadAdmin, Nothing
 from shardkv.protocol.kv import BadFrame
 from shardkv.protocol.views import PAGE, VIEW, Page, decode_last, decode_page, encode_page_request
 
@@ -27,7 +25,7 @@ async def answer_of(
     to: str,
     method: str,
     kind: type[T],
-    question: tuple[Any, ...] = Nothing(),
+    question: tuple[Any, ...] = (),
     *,
     seconds: float,
 ) -> T:
@@ -37,6 +35,8 @@ async def answer_of(
         RpcError: it does not answer, or refuses.
         BadAdmin: it answers something else: it is of another version.
     """
+    from shardkv.protocol import admin  # Every client loads this module, but few call this.
+
     body = await transport.call(Address(to), method, admin.encode(question), timeout=seconds)
     return admin.decode(kind, body)
 
@@ -46,11 +46,13 @@ async def ask(
     to: str,
     method: str,
     kind: type[T],
-    question: tuple[Any, ...] = Nothing(),
+    question: tuple[Any, ...] = (),
     *,
     seconds: float,
 ) -> T | None:
     """The same for who can do without; None: no answer, whatever the reason."""
+    from shardkv.protocol.admin import BadAdmin
+
     try:
         return await answer_of(transport, to, method, kind, question, seconds=seconds)
     except (RpcError, BadAdmin) as error:

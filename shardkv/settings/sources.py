@@ -3,8 +3,8 @@
 python -m shardkv.settings.sources        # prints config.example.yaml
 """
 
+import difflib
 import json
-import os
 import re
 import sys
 import textwrap
@@ -12,12 +12,15 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from shardkv.settings.env import PREFIX
+from shardkv.settings.env import environment as environment
+from shardkv.settings.env import flag as flag
+from shardkv.settings.env import variable as variable
 from shardkv.settings.table import SECRET_FILE, TABLE, Key, NodeConfig, quotation
 from shardkv.settings.values import OFF, did_you_mean
 from shardkv.settings.values import ConfigError as ConfigError
 from shardkv.text import quoted
 
-PREFIX: Final = "SHARDKV_"
 SETTINGS_FILE: Final = "node.yaml"
 """In a node's directory."""
 
@@ -84,8 +87,6 @@ def load(
 def _mistyped(environment: Mapping[str, str]) -> list[str]:
     """Warnings about names that are nearly those of settings. Other names with our prefix may mean
     something: Kubernetes sets some for each service, and commands have some of their own."""
-    import difflib  # Clients import this module too, and never get here.
-
     known = {variable(key): key for key in TABLE}
     found = []
     for name in sorted(environment):
@@ -94,21 +95,6 @@ def _mistyped(environment: Mapping[str, str]) -> list[str]:
             if near:
                 found.append(f"{name} is no setting and changes nothing; was {near[0]} meant?")
     return found
-
-
-def environment() -> Mapping[str, str]:
-    """The process's environment: the one place that reads it."""
-    return os.environ
-
-
-def variable(key: str) -> str:
-    """The name of a setting in the environment."""
-    return PREFIX + key.upper()
-
-
-def flag(key: str) -> str:
-    """The name of a setting on the command line."""
-    return "--" + key.replace("_", "-")
 
 
 def _read(key: Key, given: Given) -> Any:

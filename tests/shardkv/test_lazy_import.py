@@ -1,0 +1,112 @@
+"""The package loads its names on first use, and behaves as if it had loaded them at once."""
+
+import ast
+import importlib
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import shardkv
+
+
+def output_of(program: str, *arguments: str) -> str:
+    """Run a program in a fresh interpreter, which must succeed and print no error."""
+    done = subprocess.run(
+        [sys.executable, "-c", program, *arguments], capture_output=True, text=True, timeout=60
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout
+
+
+def test_importing_the_package_loads_no_client() -> None:
+    modules = set(output_of("import shardkv, sys; print(*sys.modules)").split())
+
+    assert {name for name in modules if name.startswith("shardkv.")} == {
+        "shardkv.import_check",
+        "shardkv.lazy_import",
+        "shardkv.version",
+    }
+    assert not modules & {"asyncio", "msgpack", "dataclasses", "importlib.resources"}
+
+
+def test_the_list_of_commands_loads_no_client() -> None:
+    program = "import sys; from shardkv.cli.main import run; run(['--help']); print(*sys.modules)"
+
+    modules = set(output_of(program).splitlines()[-1].split())
+
+    assert "click" in modules
+    assert not modules & {"asyncio", "ruamel", "rich", "shardkv.client", "shardkv.settings.table"}
+
+
+def test_type_checkers_see_the_objects_that_programs_get() -> None:
+    source = ast.parse(Path(shardkv.__file__).read_text())
+    block = next(node for node in source.body if isinstance(node, ast.If))
+    static = {
+        alias.name: getattr(importlib.import_module(str(node.module)), alias.name)
+        for node in block.body
+        if isinstance(node, ast.ImportFrom)
+        for alias in node.names
+    }
+
+    assert {*static, "__version__"} == set(shardkv.__all__) == set(dir(shardkv))
+    assert static == {name: getattr(shardkv, name) for name in static}
+
+
+def test_submodules_are_attributes_after_a_bare_import() -> None:
+    program = """
+import pickle, shardkv
+assert shardkv.errors.Closed is shardkv.Closed
+assert type(pickle.loads(pickle.dumps(shardkv.Closed()))) is shardkv.Closed
+print(shardkv.client.clerk.Clerk.__name__, shardkv.aio.connect.__name__)
+"""
+
+    assert output_of(program) == "Clerk connect\n"
+
+
+@pytest.mark.parametrize("name", ["Connect", "__main__", "Put Row", ""])
+def test_an_unknown_name_is_an_attribute_error(name: str) -> None:
+    with pytest.raises(AttributeError, match=f"module 'shardkv' has no attribute '{name}'"):
+        shardkv.__getattr__(name)
+
+
+def test_threads_may_load_different_names_at_once() -> None:
+    program = """
+import sys, threading, shardkv
+sys.setswitchinterval(1e-5)
+start = threading.Barrier(len(shardkv.__all__))
+def load(name):
+    start.wait()
+    getattr(shardkv, name)
+for name in shardkv.__all__:
+    threading.Thread(target=load, args=[name]).start()
+"""
+
+    assert output_of(program) == ""
+
+
+FORK_DURING_IMPORT = """
+import os, signal, sys, threading, warnings, shardkv
+warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 warns of forks with threads.
+importing, forking = threading.Event(), threading.Event()
+
+def pause(event, arguments):
+    if event == "exec" and getattr(arguments[0], "co_filename", "").endswith("shardkv/sync.py"):
+        importing.set()
+        forking.wait()
+
+sys.addaudithook(pause)
+os.register_at_fork(before=forking.set)
+threading.Thread(target=lambda: shardkv.connect).start()
+importing.wait()
+if (child := os.fork()) == 0:
+    signal.alarm(10)
+    shardkv.connect
+    os._exit(0)
+print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+"""
+
+
+def test_a_child_can_use_a_name_that_another_thread_was_loading_at_the_fork() -> None:
+    assert output_of(FORK_DURING_IMPORT) == "0\n"
