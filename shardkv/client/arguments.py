@@ -12,13 +12,14 @@ from shardkv.limits import INTEGER_MAX, TTL_SECONDS_MAX, TTL_SECONDS_MIN
 from shardkv.protocol.commands import (
     KEEP_MS,
     NAME_BYTES_MAX,
+    BatchWrite,
     IdempotencyKey,
     Op,
     check_if_version,
     check_key,
     check_value,
 )
-from shardkv.protocol.files import HEAD
+from shardkv.protocol.files import HEAD, HIDDEN
 from shardkv.types import KEEP, Version
 
 Key = TypeVar("Key", bound=bytes | str)
@@ -48,6 +49,18 @@ def write(
     pending = Pending(future, key_bytes, op, value_bytes, expected, name)
     pending.marks = marks
     return pending
+
+
+def write_with_ttl(
+    op: Op, key: object, value: object, ttl: object, if_version: object, once: object
+) -> tuple[BatchWrite, IdempotencyKey | None]:
+    """Return a write with a TTL, and its idempotency key. Raises InvalidArgument."""
+    name, content = octets(key, "key"), octets(value, "value")
+    if content.startswith(HEAD) and not name.startswith(HIDDEN):  # a file may hold anything
+        raise no_value()
+    one = BatchWrite(op, name, content, version(if_version), ttl_ms(ttl))
+    request = named(once)
+    return one, None if request is None else request.for_key(name)
 
 
 def no_value() -> ShardKVError:

@@ -33,6 +33,7 @@ from shardkv.client.arguments import (
     ttl_ms,
     version,
     write,
+    write_with_ttl,
 )
 from shardkv.client.cluster_view import Controller
 from shardkv.client.copies import merge, with_copies
@@ -76,7 +77,7 @@ from shardkv.protocol.commands import (
     check_transaction,
     is_fine,
 )
-from shardkv.protocol.files import HEAD, HIDDEN, is_head
+from shardkv.protocol.files import HEAD, is_head
 from shardkv.protocol.kept import Act, End, Taken, Told, original_of, place_of
 from shardkv.protocol.kv import Life, LivingRow
 from shardkv.protocol.lists import Listed
@@ -285,7 +286,7 @@ class Clerk:
             if consistency == ONE and session is None and max_age is None:
                 told = await self.at_one_node(Act.GET, key_of(key), None, timeout)
                 if told is not None:
-                    return _no_file(key, Row(told.value, told.version))
+                    return no_file(key, Row(told.value, told.version))
         row: Row
         if self._keepers is None:
             row = await self._operations.run(pending, timeout)
@@ -691,7 +692,7 @@ class Clerk:
         if not names:
             return {}
         check_transaction([Part(ShardId(0), tuple(_present(name) for name in names.values()), ())])
-        transactions = self._client_for(())
+        transactions = self.engine_for(())
         rows = await snapshot(self, self._operations, transactions, [*names.values()], timeout)
         return dict(zip(names, rows, strict=True))
 
@@ -1074,6 +1075,23 @@ class Clerk:
             raise no_time(seconds)
         return Trials(self._loop.time, self._loop.time() + seconds, self.rng)
 
+    # For blocking calls (`calling_thread.py`); any thread may use these
+
+    @property
+    def engine(self) -> Operations:
+        """The engine for plain reads and writes."""
+        return self._operations
+
+    @property
+    def watches_reads(self) -> bool:
+        """Whether `OwnWrites` must see every read, because this client has used hinted writes."""
+        return self._keepers is not None
+
+    def remember(self, key: bytes | None, version: Version, is_delete: bool) -> None:
+        """Record an acknowledged write for `OwnWrites`. A delete without a tombstone has none."""
+        if version:
+            self._acknowledged.append((key, version, is_delete))
+
     # How they are carried out
 
     def _transact(
@@ -1083,13 +1101,13 @@ class Clerk:
         session: ReadSession | None,
         timeout: float | None,
     ) -> Awaitable[Done]:
-        client = self._client_for(writes)
+        client = self.engine_for(writes)
         pending = transaction(self._loop.create_future(), checks, writes)
         pending.marks = seen(session, self._cluster)
         return client.transact(pending, timeout)
 
-    def _client_for(self, writes: Sequence[Write]) -> Transactions:
-        """What does a transaction with these writes."""
+    def engine_for(self, writes: Sequence[Write]) -> Transactions:
+        """Return the engine for a transaction with these writes."""
         if [write for write in writes if write.ttl_ms is not None]:
             return self._fine_ttl_client() if is_fine(writes) else self._ttl_client()
         self._operations.expect_open()
@@ -1128,12 +1146,7 @@ class Clerk:
         timeout: float | None,
     ) -> Version:
         """A write whose key ends."""
-        name, content = octets(key, "key"), octets(value, "value")
-        if content.startswith(HEAD) and not name.startswith(HIDDEN):  # a file may hold anything
-            raise no_value()
-        write = BatchWrite(op, name, content, version(if_version), ttl_ms(ttl))
-        request = named(once)
-        token = None if request is None else request.for_key(name)
+        write, token = write_with_ttl(op, key, value, ttl, if_version, once)
         try:
             (given,) = await self._write_ending((write,), session, token, timeout)
         except ShardKVError as error:
@@ -1223,8 +1236,8 @@ async def each_of(
     return done, failure
 
 
-def _no_file(key: bytes | str, row: Row) -> Row:
-    """Raises IsAFile."""
+def no_file(key: bytes | str, row: Row) -> Row:
+    """Return the row, or raise IsAFile if it is the head of a file."""
     if is_head(row.value):
         raise IsAFile(key_of(key))
     return row

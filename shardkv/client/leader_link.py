@@ -6,9 +6,9 @@ to the next member, and every failure but a plain redirection costs a pause with
 
 from collections.abc import Mapping, Sequence
 from random import Random
-from typing import Final
+from typing import Final, NamedTuple
 
-from labrpc.errors import Refused, Unknown, Unreachable
+from labrpc.errors import Refused, RpcError, Unreachable
 from labrpc.transport import Address, Transport
 from raft.host.tracing import TRACES_MAX
 from raft.types import GroupId
@@ -20,6 +20,7 @@ from shardkv.limits import FRAME_BYTES_MAX, KIB, RETRY_SECONDS
 from shardkv.protocol.kv import (
     KV,
     BadFrame,
+    Get,
     Leader,
     Reply,
     Result,
@@ -63,11 +64,22 @@ QUICK_RETRY_SECONDS: Final = 0.025
 """The first retries after the leader is lost pause for at most this long, about 0.2 s in total.
 A group replaces a dead leader process within that time (`raft/core/failover.py`), so exponential
 backoff from the start would cause most of the outage."""
+_ANSWERED: Final = Status.ANSWERED  # enum lookups are slow
 _REDIRECTS_MAX: Final = 3
 _DEFINITE: Final = frozenset({"RESOURCE_EXHAUSTED", "UNAVAILABLE", "FAILED_PRECONDITION"})
 """Refusals that come before anything is done. (INTERNAL does not.)"""
 _SHOWN: Final = frozenset({Code.OK, *OF_AN_OPERATION, *OF_A_TRANSACTION})
 """Answers that tell something of a key, if only why a write was refused."""
+
+
+class Attempt(NamedTuple):
+    """One frame that was sent to a node, and its outcome."""
+
+    link: "LeaderLink"
+    to: Address
+    frame_bytes: int
+    outcome: Reply | RpcError | BadFrame
+    seconds: float
 
 
 class LeaderLink(Link[Pending]):
@@ -106,6 +118,15 @@ class LeaderLink(Link[Pending]):
     def leader(self) -> Address | None:
         """Who led at the last answer; None if that is not known."""
         return self._leader
+
+    @property
+    def method(self) -> str:
+        """The RPC method of this link's frames."""
+        return self._method
+
+    def ready_leader(self) -> Address | None:
+        """Return the leader, or None if it is unknown or the link is backing off."""
+        return self._leader if self._pause is None else None
 
     def led_by(self, leader: Address) -> None:
         """Send the next frames to this node, which another request found to be the leader."""
@@ -172,54 +193,86 @@ class LeaderLink(Link[Pending]):
         except (InvalidArgument, OverflowError, TypeError, ValueError) as unencodable:
             self._isolate(to, batch, f"the request cannot be encoded: {unencodable}")
             return
-        marks = False
+        frame = self.encode(batch, operations)
         self._away += len(batch)
         for pending in batch:
             pending.sent += 1
             pending.in_flight = True
-            if pending.marks is not None:
-                marks = True
-        traces = traced(batch, self._contexts) if self._contexts else ()
-        frame = encode_frame(self.gid, self.config_number, operations, marks=marks, traces=traces)
-        reply: Reply | None = None
-        refused: Refused | None = None
-        reads = self._reads(batch)
-        patience_max = READ_SECONDS_MAX if reads else CALL_SECONDS_MAX
-        patience_max += len(frame) / SLOW_LINK_BYTES
         begun = self._loop.time()
+        outcome: Reply | RpcError | BadFrame
         try:
-            patience = min(self._patience, patience_max)
-            body = await self._call(to, frame, batch, patience)
-            reply = decode_reply(body, self._marked(batch) if marks else None)
-            if reply.status is Status.ANSWERED and len(reply.results) != len(batch):
-                raise BadFrame(f"{len(reply.results)} results for {len(batch)} operations")
-        except Unreachable as unreachable:
-            self.trouble = f"{to}: {unreachable}"
-        except Refused as refusal:
-            refused = refusal
-        except (Unknown, BadFrame) as error:
-            reply = None
-            for pending in batch:
-                pending.doubtful = True
-            self.trouble = f"{to}: {error or 'no answer in time'}"
-            if self._loop.time() - begun > patience / 2:  # a slow node, not a dead process
-                self._quick_retries = QUICK_RETRIES
-            if reads and self._patience > CALL_SECONDS:  # not the first in a row
-                self._fit = max(1, len(batch) // 2)
-            self._patience = min(self._patience * 2, patience_max)
-            self._room = max(ROOM_MIN, min(self._room, len(frame)) // 2)
+            body = await self._call(to, frame, batch, self.patience(batch, len(frame)))
+            outcome = self.decode(batch, body)
+        except (RpcError, BadFrame) as error:
+            outcome = error.with_traceback(None)  # a reference cycle would keep the frame alive
         finally:
             self._away -= len(batch)
             for pending in batch:
                 pending.in_flight = False
-        self._heard = self._heard or reply is not None or refused is not None
-        if reply is not None:
-            self._on_reply(to, batch, reply, self._loop.time() - begun)
-        elif refused is not None:
-            self._on_refused(to, batch, refused)
+        self.conclude(batch, Attempt(self, to, len(frame), outcome, self._loop.time() - begun))
+
+    # Any thread may call the next four methods, which change nothing in the link.
+
+    def encode(self, batch: Sequence[Pending], operations: Sequence[Get | bytes]) -> bytes:
+        """Return the frame for a batch, given the `Pending.wire` of each operation."""
+        traces = traced(batch, self._contexts) if self._contexts else ()
+        marks = _wants_marks(batch)
+        return encode_frame(self.gid, self.config_number, operations, marks=marks, traces=traces)
+
+    def patience(self, batch: Sequence[Pending], frame_bytes: int) -> float:
+        """Return how many seconds to wait for the reply to a frame."""
+        if self._patience <= CALL_SECONDS:
+            return self._patience
+        return min(self._patience, self._patience_max(batch, frame_bytes))
+
+    def decode(self, batch: Sequence[Pending], body: bytes) -> Reply:
+        """Return the reply to a batch. Raises BadFrame."""
+        reply = decode_reply(body, self._marked(batch) if _wants_marks(batch) else None)
+        expected = len(batch) if reply.status is _ANSWERED else 0
+        if len(reply.results) != expected:
+            raise BadFrame(f"{len(reply.results)} results for {expected} operations")
+        return reply
+
+    def note_marks(self, batch: Sequence[Pending], reply: Reply) -> None:
+        """Tell the read sessions which states their operations showed or made."""
+        if reply.epochs:
+            self._note(batch, reply)
+
+    def conclude(self, batch: list[Pending], attempt: Attempt) -> None:
+        """Act on the outcome of a frame, whether this link or a calling thread sent it."""
+        to, outcome = attempt.to, attempt.outcome
+        if isinstance(outcome, Reply):
+            self._heard = True
+            self._on_reply(to, batch, outcome, attempt.seconds)
+        elif isinstance(outcome, Refused):
+            self._heard = True
+            self._on_refused(to, batch, outcome)
         else:
+            self.trouble = f"{to}: {outcome}"
+            if not isinstance(outcome, Unreachable):
+                self._on_silence(batch, attempt.frame_bytes)
+                if attempt.seconds > CALL_SECONDS / 2:  # a slow node, not a dead process
+                    self._quick_retries = QUICK_RETRIES
             self._again(batch)
             self._next_member(to)
+
+    def resume(self, pending: Pending, attempt: Attempt) -> None:
+        """Continue with an operation after a calling thread's attempt."""
+        self.conclude([pending], attempt)
+        self._kick()
+
+    def _on_silence(self, batch: Sequence[Pending], frame_bytes: int) -> None:
+        """Handle a frame that may have been delivered and got no usable reply."""
+        for pending in batch:
+            pending.doubtful = True
+        if self._reads(batch) and self._patience > CALL_SECONDS:  # not the first in a row
+            self._fit = max(1, len(batch) // 2)
+        self._patience = min(self._patience * 2, self._patience_max(batch, frame_bytes))
+        self._room = max(ROOM_MIN, min(self._room, frame_bytes) // 2)
+
+    def _patience_max(self, batch: Sequence[Pending], frame_bytes: int) -> float:
+        seconds = READ_SECONDS_MAX if self._reads(batch) else CALL_SECONDS_MAX
+        return seconds + frame_bytes / SLOW_LINK_BYTES
 
     def _reads(self, batch: Sequence[Pending]) -> bool:
         """Whether the answer may be large."""
@@ -255,8 +308,7 @@ class LeaderLink(Link[Pending]):
         later: list[Pending] = []  # the others of this group need not wait for room
         lost = busy = False
         crowded = 0
-        if reply.epochs:
-            self._note(batch, reply)
+        self.note_marks(batch, reply)
         for pending, result in zip(batch, reply.results, strict=True):
             if not isinstance(result, Trouble):
                 self._answered(self.gid, pending, result)
@@ -299,7 +351,6 @@ class LeaderLink(Link[Pending]):
         return len(batch)
 
     def _note(self, batch: Sequence[Pending], reply: Reply) -> None:
-        """Tell the sessions which states their operations showed or made."""
         for pending, result, epoch in zip(batch, reply.results, reply.epochs, strict=True):
             if pending.marks is not None and tells_of_keys(result):
                 pending.marks.note(pending.shard, epoch, reply.applied)
@@ -367,6 +418,13 @@ class LeaderLink(Link[Pending]):
         elif self._pause is None:
             self._quick_retries += 1
             self._pause_for(self._rng.uniform(0, QUICK_RETRY_SECONDS))
+
+
+def _wants_marks(batch: Sequence[Pending]) -> bool:
+    for pending in batch:  # noqa: SIM110 - `any` would cost a generator step for each operation
+        if pending.marks is not None:
+            return True
+    return False
 
 
 def traced(batch: Sequence[Pending], contexts: Mapping[Pending, str]) -> Sequence[tuple[int, str]]:

@@ -25,7 +25,7 @@ from shardkv.types import Answer, SessionId, Version
 NO_SHARD: Final = ShardId(-1)
 """Before the first configuration is known: only that says how many shards there are."""
 
-_TICK_SECONDS: Final = 0.05
+TICK_SECONDS: Final = 0.05
 
 
 class Pending:
@@ -166,7 +166,7 @@ class Deadlines:
         self._timer_tick = 0
 
     def add(self, pending: Pending, deadline: float) -> None:
-        tick = int(deadline / _TICK_SECONDS) + 1
+        tick = int(deadline / TICK_SECONDS) + 1
         pending.tick = tick
         due = self._ticks.get(tick)
         if due is None:
@@ -192,7 +192,7 @@ class Deadlines:
         if self._timer is not None:
             self._timer.cancel()
         self._timer_tick = tick
-        self._timer = self._loop.call_at(tick * _TICK_SECONDS, self._on_timer)
+        self._timer = self._loop.call_at(tick * TICK_SECONDS, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
@@ -251,15 +251,33 @@ IDLE_SECONDS_MAX: Final = 600.0
 """A session unused for so long may have been forgotten by its shard, so another one is opened.
 A shard waits three times as long, unless it has few sessions left: then a write may meet one that
 expired, and goes under another number (`Operations._session_expired`)."""
+LOAN_SECONDS_MAX: Final = 30.0
+"""A session that a thread has not returned after this long counts as lost to an interrupt."""
 
 
 class ShardSessions:
-    """This clerk's sessions in one shard, and the writes that wait for a number."""
+    """This clerk's sessions in one shard, and the writes that wait for a number.
 
-    __slots__ = ("_ended", "_sessions", "_window", "opening", "trouble", "waiting")
+    One session may be lent to threads that make blocking calls, so that they need no sessions of
+    their own. Invariant: a session is in `_sessions`, where only the event loop uses it, or in
+    `_spare`, or held by the one thread that popped it from there. A spare session is idle.
+    """
+
+    __slots__ = (
+        "_ended",
+        "_lent",
+        "_sessions",
+        "_spare",
+        "_window",
+        "opening",
+        "trouble",
+        "waiting",
+    )
 
     def __init__(self, window: int = SESSION_WINDOW) -> None:
         self._sessions: list[Session] = []
+        self._spare: list[Session] = []
+        self._lent: Session | None = None  # spare, or held by a thread
         self._window = window
         self.waiting: deque[Pending] = deque()
         self._ended = 0  # writes that ended while they waited, since those were last taken out
@@ -276,7 +294,54 @@ class ShardSessions:
             if seq is not None:
                 write.session, write.seq = session, seq
                 return True
-        return False
+        if (spare := self._pop_spare()) is None:
+            return False
+        self.take_back(spare)
+        return self.number(write, now)
+
+    def lend(self, now: float) -> None:
+        """Make an idle session available to `borrow`, unless one is lent already."""
+        if self._spare or self.waiting:
+            return
+        if self._lent is not None and now - self._lent.used < LOAN_SECONDS_MAX:
+            return
+        for session in self._sessions:
+            if session.idle:
+                self._sessions.remove(session)
+                self._lent = session
+                self._spare.append(session)
+                return
+
+    def borrow(self, write: Pending, now: float) -> bool:
+        """Number a write in the spare session, which the caller then holds. For any thread.
+
+        Writes that wait in the engine come first: they may need this session if the shard is full.
+        """
+        if self.waiting or (session := self._pop_spare()) is None:
+            return False
+        if now - session.used > IDLE_SECONDS_MAX:
+            return False  # the shard may have forgotten it
+        seq = session.take(now)
+        assert seq is not None, "a spare session is idle"
+        write.session, write.seq = session, seq
+        return True
+
+    def give_back(self, session: Session, seq: int) -> None:
+        """Return a borrowed session whose write was answered or given up. For any thread."""
+        session.release(seq)
+        self._spare.append(session)
+
+    def take_back(self, session: Session) -> None:
+        """End the loan of a session that the caller holds: the event loop uses it from now on."""
+        if session is self._lent:
+            self._lent = None
+        self._sessions.append(session)
+
+    def _pop_spare(self) -> Session | None:
+        try:
+            return self._spare.pop()
+        except IndexError:
+            return None
 
     @property
     def wants_another(self) -> bool:
@@ -294,6 +359,10 @@ class ShardSessions:
         if self._ended > len(self.waiting) // 2:  # so each is looked at a few times at most
             self.waiting = deque(write for write in self.waiting if not write.future.done())
             self._ended = 0
+        self.stop_opening()
+
+    def stop_opening(self) -> None:
+        """Stop asking for another session if no write waits for it."""
         if not self.waiting and self.opening is not None:
             self.opening.future.cancel()
             self.opening = None

@@ -35,6 +35,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, Final, TypeVar
 
+from labrpc.errors import Unknown
 from labrpc.transport import Address, Transport
 from raft.compiling import mypyc_attr
 from raft.types import GroupId
@@ -43,7 +44,7 @@ from shardkv import forks
 from shardkv.access.rules import denial_of
 from shardkv.client.arguments import no_time, seconds_of
 from shardkv.client.cluster_view import ClusterView, Controller, Subscriber, members_of
-from shardkv.client.leader_link import LeaderLink
+from shardkv.client.leader_link import Attempt, LeaderLink
 from shardkv.client.link import Router
 from shardkv.client.network import Network
 from shardkv.client.operation import NO_SHARD, Deadlines, Pending, ShardSessions
@@ -113,6 +114,7 @@ class Operations:
             `controller`, `routing`, `nodes` and `tracer`.
 
     Attributes:
+        shared: What all engines of this client share.
         network: How lists, watches and snapshots ask groups, and what is known of these.
     """
 
@@ -140,7 +142,7 @@ class Operations:
         self._owns_view = shared is None
         if shared is None:
             shared = SharedState(ClusterView(transport, controller, nodes, rng, routing), tracer)
-        self._shared = shared
+        self.shared = shared
         self._known = shared.view
         self._budget = shared.budget
         self._tracer = shared.tracer
@@ -175,7 +177,7 @@ class Operations:
             rng=self._rng,
             timeout=self._timeout,
             cluster=self._cluster,
-            shared=self._shared,
+            shared=self.shared,
         )
 
     def stop(self) -> None:
@@ -392,6 +394,83 @@ class Operations:
             return self._reads.trouble(gid) or self._known.trouble
         return self._links[gid].trouble if gid in self._links else self._known.trouble
 
+    # Lending to threads that make blocking calls (`calling_thread.py`)
+
+    def borrow_route(self, pending: Pending) -> tuple[LeaderLink, Address] | None:
+        """Place an operation of one key, and return its group's link and leader. For any thread.
+
+        A route may be out of date when it is used. That is safe, because the node that receives an
+        operation checks for itself that it leads the group and that the group serves the shard.
+
+        Returns:
+            None if only the engine can go on: it is closed or overloaded, or knows no leader.
+        """
+        view, routing = self._known.view, self._known.routing
+        if view is None or routing is None or self._closed:
+            return None
+        if not self._budget.has_room(pending.size):
+            return None
+        pending.shard = pending.place(routing)
+        link = self._links.get(self._redirects.group(view.config, pending.shard))
+        if link is None or (leader := link.ready_leader()) is None:
+            return None
+        return link, leader
+
+    def borrow_session(self, write: Pending, now: float) -> bool:
+        """Number a write in its shard's lent session, if that is free. For any thread.
+
+        The caller must then pass the write to either `return_session` or `resume`, at most once.
+        """
+        sessions = self._sessions.get(write.shard)
+        return sessions is not None and sessions.borrow(write, now)
+
+    def return_session(self, pending: Pending) -> None:
+        """Return the session, if any, of a write that was answered or given up. For any thread."""
+        if pending.session is not None:
+            self._sessions[pending.shard].give_back(pending.session, pending.seq)
+
+    async def resume(self, pending: Pending, attempt: Attempt, seconds: float) -> Any:
+        """Take over an operation, with its session, after a calling thread's attempt.
+
+        The budget is not checked: a write that may have been sent must not fail as `Overloaded`,
+        which says that nothing was done.
+
+        Args:
+            seconds: The time that is left. It may be negative.
+        """
+        if self._closed:
+            raise self._over()
+        self._track(pending)
+        if pending.session is not None:
+            self._sessions[pending.shard].take_back(pending.session)
+        if seconds <= 0 and isinstance(attempt.outcome, Unknown):
+            # The caller's timeout ended the wait, which is no evidence against the leader.
+            pending.doubtful = True
+            self._expired(pending)
+        else:
+            self._deadlines.add(pending, self._loop.time() + seconds)
+            attempt.link.resume(pending, attempt)
+        try:
+            return await pending.future
+        except asyncio.CancelledError:
+            self._forget(pending)
+            raise
+
+    def lend(self, ended: Pending) -> Address | None:
+        """Lend the session of a blocking call that has ended; return its shard's leader."""
+        config = self.config
+        if config is None or ended.shard == NO_SHARD or self._closed:
+            return None
+        if ended.op is not None and (sessions := self._sessions.get(ended.shard)) is not None:
+            sessions.lend(self._loop.time())
+        return self._leader(self._redirects.group(config, ended.shard))
+
+    def _use_lent_session(self, shard: ShardId) -> None:
+        """The shard opens no more sessions, so give the waiting writes the one that was lent."""
+        sessions = self._sessions[shard]
+        self._sessions_changed(shard, sessions)
+        sessions.stop_opening()
+
     # What groups answer
 
     def _answered(self, gid: GroupId, pending: Pending, result: Result) -> None:
@@ -428,6 +507,7 @@ class Operations:
                     error_of(result, shard=pending.shard, group=gid)
                 )
                 self._park(pending)
+                self._use_lent_session(pending.shard)
             case Code.SEQUENCE_OVER_WINDOW:
                 self._park(pending)
             case Code.SESSION_EXPIRED:

@@ -3,6 +3,7 @@ promises."""
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from binascii import Error as NotBase64
+from bisect import insort
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -38,22 +39,28 @@ class ReadSession:
 
     def __init__(self, cluster: bytes = b"", token: str | None = None) -> None:
         self.cluster = cluster
-        self._marks: dict[ShardId, Mark] = {} if token is None else _decode(token, cluster)
+        marks = {} if token is None else _decode(token, cluster)
+        # A shard's mark is the last of a sorted list. Threads insert into it in one step, so the
+        # mark never goes back, and no lock is needed that a signal handler could deadlock on.
+        self._marks: dict[ShardId, list[Mark]] = {shard: [mark] for shard, mark in marks.items()}
 
     def mark(self, shard: ShardId) -> Mark:
         """What the session has seen of this shard."""
-        return self._marks.get(shard, NOTHING)
+        marks = self._marks.get(shard)
+        return NOTHING if marks is None else marks[-1]
 
     def note(self, shard: ShardId, epoch: int, index: int) -> None:
         """The session was shown this state of the shard, or made it. Its mark never goes back."""
         mark = Mark(epoch, index)
         if mark > self.mark(shard):
-            self._marks[shard] = mark
+            marks = self._marks.setdefault(shard, [mark])
+            insort(marks, mark)
+            del marks[:-1]
 
     @property
     def token(self) -> str:
         """What was seen so far, as text of letters, digits, `-` and `_`."""
-        marks = sorted(dict(self._marks).items())
+        marks = [(shard, self.mark(shard)) for shard in sorted(self._marks)]
         body = msgpack.packb((_FORMAT, self.cluster, [(s, *mark) for s, mark in marks]))
         return seal(body)
 

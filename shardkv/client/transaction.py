@@ -173,7 +173,9 @@ class TransactionPending(Pending):
         session = self.session
         assert session is not None, "a write without a number"
         parts = tuple([share.part for share in self.shares])
-        return encode(Commit(self.shard, session.number, self.seq, session.floor, parts))
+        return encode(
+            Commit(self.shard, session.number, self.seq, session.floor, parts, once=self.once)
+        )
 
 
 class Errand(Pending):

@@ -23,7 +23,7 @@ from shardkv.client.transaction_link import TransactionLink
 from shardkv.client.transactions import Transactions
 from shardkv.errors import NotOneShard
 from shardkv.protocol.command_codec import encode
-from shardkv.protocol.commands import BatchWrite, Commit, IdempotencyKey, Op, Prolong
+from shardkv.protocol.commands import BatchWrite, IdempotencyKey, Op, Prolong
 from shardkv.protocol.kv import (
     KV_3,
     KV_4,
@@ -84,14 +84,6 @@ class TtlPending(TransactionPending):
                 if (other := routing(write.key)) != first:
                     raise NotOneShard(at, other, first)
         return home
-
-    def wire(self) -> bytes:
-        session = self.session
-        assert session is not None, "a write without a number"
-        parts = tuple([share.part for share in self.shares])
-        return encode(
-            Commit(self.shard, session.number, self.seq, session.floor, parts, once=self.once)
-        )
 
 
 class LifePending(Pending):

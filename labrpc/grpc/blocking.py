@@ -1,0 +1,276 @@
+"""A direct connection (`direct.py`) that one thread at a time uses without the event loop.
+
+The event loop opens the connection, and a thread then makes one call after another on it. A call
+is one `send`, one `poll` and one `recv`. The socket is non-blocking and the wait is in `poll`,
+which keeps its deadline when a signal interrupts it.
+
+Invariants:
+
+- **A late reply never answers another call.** `is_reusable` is false from before the first byte of
+  a request is sent until its whole reply has been read. A call that ends in any other way, for
+  example by a timeout or an exception from a signal handler, leaves it false for good.
+- **A descriptor is never closed while a thread may use it.** `abort` only shuts the socket down.
+  The descriptor is closed when the last reference to the connection is dropped.
+- **A forked child never uses or shuts down its parent's sockets.** It closes its copies of the
+  descriptors at once, which the peer does not notice.
+"""
+
+import asyncio
+import os
+import select
+import socket
+import ssl
+import weakref
+from contextlib import suppress
+from struct import Struct
+from time import monotonic
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from labrpc.errors import Refused, Unknown, Unreachable
+from labrpc.grpc import resolver
+from labrpc.grpc import wire_pb2 as wire
+from labrpc.grpc.direct import NoDirectWay
+from labrpc.grpc.silence import keep_alive
+from labrpc.limits import MESSAGE_BYTES_MAX
+
+RECHECK_SECONDS: Final = 0.001
+"""A connection that was idle for this long is checked before a request is sent on it. If the peer
+has closed it, the caller then knows that the request was not delivered."""
+_LENGTH: Final = Struct(">I")
+_READ_BYTES: Final = 64 * 1024
+
+_connections: Final["weakref.WeakSet[BlockingConnection]"] = weakref.WeakSet()
+
+
+class _Broken(Exception):
+    """The connection failed or timed out.
+
+    This is not an `OSError`, because signal handlers often raise one (`TimeoutError`), and theirs
+    must reach the caller.
+    """
+
+
+class BlockingConnection:
+    """Makes calls to one address. Only `abort` may be used by a thread that does not hold it.
+
+    Attributes:
+        is_reusable: Whether every request so far has had its reply.
+        is_retired: Whether the connection must not be lent again.
+        used_at: When the latest call ended, by `time.monotonic`.
+    """
+
+    def __init__(self, address: str, connected: socket.socket) -> None:
+        self.address = address
+        self.is_reusable = True
+        self.is_retired = False
+        self.used_at = monotonic()
+        self._socket = connected
+        self._close = weakref.finalize(self, connected.close)
+        self._poll = select.poll()
+        self._poll.register(connected, select.POLLIN)
+        self._tls: ssl.SSLObject | None = None
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._calls = 0
+        _connections.add(self)
+
+    def call(self, method: str, body: bytes, timeout: float) -> bytes:
+        """Make one call on this thread. Results and errors are those of `Transport.call`."""
+        now = monotonic()
+        self.is_reusable = False
+        if now - self.used_at > RECHECK_SECONDS and self._poll.poll(0):
+            raise Unreachable(f"{self.address} closed the connection")
+        self._calls = number = self._calls + 1
+        pack = wire.Requests()
+        pack.requests.add(id=number, method=method, body=body, deadline_ms=int(timeout * 1000) + 1)
+        try:
+            self._send(pack.SerializeToString(), now + timeout)
+            answers = wire.Answers.FromString(self._receive(now + timeout)).answers
+        except (_Broken, DecodeError) as error:
+            why = str(error) or f"timed out after {timeout:g} s"
+            raise Unknown(f"no answer from {self.address}: {why}") from None
+        if len(answers) != 1 or (answer := answers[0]).id != number:
+            raise Unknown(f"{self.address} answered a request other than the one it was sent")
+        if answer.stopping:
+            raise Unreachable(f"{self.address}: {answer.message}")
+        self.used_at = monotonic()
+        self.is_reusable = True
+        if answer.code:
+            raise Refused(answer.code, answer.message)
+        return answer.body
+
+    def abort(self) -> None:
+        """End the connection, and wake the thread that waits on it."""
+        self.is_retired = True
+        try:
+            self._socket.shutdown(socket.SHUT_RDWR)
+        except OSError as error:  # it has ended already
+            _expect_socket_error(error)
+
+    def disown(self) -> None:
+        """Close this process's descriptor without affecting the connection. For forked children."""
+        self.is_retired = True
+        self._close()
+
+    def _send(self, message: bytes, deadline: float) -> None:
+        data: bytes | memoryview = _LENGTH.pack(len(message)) + message
+        if self._tls is not None:
+            try:
+                self._tls.write(data)
+            except ssl.SSLError as error:
+                raise _Broken(str(error)) from None
+            data = self._outgoing.read()
+        while True:
+            try:
+                sent = self._socket.send(data)
+            except BlockingIOError:
+                sent = 0
+            except OSError as error:
+                _expect_socket_error(error)
+                raise _Broken(str(error)) from None
+            if sent == len(data):
+                return
+            data = memoryview(data)[sent:]
+            self._poll.register(self._socket, select.POLLOUT)
+            if not self._poll.poll(max(deadline - monotonic(), 0) * 1000):
+                raise _Broken
+            self._poll.register(self._socket, select.POLLIN)
+
+    def _receive(self, deadline: float) -> bytes:
+        """Read exactly one message."""
+        data = self._read(deadline)
+        while len(data) < _LENGTH.size:
+            data += self._read(deadline)
+        (length,) = _LENGTH.unpack_from(data)
+        missing = _LENGTH.size + length - len(data)
+        if not missing:
+            return data[_LENGTH.size :]
+        pieces = [data[_LENGTH.size :]]
+        while missing > 0 and length <= MESSAGE_BYTES_MAX:
+            pieces.append(self._read(deadline))
+            missing -= len(pieces[-1])
+        if missing:
+            raise _Broken("the reply has an invalid length")
+        return b"".join(pieces)
+
+    def _read(self, deadline: float) -> bytes:
+        """Wait for data, and return it decrypted. That may be empty until a TLS record is whole."""
+        left = deadline - monotonic()
+        is_ready = left > 0 and self._poll.poll(left * 1000)
+        try:
+            # Read even after a timeout: the reply may have come while a slow signal handler ran.
+            data = self._socket.recv(_READ_BYTES)
+        except BlockingIOError:
+            if is_ready:
+                return b""
+            raise _Broken from None
+        except OSError as error:
+            _expect_socket_error(error)
+            raise _Broken(str(error)) from None
+        if not data:
+            raise _Broken("the connection was closed")
+        return data if self._tls is None else self._decrypt(self._tls, data)
+
+    def _decrypt(self, tls: ssl.SSLObject, data: bytes) -> bytes:
+        self._incoming.write(data)
+        plain = b""
+        try:
+            while self._incoming.pending:
+                if not (record := tls.read(_READ_BYTES)):
+                    break  # the peer is closing, and the next read finds the end of the stream
+                plain += record
+        except ssl.SSLWantReadError:
+            return plain
+        except ssl.SSLError as error:
+            raise _Broken(str(error)) from None
+        return plain
+
+    # On the event loop
+
+    async def open(self, key: bytes, tls: ssl.SSLContext | None, host: str) -> None:
+        """Do the TLS handshake, if any, and present the key that the peer has offered.
+
+        Raises:
+            OSError: The handshake failed, or the peer did not accept the key.
+        """
+        loop = asyncio.get_running_loop()
+
+        async def received() -> bytes:
+            if not (data := await loop.sock_recv(self._socket, _READ_BYTES)):
+                raise ConnectionResetError("the peer closed the connection")
+            return data
+
+        message = _LENGTH.pack(len(key)) + key
+        if tls is not None:
+            self._tls = tls.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+            while not _shake_hands(self._tls):
+                await loop.sock_sendall(self._socket, self._outgoing.read())
+                self._incoming.write(await received())
+            self._tls.write(message)
+            message = self._outgoing.read()
+        await loop.sock_sendall(self._socket, message)
+        reply = b""
+        while len(reply) < _LENGTH.size:
+            data = await received()
+            reply += data if self._tls is None else self._decrypt(self._tls, data)
+        if reply != _LENGTH.pack(0):
+            raise ConnectionResetError("the peer did not accept the key")
+
+
+async def connect(
+    address: str, host: str, port: int, key: bytes, tls: ssl.SSLContext | None, seconds: float
+) -> BlockingConnection:
+    """Make the direct connection that the peer at `address` has offered.
+
+    Raises:
+        NoDirectWay: It could not be made within `seconds`.
+    """
+    try:
+        async with asyncio.timeout(seconds):
+            connected = await resolver.first_to_connect(
+                await resolver.resolve(host), lambda ip: _connected(ip, port), socket.socket.close
+            )
+            connection = BlockingConnection(address, connected)
+            await connection.open(key, tls, host)
+    except (OSError, _Broken) as error:
+        raise NoDirectWay(str(error) or type(error).__name__) from None
+    return connection
+
+
+async def _connected(ip: str, port: int) -> socket.socket:
+    made = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET)
+    try:
+        made.setblocking(False)
+        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        keep_alive(made)
+        await asyncio.get_running_loop().sock_connect(made, (ip, port))
+    except BaseException:
+        made.close()
+        raise
+    return made
+
+
+def _shake_hands(tls: ssl.SSLObject) -> bool:
+    """Continue the handshake, and return whether it is complete."""
+    with suppress(ssl.SSLWantReadError):
+        tls.do_handshake()
+        return True
+    return False
+
+
+def _expect_socket_error(error: OSError) -> None:
+    """Re-raise an error that came from a signal handler instead of the socket.
+
+    Socket methods are written in C, so their errors have no frame below the one that caught them.
+    """
+    if error.__traceback__ is not None and error.__traceback__.tb_next is not None:
+        raise error
+
+
+def _disown_all() -> None:
+    for connection in list(_connections):
+        connection.disown()
+
+
+os.register_at_fork(after_in_child=_disown_all)

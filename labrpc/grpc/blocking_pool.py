@@ -1,0 +1,182 @@
+"""Lends `BlockingConnection`s to threads. The event loop opens, checks and retires them.
+
+Each connection belongs to an ordinary stream of calls, so it has passed the same login and peer
+checks as any other, counts against the node's connection limit, and ends when that stream ends.
+
+`borrow` and `give_back` take no lock, because a signal handler may call the client while its
+thread is inside either of them. Each is a single operation on a list, so a connection has at most
+one holder. The pool refers to a lent connection only weakly: if an interrupt makes its holder drop
+it, the connection is closed and its place becomes free.
+"""
+
+import asyncio
+import logging
+import os
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from time import monotonic
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from labrpc.grpc.blocking import BlockingConnection
+from labrpc.grpc.direct import NoDirectWay
+from labrpc.grpc.opening import END_SECONDS, Opener, Stream, StreamLost
+
+CONNECTIONS_MAX: Final = 8
+"""Connections of one client to one node. Further threads share the event loop's connection."""
+MISSES_PER_DIAL: Final = 4
+"""Calls that must find no idle connection before another one is opened. A process that makes only
+a few calls opens none."""
+IDLE_SECONDS: Final = 60.0
+"""A connection that was not used for this long is closed."""
+PAUSE_SECONDS_MIN: Final = 1.0
+PAUSE_SECONDS_MAX: Final = 60.0
+"""Bounds of the backoff after a connection could not be opened."""
+
+log = logging.getLogger(__name__)
+
+
+class _Node:
+    """The connections to one address."""
+
+    def __init__(self, opener: Opener) -> None:
+        self.opener = opener
+        self.idle: list[BlockingConnection] = []  # the most recently used is last
+        self.streams: dict[Stream, weakref.ref[BlockingConnection]] = {}  # idle or lent
+        self.misses = 0
+        self.dialling: asyncio.Task[None] | None = None
+        self.paused_until = 0.0
+        self.pause = PAUSE_SECONDS_MIN
+
+    def retire(self, connection: BlockingConnection) -> None:
+        """Never lend the connection again. It closes as soon as no thread holds it."""
+        connection.is_retired = True
+        self.idle_no_more(connection)
+
+    def idle_no_more(self, connection: BlockingConnection) -> None:
+        with suppress(ValueError):  # a thread holds it
+            self.idle.remove(connection)
+
+
+class BlockingPool:
+    """One transport's blocking connections.
+
+    Args:
+        opener: Returns what opens streams of calls to an address.
+    """
+
+    def __init__(self, opener: Callable[[str], Opener]) -> None:
+        self._opener = opener
+        self._nodes: dict[str, _Node] = {}
+        self._process = os.getpid()
+        self._closed = False
+
+    # On any thread
+
+    def borrow(self, address: str) -> BlockingConnection | None:
+        """Take an idle connection for this thread alone; None if there is none."""
+        node = self._nodes.get(address)
+        if node is None:
+            return None
+        try:
+            return node.idle.pop()
+        except IndexError:
+            node.misses += 1
+            return None
+
+    def give_back(self, connection: BlockingConnection) -> None:
+        """Return a borrowed connection. It is lent again only if its last call had its reply."""
+        node = self._nodes[connection.address]
+        if not connection.is_reusable:
+            connection.abort()
+            return
+        node.idle.append(connection)
+        if connection.is_retired:  # checked last, because the loop may retire it at any moment
+            node.idle_no_more(connection)
+
+    # On the event loop
+
+    def grow(self, address: str) -> None:
+        """Open another connection in the background, if enough calls have missed one."""
+        node = self._nodes.get(address)
+        if node is None:
+            node = self._nodes[address] = _Node(self._opener(address))
+            node.misses = 1
+        if (
+            node.misses >= MISSES_PER_DIAL
+            and len(node.streams) < CONNECTIONS_MAX
+            and node.dialling is None
+            and monotonic() >= node.paused_until
+            and not self._closed
+        ):
+            node.dialling = asyncio.get_running_loop().create_task(self._dial(node))
+
+    def drop_idle(self, address: str) -> None:
+        """Close the idle connections to a node that has failed, so that no thread waits on one."""
+        self._nodes[address].idle.clear()
+
+    def check_peers(self) -> None:
+        """End the connections whose peers have turned out to be the wrong nodes."""
+        for node in self._nodes.values():
+            for stream in list(node.streams):
+                if node.opener.rejects(stream):
+                    self._end(node, stream, grace=0)
+
+    def trim(self) -> None:
+        """Close the connections that have been idle for `IDLE_SECONDS`."""
+        for node in self._nodes.values():
+            node.misses = 0
+            for connection in list(node.idle):
+                if monotonic() - connection.used_at > IDLE_SECONDS:
+                    node.retire(connection)
+
+    async def close(self) -> None:
+        """End all connections. Threads that wait on one wake up with an error."""
+        self._closed = True
+        dials = [node.dialling for node in self._nodes.values() if node.dialling is not None]
+        for dial in dials:
+            dial.cancel()
+        for node in self._nodes.values():
+            for stream in list(node.streams):
+                self._end(node, stream, grace=0)
+        await asyncio.gather(*dials, return_exceptions=True)
+
+    async def _dial(self, node: _Node) -> None:
+        try:
+            stream, connection = await node.opener.open_blocking()
+        except (StreamLost, NoDirectWay, DecodeError) as error:
+            log.debug("no blocking connection to %s: %s", node.opener.address, error)
+            node.paused_until = monotonic() + node.pause
+            node.pause = min(2 * node.pause, PAUSE_SECONDS_MAX)
+            return
+        finally:
+            node.dialling, node.misses = None, 0
+        node.pause = PAUSE_SECONDS_MIN
+        dropped = partial(self._dropped, asyncio.get_running_loop(), node, stream)
+        node.streams[stream] = weakref.ref(connection, dropped)
+        node.idle.append(connection)
+        # A node that shuts down gracefully ends the stream while its last replies are in transit.
+        stream.on_end(partial(self._end, node, stream, grace=END_SECONDS))
+
+    def _dropped(
+        self, loop: asyncio.AbstractEventLoop, node: _Node, stream: Stream, _: object
+    ) -> None:
+        """Free the place of a connection that has no references left. Runs on any thread."""
+        if os.getpid() == self._process and not loop.is_closed():
+            loop.call_soon_threadsafe(self._end, node, stream, 0)
+
+    def _end(self, node: _Node, stream: Stream, grace: float) -> None:
+        """End a stream now, and a call that is in flight on its connection after `grace`."""
+        reference = node.streams.pop(stream, None)
+        if reference is None:
+            return
+        stream.cancel()
+        if (connection := reference()) is not None:
+            node.retire(connection)
+            if grace:
+                asyncio.get_running_loop().call_later(grace, connection.abort)
+            else:
+                connection.abort()

@@ -1,0 +1,316 @@
+"""Blocking single-key calls that run on the calling thread.
+
+Handing a call to the event loop's thread and back costs more than the call itself. So the calling
+thread makes the *first attempt* of an operation on its own, with three things that it borrows:
+
+- a route from the engine (`Operations.borrow_route`): the link to the key's group, and its leader;
+- a connection to that leader from the transport (`BlockingPool.borrow`);
+- for a write, the shard's session from the engine (`Operations.borrow_session`).
+
+If one of them is not available, the engine runs the whole operation. If the attempt does not end in
+success or a version mismatch, the engine continues from its outcome (`Operations.resume`), exactly
+as if it had sent the frame itself. Retries, redirects, leader changes, shard moves and their errors
+therefore exist only in the engine.
+
+Invariants:
+
+- **A write is applied at most once.** It gets one session and sequence number, and the calling
+  thread sends it only once.
+- **A write that may have been sent is retried only under that number.** The engine receives the
+  numbered `Pending` itself. If the caller is interrupted, the write is not retried at all, and its
+  number is never used again.
+- **A session has one user at a time.** The thread either gives it back or hands it to the engine,
+  never both. An interrupt at the wrong moment loses the session, and the engine opens another.
+- **A late reply never answers another call.** See `labrpc/grpc/blocking.py`.
+
+Nothing here takes a lock, so a signal handler may call the client in the middle of a call.
+"""
+
+import asyncio
+from collections.abc import Awaitable
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final
+
+from labrpc.errors import RpcError, Unknown, Unreachable
+from shardkv.client.arguments import key_of, seen, write, write_with_ttl
+from shardkv.client.blocking import Ask
+from shardkv.client.clerk import Clerk, no_file
+from shardkv.client.leader_link import Attempt, LeaderLink
+from shardkv.client.operation import TICK_SECONDS, Pending
+from shardkv.client.operations import Operations
+from shardkv.client.read_session import ReadSession
+from shardkv.client.transaction import TransactionPending, Write, written
+from shardkv.consistency import Consistency, may_be_kept, reading
+from shardkv.errors import Closed, OutcomeUnknown, ShardKVError, Unavailable, error_of
+from shardkv.protocol.commands import IdempotencyKey, Op, is_fine
+from shardkv.protocol.kv import BadFrame, Reply
+from shardkv.transactions import Add, Done
+from shardkv.types import Answer, Code, Keep, Row, Version
+
+if TYPE_CHECKING:
+    from labrpc.grpc.blocking import BlockingConnection
+    from labrpc.grpc.blocking_pool import BlockingPool
+    from labrpc.transport import Address
+
+_LINEARIZABLE: Final = Consistency.LINEARIZABLE  # enum lookups are slow
+_PUT: Final = Op.PUT
+_OK: Final = Code.OK
+_FINAL: Final = (Code.OK, Code.VERSION_MISMATCH)
+
+
+class CallingThread:
+    """The single-key calls of one clerk, for any number of threads. `Clerk` documents them.
+
+    Create it on the clerk's event loop.
+
+    Args:
+        ask: Runs a coroutine function on that loop, and waits for it.
+    """
+
+    def __init__(self, clerk: Clerk, pool: "BlockingPool", ask: Ask) -> None:
+        self._clerk, self._pool, self._ask = clerk, pool, ask
+        self._cluster = clerk.session().cluster
+        self._engine = clerk.engine
+        self._transaction_engines: dict[tuple[bool, bool], Operations] = {}
+        self._tracer, self._contexts = clerk.engine.shared.tracer, clerk.engine.shared.contexts
+        self._loop = asyncio.get_running_loop()
+        self._loop_ahead = self._loop.time() - monotonic()  # sessions keep the loop's time
+
+    def get(
+        self,
+        key: bytes | str,
+        default: object = None,
+        *,
+        consistency: Consistency | str = _LINEARIZABLE,
+        max_age: float | None = None,
+        session: ReadSession | None = None,
+        timeout: float | None = None,
+    ) -> object:
+        value = self.get_row(
+            key, consistency=consistency, max_age=max_age, session=session, timeout=timeout
+        ).value
+        return default if value is None else value
+
+    def get_row(
+        self,
+        key: bytes | str,
+        *,
+        consistency: Consistency | str = _LINEARIZABLE,
+        max_age: float | None = None,
+        session: ReadSession | None = None,
+        timeout: float | None = None,
+    ) -> Row:
+        clerk = self._clerk
+        if reading(consistency, max_age).consistency is not _LINEARIZABLE or clerk.watches_reads:
+            return self._ask(
+                clerk.get_row,
+                key,
+                consistency=consistency,
+                max_age=max_age,
+                session=session,
+                timeout=timeout,
+            )
+        pending = Pending(self._loop.create_future(), key_of(key))
+        pending.marks = seen(session, self._cluster)
+        return no_file(key, self._run(self._engine, pending, timeout))
+
+    def row_of(self, key: bytes) -> Row:
+        row: Row = self._run(self._engine, Pending(self._loop.create_future(), key), None)
+        return row
+
+    def put(
+        self,
+        key: bytes | str,
+        value: bytes | str,
+        *,
+        ttl: float | Keep | None = None,
+        if_version: int | None = None,
+        session: ReadSession | None = None,
+        once: IdempotencyKey | str | bytes | None = None,
+        consistency: Consistency | str | None = None,
+        timeout: float | None = None,
+    ) -> Version:
+        if consistency is not None and may_be_kept(consistency, ttl, if_version, session, once):
+            return self._ask(self._clerk.put, key, value, consistency=consistency, timeout=timeout)
+        return self._write(_PUT, key, value, ttl, if_version, session, once, timeout)
+
+    def append(
+        self,
+        key: bytes | str,
+        value: bytes | str,
+        *,
+        ttl: float | Keep | None = None,
+        session: ReadSession | None = None,
+        once: IdempotencyKey | str | bytes | None = None,
+        timeout: float | None = None,
+    ) -> Version:
+        return self._write(Op.APPEND, key, value, ttl, None, session, once, timeout)
+
+    def delete(
+        self,
+        key: bytes | str,
+        *,
+        if_version: int | None = None,
+        session: ReadSession | None = None,
+        once: IdempotencyKey | str | bytes | None = None,
+        consistency: Consistency | str | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        if consistency is not None and may_be_kept(consistency, if_version, session, once):
+            self._ask(self._clerk.delete, key, consistency=consistency, timeout=timeout)
+        else:
+            self._write(Op.DELETE, key, b"", None, if_version, session, once, timeout)
+
+    def add(
+        self,
+        key: bytes | str,
+        number: int = 1,
+        *,
+        ttl: float | Keep | None = None,
+        session: ReadSession | None = None,
+        timeout: float | None = None,
+    ) -> int | None:
+        try:
+            one = written(0, Add(key, number, ttl=ttl))
+            return self._transact(one, session, None, timeout).numbers[0]
+        except ShardKVError as error:
+            error.operation = None  # there is only one
+            raise
+
+    def _write(
+        self,
+        op: Op,
+        key: bytes | str,
+        value: bytes | str,
+        ttl: float | Keep | None,
+        if_version: int | None,
+        session: ReadSession | None,
+        once: IdempotencyKey | str | bytes | None,
+        timeout: float | None,
+    ) -> Version:
+        if ttl is None:
+            future, marks = self._loop.create_future(), seen(session, self._cluster)
+            pending = write(future, op, key, value, if_version, once, marks)
+            version: Version = self._run(self._engine, pending, timeout)
+            self._clerk.remember(pending.key, version, op is Op.DELETE)
+            return version
+        one, token = write_with_ttl(op, key, value, ttl, if_version, once)
+        try:
+            version = Version(self._transact(one, session, token, timeout).versions[0])
+        except ShardKVError as error:
+            error.operation = None  # there is only one
+            raise
+        self._clerk.remember(one.key, version, False)
+        return version
+
+    def _transact(
+        self, one: Write, session: object, once: IdempotencyKey | None, timeout: float | None
+    ) -> Done:
+        """Run a transaction of one write. It has one shard, so it never needs two-phase commit."""
+        pending = TransactionPending(self._loop.create_future(), (), (one,))
+        pending.once, pending.marks = once, seen(session, self._cluster)
+        kind = one.ttl_ms is not None, is_fine(pending.writes)
+        engine = self._transaction_engines.get(kind)
+        if engine is None:
+            engine = self._transaction_engines[kind] = self._ask(self._engine_for, one)
+        done: Done = self._run(engine, pending, timeout)
+        return done
+
+    # One operation
+
+    def _run(self, engine: Operations, pending: Pending, timeout: float | None) -> Any:
+        """Return or raise the result of an operation, as `Operations.run` does."""
+        if self._tracer is not None and pending not in self._contexts:
+            with self._tracer.span(pending, self._contexts):
+                return self._run(engine, pending, timeout)
+        seconds, begun = engine.seconds(timeout), monotonic()
+        attempt = self._attempt(engine, pending, seconds, begun) if seconds > 0 else None
+        if attempt is None:
+            return self._ask(self._run_on_loop, engine, pending, timeout)
+        link, _, _, reply, _ = attempt
+        if isinstance(reply, Reply) and reply.results:
+            result = reply.results[0]
+            if isinstance(result, Row):
+                link.note_marks((pending,), reply)
+                return result
+            if isinstance(result, Answer) and result.code in _FINAL:
+                engine.return_session(pending)
+                link.note_marks((pending,), reply)
+                if result.code is _OK:
+                    return pending.outcome(result)
+                error = error_of(result, shard=pending.shard, group=link.gid)
+                assert error is not None, result
+                raise error
+        try:
+            return self._ask(self._resume_on_loop, engine, pending, attempt, begun + seconds)
+        except Closed:
+            if pending.op is None or (isinstance(reply, Unreachable) and pending.sent == 1):
+                raise Unavailable("the clerk was closed: nothing was done") from None
+            raise OutcomeUnknown("the clerk was closed: the write may have been done") from None
+
+    def _attempt(
+        self, engine: Operations, pending: Pending, seconds: float, now: float
+    ) -> Attempt | None:
+        """Send the operation once. Returns None, having sent nothing, if anything is missing."""
+        route = engine.borrow_route(pending)
+        if route is None:
+            return None
+        link, leader = route
+        connection = self._pool.borrow(leader)
+        if connection is None:
+            return None
+        try:
+            if pending.op is None or engine.borrow_session(pending, now + self._loop_ahead):
+                return self._exchange(link, leader, connection, pending, seconds, now)
+            return None
+        except BaseException:  # from a signal handler: the write is given up, as by a cancellation
+            engine.return_session(pending)
+            raise
+        finally:
+            self._pool.give_back(connection)
+
+    def _exchange(
+        self,
+        link: LeaderLink,
+        leader: "Address",
+        connection: "BlockingConnection",
+        pending: Pending,
+        seconds: float,
+        begun: float,
+    ) -> Attempt:
+        batch = (pending,)
+        frame = link.encode(batch, [pending.wire()])
+        pending.sent = 1
+        # The engine's deadlines are up to a tick late too, so tiny timeouts work the same way.
+        patience = min(link.patience(batch, len(frame)), max(seconds, TICK_SECONDS))
+        outcome: Reply | RpcError | BadFrame
+        try:
+            outcome = link.decode(batch, connection.call(link.method, frame, patience))
+        except (RpcError, BadFrame) as error:
+            outcome = error.with_traceback(None)  # its frames would keep the connection open
+            outcome.__context__ = None
+        return Attempt(link, leader, len(frame), outcome, monotonic() - begun)
+
+    # On the event loop
+
+    async def _engine_for(self, one: Write) -> Operations:
+        return self._clerk.engine_for((one,))
+
+    async def _run_on_loop(self, engine: Operations, pending: Pending, timeout: object) -> Any:
+        return await self._then_lend(engine, pending, engine.run(pending, timeout))
+
+    async def _resume_on_loop(
+        self, engine: Operations, pending: Pending, attempt: Attempt, deadline: float
+    ) -> Any:
+        if isinstance(attempt.outcome, Unknown | Unreachable):
+            self._pool.drop_idle(attempt.to)
+        resuming = engine.resume(pending, attempt, deadline - monotonic())
+        return await self._then_lend(engine, pending, resuming)
+
+    async def _then_lend(self, engine: Operations, pending: Pending, work: Awaitable[Any]) -> Any:
+        """Await the engine, and then prepare what the next call to this shard will borrow."""
+        try:
+            return await work
+        finally:
+            if (leader := engine.lend(pending)) is not None:
+                self._pool.grow(leader)

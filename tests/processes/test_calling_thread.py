@@ -1,0 +1,113 @@
+"""The calling thread and the engine give the same results on real clusters."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+import shardkv
+from shardkv import KEEP, NotLoggedIn, ShardKVError, Store
+from shardkv.protocol.files import HEAD
+from tests.support.certs import Authority, variables
+from tests.support.hand_offs import hand_offs
+from tests.support.processes import running, wait_for
+from tests.support.protecting import add_user, as_ops, protect
+from tests.support.versions import BEFORE_USERS, FIRST, RELEASE_0_3, version_of
+
+pytestmark = [pytest.mark.release, pytest.mark.timeout(180)]
+
+Call = Callable[[Store, str], object]
+PLAIN: list[Call] = [
+    lambda kv, key: kv.get(key, "absent"),
+    lambda kv, key: kv.put(key, "1", if_version=0) > 0,
+    lambda kv, key: kv.put(key, "2", if_version=0),
+    lambda kv, key: kv.append(key, "0", timeout=0.9) == kv.get_row(key).version,
+    lambda kv, key: kv.put(key, "5", once=key) == kv.put(key, "5", once=key),
+    lambda kv, key: kv.delete(key, if_version=0),
+    lambda kv, key: kv.put(key, bytes(700_000)) and len(kv.get(key, b"")),
+    lambda kv, key: kv.delete(key) or key in kv,
+    lambda kv, key: kv.put(key, "s", session=(s := kv.session())) and s.mark(0) > (0, 0),
+    lambda kv, key: (kv.get(key, session=(s := kv.session())), s.mark(0) > (0, 0)),
+]
+WITH_TTL: list[Call] = [
+    lambda kv, key: kv.put(key, "1", ttl=60) > 0,
+    lambda kv, key: kv.put(key, "2", ttl=60, if_version=0),
+    lambda kv, key: kv.put(key, "3", ttl=60, once="t") == kv.put(key, "3", ttl=60, once="t"),
+    lambda kv, key: kv.append(key, "0", ttl=KEEP) > 0,
+    lambda kv, key: kv.add(key, 2, ttl=KEEP),
+    lambda kv, key: kv.put(key, "s", ttl=60, session=(s := kv.session())) and s.mark(0) > (0, 0),
+]
+OTHERS: list[Call] = [
+    lambda kv, key: round(kv.remaining(key) or 0, -2),
+    lambda kv, key: kv.add(key),
+    lambda kv, key: kv.get(key, consistency="spread"),
+    lambda kv, key: kv.put(key, bytes(700_000)) and kv.append(key, bytes(700_000)),
+    lambda kv, key: kv.put("forbidden", "v"),
+    lambda kv, key: kv.put("forbidden", "v", ttl=60),
+    lambda kv, key: kv.get("forbidden"),
+    lambda kv, key: kv.get(""),
+    lambda kv, key: kv.get(key, max_age=1),
+    lambda kv, key: kv.get(key, timeout=0),
+    lambda kv, key: kv.get(key, timeout=float("nan")),
+    lambda kv, key: kv.get(key, timeout="1"),
+    lambda kv, key: kv.get(key, session="token"),
+    lambda kv, key: kv.put(key, 1),
+    lambda kv, key: kv.put(key, HEAD),
+    lambda kv, key: kv.put(key, bytes(2_000_000)),
+    lambda kv, key: kv.put(key, bytes(2_000_000), ttl=1),
+    lambda kv, key: kv.put("", "v", ttl=1),
+    lambda kv, key: kv.put(key, "v", ttl=0),
+    lambda kv, key: kv.put(key, "v", if_version=-1),
+    lambda kv, key: kv.put(key, "v", consistency="most"),
+    lambda kv, key: kv.delete(key, once=""),
+    lambda kv, key: kv.add(key, 1.5),
+]
+
+
+def outcomes(kv: Store, key: str, calls: list[Call]) -> list[object]:
+    found: list[object] = []
+    for call in calls:
+        try:
+            found.append(call(kv, key))
+        except shardkv.VersionMismatch as error:  # its text has the version, which differs
+            found.append((type(error), error.operation))
+        except ShardKVError as error:
+            found.append((type(error), error.operation, str(error)))
+    return found
+
+
+def compare(kv: Store, fast: list[Call], others: list[Call]) -> None:
+    """Require the engine's outcomes, and that the `fast` calls need no hand-off once warm."""
+    wait_for(lambda: not hand_offs(lambda: outcomes(kv, "web/warm", fast)), "a warm pool")
+    direct = outcomes(kv, "web/a", fast + others)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Store, "_calling_thread", lambda _: None)
+        assert direct == outcomes(kv, "web/b", fast + others)
+
+
+def test_with_mutual_tls_and_a_limited_user_whose_token_is_replaced(tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    node, client = authority.sign("node", ("IP:127.0.0.1",)), authority.sign("client", ("app",))
+    env = variables(client)
+    with running(
+        tmp_path / "c", nodes=1, replicas=1, shards=1, settings=variables(node)
+    ) as cluster:
+        protect(cluster, **env)
+        token = add_user(cluster, "web", "--write", "web/", **env)
+        with shardkv.connect(cluster.endpoints, tls=client, token=token) as kv:
+            compare(kv, PLAIN + WITH_TTL, OTHERS)
+
+            as_ops(cluster, "user", "remove", "web", **env)
+            with pytest.raises(NotLoggedIn):
+                wait_for(lambda: kv.get("web/none"), "the end of the login")
+            add_user(cluster, "web", "--write", "web/", **env)
+            wait_for(lambda: outcomes(kv, "web/none", PLAIN[:1]) == ["absent"], "the new login")
+            wait_for(lambda: not hand_offs(lambda: kv.put("web/a", "v")), "a new connection")
+
+
+@pytest.mark.parametrize("release", [FIRST, BEFORE_USERS, RELEASE_0_3, "72200ff"])
+def test_with_a_node_of_an_earlier_release(tmp_path: Path, release: str) -> None:
+    settings = {"PYTHONPATH": version_of(release, tmp_path / "old")[-1]}
+    one_node = running(tmp_path / "c", nodes=1, replicas=1, shards=1, settings=settings)
+    with one_node as cluster, shardkv.connect(cluster.endpoints) as kv:
+        compare(kv, PLAIN if release == FIRST else PLAIN + WITH_TTL[:3], [])
