@@ -58,8 +58,9 @@ class GrpcServer:
         self.address = address
         self._bind, self._tls, self._direct = bind or address, tls, direct
         self._limits = limits or PortLimits()
-        self._work = Work(self._limits)
-        self._wire = WireServices(identity, self._work, tls, judge, book)
+        self.work = Work(self._limits)
+        """Counts the calls in flight against the port's limits."""
+        self._wire = WireServices(identity, self.work, tls, judge, book)
         self._kv: KvDoor | None = None
         self._health = health.aio.HealthServicer()
         self._server: grpc.aio.Server | None = None
@@ -67,6 +68,10 @@ class GrpcServer:
     def serve(self, method: str, handler: CallHandler) -> None:
         """Answer calls of `method` with `handler`. May be called before or after `start`."""
         self._wire.call_handlers[method] = handler
+
+    def handler(self, method: str) -> CallHandler | None:
+        """Return the handler that currently serves `method`, if there is one."""
+        return self._wire.call_handlers.get(method)
 
     def listen(self, handler: FrameHandler) -> None:
         """Hand every frame to `handler`. May be called before or after `start`."""
@@ -93,12 +98,12 @@ class GrpcServer:
     @property
     def operations(self) -> int:
         """Calls in flight."""
-        return self._work.operations
+        return self.work.operations
 
     @property
     def refused(self) -> int:
         """Calls refused because a bound was met."""
-        return self._work.refused
+        return self.work.refused
 
     @property
     def frames_received(self) -> int:
@@ -126,7 +131,7 @@ class GrpcServer:
         server.add_generic_rpc_handlers(self._wire.handlers())
         names = [*_SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME]
         if self._kv is not None:
-            server.add_generic_rpc_handlers((kv_service(self._kv, self._work),))
+            server.add_generic_rpc_handlers((kv_service(self._kv, self.work),))
             names.append(KV_SERVICE)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         reflection.enable_server_reflection(names, server)
@@ -164,9 +169,9 @@ class GrpcServer:
 
     async def close(self, grace: float) -> None:
         """Begin no more calls, give those that run `grace` seconds to end, and close the port."""
-        self._work.close()  # first, before anything is awaited: no later call may be begun
+        self.work.close()  # first, before anything is awaited: no later call may be begun
         await self._health.enter_graceful_shutdown()
-        await self._work.drain(grace)
+        await self.work.drain(grace)
         await self._wire.close(grace)
         if self._wire.direct is not None:
             await self._wire.direct.close()

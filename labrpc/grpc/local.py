@@ -1,0 +1,76 @@
+"""A transport that serves a process's calls to its own port in memory.
+
+A node is its own client for HTTP and typed gRPC requests. When it also leads the group, a socket
+would add four system calls and several loop iterations to every frame, and TLS on top.
+"""
+
+import asyncio
+from collections.abc import Collection
+
+from labrpc.errors import Refused, Unknown, Unreachable
+from labrpc.grpc.server import GrpcServer
+from labrpc.grpc.work import Share, Stopping, internal_error
+from labrpc.transport import (
+    Address,
+    CallHandler,
+    Channel,
+    FrameHandler,
+    PeerDownHandler,
+    Transport,
+)
+
+
+class LocalFirst:
+    """A `labrpc.transport.Transport` that calls the handlers of a local port directly.
+
+    A local call counts against the port's limits and fails with the same errors as a remote one.
+    It is not authorized, because the caller is the process itself.
+
+    Args:
+        remote: Carries everything else.
+        port: A port of this process.
+        methods: The methods to call locally. Their handlers run in the caller's task, so they must
+            tolerate being cancelled when the caller's time is up.
+    """
+
+    def __init__(self, remote: Transport, port: GrpcServer, methods: Collection[str]) -> None:
+        self._remote, self._port, self._methods = remote, port, methods
+
+    async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
+        port = self._port
+        handler = port.handler(method) if to == port.address and method in self._methods else None
+        if handler is None:
+            return await self._remote.call(to, method, body, timeout=timeout)
+        if timeout <= 0:
+            raise Unreachable(f"no time left to call {to}")
+        share = Share()
+        try:
+            port.work.admit(share, len(body))
+        except Stopping as stopping:
+            raise Unreachable(str(stopping)) from None
+        try:
+            async with asyncio.timeout(timeout) as limit:
+                return await handler(body)
+        except Refused:
+            raise
+        except Exception as error:
+            if limit.expired():
+                raise Unknown(f"no answer from {to} within {timeout:g} s") from None
+            raise internal_error(f"method {method!r}", error) from None
+        finally:
+            port.work.release(share, len(body))
+
+    def channel(self, to: Address, *, bulk: bool = False) -> Channel:
+        return self._remote.channel(to, bulk=bulk)
+
+    def serve(self, method: str, handler: CallHandler) -> None:
+        self._remote.serve(method, handler)
+
+    def listen(self, handler: FrameHandler) -> None:
+        self._remote.listen(handler)
+
+    def on_peer_down(self, handler: PeerDownHandler) -> None:
+        self._remote.on_peer_down(handler)
+
+    async def close(self) -> None:
+        await self._remote.close()
