@@ -20,7 +20,7 @@ DEMO_SECONDS_MAX ?= 3600
 WEB_SECONDS_MAX ?= 600
 PYTEST_ARGS ?=
 
-.PHONY: all build dev install-tools demo dev-cluster stop-cluster docker-build docker-run test slow-tests test-again release-check release-tests release-real release-rest release-tests-again scorecard-check simulate ci-deploy ci-chart ci-sim ci-real ci-real-again fresh-sim lint fix fmt verify coverage traces scorecard proto config http-docs fast ci-fast ci-fast-again bench bench-long clean help
+.PHONY: all build dev install-tools demo dev-cluster stop-cluster docker-build docker-run test slow-tests test-again release-check release-tests release-real release-rest release-tests-again scorecard-check simulate ci-deploy ci-chart ci-sim ci-real ci-real-again fresh-sim lint fix fmt verify coverage traces scorecard proto config http-docs fast ci-fast ci-fast-again bench clean help
 .DEFAULT_GOAL := all
 
 all: $(STAMP)  ## install into .venv, and say what to do next
@@ -246,7 +246,7 @@ proto: $(STAMP)  ## generate the Python of labrpc/grpc/*.proto anew
 FAST := $(VENV)/fast
 FAST_STAMP := $(FAST)/.installed
 FAST_PYTHON ?= $(PYTHON)
-# Never what lies in the current directory, which is not compiled; tests and benches come from here.
+# Never what lies in the current directory, which is not compiled; tests come from here.
 ON_FAST := PYTHONSAFEPATH=1 $(FAST)/bin/python
 
 fast: $(FAST_STAMP)  ## compile the hot path, 1.1 to 1.5 times the throughput: needs a C compiler, two minutes
@@ -257,7 +257,7 @@ $(FAST)/pyvenv.cfg:
 
 $(FAST_STAMP): pyproject.toml hatch_build.py $(shell find raft labrpc shardctrler shardkv simulator labs stubs -name '*.py*' -not -name '*.pyc') | $(FAST)/pyvenv.cfg
 	@echo 'compiling into $(FAST): about two minutes'
-	HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 $(FAST)/bin/python -m pip install --quiet --disable-pip-version-check '.[fast,dev,bench]'
+	HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 $(FAST)/bin/python -m pip install --quiet --disable-pip-version-check '.[fast,dev]'
 	@echo '$(CURDIR)' > $$($(FAST)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/checkout.pth
 	@touch $@
 
@@ -278,13 +278,11 @@ ci-fast: $(FAST_STAMP)  ## the compiled build: it behaves as the sources do, and
 ci-fast-again: $(FAST_STAMP)  ## what failed in the last `ci-fast`, alone
 	$(TESTED_FAST) --last-failed --last-failed-no-failures none
 
-BENCH ?= quick
+# Options for `python -m bench`, such as BENCH='--rows p32 --rounds 2'; BENCH=--help lists them.
+BENCH ?=
 
-bench: $(FAST_STAMP)  ## measure, and write docs/performance.md anew: a quarter of an hour; BENCH=quick|features|essential|rest|five-million|long
-	$(ON_FAST) -m bench $(BENCH)
-
-bench-long: $(FAST_STAMP)  ## the same with more rounds, and up to 5 million keys: an hour
-	$(ON_FAST) -m bench long
+bench: $(STAMP)  ## measure beside etcd, and regenerate docs/performance.md: about 8 minutes; needs etcd and wrk
+	$(BIN)/python -m bench $(BENCH)
 
 clean:  ## remove what was built; never ./data
 	rm -rf web/node_modules web/e2e/output

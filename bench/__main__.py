@@ -1,107 +1,129 @@
-"""Runs a set of benches, one after another, and writes `docs/performance.md` anew.
+"""Measure shardkv beside etcd under the loads that services generate.
 
-    python -m bench                 the quick set: a quarter of an hour
-    python -m bench features        transactions, locks, watches, keys that end, files: ten minutes
-    python -m bench essential       what the targets need: a quarter of an hour
-    python -m bench long            more rounds, 5 million keys: an hour and more
-    python -m bench five-million    the store of 5 million keys alone
+With no options, this measures every row in about 8 minutes, stores the results in bench/results,
+and regenerates docs/performance.md and the README's table. With any option, the results go to
+--out instead, unless you pass --publish.
 
-If a bench fails the others still run, and the end of the output names it.
+examples:
+  python -m bench --rows p32 http32 --operations put --rounds 2
+  python -m bench --rows failover
+  python -m bench --venv .venv/fast --out build/bench-compiled
 """
 
 import argparse
-import subprocess
+import os
 import sys
+import tempfile
 import time
-from collections.abc import Mapping, Sequence
-from typing import Final
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
 
-EVENTS_QUICK: Final = "events --keys 200000 --kills 10 --restarts 2 --seconds 20"
-GROWTH_5M: Final = "growth --keys 5000000 --rounds 5 --seconds 8 --reads-first 240 --out growth-5m"
+from bench import clients, failover, report
+from bench.builds import ROOT, BenchmarkError, Build
+from bench.measuring import RESULTS, about, save
+from bench.pages import headline
+from bench.stores import Etcd, Shardkv, make_certificates, require_programs
 
-FEATURES: Final = (
-    "transactions --rounds 5 --seconds 1",
-    "locks --rounds 5 --seconds 1.5",
-    "watches --rounds 3 --seconds 3",
-    "ending --keys 500000",
-    "files --mib 500",
-    "gateway",
-    "rights",
-)
-
-FOUR_GROUPS: Final = "versus --variants shardkv shardkv-4 --peers --gets 0 1 --out versus-groups"
-
-SETS: Final[Mapping[str, Sequence[str]]] = {
-    "quick": (
-        "versus --gets 0 1 --variants shardkv --peers etcd redis --seconds 0.6",
-        f"{FOUR_GROUPS} --rounds 3 --seconds 0.6",
-        "hops --rounds 3 --seconds 0.6",
-        "ycsb --rounds 3 --seconds 0.6",
-        "sizes --rounds 3 --seconds 0.6",
-        "transactions --rounds 3 --seconds 0.8",
-        "locks --rounds 3 --seconds 1",
-        "watches --rounds 2 --seconds 2",
-        "ending --keys 100000 --over 30",
-        "files --mib 100",
-        "groups --groups 1 100 --seconds 8",
-        "growth --keys 200000 --rounds 3 --seconds 1",
-        EVENTS_QUICK,
-        "handover 1 32 --moves 3",
-    ),
-    "features": FEATURES,
-    "essential": (
-        "versus --variants shardkv --rounds 5 --seconds 0.8",
-        f"{FOUR_GROUPS} --rounds 7 --seconds 1",
-        "hops --rounds 5 --seconds 1",
-        "groups --groups 1 10 100 --seconds 10",
-        "growth --keys 1000000 --rounds 5 --seconds 1",
-        "events --keys 1000000 --kills 12 --restarts 3 --seconds 30",
-        "handover 1 256 --moves 3",
-    ),
-    "rest": (
-        "ycsb --rounds 3 --seconds 1",
-        "sizes --rounds 3 --seconds 1",
-    ),
-    "five-million": (GROWTH_5M,),
-    "long": (
-        "versus --variants shardkv --rounds 7 --seconds 3",
-        f"{FOUR_GROUPS} --rounds 7 --seconds 3",
-        "hops --clients 1 10 100 --rounds 7 --seconds 2",
-        "ycsb --rounds 5 --seconds 3",
-        "sizes --rounds 5 --seconds 3",
-        "groups --groups 1 10 100 --seconds 30",
-        "scaleout --seconds 15",
-        "growth --keys 1000000 --rounds 7 --seconds 3",
-        "events --keys 1000000 --kills 20 --restarts 5 --seconds 90",
-        "handover 1 64 256 --moves 10",
-        "ending --keys 1000000",
-        *FEATURES[:3],
-        "files --mib 1024",
-        "rights --rounds 400",
-        GROWTH_5M,
-    ),
-}
+FAILOVER: Final = "failover"
+ROWS: Final = (*clients.ROWS, FAILOVER)
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("set", nargs="?", choices=SETS, default="quick")
-    chosen = parser.parse_args().set
-    failed = []
-    begun = time.monotonic()
-    for words in (*SETS[chosen], "report"):
-        print(f"\n==== bench.{words}", flush=True)
-        name, *options = words.split()
-        start = time.monotonic()
-        done = subprocess.run([sys.executable, "-m", f"bench.{name}", *options], check=False)
-        if done.returncode:
-            failed.append(name)
-        print(f"---- {name}: {time.monotonic() - start:.0f} s", flush=True)
-    print(f"\n{chosen}: {(time.monotonic() - begun) / 60:.1f} minutes")
-    if failed:
-        print(f"failed: {', '.join(failed)}")
-    return 1 if failed else 0
+def main(arguments: Sequence[str]) -> int:
+    options = parse(arguments)
+    began = time.monotonic()
+    try:
+        results = measure(options)
+    except BenchmarkError as error:
+        print(f"bench: {error}", file=sys.stderr)
+        return 2
+    print(f"\nfinished in {(time.monotonic() - began) / 60:.1f} minutes")
+    if options.publish:
+        for name, result in results.items():
+            save(str(RESULTS / name), {}, **result)
+        report.main()
+    problems = headline.problems(results["clients"]) if "clients" in results else []
+    for problem in problems:
+        print(f"bench: {problem}", file=sys.stderr)
+    return 1 if problems else 0
+
+
+def measure(options: argparse.Namespace) -> dict[str, dict[str, Any]]:
+    """Run the selected rows, print their tables, and write their results to `options.out`."""
+    rows = [name for name in clients.ROWS if name in options.rows]
+    needs_tls = any(clients.ROWS[name].protects for name in rows)
+    require_programs(
+        ({} if options.no_etcd else {"etcd": "etcd-server"})
+        | ({"wrk": "wrk"} if any(name.startswith("http") for name in rows) else {})
+        | ({"openssl": "openssl"} if needs_tls else {})
+    )
+    build = Build.of(options.venv or Path(sys.prefix))
+    stores: list[type[Shardkv] | type[Etcd]] = [Shardkv] if options.no_etcd else [Shardkv, Etcd]
+    settings = {name: getattr(options, name) for name in ("rounds", "seconds", "kills")}
+    common = {"about": about(settings) | build.about}
+    etcd = {} if options.no_etcd else {"etcd": Etcd.version()}
+    results: dict[str, dict[str, Any]] = {}
+    if rows:
+        found = results["clients"] = {**common, **etcd, "rows": []}
+        with tempfile.TemporaryDirectory(prefix="bench-tls-") as directory:
+            tls = make_certificates(Path(directory)) if needs_tls else None
+            plan = clients.Plan(
+                build, stores, options.operations, options.rounds, options.seconds, tls
+            )
+            try:
+                for row in clients.measure(rows, plan):
+                    found["rows"].append(row)
+                    print(headline.progress(row), flush=True)
+            finally:  # An error or Ctrl-C keeps the rows that are complete.
+                save(str(options.out.absolute() / "clients"), {}, **found)
+        print("", *headline.tables(found), sep="\n")
+    if FAILOVER in options.rows:
+        outages = failover.measure(build, stores, options.kills)
+        results[FAILOVER] = {**common, **etcd, "stores": outages}
+        save(str(options.out.absolute() / FAILOVER), {}, **results[FAILOVER])
+        print("", headline.outage_table(results[FAILOVER]), sep="\n")
+    return results
+
+
+def parse(arguments: Sequence[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        prog="python -m bench",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument
+    add("--rows", nargs="+", choices=ROWS, default=ROWS, metavar="ROW", help=", ".join(ROWS))
+    add("--operations", nargs="+", choices=clients.OPERATIONS, default=clients.OPERATIONS)
+    add("--rounds", type=_positive, default=4, help="measurements per row and store (default: 4)")
+    add("--seconds", type=_positive, default=2, help="length of a measurement (default: 2)")
+    add("--kills", type=_positive, default=5, help="leader kills per store (default: 5)")
+    add("--venv", type=Path, help="measure the shardkv installed in this virtualenv")
+    add("--no-etcd", action="store_true", help="measure shardkv alone")
+    add("--out", type=Path, default=ROOT / "build/bench", help="directory (default: build/bench)")
+    add("--publish", action="store_true", help="replace the published results and pages")
+    options = parser.parse_args(arguments)
+    options.operations = [name for name in clients.OPERATIONS if name in options.operations]
+    options.publish |= not arguments
+    loads = set(options.rows) - {FAILOVER}
+    is_partial = loads and (loads != set(clients.ROWS) or len(options.operations) == 1)
+    if options.publish and (is_partial or options.venv or options.no_etcd):
+        parser.error(
+            "--publish needs complete results of this virtualenv beside etcd: omit --venv, "
+            "--no-etcd and --operations, and select all rows or only failover"
+        )
+    return options
+
+
+def _positive(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"must be a whole number of at least 1, not {text!r}")
+    return int(text)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    # Settings meant for another cluster must not reach the nodes or the clients.
+    for variable in [
+        variable for variable in os.environ if variable.startswith(("SHARDKV_", "ETCD_"))
+    ]:
+        del os.environ[variable]
+    sys.exit(main(sys.argv[1:]))

@@ -12,7 +12,7 @@ import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -20,7 +20,7 @@ from typing import Any, Final
 BASE_PORT: Final = int(os.environ.get("BENCH_PORT", "8300"))
 PORTS_A_CLUSTER: Final = 100
 """How far apart the base ports of clusters are that run at the same time: enough for ten nodes."""
-PROGRAM: Final = (sys.executable, "-m", "shardkv")
+PROGRAM: Final = (sys.executable, "-P", "-m", "shardkv")
 STARTED_SECONDS_MAX: Final = 120.0
 
 _places: set[int] = set()
@@ -34,6 +34,7 @@ class Running:
     endpoints: tuple[str, ...]
     pids: tuple[int, ...]
     data: Path = Path()
+    program: tuple[str, ...] = PROGRAM
     _restarted: "dict[int, subprocess.Popen[bytes]]" = field(default_factory=dict)
 
     def pid(self, number: int) -> int:
@@ -59,7 +60,7 @@ class Running:
 
     def adopt(self, number: int, directory: Path) -> None:
         """Run the node whose directory this is. It is stopped with the cluster."""
-        command = [*PROGRAM, "node", "--data", str(directory)]
+        command = [*self.program, "node", "--data", str(directory)]
         self._restarted[number] = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL
         )
@@ -99,35 +100,56 @@ def _document(address: str) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def cluster(*flags: str) -> Iterator[Running]:
-    """Run `shardkv up` on an empty directory. The block begins once the cluster is ready; after it
-    the cluster is stopped and deleted."""
+def reserved_ports() -> Iterator[int]:
+    """Reserve a block of ports for one cluster of this process, and yield the first."""
     place = next(n for n in range(100) if n not in _places)
     _places.add(place)
-    port = str(BASE_PORT + PORTS_A_CLUSTER * place)
-    with tempfile.TemporaryDirectory(prefix="shardkv-bench-") as directory:
-        command = [*PROGRAM, "up", "--data", directory, "--base-port", port, *flags]
-        process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+    try:
+        yield BASE_PORT + PORTS_A_CLUSTER * place
+    finally:
+        _places.discard(place)
+
+
+@contextlib.contextmanager
+def cluster(
+    *flags: str, program: tuple[str, ...] = PROGRAM, environment: Mapping[str, str] | None = None
+) -> Iterator[Running]:
+    """Run `shardkv up` in a temporary directory, and yield once the cluster is ready.
+
+    Args:
+        program: The command that runs `shardkv`.
+        environment: The nodes' environment; by default, that of this process.
+    """
+    with (
+        reserved_ports() as port,
+        tempfile.TemporaryDirectory(prefix="shardkv-bench-") as directory,
+        tempfile.NamedTemporaryFile(prefix="shardkv-bench-", suffix=".log") as log,
+    ):
+        command = [*program, "up", "--data", directory, "--base-port", str(port), *flags]
+        process = subprocess.Popen(
+            command, stdout=subprocess.PIPE, stderr=log, text=True, env=environment
+        )
         assert process.stdout is not None
         running: Running | None = None
         try:
             nodes = []
             while (line := process.stdout.readline().strip()) != "ready":
                 if not line:
-                    raise RuntimeError("`shardkv up` did not get ready")
+                    raise RuntimeError("`shardkv up` exited before the cluster was ready")
                 if not line.startswith("page "):
                     nodes.append(line.split())
-            running = Running(
-                tuple(n[2] for n in nodes), tuple(int(n[4]) for n in nodes), Path(directory)
-            )
+            endpoints, pids = tuple(n[2] for n in nodes), tuple(int(n[4]) for n in nodes)
+            running = Running(endpoints, pids, Path(directory), program)
             yield running
+        except Exception:
+            print(Path(log.name).read_text(errors="replace")[-4000:], file=sys.stderr)
+            raise
         finally:
             for again in running._restarted.values() if running is not None else ():
                 again.kill()
                 again.wait()
             process.send_signal(signal.SIGINT)
-            process.wait()
-            _places.discard(place)
+            process.communicate()
 
 
 def _runs(pid: int) -> bool:

@@ -1,9 +1,7 @@
-"""What does a client notice when something happens: a kill, a restart, a newcomer, a compaction?
+"""Measure restarts, the addition of a replica, and latency during compaction.
 
-Three nodes with one group, fsync on, clients that put 256-byte values all the while.
+The cluster has three nodes and one group, with fsync on.
 
-- `kill`: kill -9 of the leader, again and again. Time without service is the longest stretch
-  around the kill in which no put was answered.
 - `restart`: a node that holds many keys is killed (-9), or stopped (SIGTERM), and started again:
   from the start of its process to its `/readyz`, and until it has applied all that was committed.
 - `newcomer`: a fresh node takes a replica of the group: from `ctl add-replica` to its vote.
@@ -12,8 +10,8 @@ Three nodes with one group, fsync on, clients that put 256-byte values all the w
   with all others of the same run.
 
     python -m bench.events                           all of it on 200,000 keys: three minutes
-    python -m bench.events --keys 1000000 --kills 20 --seconds 60
-    python -m bench.events --only kill
+    python -m bench.events --keys 1000000 --seconds 60
+    python -m bench.events --only restart
 """
 
 import argparse
@@ -27,7 +25,6 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from itertools import pairwise
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -40,11 +37,7 @@ from shardkv.cli.bench import Load, Values
 from shardkv.client.clerk import Clerk
 from shardkv.errors import ShardKVError
 
-EVENTS: Final = ("kill", "restart", "newcomer", "compaction")
-CLIENTS: Final = 8
-"""How many clients put while nodes are killed: enough to see when there is no service."""
-REST_SECONDS: Final = 0.7
-"""The pause before and after each kill, so that one does not disturb the next."""
+EVENTS: Final = ("restart", "newcomer", "compaction")
 READY_SECONDS_MAX: Final = 120.0
 LOOK_SECONDS: Final = 0.02
 TICK_SECONDS: Final = 0.005
@@ -92,45 +85,6 @@ class Spans:
                 sent += 1
             await asyncio.sleep(TICK_SECONDS)
         await asyncio.gather(*tasks)
-
-    def longest_silence(self, begin: float, end: float) -> float:
-        """The longest stretch without an answer between two moments, in seconds."""
-        ends = sorted(moment for _, moment in self.done if begin <= moment <= end)
-        return max(after - before for before, after in pairwise([begin, *ends, end]))
-
-
-# Kill
-
-
-async def kills(running: Running, options: argparse.Namespace) -> dict[str, Any]:
-    """Kill the leader `options.kills` times, and start it again each time."""
-    spans, rng = Spans(), Random(2)
-    load = Load(clients=CLIENTS, seconds=0, keys=options.keys, value_bytes=options.size)
-    async with aio.connect(running.endpoints, timeout=60) as kv:
-        loading = asyncio.ensure_future(spans.closed_loops(kv, load, rng))
-        silences = [await _killed(running, spans) for _ in range(options.kills)]
-        spans.stopped = True
-        await loading
-    print(
-        f"  without service after kill -9 of the leader: median {median(silences):.2f} s, "
-        f"{min(silences):.2f} to {max(silences):.2f} of {len(silences)}; {spans.errors} errors",
-        flush=True,
-    )
-    return {"seconds": silences, "errors": spans.errors, "puts": len(spans.done)}
-
-
-async def _killed(running: Running, spans: Spans) -> float:
-    """Kill the leader once, under load; returns the seconds without service."""
-    number = await asyncio.to_thread(running.leader)
-    await asyncio.sleep(REST_SECONDS)
-    moment = time.time()
-    await asyncio.to_thread(running.kill, number)
-    await _until(lambda: spans.done[-1][0] > moment)  # a put that began after the kill
-    await asyncio.sleep(REST_SECONDS)
-    silence = spans.longest_silence(moment - 0.2, time.time())
-    running.start(number)
-    await _until(lambda: running.state(number)["ready"])
-    return silence
 
 
 async def _until(condition: Callable[[], object]) -> None:
@@ -315,16 +269,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--only", nargs="+", choices=EVENTS, default=list(EVENTS))
     parser.add_argument("--keys", type=int, default=200_000)
     parser.add_argument("--size", type=int, default=256, help="bytes of a value")
-    parser.add_argument("--kills", type=int, default=10)
     parser.add_argument("--restarts", type=int, default=3, help="of each kind")
     parser.add_argument("--seconds", type=float, default=30.0, help="of puts with compaction")
     parser.add_argument("--big", type=int, default=1000, help="bytes of a value while compacting")
     parser.add_argument("--rate", type=float, help="puts a second then; default: half of the most")
     parser.add_argument("--out", default="events", help="name of the result file")
     options = parser.parse_args(arguments)
-    measures = {
-        "kill": kills, "restart": restarts, "newcomer": newcomer, "compaction": compaction,
-    }  # fmt: skip
+    measures = {"restart": restarts, "newcomer": newcomer, "compaction": compaction}
     found: dict[str, Any] = {}
     with cluster("--groups", "1") as running:
         load = Load(clients=1, seconds=0, value_bytes=options.size)

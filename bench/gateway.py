@@ -76,7 +76,7 @@ def main() -> None:
     rows: list[dict[str, Any]] = [
         {"kind": kind, "depth": depth, "rounds": []} for depth in DEPTHS for kind in ("set", "get")
     ]
-    with cluster() as ours, redis.started() as (peer,), tempfile.TemporaryDirectory() as logs:
+    with cluster() as ours, redis.started() as peer, tempfile.TemporaryDirectory() as logs:
         listen = ["--listen", f"127.0.0.1:{PORT}", "--endpoints", ",".join(ours.endpoints)]
         with running([[*PROGRAM, "redis", *listen]], [PORT], Path(logs)) as (gateway,):
             nodes = {f"n{at + 1}": pid for at, pid in enumerate(ours.pids)}
@@ -94,7 +94,7 @@ def main() -> None:
                     way: cost(act, options.operations, pids) for way, (act, pids) in ways.items()
                 }
                 act = partial(by_redis, redis.PORT, *load)
-                found["redis"] = cost(act, peer_count, peer.processes())
+                found["redis"] = cost(act, peer_count, {"redis": peer})
                 row["rounds"].append(found)
                 print(
                     *load, {way: {k: round(v) for k, v in us.items()} for way, us in found.items()}

@@ -23,14 +23,13 @@ import asyncio
 import os
 import signal
 import time
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from random import Random
 from typing import Any, Final, TypeVar
 
 from bench.cluster import Running, cluster
 from bench.measuring import cpu_seconds, median, memory_megabytes, save
-from bench.targets import grown as share_of
 from shardkv import aio
 from shardkv.cli.bench import Figures, Load, Measured, Values, measure
 from shardkv.client.clerk import Clerk
@@ -163,7 +162,7 @@ def step(
                 found[name] = Figures.of(measured).as_dict()
             rounds.append(found)
         row["loads"].append({"gets": gets, "rounds": rounds})
-        share = share_of(row["loads"][-1])[0]
+        share = relative_rate(row["loads"][-1])[0]
         rates = [median(one[name]["per_second"] for one in rounds) for name in ("small", "grown")]
         print(
             f"  {'gets' if gets else 'puts'} at {keys:,} keys: {rates[1]:,.0f}/s, "
@@ -174,6 +173,17 @@ def step(
     anonymous = row["memory_mb"]["anonymous"]
     print(f"  anonymous memory of the nodes: {', '.join(f'{mb:.0f}' for mb in anonymous)} MB")
     return row
+
+
+def relative_rate(load: Mapping[str, Any]) -> tuple[float, float, float]:
+    """Return the large store's rate divided by the small one's: overall, lowest and highest.
+
+    The overall figure is a ratio of sums, because a median would hide occasional compactions.
+    """
+    pairs = [(one["grown"]["per_second"], one["small"]["per_second"]) for one in load["rounds"]]
+    shares = [large / small for large, small in pairs]
+    overall = sum(large for large, _ in pairs) / sum(small for _, small in pairs)
+    return overall, min(shares), max(shares)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -23,7 +23,7 @@ from bench.cluster import Running, cluster
 from bench.growth import on_the_loop
 from bench.measuring import median, quantile, save
 from bench.peers import etcd
-from bench.versus import OURS
+from bench.stores import OURS
 from shardkv import aio
 from shardkv.cli.bench import Load
 
@@ -83,14 +83,14 @@ async def passed_on(running: Running, clients: int, seconds: float) -> Round:
     return _round(took)
 
 
-async def theirs(peer: etcd.Etcd, what: str, clients: int, seconds: float) -> Round:
+async def theirs(peer: etcd.GoClient, what: str, clients: int, seconds: float) -> Round:
     load = Load(clients=clients, seconds=seconds)
     found = (await asyncio.to_thread(peer.asked(what).measure, load)).figures
     return {"times": found.operations, "p50_ms": found.p50_ms, "p99_ms": found.p99_ms}
 
 
 def asks(
-    running: Running, peer: etcd.Etcd | None, clients: Sequence[int], seconds: float
+    running: Running, peer: etcd.GoClient | None, clients: Sequence[int], seconds: float
 ) -> Iterator[tuple[str, str, Ask]]:
     """What is timed, of which store, and how."""
     yield PUT, OURS, partial(again, running, seconds, locks=False)
@@ -106,7 +106,7 @@ def asks(
 
 
 async def run(
-    running: Running, peer: etcd.Etcd | None, options: argparse.Namespace
+    running: Running, peer: etcd.GoClient | None, options: argparse.Namespace
 ) -> list[dict[str, Any]]:
     async with aio.connect(running.endpoints) as kv:
         await kv.put("first", "x", ttl=1, timeout=60)  # the groups come to the level of such keys
@@ -132,7 +132,7 @@ def main() -> None:
     options = parser.parse_args()
     with contextlib.ExitStack() as stack:
         running = stack.enter_context(cluster("--groups", "2"))
-        peer = None if etcd.missing() else stack.enter_context(etcd.started())[-1]
+        peer = None if etcd.missing() else stack.enter_context(etcd.started())
         rows = on_the_loop(run(running, peer, options))
     save(options.out, options, rows=rows, **etcd.versions())
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import raft.core.raft
+from shardkv.version import __version__
 
 RESULTS: Final = Path(__file__).parent / "results"
 TICKS_A_SECOND: Final = os.sysconf("SC_CLK_TCK")
@@ -115,6 +116,7 @@ def save(name: str, options: argparse.Namespace | Mapping[str, Any], **fields: A
 
     Args:
         name: `bench/results/NAME.json` is written; `NAME.json` alone if that is an absolute path.
+        fields: The results. A field named `about` replaces the description of this process's build.
     """
     given = vars(options) if isinstance(options, argparse.Namespace) else dict(options)
     out = RESULTS / f"{name.removesuffix('.json')}.json"
@@ -126,10 +128,9 @@ def save(name: str, options: argparse.Namespace | Mapping[str, Any], **fields: A
 
 
 def about(options: Mapping[str, Any]) -> dict[str, Any]:
-    commit = _said("git", "rev-parse", "--short", "HEAD")
-    changed = bool(_said("git", "status", "--porcelain", "--untracked-files=no"))
     return {
-        "commit": commit + ("+" if changed else ""),
+        "version": __version__,
+        "commit": commit_of(RESULTS.parent),
         "cores": os.cpu_count(),
         "processor": _processor(),
         "python": platform.python_version(),
@@ -140,13 +141,24 @@ def about(options: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
+def commit_of(directory: Path) -> str:
+    """Return the commit checked out in a directory, or "" outside a Git repository.
+
+    A trailing "+" marks uncommitted changes, other than to the files that benchmarks write.
+    """
+    git = ("git", "-C", str(directory))
+    written = (":/!bench/results", ":/!docs/performance.md", ":/!README.md")
+    changed = _said(*git, "status", "--porcelain", "--untracked-files=no", ":/", *written)
+    return _said(*git, "rev-parse", "--short", "HEAD") + ("+" if changed else "")
+
+
 def is_compiled() -> bool:
     """Whether this process runs the compiled build (`make fast`)."""
     return not str(raft.core.raft.__file__).endswith(".py")
 
 
 def _said(*command: str) -> str:
-    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
     return done.stdout.strip()
 
 

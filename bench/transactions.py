@@ -23,7 +23,6 @@ from bench.cluster import Running, cluster
 from bench.growth import on_the_loop
 from bench.measuring import cpu_seconds, median, quantile, save
 from bench.peers import etcd
-from bench.versus import measured as asked
 from raft.types import GroupId
 from shardkv import aio
 from shardkv.cli.bench import Load, Values, fill
@@ -129,7 +128,7 @@ async def loads(kv: Clerk, load: Load) -> dict[str, Act]:
 
 
 async def run(
-    options: argparse.Namespace, running: Running, peer: etcd.Etcd | None
+    options: argparse.Namespace, running: Running, peer: etcd.GoClient | None
 ) -> list[dict[str, Any]]:
     rows: list[dict[str, Any]] = []
     load = Load(clients=1, seconds=options.seconds, value_bytes=options.size)
@@ -149,7 +148,7 @@ async def run(
                     theirs = Load(
                         clients=clients, seconds=options.seconds, value_bytes=options.size
                     )
-                    found = await asyncio.to_thread(asked, peer, theirs)
+                    found = await asyncio.to_thread(peer.with_cpu, theirs)
                     seen.setdefault(ETCD, []).append(found)
             print(f"\n{clients} clients")
             for name, rounds in seen.items():
@@ -195,7 +194,7 @@ def main() -> None:
         running = stack.enter_context(cluster("--groups", "2"))
         peer = None
         if not etcd.missing():
-            there = stack.enter_context(etcd.started())[-1]  # at its leader
+            there = stack.enter_context(etcd.started())
             there.fill(Load(clients=64, seconds=1, value_bytes=options.size))
             peer = there.asked("transactions")
         rows = on_the_loop(run(options, running, peer))

@@ -23,8 +23,7 @@ from bench.cluster import Running, cluster
 from bench.growth import on_the_loop
 from bench.measuring import cpu_seconds, median, memory_megabytes, quantile, save
 from bench.peers import etcd
-from bench.versus import OURS
-from bench.versus import measured as asked
+from bench.stores import OURS
 from shardkv import aio
 from shardkv.cli.bench import Load
 from shardkv.client.clerk import Clerk
@@ -93,13 +92,13 @@ async def reached(
 
 
 async def reached_theirs(
-    peer: etcd.Etcd, watchers: int, rate: float, share: int, seconds: float, *, apart: bool
+    peer: etcd.GoClient, watchers: int, rate: float, share: int, seconds: float, *, apart: bool
 ) -> Figures:
     connections = str(watchers if apart else 1)
     asking = peer.asked(
         "watches", "-rate", str(rate), "-share", str(share), "-connections", connections
     )
-    found = await asyncio.to_thread(asked, asking, Load(clients=watchers, seconds=seconds))
+    found = await asyncio.to_thread(asking.with_cpu, Load(clients=watchers, seconds=seconds))
     nodes = [us for name, us in found["cpu_us"].items() if name != "client"]
     return {
         "p50_ms": found["p50_ms"],
@@ -110,7 +109,7 @@ async def reached_theirs(
 
 
 async def soon(
-    running: Running, peer: etcd.Etcd | None, options: argparse.Namespace
+    running: Running, peer: etcd.GoClient | None, options: argparse.Namespace
 ) -> list[Figures]:
     """In turns, how soon changes reach the watchers of ours and of etcd."""
     rows: list[Figures] = []
@@ -208,7 +207,7 @@ async def compare(running: Running) -> list[float]:
 
 
 async def run(
-    running: Running, peer: etcd.Etcd | None, options: argparse.Namespace
+    running: Running, peer: etcd.GoClient | None, options: argparse.Namespace
 ) -> dict[str, Any]:
     return {
         "rows": await soon(running, peer, options),
@@ -233,7 +232,7 @@ def main() -> None:
         return
     with contextlib.ExitStack() as stack:
         running = stack.enter_context(cluster("--groups", "1"))
-        peer = None if etcd.missing() else stack.enter_context(etcd.started())[-1]
+        peer = None if etcd.missing() else stack.enter_context(etcd.started())
         found = on_the_loop(run(running, peer, options))
     save(options.out, options, **found, **etcd.versions())
 

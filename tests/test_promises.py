@@ -11,6 +11,7 @@ from typing import Final
 
 import pytest
 
+from bench import report
 from shardctrler.machine import GROUPS_MAX
 from shardkv import limits
 from shardkv.cli import demo
@@ -214,14 +215,9 @@ def test_the_table_of_limits_has_those_of_the_code() -> None:
 
 
 def test_the_readme_has_the_figures_that_were_measured() -> None:
-    """Those of `make fast`; what `make` installs is slower by as much as speed.md says."""
-    measured = (ROOT / "docs/performance.md").read_text()
-    puts, to_etcd = re.findall(r"100 clients: ([\d,]+) puts a second \(([\d.]+) times", measured)[0]
-    fast, least, most = (round(int(puts.replace(",", "")) / by, -3) for by in (1, 1.5, 1.1))
+    text = report.README.read_text()
 
-    assert f"in flight** gets {fast:,.0f} puts a second, {to_etcd} times etcd's rate" in README
-    assert f"1.1 to 1.5 times. So expect {least:,.0f} to {most:,.0f} of" in README
-    assert "service is back in 0.8 s" in README and "service is back in 0.8 s" in measured
+    assert text == report.readme(text, report.published()), "run `python -m bench.report`"
 
 
 def test_one_version_stands_everywhere() -> None:

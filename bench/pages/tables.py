@@ -1,4 +1,4 @@
-"""What the sections of the pages are made of: tables, medians and their spread."""
+"""Formatting shared by the sections of the performance page."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
@@ -6,21 +6,16 @@ from typing import Any, TypeAlias
 from bench.measuring import median
 
 Found: TypeAlias = Mapping[str, Any]
-"""What a result file holds."""
+"""The contents of a result file."""
 Section: TypeAlias = Iterator[str]
-"""Paragraphs and tables; each ends its line."""
+"""Paragraphs and tables; each ends with a newline."""
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[object]], left: int = 1) -> str:
-    """A Markdown table; all but the first `left` columns are flushed right."""
+    """A Markdown table; all but the first `left` columns are right-aligned."""
     marks = ["---" if at < left else "---:" for at in range(len(head))]
     lines = [head, marks, *([str(cell) for cell in row] for row in rows)]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines) + "\n"
-
-
-def kind(gets: float) -> str:
-    """The name of a load with this share of gets."""
-    return {0.0: "puts", 1.0: "linearizable gets"}.get(gets, f"{gets:.0%} gets")
 
 
 def middle(row: Mapping[str, Any], name: str) -> float:
@@ -29,5 +24,17 @@ def middle(row: Mapping[str, Any], name: str) -> float:
 
 
 def spread(values: Sequence[float]) -> str:
-    """Median, least and most."""
+    """Format the median, with the minimum and maximum in brackets."""
     return f"{median(values):.2f} [{min(values):.2f}, {max(values):.2f}]"
+
+
+def ratio(
+    ours: Sequence[Mapping[str, Any]], theirs: Sequence[Mapping[str, Any]], name: str
+) -> list[float]:
+    """Divide one figure by the other for each round; the ratio is 0 where the divisor is 0."""
+    return [a[name] / b[name] if b[name] else 0.0 for a, b in zip(ours, theirs, strict=True)]
+
+
+def build(about: Found) -> str:
+    """Name the version and the build that a result file describes."""
+    return f"shardkv {about['version']}, {'compiled' if about['compiled'] else 'default'} build"

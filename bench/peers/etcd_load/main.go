@@ -39,15 +39,11 @@ func main() {
 	keys := flag.Int("keys", 10000, "how many keys there are")
 	size := flag.Int("size", 256, "bytes of a value")
 	fill := flag.Bool("fill", false, "put every key once, and ask nothing else")
-	ycsb := flag.String("ycsb", "", "ask as this workload of YCSB does, A to F")
 	what := flag.String("what", "", "instead: transactions, locks, sessions, passing or watches")
 	rate := flag.Float64("rate", 1000, "while clients watch: puts a second")
 	share := flag.Int("share", 100, "while clients watch: one put in so many is of a watched key")
 	flag.Parse()
 	keyOf := func(number int) string { return fmt.Sprintf("bench/%d", number) }
-	if *ycsb != "" {
-		keyOf = userKey
-	}
 
 	value := make([]byte, *size)
 	if _, err := rand.Read(value); err != nil {
@@ -103,8 +99,6 @@ func main() {
 			client, mine := pool[number%len(pool)], make([]int64, 0, 65536)
 			var next func() error
 			switch {
-			case *ycsb != "":
-				next = newWorkload(*ycsb, client, *keys, string(value), chance)
 			case *what == "transactions":
 				next = newTransaction(client, keyOf, *keys, string(value), chance)
 			case *what == "locks" || *what == "sessions":

@@ -1,0 +1,112 @@
+"""Throughput and latency of puts and gets under each client load, on shardkv and etcd.
+
+A shared machine's speed drifts within minutes. Each round therefore measures all clusters back to
+back, in an order that reverses from round to round, and ratios are computed within a round.
+"""
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from bench.builds import Build
+from bench.generators.base import Generator, with_cpu
+from bench.generators.blocking import blocking
+from bench.generators.grpc_calls import grpc
+from bench.generators.pipelined import pipelined
+from bench.generators.wrk import http
+from bench.measuring import memory_megabytes
+from bench.stores import Certificates, Cluster, Etcd, Shardkv
+
+OPERATIONS: Final = ("put", "get")
+WARM_UP_SECONDS: Final = 2
+
+
+class Row(NamedTuple):
+    """A client load."""
+
+    title: str
+    generator: Callable[[Cluster], contextlib.AbstractContextManager[Generator]]
+    protects: str | None = None
+    """The row that this one repeats with TLS and a limited user. Both share their rounds."""
+
+
+_PROCESSES_32: Final = partial(blocking, processes=32)
+_HTTP_32: Final = partial(http, connections=32)
+ROWS: Final[Mapping[str, Row]] = {
+    "p1": Row("1 process", blocking),
+    "p8": Row("8 processes", partial(blocking, processes=8)),
+    "p32": Row("32 processes", _PROCESSES_32),
+    "t16": Row("16 threads", partial(blocking, threads=16)),
+    "http32": Row("32 HTTP connections", _HTTP_32),
+    "grpc32": Row("32 gRPC connections", partial(grpc, connections=32)),
+    "p32-tls": Row("32 processes, TLS and login", _PROCESSES_32, protects="p32"),
+    "http32-tls": Row("32 HTTP connections, TLS and login", _HTTP_32, protects="http32"),
+    "pipelined": Row("1 asyncio process, 100 in flight", partial(pipelined, in_flight=100)),
+}
+
+
+class Plan(NamedTuple):
+    """What to measure for each row."""
+
+    build: Build
+    stores: Sequence[type[Shardkv] | type[Etcd]]
+    operations: Sequence[str]
+    rounds: int
+    seconds: int
+    tls: Certificates | None
+
+
+class _Subject(NamedTuple):
+    row: str
+    cluster: Cluster
+    leader: int
+    generate: Generator
+
+
+def measure(names: Sequence[str], plan: Plan) -> Iterator[dict[str, Any]]:
+    """Yield one result for each row and operation. Every row gets new clusters."""
+    together: dict[str, list[str]] = {}
+    for name in names:
+        together.setdefault(ROWS[name].protects or name, []).append(name)
+    for rows in together.values():
+        with contextlib.ExitStack() as stack:
+            subjects = [
+                stack.enter_context(_subject(row, store, plan))
+                for row in rows
+                for store in plan.stores
+            ]
+            for operation in plan.operations:
+                yield from _rounds(subjects, operation, plan)
+
+
+@contextlib.contextmanager
+def _subject(row: str, store: type[Shardkv] | type[Etcd], plan: Plan) -> Iterator[_Subject]:
+    with store.started(plan.build, plan.tls if ROWS[row].protects else None) as cluster:
+        cluster.fill()
+        leader = cluster.leader()
+        with ROWS[row].generator(cluster) as generate:
+            yield _Subject(row, cluster, leader, generate)
+
+
+def _rounds(subjects: Sequence[_Subject], operation: str, plan: Plan) -> Iterator[dict[str, Any]]:
+    if operation == plan.operations[0]:
+        for subject in subjects:  # Opens connections and sessions.
+            subject.generate(operation, WARM_UP_SECONDS)
+    rows: dict[str, dict[str, list[dict[str, Any]]]] = {}
+    for number in range(plan.rounds):
+        for subject in reversed(subjects) if number % 2 else subjects:
+            rounds = rows.setdefault(subject.row, {}).setdefault(subject.cluster.name, [])
+            rounds.append(_round(subject, operation, plan.seconds))
+    for row, stores in rows.items():
+        yield {"row": row, "operation": operation, "stores": stores}
+
+
+def _round(subject: _Subject, operation: str, seconds: int) -> dict[str, Any]:
+    cluster = subject.cluster
+    figures = with_cpu(cluster.pids, partial(subject.generate, operation, seconds))
+    return {
+        **figures,
+        "memory_mb": max(memory_megabytes(pid) for pid in cluster.pids().values()),
+        "leader_changed": cluster.leader() != subject.leader,
+    }

@@ -1,0 +1,39 @@
+"""What every load generator returns, and how its result is combined with CPU times."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+
+from bench.measuring import CpuWatch
+from shardkv.cli.bench import Figures, Measured
+
+
+@dataclass(frozen=True, slots=True)
+class Taken:
+    """The figures of one measurement, and the interval that it covered."""
+
+    figures: Figures
+    began: float
+    """A `time.time()`."""
+    seconds: float
+    client_cpu_seconds: float
+    """The CPU time of all client processes together."""
+
+    @classmethod
+    def of(cls, measured: Measured) -> "Taken":
+        return cls(Figures.of(measured), measured.began, measured.seconds, measured.cpu_seconds)
+
+
+Generator: TypeAlias = Callable[[str, int], Taken]
+"""Runs "put" or "get" in a closed loop for a number of seconds."""
+
+
+def with_cpu(pids: Callable[[], Mapping[str, int]], load: Callable[[], Taken]) -> dict[str, Any]:
+    """Run a load, and return its figures with each process's CPU time per successful operation."""
+    with CpuWatch(pids) as watch:
+        taken = load()
+    spent = watch.between(taken.began, taken.began + taken.seconds)
+    spent["client"] = taken.client_cpu_seconds
+    operations = taken.figures.operations
+    each = {name: cpu / operations * 1e6 if operations else 0.0 for name, cpu in spent.items()}
+    return {**taken.figures.as_dict(), "cpu_us": each}

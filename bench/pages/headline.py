@@ -1,0 +1,216 @@
+"""The sections and the README table that show the results of `make bench`."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from bench.clients import OPERATIONS, ROWS, WARM_UP_SECONDS
+from bench.failover import ETCD_TIMEOUT_SECONDS
+from bench.measuring import median
+from bench.pages.tables import Found, Section, build, ratio, spread, table
+from bench.stores import ETCD, KEYS, OURS, VALUE_BYTES
+
+TITLES: Final = {"put": "Puts", "get": "Linearizable gets"}
+BUSY_CORES: Final = 0.8
+"""A single-threaded load generator that uses more of a core than this may limit the rate."""
+SINGLE_THREADED: Final = ("http32", "http32-tls", "grpc32", "pipelined")
+
+Rounds = Sequence[Mapping[str, Any]]
+
+
+def clients(found: Found) -> Section:
+    options = found["about"]["options"]
+    yield "## Puts and gets\n"
+    yield (
+        f"Each store has three nodes in one Raft group and {KEYS:,} keys with {VALUE_BYTES}-byte "
+        f"values. Nodes and clients share one machine with {found['about']['cores']} cores. Both "
+        "stores call fsync before they acknowledge a write, and both serve linearizable reads. "
+        "Every client picks keys at random and sends its next request when the last one returns.\n"
+    )
+    yield (
+        f"Each row starts new clusters and warms them up for {WARM_UP_SECONDS} s. It then measures "
+        f"the stores alternately, in {options['rounds']} rounds of {options['seconds']} s each. "
+        "Figures are medians over the rounds. The ratio is shardkv's rate divided by etcd's in the "
+        "same round, with the lowest and highest in brackets. CPU is the CPU time per operation of "
+        "all three servers, followed in parentheses by that of the clients.\n"
+    )
+    yield from tables(found)
+    for problem in problems(found):
+        yield f"**Warning:** {problem}.\n"
+    yield "### The loads\n"
+    yield table(
+        ("Load", "shardkv", "etcd, addressed at its leader"),
+        [
+            ("**Processes:** one blocking call in flight each, as under gunicorn or Celery",
+             "`shardkv.connect`", "python-etcd3 0.12 on the same interpreter"),
+            ("**Threads:** one process with one shared client", "the same", "the same"),
+            ("**HTTP:** wrk, with JSON on keep-alive connections", "`/kv/{key}` at the leader",
+             "its JSON gateway"),
+            ("**gRPC:** one unary call in flight per connection, from a generator that writes "
+             "HTTP/2 frames directly", "`shardkv.v1.Kv` at the leader", "`etcdserverpb.KV`"),
+            ("**TLS and login:** TLS on all ports, and a user limited to one key prefix",
+             "a token", "a token from a password login"),
+            ("**asyncio:** a pipelined load, which independent clients do not generate",
+             "`shardkv bench`, whose client batches concurrent operations into one request",
+             "the gRPC generator, with 100 concurrent calls on one connection"),
+        ],
+        left=3,
+    )  # fmt: skip
+    yield (
+        "The rows with Python clients compare client libraries as well as servers: python-etcd3 "
+        "requires an old protobuf, which runs as pure Python on this interpreter. The HTTP and "
+        "gRPC rows use the same generator for both stores. wrk corrects its percentiles for "
+        "coordinated omission, so a stall raises its p99 more than that of the other rows. It also "
+        "reconnects in every round, and with TLS the handshakes raise its p99.\n"
+    )
+    yield _generator_load(found)
+    yield "### Cost of TLS and authentication\n"
+    yield "The protected cluster's rate, divided by the open cluster's in the same round:\n"
+    yield _protection_table(found)
+
+
+def tables(found: Found) -> Section:
+    """Yield a table for each measured operation, and one for memory."""
+    stores = (OURS, ETCD) if ETCD in found else (OURS,)
+    head = ["Load"]
+    for store in stores:
+        head += [f"{store} ops/s", "p50 ms", "p99 ms", "CPU µs"]
+    head += ["Ratio to etcd"] if ETCD in found else []
+    rows = _by_name(found)
+    for operation in OPERATIONS:
+        lines = [
+            (ROWS[name].title, *_cells(row)) for (name, op), row in rows.items() if op == operation
+        ]
+        if lines:
+            yield f"### {TITLES[operation]}\n"
+            yield table(head, lines)
+    yield "### Memory\n"
+    yield "The largest node's anonymous resident memory after any round, excluding mapped files:\n"
+    memory: dict[str, dict[str, float]] = {}
+    for (name, _), row in rows.items():
+        most = memory.setdefault(ROWS[name].title, dict.fromkeys(stores, 0.0))
+        for store in stores:
+            most[store] = max(most[store], *(one["memory_mb"] for one in row[store]))
+    yield table(
+        ("Load", *(f"{store} MB" for store in stores)),
+        [(title, *(f"{mb:.0f}" for mb in most.values())) for title, most in memory.items()],
+    )
+
+
+def failover(found: Found) -> Section:
+    yield "## Failover\n"
+    yield (
+        "One blocking client writes continuously while the leader gets `kill -9`. The outage is "
+        "the longest gap between two acknowledged writes. Both stores use their default election "
+        "timeouts. shardkv's client has default settings and retries by itself. python-etcd3 does "
+        "not, so the benchmark connects it to a surviving node and retries each call that fails or "
+        f"takes {ETCD_TIMEOUT_SECONDS * 1000:.0f} ms. This measures a crashed process; a frozen or "
+        "disconnected leader is detected only by the election timeout.\n"
+    )
+    yield outage_table(found)
+
+
+def outage_table(found: Found) -> str:
+    lines = []
+    for store, kills in found["stores"].items():
+        seconds = [kill["seconds"] for kill in kills]
+        times = (f"{value:.2f}" for value in (median(seconds), min(seconds), max(seconds)))
+        lines.append((store, len(kills), *times, sum(kill["errors"] for kill in kills)))
+    head = ("Store", "Kills", "Median outage, s", "Shortest", "Longest", "Calls that raised")
+    return table(head, lines)
+
+
+def readme(loads: Found, outages: Found) -> Section:
+    """Yield the generated part of the README's section on speed."""
+    rows = _by_name(loads)
+    yield (
+        f"Three nodes and their clients share {loads['about']['cores']} cores, and every write is "
+        f"synced to disk. These figures are for {build(loads['about'])}, beside etcd "
+        f"{loads[ETCD]} in the same run:\n"
+    )
+    lines = []
+    for name in dict.fromkeys(name for name, _ in rows):
+        cells = [ROWS[name].title]
+        for row in (rows[name, operation] for operation in OPERATIONS):
+            cells += [_rate(row[OURS]), f"{median(_ratios(row[OURS], row[ETCD])):.1f}"]
+        lines.append(cells)
+    yield table(("Load", "Puts/s", "Ratio to etcd", "Gets/s", "Ratio to etcd"), lines)
+    if loads["about"]["load_before"] > loads["about"]["cores"]:
+        yield "**Warning:** the machine was busy with other work, so the figures are unreliable.\n"
+    if problems(loads):
+        yield "**Warning:** this run had problems, which the performance page lists.\n"
+    ours, theirs = (median(k["seconds"] for k in outages["stores"][s]) for s in (OURS, ETCD))
+    yield f"After `kill -9` of the leader, writes resume in {ours:.2f} s (etcd: {theirs:.2f} s).\n"
+
+
+def progress(row: Mapping[str, Any]) -> str:
+    """Summarize a finished row in one line."""
+    stores = row["stores"]
+    rates = "".join(f"  {store} {_rate(rounds):>7}/s" for store, rounds in stores.items())
+    to_etcd = f"  ratio {spread(_ratios(stores[OURS], stores[ETCD]))}" if ETCD in stores else ""
+    return f"{row['operation']} {row['row']:10}{rates}{to_etcd}"
+
+
+def problems(found: Found) -> list[str]:
+    """List what makes a row unreliable: failed operations, idle rounds and leader changes."""
+    listed = []
+    for row in found["rows"]:
+        for store, rounds in row["stores"].items():
+            where = f"{store}, {row['operation']}s, {ROWS[row['row']].title}"
+            if errors := sum(one["errors"] for one in rounds):
+                listed.append(f"{where}: {errors:,} operations failed and are not in the rate")
+            if not all(one["operations"] for one in rounds):
+                listed.append(f"{where}: a round completed no operation")
+            if any(one["leader_changed"] for one in rounds):
+                listed.append(f"{where}: the leader changed, so clients may have used a follower")
+    return listed
+
+
+def _by_name(found: Found) -> dict[tuple[str, str], Mapping[str, Rounds]]:
+    """Index the results by row and operation, in the order of `ROWS`."""
+    rows = sorted(found["rows"], key=lambda row: list(ROWS).index(row["row"]))
+    return {(row["row"], row["operation"]): row["stores"] for row in rows}
+
+
+def _cells(stores: Mapping[str, Rounds]) -> Iterator[str]:
+    for rounds in stores.values():
+        client = median(one["cpu_us"]["client"] for one in rounds)
+        servers = median(sum(one["cpu_us"].values()) - one["cpu_us"]["client"] for one in rounds)
+        yield _rate(rounds)
+        yield from (f"{median(one[name] for one in rounds):.2f}" for name in ("p50_ms", "p99_ms"))
+        yield f"{servers:,.0f} ({client:,.0f})"
+    if ETCD in stores:
+        yield spread(_ratios(stores[OURS], stores[ETCD]))
+
+
+def _generator_load(found: Found) -> str:
+    """Say how busy the generators were that run on one thread, and where they may be the limit."""
+    cores = {
+        f"{store}, {operation}s, {ROWS[name].title}": median(
+            one["cpu_us"]["client"] * one["per_second"] / 1e6 for one in rounds
+        )
+        for (name, operation), stores in _by_name(found).items()
+        for store, rounds in stores.items()
+        if name in SINGLE_THREADED and (name, store) != ("pipelined", OURS)
+    }
+    text = f"wrk and the gRPC generator used at most {max(cores.values()):.0%} of one core."
+    if busy := [where for where, used in cores.items() if used > BUSY_CORES]:
+        text += f" **The generator may have limited these rates:** {'; '.join(busy)}."
+    return text + "\n"
+
+
+def _protection_table(found: Found) -> str:
+    rows = _by_name(found)
+    lines = []
+    for (name, operation), stores in rows.items():
+        if (plain := ROWS[name].protects) is not None:
+            shares = (spread(_ratios(stores[s], rows[plain, operation][s])) for s in (OURS, ETCD))
+            lines.append((f"{ROWS[plain].title}, {operation}s", *shares))
+    return table(("Load", OURS, ETCD), lines)
+
+
+def _rate(rounds: Rounds) -> str:
+    return f"{median(one['per_second'] for one in rounds):,.0f}"
+
+
+def _ratios(ours: Rounds, theirs: Rounds) -> list[float]:
+    return ratio(ours, theirs, "per_second")

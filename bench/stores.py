@@ -1,0 +1,404 @@
+"""Three-node clusters of shardkv and etcd behind one interface, open or protected.
+
+A protected cluster uses TLS on every port, including between its nodes. Its clients log in as a
+user who may read and write only the benchmark's key prefix.
+"""
+
+import asyncio
+import base64
+import contextlib
+import json
+import os
+import secrets
+import shutil
+import ssl
+import subprocess
+import tempfile
+import time
+import urllib.request
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from random import Random
+from typing import Any, ClassVar, Final, NamedTuple, TypeVar
+
+from bench.builds import BenchmarkError, Build
+from bench.cluster import Running, cluster, reserved_ports
+from shardkv import aio
+from shardkv.settings.tls import TlsFiles
+
+T = TypeVar("T")
+
+OURS: Final = "shardkv"
+ETCD: Final = "etcd"
+HOST: Final = "127.0.0.1"
+NODES: Final = 3
+PREFIX: Final = "bench/"
+KEYS: Final = 10_000
+VALUE_BYTES: Final = 256
+USER: Final = "bench"
+WAIT_SECONDS_MAX: Final = 60.0
+FILL_BATCH: Final = 100
+ETCD_QUOTA_BYTES: Final = 8 * 1024**3
+"""etcd keeps old revisions until told to compact, and by default refuses writes at 2 GiB."""
+
+
+class Certificates(NamedTuple):
+    """Paths of a CA certificate, and of the certificate and key that all nodes share."""
+
+    ca: str
+    certificate: str
+    key: str
+
+
+class HttpRequest(NamedTuple):
+    method: str
+    path: str
+    body: str = ""
+
+
+class Cluster(ABC):
+    """A running cluster. Its nodes are numbered from 0."""
+
+    name: ClassVar[str]
+    grpc_methods: ClassVar[Mapping[str, str]]
+    """The gRPC paths of "put" and "get". Both stores have the key in field 1, the value in 2."""
+
+    def __init__(self, build: Build, tls: Certificates | None) -> None:
+        self.build = build
+        self.tls = tls
+        self._context = ssl.create_default_context(cafile=tls.ca) if tls else None
+
+    @abstractmethod
+    def pids(self) -> Mapping[str, int]:
+        """Return the process ID of each node, by name."""
+
+    @abstractmethod
+    def grpc_port(self, node: int) -> int: ...
+
+    @abstractmethod
+    def http_port(self, node: int) -> int: ...
+
+    @abstractmethod
+    def http_request(self, operation: str, key: str, value: str) -> HttpRequest: ...
+
+    @abstractmethod
+    def http_headers(self) -> dict[str, str]:
+        """Return the headers of an HTTP request, with the limited user's token if there is one."""
+
+    @abstractmethod
+    def blocking_client(self, node: int) -> tuple[Path, dict[str, Any]]:
+        """Return the Python and the settings for a `blocking_worker.py` that connects to a node."""
+
+    @abstractmethod
+    def fill(self) -> None:
+        """Write every key, so that each get finds a value."""
+
+    @abstractmethod
+    def kill(self, node: int) -> None: ...
+
+    @abstractmethod
+    def restart(self, node: int) -> None:
+        """Start a killed node, and wait until it serves again."""
+
+    @abstractmethod
+    def _is_leader(self, node: int) -> bool: ...
+
+    def leader(self) -> int:
+        """Wait until a node is the leader, and return its number."""
+
+        def find() -> list[int]:
+            for node in range(NODES):
+                with contextlib.suppress(OSError):  # The node is down.
+                    if self._is_leader(node):
+                        return [node]
+            return []
+
+        return _wait_for(f"a leader of {self.name}", find)[0]
+
+    def url(self, node: int) -> str:
+        return f"{'https' if self.tls else 'http'}://{HOST}:{self.http_port(node)}"
+
+    def _json(
+        self, node: int, path: str, body: object = None, headers: Mapping[str, str] | None = None
+    ) -> Any:
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request(self.url(node) + path, data, dict(headers or {}))
+        with urllib.request.urlopen(request, timeout=10, context=self._context) as response:
+            return json.load(response)
+
+
+class Shardkv(Cluster):
+    """One Raft group with default settings."""
+
+    name = OURS
+    grpc_methods: ClassVar = {"put": "/shardkv.v1.Kv/Put", "get": "/shardkv.v1.Kv/Get"}
+
+    def __init__(self, build: Build, tls: Certificates | None, running: Running) -> None:
+        super().__init__(build, tls)
+        self.running = running
+        self._token: str | None = None
+
+    @classmethod
+    @contextlib.contextmanager
+    def started(cls, build: Build, tls: Certificates | None = None) -> Iterator["Shardkv"]:
+        environment = dict(os.environ)
+        if tls:
+            environment |= {
+                "SHARDKV_TLS_CA": tls.ca, "SHARDKV_TLS_CERT": tls.certificate,
+                "SHARDKV_TLS_KEY": tls.key, "SHARDKV_TLS_CLIENT_AUTH": "false",
+            }  # fmt: skip
+        with cluster("--groups", "1", program=build.program, environment=environment) as running:
+            store = cls(build, tls, running)
+            if tls:
+                store._require_login(tls)
+            yield store
+
+    def _require_login(self, tls: Certificates) -> None:
+        operator, user = self.running.data / "operator.token", self.running.data / "user.token"
+        address = ("--endpoints", ",".join(self.running.endpoints), "--tls-ca", tls.ca)
+        for words in (
+            ("user", "add", "operator", "--operate", "--token", str(operator)),
+            ("user", "add", USER, "--write", PREFIX, "--token", str(user)),
+            ("access", "on", "--yes", "--token-file", str(operator)),
+        ):
+            run([*self.build.program, *words, *address])
+        self._token = user.read_text().strip()
+
+    def pids(self) -> Mapping[str, int]:
+        return {f"n{node + 1}": self.running.pid(node) for node in range(NODES)}
+
+    def grpc_port(self, node: int) -> int:
+        return int(self.running.endpoints[node].rpartition(":")[2])
+
+    def http_port(self, node: int) -> int:
+        return self.grpc_port(node) + 2
+
+    def http_request(self, operation: str, key: str, value: str) -> HttpRequest:
+        if operation == "put":
+            return HttpRequest("PUT", f"/kv/{key}", json.dumps({"value": value}))
+        return HttpRequest("GET", f"/kv/{key}")
+
+    def http_headers(self) -> dict[str, str]:
+        return {"Authorization": f"Bearer {self._token}"} if self._token else {}
+
+    def blocking_client(self, node: int) -> tuple[Path, dict[str, Any]]:
+        """The client discovers the other nodes and the leader by itself."""
+        settings = {"port": self.grpc_port(node), "secret": self._token}
+        return self.build.python, settings
+
+    def fill(self) -> None:
+        async def put_all() -> None:
+            tls = TlsFiles(self.tls.ca) if self.tls else None
+            async with aio.connect(self.running.endpoints, tls=tls, token=self._token) as kv:
+                for batch in _batches():
+                    await asyncio.gather(*(kv.put(k.encode(), v.encode()) for k, v in batch))
+
+        asyncio.run(put_all())
+
+    def kill(self, node: int) -> None:
+        self.running.kill(node)
+
+    def restart(self, node: int) -> None:
+        self.running.start(node)
+        _wait_for("the restarted shardkv node", lambda: self._status(node)["ready"])
+
+    def _is_leader(self, node: int) -> bool:
+        return any(g["gid"] == 1 and g["role"] == "leader" for g in self._status(node)["groups"])
+
+    def _status(self, node: int) -> Any:
+        return self._json(node, "/status", headers=self.http_headers())
+
+
+class Etcd(Cluster):
+    """etcd with default settings, apart from a larger storage quota."""
+
+    name = ETCD
+    grpc_methods: ClassVar = {"put": "/etcdserverpb.KV/Put", "get": "/etcdserverpb.KV/Range"}
+
+    def __init__(self, build: Build, tls: Certificates | None, port: int, data: Path) -> None:
+        super().__init__(build, tls)
+        self._port = port
+        self._data = data
+        self._processes: dict[int, subprocess.Popen[bytes]] = {}
+        self._password: str | None = None
+
+    @classmethod
+    @contextlib.contextmanager
+    def started(cls, build: Build, tls: Certificates | None = None) -> Iterator["Etcd"]:
+        with reserved_ports() as port, tempfile.TemporaryDirectory(prefix="etcd-bench-") as data:
+            store = cls(build, tls, port, Path(data))
+            try:
+                for node in range(NODES):
+                    store._spawn(node)
+                for node in range(NODES):
+                    store._wait_until_healthy(node)
+                if tls:
+                    store._require_login()
+                yield store
+            finally:
+                for node in store._processes:
+                    store.kill(node)
+
+    @staticmethod
+    def version() -> str:
+        return run(["etcd", "--version"]).partition("\n")[0].rpartition(" ")[2]
+
+    def _spawn(self, node: int) -> None:
+        scheme = "https" if self.tls else "http"
+        peers = [f"{scheme}://{HOST}:{self.grpc_port(n) + 1}" for n in range(NODES)]
+        command = [
+            "etcd", "--name", f"e{node}", "--data-dir", str(self._data / f"e{node}"),
+            "--listen-client-urls", self.url(node), "--advertise-client-urls", self.url(node),
+            "--listen-peer-urls", peers[node], "--initial-advertise-peer-urls", peers[node],
+            "--initial-cluster", ",".join(f"e{n}={url}" for n, url in enumerate(peers)),
+            "--logger", "zap", "--log-level", "error",
+            "--quota-backend-bytes", str(ETCD_QUOTA_BYTES),
+        ]  # fmt: skip
+        if self.tls:
+            command += [
+                "--cert-file", self.tls.certificate, "--key-file", self.tls.key,
+                "--peer-cert-file", self.tls.certificate, "--peer-key-file", self.tls.key,
+                "--peer-trusted-ca-file", self.tls.ca,
+                "--bcrypt-cost", "4",  # Shortens the logins, which are not measured.
+            ]  # fmt: skip
+        with (self._data / f"e{node}.log").open("ab") as log:
+            self._processes[node] = subprocess.Popen(command, stdout=log, stderr=log)
+
+    def _wait_until_healthy(self, node: int) -> None:
+        def is_healthy() -> bool:
+            for number, process in self._processes.items():
+                if process.poll() is not None:
+                    log = (self._data / f"e{number}.log").read_text(errors="replace")
+                    raise BenchmarkError(f"etcd exited. The end of its log:\n{log[-2000:]}")
+            return bool(self._json(node, "/health")["health"] == "true")
+
+        _wait_for("etcd to become healthy", is_healthy)
+
+    def _require_login(self) -> None:
+        password = secrets.token_hex(16)
+        end = PREFIX[:-1] + chr(ord(PREFIX[-1]) + 1)
+        prefix = {"permType": "READWRITE", "key": _base64(PREFIX), "range_end": _base64(end)}
+        for path, body in (
+            ("role/add", {"name": "root"}),
+            ("user/add", {"name": "root", "password": secrets.token_hex(16), "options": {}}),
+            ("user/grant", {"user": "root", "role": "root"}),
+            ("role/add", {"name": USER}),
+            ("role/grant", {"name": USER, "perm": prefix}),
+            ("user/add", {"name": USER, "password": password, "options": {}}),
+            ("user/grant", {"user": USER, "role": USER}),
+            ("enable", {}),
+        ):
+            self._json(self.leader(), f"/v3/auth/{path}", body)
+        self._password = password
+
+    def pids(self) -> Mapping[str, int]:
+        return {f"e{node}": process.pid for node, process in self._processes.items()}
+
+    def grpc_port(self, node: int) -> int:
+        return self._port + 10 * node
+
+    def http_port(self, node: int) -> int:
+        return self.grpc_port(node)
+
+    def http_request(self, operation: str, key: str, value: str) -> HttpRequest:
+        if operation == "put":
+            return HttpRequest("POST", "/v3/kv/put", json.dumps(_etcd_put(key, value)))
+        return HttpRequest("POST", "/v3/kv/range", json.dumps({"key": _base64(key)}))
+
+    def http_headers(self) -> dict[str, str]:
+        if self._password is None:
+            return {}
+        login = {"name": USER, "password": self._password}
+        return {"Authorization": self._json(self.leader(), "/v3/auth/authenticate", login)["token"]}
+
+    def blocking_client(self, node: int) -> tuple[Path, dict[str, Any]]:
+        settings = {"port": self.grpc_port(node), "user": USER, "secret": self._password}
+        return self.build.etcd_python(), settings
+
+    def fill(self) -> None:
+        leader, headers = self.leader(), self.http_headers()
+        for batch in _batches():
+            puts = [{"request_put": _etcd_put(key, value)} for key, value in batch]
+            self._json(leader, "/v3/kv/txn", {"success": puts}, headers)
+
+    def kill(self, node: int) -> None:
+        self._processes[node].kill()
+        self._processes[node].wait()
+
+    def restart(self, node: int) -> None:
+        self._spawn(node)
+        self._wait_until_healthy(node)
+
+    def _is_leader(self, node: int) -> bool:
+        status = self._json(node, "/v3/maintenance/status", {})
+        return bool(status.get("leader") == status["header"]["member_id"])
+
+
+def records() -> list[tuple[str, str]]:
+    """Return every key with a value. Values are random text, which JSON carries unescaped."""
+    rng = Random(1)
+    return [
+        (f"{PREFIX}{number}", base64.b64encode(rng.randbytes(VALUE_BYTES)).decode()[:VALUE_BYTES])
+        for number in range(KEYS)
+    ]
+
+
+def make_certificates(directory: Path) -> Certificates:
+    """Create a CA and a certificate for the loopback address, as docs/security.md describes."""
+    ca, ca_key, certificate, key = (
+        str(directory / name) for name in ("ca.crt", "ca.key", "node.crt", "node.key")
+    )
+    new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 90"
+    run([*new.split(), "-subj", "/CN=bench-ca", "-addext", "keyUsage=critical,keyCertSign",
+         "-keyout", ca_key, "-out", ca])  # fmt: skip
+    run([*new.split(), "-subj", "/CN=node", "-CA", ca, "-CAkey", ca_key,
+         "-addext", "basicConstraints=critical,CA:FALSE", "-addext", f"subjectAltName=IP:{HOST}",
+         "-keyout", key, "-out", certificate])  # fmt: skip
+    return Certificates(ca, certificate, key)
+
+
+def require_programs(packages: Mapping[str, str]) -> None:
+    """Raise `BenchmarkError` unless every program, given with its Debian package, is installed."""
+    missing = [program for program in packages if shutil.which(program) is None]
+    if missing:
+        raise BenchmarkError(
+            f"not found on the PATH: {', '.join(missing)}. On Debian or Ubuntu, run\n"
+            f"    sudo apt-get install {' '.join(packages[program] for program in missing)}\n"
+            "Alternatively, pass --no-etcd to measure shardkv alone, or select --rows: only HTTP "
+            "rows need wrk, and only TLS rows need openssl."
+        )
+
+
+def run(command: Sequence[str]) -> str:
+    """Run a command and return its output; raise `BenchmarkError` if it fails."""
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise BenchmarkError(f"`{' '.join(command)}` failed:\n{done.stdout}{done.stderr}")
+    return done.stdout
+
+
+def _batches() -> Iterator[list[tuple[str, str]]]:
+    every = records()
+    return (every[first : first + FILL_BATCH] for first in range(0, KEYS, FILL_BATCH))
+
+
+def _etcd_put(key: str, value: str) -> dict[str, str]:
+    return {"key": _base64(key), "value": _base64(value)}
+
+
+def _base64(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()
+
+
+def _wait_for(what: str, probe: Callable[[], T]) -> T:
+    """Poll until `probe` returns a true value. A network error counts as "not yet"."""
+    deadline, reason = time.monotonic() + WAIT_SECONDS_MAX, ""
+    while time.monotonic() < deadline:
+        try:
+            if found := probe():
+                return found
+        except OSError as error:
+            reason = f": {error}"
+        time.sleep(0.05)
+    raise BenchmarkError(f"timed out after {WAIT_SECONDS_MAX:g} s waiting for {what}{reason}")

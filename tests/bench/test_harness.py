@@ -1,0 +1,126 @@
+"""The benchmark harness runs against real clusters, and never counts a failure as a success."""
+
+import json
+import shutil
+import sys
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from bench import cluster, report
+from bench.__main__ import main
+from bench.builds import Build
+from bench.clients import ROWS
+from bench.generators.grpc_calls import grpc
+from bench.generators.wrk import http
+from bench.stores import Etcd, Shardkv, make_certificates
+from tests.support.ports import free_base_port
+
+BUILD_VENV: Final = Path(sys.prefix)
+
+
+def needs(*programs: str) -> pytest.MarkDecorator:
+    missing = [program for program in programs if shutil.which(program) is None]
+    return pytest.mark.skipif(bool(missing), reason=f"not installed: {missing}")
+
+
+@pytest.fixture
+def ports(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Reserve ports for one cluster at a time."""
+    monkeypatch.setattr(cluster, "BASE_PORT", free_base_port(3))
+
+
+def test_missing_programs_are_named_with_their_packages(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+    assert main(["--rows", "http32"]) == 2
+    assert "apt-get install etcd-server wrk\n" in capsys.readouterr().err
+
+
+def test_a_directory_that_is_not_a_virtualenv_is_rejected(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["--rows", "p1", "--no-etcd", "--venv", str(tmp_path)]) == 2
+    assert "is not a virtualenv" in capsys.readouterr().err
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("ports")
+def test_a_short_run_writes_results_without_publishing_them(tmp_path: Path) -> None:
+    published = report.published()
+    arguments = "--no-etcd --rows t16 pipelined failover --rounds 1 --seconds 1 --kills 1 --out"
+
+    status = main([*arguments.split(), str(tmp_path)])
+
+    rows = json.loads((tmp_path / "clients.json").read_text())["rows"]
+    rounds = [one for row in rows for one in row["stores"]["shardkv"]]
+    (kill,) = json.loads((tmp_path / "failover.json").read_text())["stores"]["shardkv"]
+    assert status == 0 or any(one["leader_changed"] for one in rounds)  # As on a busy machine.
+    assert [(row["row"], row["operation"]) for row in rows] == [
+        ("t16", "put"), ("t16", "get"), ("pipelined", "put"), ("pipelined", "get"),
+    ]  # fmt: skip
+    assert all(one["operations"] and not one["errors"] for one in rounds)
+    assert all(set(one["cpu_us"]) == {"n1", "n2", "n3", "client"} for one in rounds)
+    assert kill["seconds"] > 0
+    assert report.published() == published
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("ports")
+@pytest.mark.parametrize("store", [Shardkv, pytest.param(Etcd, marks=needs("etcd"))])
+@pytest.mark.parametrize("row", ["grpc32", pytest.param("http32", marks=needs("wrk"))])
+def test_a_get_counts_only_if_it_returns_the_value(store: type[Shardkv | Etcd], row: str) -> None:
+    with store.started(Build.of(BUILD_VENV)) as running, ROWS[row].generator(running) as generate:
+        empty = generate("get", 1).figures
+        running.fill()
+        filled = generate("get", 1).figures
+
+    assert (empty.operations, filled.errors) == (0, 0)
+    assert empty.errors > 0 and filled.operations > 0
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("ports")
+def test_a_blocking_get_of_a_missing_key_is_an_error() -> None:
+    with (
+        Shardkv.started(Build.of(BUILD_VENV)) as running,
+        ROWS["p1"].generator(running) as generate,
+    ):
+        figures = generate("get", 1).figures
+
+    assert figures.operations == 0 and figures.errors > 0
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("ports")
+@pytest.mark.parametrize("store", [Shardkv, pytest.param(Etcd, marks=needs("etcd"))])
+def test_a_rejected_grpc_put_is_an_error(
+    store: type[Shardkv | Etcd], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bench.generators.grpc_calls.records", lambda: [("", "no key")])
+
+    with store.started(Build.of(BUILD_VENV)) as running, grpc(running, connections=2) as generate:
+        figures = generate("put", 1).figures
+
+    assert figures.operations == 0 and figures.errors > 0
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("ports")
+@needs("wrk", "openssl")
+@pytest.mark.parametrize("store", [Shardkv, pytest.param(Etcd, marks=needs("etcd"))])
+def test_the_protected_clusters_user_may_write_only_its_prefix(
+    store: type[Shardkv | Etcd], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with store.started(Build.of(BUILD_VENV), make_certificates(tmp_path)) as running:
+        with http(running, connections=2) as generate:
+            inside = generate("put", 1).figures
+        monkeypatch.setattr("bench.generators.wrk.records", lambda: [("other/1", "value")])
+        with http(running, connections=2) as generate:
+            outside = generate("put", 1).figures
+
+    assert (inside.errors, outside.operations) == (0, 0)
+    assert inside.operations > 0 and outside.errors > 0
