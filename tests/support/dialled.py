@@ -6,6 +6,7 @@ members, configurations and the node's own ports are what they are without it.
 
 import json
 import os
+from collections.abc import Callable
 from typing import Any
 
 from labrpc.grpc import liveness, transport
@@ -18,19 +19,13 @@ VARIABLE = "TEST_DIAL"
 
 def install(places: dict[str, str]) -> None:
     """Let this process dial elsewhere."""
+
     # Only what is dialled: the transport looks after its connections by the addresses it was given.
-    dial = transport.dial
+    def mapped(dial: Callable[..., Any]) -> Callable[..., Any]:
+        return lambda to, *more: dial(Address(places.get(to, to)), *more)
 
-    def mapped(to: Address, *more: Any) -> Any:
-        return dial(Address(places.get(to, to)), *more)
-
-    transport.dial = mapped  # type: ignore[assignment]
-    is_down = liveness.is_down
-
-    def probed(to: Address, *more: Any) -> Any:
-        return is_down(Address(places.get(to, to)), *more)
-
-    liveness.is_down = probed  # type: ignore[assignment]
+    for module, name in ((transport, "dial"), (transport, "dial_with"), (liveness, "is_down")):
+        setattr(module, name, mapped(getattr(module, name)))
     # Direct connections would go past the proxies.
     opener = GrpcTransport._opener
 
