@@ -27,7 +27,8 @@ Nothing here takes a lock, so a signal handler may call the client in the middle
 """
 
 import asyncio
-from collections.abc import Awaitable
+from functools import partial
+from threading import get_ident
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
@@ -36,12 +37,13 @@ from shardkv.client.arguments import key_of, seen, write, write_with_ttl
 from shardkv.client.blocking import Ask
 from shardkv.client.clerk import Clerk, no_file
 from shardkv.client.leader_link import Attempt, LeaderLink
+from shardkv.client.loop_thread import Inbox
 from shardkv.client.operation import TICK_SECONDS, Pending
 from shardkv.client.operations import Operations
 from shardkv.client.read_session import ReadSession
 from shardkv.client.transaction import TransactionPending, Write, written
 from shardkv.consistency import Consistency, may_be_kept, reading
-from shardkv.errors import Closed, OutcomeUnknown, ShardKVError, Unavailable, error_of
+from shardkv.errors import ShardKVError, error_of
 from shardkv.protocol.commands import IdempotencyKey, Op, is_fine
 from shardkv.protocol.kv import BadFrame, Reply
 from shardkv.transactions import Add, Done
@@ -51,6 +53,10 @@ if TYPE_CHECKING:
     from labrpc.grpc.blocking import BlockingConnection
     from labrpc.grpc.blocking_pool import BlockingPool
     from labrpc.transport import Address
+
+THREADS_MAX: Final = 8
+"""While more threads than this are in a call, all of them use the engine. It sends their operations
+in shared frames, which then costs both the client and the leader less than a frame for each."""
 
 _LINEARIZABLE: Final = Consistency.LINEARIZABLE  # enum lookups are slow
 _PUT: Final = Op.PUT
@@ -73,6 +79,8 @@ class CallingThread:
         self._engine = clerk.engine
         self._transaction_engines: dict[tuple[bool, bool], Operations] = {}
         self._tracer, self._contexts = clerk.engine.shared.tracer, clerk.engine.shared.contexts
+        self._threads: set[int] = set()  # those that are in a call
+        self._inbox = Inbox()
         self._loop = asyncio.get_running_loop()
         self._loop_ahead = self._loop.time() - monotonic()  # sessions keep the loop's time
 
@@ -223,10 +231,22 @@ class CallingThread:
         if self._tracer is not None and pending not in self._contexts:
             with self._tracer.span(pending, self._contexts):
                 return self._run(engine, pending, timeout)
+        thread = get_ident()
+        try:
+            self._threads.add(thread)
+            if len(self._threads) <= THREADS_MAX:
+                return self._run_here(engine, pending, timeout)
+            begin = partial(engine.ask, pending, timeout)
+            return self._inbox.run(begin, partial(engine.abandon, pending))
+        finally:
+            self._threads.discard(thread)
+
+    def _run_here(self, engine: Operations, pending: Pending, timeout: float | None) -> Any:
         seconds, begun = engine.seconds(timeout), monotonic()
         attempt = self._attempt(engine, pending, seconds, begun) if seconds > 0 else None
         if attempt is None:
-            return self._ask(self._run_on_loop, engine, pending, timeout)
+            begin = partial(self._begin, engine, pending, timeout)
+            return self._inbox.run(begin, partial(engine.abandon, pending))
         link, _, _, reply, _ = attempt
         if isinstance(reply, Reply) and reply.results:
             result = reply.results[0]
@@ -241,12 +261,8 @@ class CallingThread:
                 error = error_of(result, shard=pending.shard, group=link.gid)
                 assert error is not None, result
                 raise error
-        try:
-            return self._ask(self._resume_on_loop, engine, pending, attempt, begun + seconds)
-        except Closed:
-            if pending.op is None or (isinstance(reply, Unreachable) and pending.sent == 1):
-                raise Unavailable("the clerk was closed: nothing was done") from None
-            raise OutcomeUnknown("the clerk was closed: the write may have been done") from None
+        begin = partial(self._resume, engine, pending, attempt, begun + seconds)
+        return self._inbox.run(begin, partial(engine.abandon, pending))
 
     def _attempt(
         self, engine: Operations, pending: Pending, seconds: float, now: float
@@ -296,21 +312,19 @@ class CallingThread:
     async def _engine_for(self, one: Write) -> Operations:
         return self._clerk.engine_for((one,))
 
-    async def _run_on_loop(self, engine: Operations, pending: Pending, timeout: object) -> Any:
-        return await self._then_lend(engine, pending, engine.run(pending, timeout))
+    def _begin(self, engine: Operations, pending: Pending, timeout: object) -> asyncio.Future[Any]:
+        pending.future.add_done_callback(lambda _: self._lend(engine, pending))
+        return engine.ask(pending, timeout)
 
-    async def _resume_on_loop(
+    def _resume(
         self, engine: Operations, pending: Pending, attempt: Attempt, deadline: float
-    ) -> Any:
+    ) -> asyncio.Future[Any]:
         if isinstance(attempt.outcome, Unknown | Unreachable):
             self._pool.drop_idle(attempt.to)
-        resuming = engine.resume(pending, attempt, deadline - monotonic())
-        return await self._then_lend(engine, pending, resuming)
+        pending.future.add_done_callback(lambda _: self._lend(engine, pending))
+        return engine.resume(pending, attempt, deadline - monotonic())
 
-    async def _then_lend(self, engine: Operations, pending: Pending, work: Awaitable[Any]) -> Any:
-        """Await the engine, and then prepare what the next call to this shard will borrow."""
-        try:
-            return await work
-        finally:
-            if (leader := engine.lend(pending)) is not None:
-                self._pool.grow(leader)
+    def _lend(self, engine: Operations, ended: Pending) -> None:
+        """Prepare what the next call to the same shard will borrow."""
+        if (leader := engine.lend(ended)) is not None:
+            self._pool.grow(leader)

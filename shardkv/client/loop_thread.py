@@ -9,6 +9,7 @@ import contextlib
 import os
 import sys
 import threading
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
@@ -89,6 +90,87 @@ class Answer(Generic[T]):
     def _cancel(self) -> None:
         if self._task is not None:
             self._task.cancel()
+
+
+class _Job:
+    """One operation in an `Inbox`."""
+
+    __slots__ = ("begin", "error", "future", "waiter")
+
+    def __init__(self, begin: "Callable[[], asyncio.Future[Any]]") -> None:
+        self.begin = begin
+        self.future: asyncio.Future[Any] | None = None
+        self.error: Exception | None = None
+        self.waiter = _taken()
+
+    def wake(self, future: "asyncio.Future[Any]") -> None:
+        if not future.cancelled():
+            future.exception()  # or asyncio complains if the caller has left
+        self.waiter.release()
+
+
+class _WakeUp:
+    is_over = False
+
+
+class Inbox:
+    """Hands operations to the clients' loop without a task for each. Create it on that loop.
+
+    Threads that arrive together share one wake-up of the loop. Invariant: while `_wake_up` is not
+    over, a drain is scheduled and has not begun. A wake-up is therefore published only after it was
+    scheduled, so that a signal handler that raises or calls `run` can never strand a job.
+    """
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._process, self._thread = os.getpid(), threading.get_ident()
+        self._jobs: deque[_Job] = deque()
+        self._wake_up = _WakeUp()
+        self._wake_up.is_over = True
+
+    def run(self, begin: "Callable[[], asyncio.Future[T]]", abandon: Callable[[], None]) -> T:
+        """Call `begin` on the loop, and return or raise the result of its future.
+
+        Args:
+            abandon: Called on the loop, after `begin`, if this thread is interrupted.
+        """
+        if os.getpid() != self._process:
+            raise Forked(forks.STAYS)
+        if sys.is_finalizing():
+            raise Closed("the interpreter is about to end")
+        assert threading.get_ident() != self._thread, "the loop must not wait for itself"
+        job = _Job(begin)
+        try:
+            self._jobs.append(job)
+            if self._wake_up.is_over:
+                wake_up = _WakeUp()
+                self._loop.call_soon_threadsafe(self._drain, wake_up)
+                self._wake_up = wake_up
+            job.waiter.acquire()
+        except BaseException:
+            self._loop.call_soon_threadsafe(self._abandon, abandon)
+            raise
+        if job.error is not None:
+            raise job.error
+        assert job.future is not None, "it has begun"
+        result: T = job.future.result()
+        return result
+
+    def _drain(self, wake_up: _WakeUp) -> None:
+        wake_up.is_over = True
+        while self._jobs:
+            job = self._jobs.popleft()
+            try:
+                job.future = job.begin()
+            except Exception as error:  # its caller raises it
+                job.error = error
+                job.waiter.release()
+            else:
+                job.future.add_done_callback(job.wake)
+
+    def _abandon(self, abandon: Callable[[], None]) -> None:
+        self._drain(_WakeUp())
+        abandon()
 
 
 class LoopThread(threading.Thread):

@@ -35,7 +35,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, Final, TypeVar
 
-from labrpc.errors import Unknown
+from labrpc.errors import Unknown, Unreachable
 from labrpc.transport import Address, Transport
 from raft.compiling import mypyc_attr
 from raft.types import GroupId
@@ -429,8 +429,8 @@ class Operations:
         if pending.session is not None:
             self._sessions[pending.shard].give_back(pending.session, pending.seq)
 
-    async def resume(self, pending: Pending, attempt: Attempt, seconds: float) -> Any:
-        """Take over an operation, with its session, after a calling thread's attempt.
+    def resume(self, pending: Pending, attempt: Attempt, seconds: float) -> "asyncio.Future[Any]":
+        """As `ask`: take over an operation, with its session, after a calling thread's attempt.
 
         The budget is not checked: a write that may have been sent must not fail as `Overloaded`,
         which says that nothing was done.
@@ -438,23 +438,25 @@ class Operations:
         Args:
             seconds: The time that is left. It may be negative.
         """
-        if self._closed:
-            raise self._over()
         self._track(pending)
         if pending.session is not None:
             self._sessions[pending.shard].take_back(pending.session)
-        if seconds <= 0 and isinstance(attempt.outcome, Unknown):
+        if self._closed:
+            pending.doubtful = not isinstance(attempt.outcome, Unreachable)
+            self._give_up(pending, "the clerk was closed")
+        elif seconds <= 0 and isinstance(attempt.outcome, Unknown):
             # The caller's timeout ended the wait, which is no evidence against the leader.
             pending.doubtful = True
             self._expired(pending)
         else:
             self._deadlines.add(pending, self._loop.time() + seconds)
             attempt.link.resume(pending, attempt)
-        try:
-            return await pending.future
-        except asyncio.CancelledError:
-            self._forget(pending)
-            raise
+        return pending.future
+
+    def abandon(self, pending: Pending) -> None:
+        """Give up an operation of `ask` or `resume` whose caller was interrupted."""
+        pending.future.cancel()
+        self._forget(pending)
 
     def lend(self, ended: Pending) -> Address | None:
         """Lend the session of a blocking call that has ended; return its shard's leader."""

@@ -27,7 +27,7 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import CLIENT, PortLimits
 from shardctrler.types import Directory, View
 from shardkv import Closed, OutcomeUnknown, Put, Store, Unavailable, VersionMismatch
-from shardkv.client import leader_link
+from shardkv.client import calling_thread, leader_link
 from shardkv.client.calling_thread import CallingThread
 from shardkv.client.clerk import Clerk
 from shardkv.client.tracing import SpanTracer
@@ -119,7 +119,7 @@ class World:
 
     @property
     def connections(self) -> int:
-        return sum(node.server._work.clients for node in self.nodes)
+        return sum(node.server.work.clients for node in self.nodes)
 
 
 FULL = Answer(Code.SESSIONS_FULL, (4096,))
@@ -315,7 +315,10 @@ def test_a_late_reply_does_not_answer_the_call_after_an_interrupted_one(
 
 
 @pytest.mark.release
-def test_an_interrupt_at_any_line_leaves_the_client_correct_and_fast(world: World) -> None:
+@pytest.mark.parametrize("path", ["calling thread", "engine"])
+def test_an_interrupt_at_any_line_leaves_the_client_correct_and_fast(
+    world: World, path: str
+) -> None:
     def append_interrupted_at(step: int) -> bool:
         def trace(frame: FrameType, event: str, _: object) -> Any:
             nonlocal step
@@ -338,16 +341,19 @@ def test_an_interrupt_at_any_line_leaves_the_client_correct_and_fast(world: Worl
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("shardkv.client.operation.LOAN_SECONDS_MAX", 0)
         patch.setattr(blocking_pool, "MISSES_PER_DIAL", 1)
+        if path == "engine":
+            patch.setattr(calling_thread, "THREADS_MAX", 0)
         at = 1
         while append_interrupted_at(at):
             version = world.kv.put("k", b"%d" % at)
             assert world.kv.get_row("k") == (b"%d" % at, version)
-            while hand_offs(lambda: world.kv.put("warm", "")):
+            while path != "engine" and hand_offs(lambda: world.kv.put("warm", "")):
                 pass
             at += 1
 
     log = world.kv.get("log", b"")
     assert at > 50
+    assert world.kv._own.engine.shared.budget.operations == 0
     assert max(log.count(b"[%d]" % step) for step in range(at + 1)) == 1
 
 
@@ -447,6 +453,21 @@ def test_many_threads_use_a_bounded_number_of_connections_and_sessions(world: Wo
     assert sorted(world.kv.get("log", b"")) == sorted([*range(32)] * 8)
     assert world.connections <= 1 + blocking_pool.CONNECTIONS_MAX
     assert len(world.commands(OpenSession)) <= 2
+
+
+def test_a_call_uses_the_engine_while_too_many_threads_are_in_a_call(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(calling_thread, "THREADS_MAX", 1)
+    released = threading.Event()
+    world.hooks.append(lambda: until(released.is_set))
+
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(world.kv.get, "k")
+        wait_for(lambda: not world.hooks, "the first read")
+        monkeypatch.setattr(world.transport.blocking_pool(), "borrow", None)  # must not be called
+        assert world.kv.get("warm") == b""
+        released.set()
 
 
 def test_the_engine_and_the_calling_thread_take_turns_with_one_session(world: World) -> None:

@@ -1,7 +1,6 @@
 """Counts the work that blocking calls hand to the event loop's thread."""
 
 from collections.abc import Callable
-from typing import Any
 
 import pytest
 
@@ -10,14 +9,14 @@ from shardkv.client import loop_thread
 
 def hand_offs(call: Callable[[], object]) -> int:
     """Return how often a call hands work to the event loop's thread."""
-    answers: list[object] = []
-    real = loop_thread.Answer
+    waiters: list[object] = []
+    real = loop_thread._taken
 
-    def counting(*arguments: Any) -> object:
-        answers.append(arguments)
-        return real(*arguments)
+    def counting() -> object:
+        waiters.append(real())
+        return waiters[-1]
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(loop_thread, "Answer", counting)
+        patch.setattr(loop_thread, "_taken", counting)
         call()
-    return len(answers)
+    return len(waiters)
