@@ -12,6 +12,12 @@ stretches are looked at:
   each second of it, and for each second of the rests.
 
     python bench/handover.py [MiB ...] [--moves 10] [--rate 2000]
+
+With `--idle` there is no client load, and the benchmark measures the transfer rate instead: bytes
+of keys and values per second, from the request to move until the old group has dropped the shard.
+It runs once with 4 KB values and once with 100-byte values, each on a new cluster.
+
+    python bench/handover.py --idle [MiB] [--moves 10]
 """
 
 import argparse
@@ -28,11 +34,12 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from bench.cluster import BASE_PORT, cluster
-from bench.measuring import save
+from bench.cluster import BASE_PORT, Running, cluster
+from bench.measuring import cpu_seconds, save
 from labrpc.errors import RpcError
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
+from raft.disk.delete_runs import RUN_PAUSE_SECONDS
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
@@ -54,6 +61,10 @@ REST_SECONDS = 3.0
 FULL_LOAD = 64
 """How many puts are in flight under full load, that is, without a fixed rate."""
 FULL_LOAD_MIB_MAX = 64
+IDLE_VALUE_BYTES = (4096, 100)
+IDLE_CORES = 0.1
+"""The cluster counts as idle when all nodes together use less CPU than this."""
+MIB = 1024 * 1024
 
 
 @dataclass
@@ -257,16 +268,86 @@ async def run(
     return rows
 
 
-if __name__ == "__main__":
+async def until_idle(running: Running) -> None:
+    """Wait until the nodes have deleted the previous copy and compacted its key range.
+
+    The compaction starts `RUN_PAUSE_SECONDS` after the last delete, so a brief lull is not enough.
+    """
+    quiet_seconds = 0
+    async with asyncio.timeout(SETTLE_SECONDS):
+        while quiet_seconds <= RUN_PAUSE_SECONDS:
+            before = sum(map(cpu_seconds, running.pids))
+            await asyncio.sleep(1.0)
+            used = sum(map(cpu_seconds, running.pids)) - before
+            quiet_seconds = quiet_seconds + 1 if used < IDLE_CORES else 0
+
+
+async def transfer_rate(running: Running, mib: int, value_bytes: int, moves: int) -> dict[str, Any]:
+    """Fill one shard with `mib` MiB and move it back and forth without any client load."""
+    key_format = TAG + b"%08d"
+    keys = mib * MIB // (len(key_format % 0) + value_bytes)
+    async with aio.connect(running.endpoints, timeout=60) as kv:
+        for first in range(0, keys, 512):
+            numbers = range(first, min(first + 512, keys))
+            await asyncio.gather(
+                *[kv.put(key_format % n, os.urandom(value_bytes)) for n in numbers]
+            )
+    shard = SlotRouting(SHARDS)(TAG)
+    found = await find_cluster(list(running.endpoints), timeout=30)
+    transport = GrpcTransport(found.cluster, "bench")
+    control = ControllerClient(transport, [Address(one) for one in running.endpoints], Random(2))
+    watch = Watch(transport, running.endpoints, shard)
+    gid = (await control.newest()).config.shards[shard]
+    rates: list[float] = []
+    cpu_ms: list[float] = []
+    for _ in range(moves):
+        await until_idle(running)
+        gid = GroupId(3 - gid)
+        begun, cpu_before = time.perf_counter(), sum(map(cpu_seconds, running.pids))
+        await control.move(shard, gid)
+        await watch.settled(gid)
+        rates.append(mib / (time.perf_counter() - begun))
+        cpu_ms.append((sum(map(cpu_seconds, running.pids)) - cpu_before) * 1000 / mib)
+    await control.close()
+    await transport.close()
+    print(
+        f"{mib} MiB of {value_bytes}-byte values: {median(rates):.1f} MiB/s "
+        f"({min(rates):.1f} to {max(rates):.1f} in {moves} moves), "
+        f"{median(cpu_ms):.0f} ms of CPU time per MiB on all nodes together",
+        flush=True,
+    )
+    return {
+        "MiB": mib,
+        "value bytes": value_bytes,
+        "MiB/s": median(rates),
+        "slowest, MiB/s": min(rates),
+        "CPU ms per MiB": median(cpu_ms),
+    }
+
+
+def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("sizes", nargs="*", type=int, default=[1, 64])
     parser.add_argument("--moves", type=int, default=10)
     parser.add_argument("--rate", type=float, default=2000.0)
+    parser.add_argument(
+        "--idle", action="store_true", help="measure the transfer rate, without load"
+    )
     parser.add_argument("--base-port", default=str(BASE_PORT))
     asked = parser.parse_args()
-    with (
-        cluster("--groups", "2", "--base-port", asked.base_port) as running,
-        asyncio.Runner(loop_factory=loop_factory()) as runner,
-    ):
-        found = runner.run(run(running.endpoints, asked.sizes, asked.moves, asked.rate))
-    save("handover", asked, rows=found)
+    flags = ("--groups", "2", "--base-port", asked.base_port)
+    with asyncio.Runner(loop_factory=loop_factory()) as runner:
+        if asked.idle:
+            rows = []
+            for value_bytes in IDLE_VALUE_BYTES:
+                with cluster(*flags) as running:
+                    moving = transfer_rate(running, max(asked.sizes), value_bytes, asked.moves)
+                    rows.append(runner.run(moving))
+        else:
+            with cluster(*flags) as running:
+                rows = runner.run(run(running.endpoints, asked.sizes, asked.moves, asked.rate))
+    save("transfer" if asked.idle else "handover", asked, rows=rows)
+
+
+if __name__ == "__main__":
+    main()
