@@ -66,6 +66,11 @@ CALM_SECONDS: Final = 0.02
 REST_SECONDS_MAX: Final = 0.5
 GIVEN_SHARE: Final = 0.2
 """Of a busy node's time, for reading what other groups copy from it."""
+IDLE_BATCH_CHUNKS: Final = 4
+"""Chunks that an idle node proposes together, so that they share a log entry and its fsyncs."""
+SLOW_CHUNK_SECONDS: Final = 0.05
+"""Chunks that take longer than this each to commit are proposed one at a time. On a slow link or
+disk, a whole batch could delay heartbeats for as long as an election timeout."""
 
 
 class CopyPace(RateLimit):
@@ -76,11 +81,17 @@ class CopyPace(RateLimit):
 
     Args:
         answered: How many operations of clients the node has answered since its start.
+        followed: Returns a number that changes whenever the node applies an entry as a follower.
+            Such entries reveal clients of other nodes that depend on this node's log.
     """
 
-    def __init__(self, answered: Callable[[], int]) -> None:
+    def __init__(self, answered: Callable[[], int], followed: Callable[[], int] = int) -> None:
         super().__init__()
         self._answered = answered
+        self._followed = followed
+        self._followed_then = 0
+        self._is_following = False
+        self._commits_quickly = False
         self._looked_at = float("-inf")
         self._then = 0  # operations
         self._busy = 0.0
@@ -89,6 +100,26 @@ class CopyPace(RateLimit):
     @property
     def busy(self) -> float:
         """How much the node's clients need it, from 0 to 1."""
+        self._sample()
+        return self._busy
+
+    @property
+    def batch_chunks(self) -> int:
+        """How many chunks a copy may propose together.
+
+        All groups of a node share one log, so a client's write would wait for the whole batch.
+        Batches are therefore used only while the node sees no other traffic, and while its
+        chunks commit quickly.
+        """
+        self._sample()
+        is_idle = not (self._busy or self._is_following)
+        return IDLE_BATCH_CHUNKS if is_idle and self._commits_quickly else 1
+
+    def committed(self, chunks: int, seconds: float) -> None:
+        """Record that a batch of `chunks` chunks took `seconds` from proposal to commit."""
+        self._commits_quickly = seconds <= chunks * SLOW_CHUNK_SECONDS
+
+    def _sample(self) -> None:
         now = asyncio.get_running_loop().time()
         seconds = now - self._looked_at
         if seconds >= LOOK_SECONDS:
@@ -96,7 +127,8 @@ class CopyPace(RateLimit):
             # Clients that came a minute ago must not count as sixty times fewer.
             self._busy = min(1.0, (answered - self._then) / min(seconds, 1.0) / BUSY_OPERATIONS)
             self._looked_at, self._then = now, answered
-        return self._busy
+            followed = self._followed()
+            self._is_following, self._followed_then = followed != self._followed_then, followed
 
     def rest(self, took: float) -> float:
         """How long a copy rests after a chunk of rows whose commit took so long.

@@ -53,7 +53,7 @@ class Batch:
 
     def items(self) -> Iterator[tuple[bytes, bytes | None]]:
         for key, value in self._rows.items():
-            yield key, made(value)
+            yield key, value if value is None or type(value) is bytes else made(value)
 
     def written(self, lo: bytes, hi: bytes) -> dict[bytes, bytes | None]:
         """The rows with `lo <= key < hi`, in any order."""

@@ -4,11 +4,13 @@ One task a step; when it ends, what is due is read off the applied state anew (`
 So nothing has to be remembered: a new leader starts where the log stands, and a step done twice,
 by two leaders or after a lost answer, is done once by the state machine.
 
-One chunk a shard is proposed at a time. While it is committed the next one is asked for: chunks may
-be read at any moment (`statemachine/chunks.py`), and one that does not fit what is staged changes
-nothing. `COPIES_MAX` shards a group are copied at a time, and all copies that arrive at a node
-share one rate. The last chunk and the install that follows it travel in one entry: between the
-freeze and the install lie one call and one commit.
+The driver proposes one batch of consecutive chunks per shard at a time, and fetches the next batch
+while that one commits. This is safe because chunks may be read at any moment
+(`statemachine/chunks.py`), and a chunk that does not continue what is staged changes nothing. A
+batch is one log entry, and has several chunks only on an idle node (`CopyPace.batch_chunks`). A
+group copies up to `COPIES_MAX` shards at a time, and all copies that arrive at a node share one
+rate limit. The last chunk is proposed together with the install, so only one call and one commit
+lie between the freeze and the install.
 
 No step waits for another group with anything held: it asks, and asks again after a pause.
 """
@@ -17,7 +19,7 @@ import asyncio
 import logging
 from collections.abc import Iterable, Iterator
 from random import Random
-from typing import Final
+from typing import Final, TypeAlias
 
 from labrpc.errors import RpcError
 from labrpc.transport import Transport
@@ -50,6 +52,7 @@ from shardkv.protocol import migration
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     Chunk,
+    Command,
     Configure,
     Drop,
     Freeze,
@@ -68,8 +71,17 @@ log = logging.getLogger("shardkv.handover")
 LOOK_SECONDS: Final = 1.0
 """How often the applied state is looked at when nothing said that it changed."""
 
+BATCH_ROWS: Final = 1_024
+"""A batch ends once it has this many rows. Replicas apply it in one go, and should not be blocked
+for much longer than by a single chunk of small rows."""
+
 _ADVANCE, _GIVE_UP = ShardId(-1), ShardId(-2)
 """In place of a shard, for steps of the whole group."""
+
+
+_Batch: TypeAlias = list[migration.PullReply]
+"""Replies with consecutive chunks, or one reply without a chunk. Empty if the source gave nothing
+usable."""
 
 
 def _is_of_rows(step: MigrationStep) -> bool:
@@ -77,7 +89,23 @@ def _is_of_rows(step: MigrationStep) -> bool:
     return isinstance(step, Pull) and counter_at(step.cursor) is None
 
 
-def _seen(task: "asyncio.Task[migration.PullReply | None]") -> None:
+def _may_grow(batch: _Batch, chunks_max: int) -> bool:
+    """Return whether another chunk may join `batch`.
+
+    A chunk with a single row ends its batch. That row can be a large value, which makes the chunk
+    exceed `CHUNK_BYTES_MAX`. A series of such values gets one log entry each, which lets a node
+    write each of them only once (`raft/disk/large_values.py`).
+    """
+    rows = [len(got.chunk.rows) for got in batch if got.chunk is not None]
+    return len(rows) < chunks_max and sum(rows) < BATCH_ROWS and rows[-1] > 1
+
+
+def _after(pull: Pull, chunk: Chunk) -> Pull:
+    """Return the pull for whatever follows `chunk`."""
+    return pull._replace(copy_id=chunk.copy_id, cursor=chunk.next_cursor)
+
+
+def _seen(task: "asyncio.Task[_Batch]") -> None:
     """Of a question that was asked ahead: who wants the answer meets the error, too."""
     if not task.cancelled():
         task.exception()
@@ -128,7 +156,7 @@ class MigrationDriver:
         self._miscounted = ConfigNumber(0)  # the last configuration not taken for its shards
         self._since: dict[ShardId, _Since] = {}
         self._meters: dict[ShardId, Meter] = {}
-        self._ahead: dict[ShardId, tuple[Pull, asyncio.Task[migration.PullReply | None]]] = {}
+        self._ahead: dict[ShardId, tuple[Pull, asyncio.Task[_Batch]]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
         server.rsm.listen(self.look)
@@ -297,15 +325,16 @@ class MigrationDriver:
         return await self._propose(encode(Configure(encode_config(config))))
 
     async def _pull(self, pull: Pull) -> bool:
-        """Stage the next chunk; among the change rows with the wish that the shard be frozen."""
+        """Stage the next batch. Among the change rows, also ask the source to freeze the shard."""
         near = counter_at(pull.cursor) is not None
         if near:
             self._server.holds.begin(pull.shard)
         begun = self._loop.time()
         try:
-            got = await self._next_chunk(pull)
-            if got is None:
+            batch = await self._next_batch(pull)
+            if not batch:
                 return False
+            got = batch[-1]
             if got.code is Code.OLD:
                 return await self._begin_anew(pull)
             if got.end is None:
@@ -313,14 +342,15 @@ class MigrationDriver:
                 if not near and not self._server.takes_rows:  # its source serves on
                     await asyncio.sleep(LOOK_SECONDS)
                     return True
-            if got.chunk is not None and not await self._knows(got.chunk):
-                return False
-            wait = self._pace.charge(len(got.data))
+            for reply in batch:
+                if reply.chunk is not None and not await self._knows(reply.chunk):
+                    return False
+            wait = self._pace.charge(sum([len(reply.data) for reply in batch]))
             if wait and got.end is None:  # else nobody serves the shard: what follows pays for it
                 await asyncio.sleep(wait)  # an answer ahead would only get old
             elif self._look_ahead(pull, got):
                 begun = self._loop.time()
-            done = await self._stage(pull, got)
+            done = await self._stage(pull, batch)
         finally:
             self._server.holds.end(pull.shard)
         if done and got.end is None:  # else nobody serves the shard until all of it is here
@@ -331,14 +361,37 @@ class MigrationDriver:
                 await asyncio.sleep(min(took, REST_SECONDS_MAX))
         return done
 
-    async def _next_chunk(self, pull: Pull) -> migration.PullReply | None:
-        """The answer to a pull, which may have been asked for ahead."""
+    async def _next_batch(self, pull: Pull) -> _Batch:
+        """Return the batch that starts at `pull`, which may have been prefetched."""
         asked, task = self._ahead.pop(pull.shard, (None, None))
         if task is not None:
             if asked == pull:
                 return await task
             task.cancel()
-        return await self._ask_for(pull)
+        return await self._fetch(pull)
+
+    async def _fetch(self, pull: Pull) -> _Batch:
+        """Fetch as many consecutive chunks as may be proposed together.
+
+        A batch never extends into the change rows, because asking for those can freeze the shard.
+        """
+        got = await self._ask_for(pull)
+        if got is None:
+            return []
+        batch = [got]
+        while got.chunk is not None and _may_grow(batch, self._pace.batch_chunks):
+            pull = _after(pull, got.chunk)
+            if not _is_of_rows(pull):
+                break
+            try:
+                got = await self._ask_for(pull)
+            except (RpcError, BadFrame) as error:  # keep what arrived; the next batch retries
+                log.debug("group %d, %s: %s", self._server.gid, pull, error)
+                break
+            if got is None or got.chunk is None:
+                break
+            batch.append(got)
+        return batch
 
     async def _ask_for(self, pull: Pull) -> migration.PullReply | None:
         request = migration.PullRequest(
@@ -362,8 +415,8 @@ class MigrationDriver:
         counter = counter_at(chunk.next_cursor)
         if counter is not None and (got.end is None or counter >= got.end):
             return False
-        after = pull._replace(copy_id=chunk.copy_id, cursor=chunk.next_cursor)
-        task = self._loop.create_task(self._ask_for(after))
+        after = _after(pull, chunk)
+        task = self._loop.create_task(self._fetch(after))
         task.add_done_callback(_seen)
         self._ahead[pull.shard] = (after, task)
         return True
@@ -386,16 +439,29 @@ class MigrationDriver:
             return answers(pull, got.chunk)
         return got.end is not None or (got.code is Code.OLD and self._recovered() is not None)
 
-    async def _stage(self, pull: Pull, got: migration.PullReply) -> bool:
-        """Propose what was given, and the install with it if that was the last of it."""
-        commands = [] if got.chunk is None else [got.data]
-        last = install(pull, got.chunk, got.end)
+    async def _stage(self, pull: Pull, batch: _Batch) -> bool:
+        """Propose the chunks of a batch, and the install if they complete the copy.
+
+        This replica applies the chunks as `decode_pull_reply` decoded and validated them. The other
+        replicas run the same decoder on the same bytes, so all of them reach the same state.
+        """
+        commands: list[bytes] = []
+        decoded: list[Command] = []
+        for got in batch:
+            if got.chunk is not None:
+                commands.append(got.data)
+                decoded.append(got.chunk)
+                self._meter(pull.shard, got.chunk.copy_id).took(len(got.data), got)
+        last = install(pull, batch[-1].chunk, batch[-1].end)
         if last is not None:
             commands.append(encode(last))
-        if got.chunk is not None:
-            meter = self._meter(pull.shard, got.chunk.copy_id)
-            meter.took(len(got.data), got)
-        outcomes = await self._server.rsm.submit_frame(commands)
+            decoded.append(last)
+        proposed_at = self._loop.time()
+        rsm = self._server.rsm
+        submit = rsm.submit_entry if len(batch) > 1 else rsm.submit_frame
+        outcomes = await submit(commands, decoded)
+        if _is_of_rows(pull):
+            self._pace.committed(len(batch), self._loop.time() - proposed_at)
         for outcome in outcomes:
             if isinstance(outcome, RaftError):
                 raise outcome

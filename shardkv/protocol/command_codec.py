@@ -13,6 +13,7 @@ Answers are encoded too (`types.Answer`), because sessions and request names rec
 """
 
 from collections.abc import Callable
+from operator import lt
 from typing import Any, Final
 
 import msgpack
@@ -274,39 +275,67 @@ def _batch_write(row: Any) -> BatchWrite:
 
 
 def _chunk(fields: list[Any]) -> Chunk:
+    """Decode and validate a chunk.
+
+    Invariant: a malformed chunk never reaches the state, and all replicas decide alike. Every
+    `Chunk` that a state machine applies was returned by this function for exactly the bytes in the
+    log. Replicas of all versions must therefore accept the same set of chunks.
+    """
     shard, number, copied, cursor, next_cursor, pairs = take(fields, "Chunk", 6)
     counter, _ = change_at(cursor), change_at(next_cursor)
     if next_cursor <= cursor:
         raise BadCommand("a chunk goes on from its cursor")
-    if type(pairs) is not list:
-        raise BadCommand(f"rows are a {type(pairs).__name__}")
-    # Among the change rows the keys are any; among the rows they lie between the two cursors.
-    lo, hi = (cursor, next_cursor) if counter is None else (b"", COPY_END)
-    rows: list[tuple[bytes, bytes | None]] = []
-    size, previous = 0, b""
-    for pair in pairs:
-        if type(pair) is not list or len(pair) != 2:
-            raise BadCommand("a row is a key and a value")
-        key = octets("row key", pair[0], _ROW_KEY_BYTES_MAX)
-        value = None if pair[1] is None else octets("row", pair[1], _ROW_BYTES_MAX)
-        if not lo <= key < min(hi, COPY_END) or key <= previous:
-            raise BadCommand("rows ascend from the cursor to the next one")
-        if value is None and counter is None:
-            raise BadCommand("an absent row is no row")
-        size += len(key) + len(value or b"")
-        previous = key
-        rows.append((key, value))
-    if size > CHUNK_BYTES_MAX and len(rows) > 1:
-        raise BadCommand(f"chunk of {size} bytes in {len(rows)} rows, over {CHUNK_BYTES_MAX}")
+    if counter is None:
+        rows = _chunk_rows(pairs, cursor, min(next_cursor, COPY_END), allow_absent=False)
+    else:  # a change can name any key, including a deleted one
+        rows = _chunk_rows(pairs, b"", COPY_END, allow_absent=True)
     return Chunk(
         shard_id(shard),
         config_number(number),
         copy_id(copied),
         cursor,
         next_cursor,
-        tuple(rows),
+        rows,
         fields[0],
     )
+
+
+def _chunk_rows(
+    pairs: Any, lo: bytes, hi: bytes, *, allow_absent: bool
+) -> tuple[tuple[bytes, bytes | None], ...]:
+    """Validate the rows of a chunk, whose keys must ascend within `[lo, hi)`.
+
+    A chunk can hold thousands of rows, so each rule is checked for a whole column at once. That
+    keeps the loops inside built-in functions.
+    """
+    if type(pairs) is not list:
+        raise BadCommand(f"rows are a {type(pairs).__name__}")
+    if not pairs:
+        return ()
+    if set(map(type, pairs)) != {list} or set(map(len, pairs)) != {2}:
+        raise BadCommand("each row of a chunk must be an array of a key and a value")
+    keys = [pair[0] for pair in pairs]
+    values = [pair[1] for pair in pairs if pair[1] is not None]
+    if len(values) < len(pairs) and not allow_absent:
+        raise BadCommand("a chunk can contain a deleted row only among the changes")
+    size = _column_bytes("row key", keys, _ROW_KEY_BYTES_MAX)
+    size += _column_bytes("row value", values, _ROW_BYTES_MAX)
+    if not (keys[0] and lo <= keys[0] and keys[-1] < hi and all(map(lt, keys, keys[1:]))):
+        raise BadCommand("the keys of a chunk must ascend from its cursor to the next cursor")
+    if size > CHUNK_BYTES_MAX and len(pairs) > 1:
+        raise BadCommand(f"chunk of {size} bytes in {len(pairs)} rows, over {CHUNK_BYTES_MAX}")
+    return tuple(map(tuple, pairs))
+
+
+def _column_bytes(what: str, column: list[Any], length_max: int) -> int:
+    """Return the total length of `column`, whose items must be bytes of at most `length_max`."""
+    if not set(map(type, column)) <= {bytes}:
+        raise BadCommand(f"each {what} of a chunk must be bytes")
+    lengths = list(map(len, column))
+    longest = max(lengths, default=0)
+    if longest > length_max:
+        raise BadCommand(f"{what} is {longest} bytes, over {length_max}")
+    return sum(lengths)
 
 
 def change_at(value: Any) -> int | None:

@@ -10,7 +10,7 @@ shard s from group A to group B; `phases.py` has the table, `transitions.py` wha
    that a command puts or deletes has a change row in the same batch (`change_log.py`). The entry's
    index is the copy id.
 2. *Copy.* Any replica of A that has applied the copy id gives out rows, then what the change rows
-   name. Each chunk is an entry of B's log and is staged only at the cursor where the last one
+   name. Each chunk is a command in B's log and is staged only at the cursor where the last one
    ended, of the same copy; so late, repeated and overtaken chunks change nothing, all replicas of B
    stage the same, and a new leader of B goes on. `Restart` begins a copy again under a new id; B
    then stages that from its beginning, under a generation of its own.

@@ -120,6 +120,21 @@ async def test_commands_of_one_turn_are_one_entry_and_each_sees_those_before_it(
 
 
 @in_loop
+async def test_bulk_commands_share_one_entry_behind_earlier_commands(scene: Scene) -> None:
+    rsm, replica = scene
+    bulk = [b"b" * 8, b"c" * 8]  # together they exceed the entry limit
+    earlier, outcomes = rsm.submit(b"a"), rsm.submit_entry(bulk, [b"B", b"C"])
+    await turn()
+
+    replica.commit()
+
+    assert [decode_entry(entry) for entry in replica.log] == [[b"a"], bulk]
+    assert (await earlier, await outcomes) == (b"a", [b"aB", b"aBC"])
+    replica.leads = False
+    assert [type(outcome) for outcome in await rsm.submit_entry(bulk, bulk)] == [NotLeader] * 2
+
+
+@in_loop
 async def test_a_lone_client_never_waits_for_a_batch(scene: Scene) -> None:
     rsm, replica = scene
     for count in range(1, 4):

@@ -233,6 +233,53 @@ def test_the_valid_neighbours_of_the_refused_are_read() -> None:
     decode(msgpack.packb(changed(CHUNK, 7, [[b"da", b"x" * 2**18]])))  # one row may be larger
 
 
+def rows_are_valid(rows: list[Any], lo: bytes, hi: bytes, *, allow_absent: bool) -> bool:
+    """The rules that every release applies to the rows of a chunk, stated one row at a time."""
+    size, previous = 0, b""
+    for row in rows:
+        if type(row) is not list or len(row) != 2:
+            return False
+        key, value = row
+        if value is None and allow_absent:
+            value = b""
+        if type(key) is not bytes or len(key) > 4096 + 16 or key <= previous or not lo <= key < hi:
+            return False
+        if type(value) is not bytes or len(value) > 2**20 + 64:
+            return False
+        size, previous = size + len(key) + len(value), key
+    return size <= 2**18 or len(rows) == 1
+
+
+@pytest.mark.parametrize(
+    ("head", "lo", "hi"),
+    [
+        ([1, 24, 0, 4, 17, b"db", b"dz"], b"db", b"dz"),
+        ([1, 24, 0, 4, 17, b"", ROWS_DONE], b"", b"\xff"),
+        (CHANGED[:-1], b"", b"\xff"),
+    ],
+    ids=["between two keys", "all rows", "changes"],
+)
+def test_chunks_are_accepted_by_the_same_rules_as_in_earlier_releases(
+    head: list[Any], lo: bytes, hi: bytes
+) -> None:
+    """Replicas of different versions would diverge if they disagreed about a single chunk."""
+    keys = [b"", b"da", b"db", b"dc", b"dz", b"\xff", b"dd" * 2056, b"dd" * 2056 + b"d", "dc", None]
+    rows: list[Any] = [[key, value] for key in keys for value in (b"", b"v", None, "v", 0)]
+    rows += [[], [b"dc"], [b"dc", b"v", b"v"], b"dc", {b"dc": b"v", b"dd": b"v"}, None]
+    large = [[b"dc", bytes(size)] for size in (2**18 - 4, 2**18 - 3, 2**20 + 64, 2**20 + 65)]
+    cases = [[], *([row] for row in rows + large), *([a, b] for a in rows for b in rows)]
+    cases += [[[b"db", b""], row] for row in large]
+    cases += [[[b"db", b""], row, [b"dy", b""]] for row in rows]
+    for case in cases:
+        data = msgpack.packb([*head, case])
+        if rows_are_valid(case, lo, hi, allow_absent=head[5] == ROWS_DONE):
+            chunk = decode(data)
+            assert isinstance(chunk, Chunk) and chunk.rows == tuple(map(tuple, case))
+        else:
+            with pytest.raises(BadCommand):
+                decode(data)
+
+
 def test_damaged_bytes_never_do_worse_than_an_error() -> None:
     rng = Random("damaged commands")
     for command in COMMANDS:

@@ -378,3 +378,25 @@ def test_a_meter_says_how_far_a_copy_has_come() -> None:
         assert meter.progress(ROWS_DONE, 100.0).bytes_per_second == 20, "it stands still"
 
     told(story)
+
+
+def test_chunks_are_batched_only_while_the_node_is_idle_and_commits_quickly() -> None:
+    async def main() -> None:
+        answered = followed = 0
+        pace = CopyPace(lambda: answered, lambda: followed)
+
+        async def batch_chunks() -> int:
+            await asyncio.sleep(1.0)
+            return pace.batch_chunks
+
+        assert await batch_chunks() == 1, "the speed of the link is not known yet"
+        pace.committed(1, 0.01)
+        assert await batch_chunks() == 4
+        answered += 1
+        assert [await batch_chunks(), await batch_chunks()] == [1, 4]
+        followed += 1
+        assert [await batch_chunks(), await batch_chunks()] == [1, 4]
+        pace.committed(4, 0.3)
+        assert await batch_chunks() == 1
+
+    run(main())
