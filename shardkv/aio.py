@@ -230,10 +230,12 @@ async def connected(
     book = AddressBook()  # the controller's client fills it for all transports
 
     def dialling() -> GrpcTransport:
-        return GrpcTransport(found.cluster, sender, tls=secured, credential=shown, book=book)
+        return GrpcTransport(
+            found.cluster, sender, tls=secured, credential=shown, book=book, calls_only=True
+        )
 
     transport = dialling()
-    if shown is not None:
+    if shown is not None and (found.is_protected or credentials.has_credential(shown)):
         try:
             await credentials.see_who(transport, addresses, min(timeout, WHO_SECONDS))
         except BaseException:

@@ -36,7 +36,8 @@ CONNECT_SECONDS: Final = KEEPALIVE_ANSWER_SECONDS
 """How long the attempt itself may take, not counting the name lookup. It outlasts the streams, so
 that a slow link or a busy event loop still gets a connection."""
 _FIRST_WINDOW_BYTES: Final = 65535
-_FRAME_BYTES_MAX: Final = 16384  # what we take, and send unless told that more may come
+_FIRST_FRAME_BYTES: Final = 16384  # the largest frame that we send until the server allows more
+_FRAME_BYTES_MAX: Final = 256 * 1024  # the largest frame that we accept
 _HEAD: Final = Struct(">HBBBI")  # 3 bytes of length, kind, flags, stream
 _SETTING: Final = Struct(">HI")
 _NUMBER: Final = Struct(">I")
@@ -170,7 +171,7 @@ class _Http2(asyncio.Protocol):
         self._calls: dict[int, Call] = {}
         self._number = -1
         self._room, self._first_room = _FIRST_WINDOW_BYTES, _FIRST_WINDOW_BYTES
-        self._frame_bytes = _FRAME_BYTES_MAX
+        self._frame_bytes = _FIRST_FRAME_BYTES
         self._more_room: asyncio.Future[None] = loop.create_future()
         self._drained = asyncio.Event()
         self._drained.set()
@@ -183,7 +184,12 @@ class _Http2(asyncio.Protocol):
 
     def connection_made(self, transport: Any) -> None:
         self._transport: asyncio.Transport = transport
-        settings = ((_TABLE_BYTES, 0), (_PUSH, 0), (_STREAM_WINDOW, WINDOW_BYTES))
+        settings = (
+            (_TABLE_BYTES, 0),
+            (_PUSH, 0),
+            (_STREAM_WINDOW, WINDOW_BYTES),
+            (_FRAME_BYTES, _FRAME_BYTES_MAX),
+        )
         transport.write(PREFACE)
         self.send(_SETTINGS, 0, 0, b"".join(_SETTING.pack(*one) for one in settings))
         self.send(_WINDOW, 0, 0, _NUMBER.pack(WINDOW_BYTES - _FIRST_WINDOW_BYTES))

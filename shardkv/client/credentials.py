@@ -135,7 +135,9 @@ async def with_stored_spelling(
 
     for one in (clean, *others):
         shown = await one.shown(found, tls)
-        transport = GrpcTransport(found.cluster, "login", tls=tls, credential=shown)
+        transport = GrpcTransport(
+            found.cluster, "login", tls=tls, credential=shown, calls_only=True
+        )
         try:
             who = await see_who(transport, addresses, seconds)
         except NotLoggedIn:
@@ -160,7 +162,7 @@ async def shown_by(
     """
     show = await login.shown(found, tls) if login is not None else None
     is_certified = tls is not None and bool(tls.current().certificate)
-    if found.is_protected and not is_certified and (show is None or not _shows(show)):
+    if found.is_protected and not is_certified and (show is None or not has_credential(show)):
         raise NotLoggedIn
     return show
 
@@ -186,7 +188,8 @@ async def see_who(transport: Transport, addresses: Iterable[str], seconds: float
     return None
 
 
-def _shows(show: Callable[[str], bytes]) -> bool:
+def has_credential(show: Callable[[str], bytes]) -> bool:
+    """Whether `show` presents anything. It does not if no login is stored for the cluster."""
     try:
         return bool(show("localhost:0"))
     except Refused:
