@@ -67,7 +67,7 @@ class BlockingConnection:
         self.is_retired = False
         self.used_at = monotonic()
         self._socket = connected
-        self._close = weakref.finalize(self, connected.close)
+        weakref.finalize(self, connected.close).atexit = False  # exit handlers may make calls
         self._poll = select.poll()
         self._poll.register(connected, select.POLLIN)
         self._tls: ssl.SSLObject | None = None
@@ -111,7 +111,7 @@ class BlockingConnection:
     def disown(self) -> None:
         """Close this process's descriptor without affecting the connection. For forked children."""
         self.is_retired = True
-        self._close()
+        self._socket.close()
 
     def _send(self, message: bytes, deadline: float) -> None:
         data: bytes | memoryview = _LENGTH.pack(len(message)) + message

@@ -21,6 +21,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from labrpc.grpc import green
 from labrpc.grpc.blocking import BlockingConnection
 from labrpc.grpc.direct import NoDirectWay
 from labrpc.grpc.opening import END_SECONDS, Opener, Stream, StreamLost
@@ -111,6 +112,7 @@ class BlockingPool:
             and node.dialling is None
             and monotonic() >= node.paused_until
             and not self._closed
+            and not green.is_here()  # the program may have been patched since it connected
         ):
             node.dialling = asyncio.get_running_loop().create_task(self._dial(node))
 
@@ -126,11 +128,11 @@ class BlockingPool:
                     self._end(node, stream, grace=0)
 
     def trim(self) -> None:
-        """Close the connections that have been idle for `IDLE_SECONDS`."""
+        """Close the connections that were idle for `IDLE_SECONDS` or would block greenlets."""
         for node in self._nodes.values():
             node.misses = 0
             for connection in list(node.idle):
-                if monotonic() - connection.used_at > IDLE_SECONDS:
+                if monotonic() - connection.used_at > IDLE_SECONDS or green.is_here():
                     node.retire(connection)
 
     async def close(self) -> None:

@@ -30,13 +30,13 @@ import asyncio
 from functools import partial
 from threading import get_ident
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from labrpc.errors import RpcError, Unknown, Unreachable
 from shardkv.client.arguments import key_of, seen, write, write_with_ttl
 from shardkv.client.blocking import Ask
 from shardkv.client.clerk import Clerk, no_file
-from shardkv.client.leader_link import Attempt, LeaderLink
+from shardkv.client.leader_link import Attempt
 from shardkv.client.loop_thread import Inbox
 from shardkv.client.operation import TICK_SECONDS, Pending
 from shardkv.client.operations import Operations
@@ -50,9 +50,7 @@ from shardkv.transactions import Add, Done
 from shardkv.types import Answer, Code, Keep, Row, Version
 
 if TYPE_CHECKING:
-    from labrpc.grpc.blocking import BlockingConnection
     from labrpc.grpc.blocking_pool import BlockingPool
-    from labrpc.transport import Address
 
 THREADS_MAX: Final = 8
 """While more threads than this are in a call, all of them use the engine. It sends their operations
@@ -62,6 +60,15 @@ _LINEARIZABLE: Final = Consistency.LINEARIZABLE  # enum lookups are slow
 _PUT: Final = Op.PUT
 _OK: Final = Code.OK
 _FINAL: Final = (Code.OK, Code.VERSION_MISMATCH)
+_NOT_SENT: Final = object()
+"""The result of an attempt that could not borrow what it needs."""
+
+
+class _Unfinished(NamedTuple):
+    """The result of an attempt that the engine must continue, until a `time.monotonic` deadline."""
+
+    attempt: Attempt
+    deadline: float
 
 
 class CallingThread:
@@ -83,6 +90,9 @@ class CallingThread:
         self._inbox = Inbox()
         self._loop = asyncio.get_running_loop()
         self._loop_ahead = self._loop.time() - monotonic()  # sessions keep the loop's time
+        # An operation gets a future of its own only if it reaches the engine.
+        self._unsent: asyncio.Future[Any] = self._loop.create_future()
+        self._unsent.cancel()
 
     def get(
         self,
@@ -118,12 +128,12 @@ class CallingThread:
                 session=session,
                 timeout=timeout,
             )
-        pending = Pending(self._loop.create_future(), key_of(key))
+        pending = Pending(self._unsent, key_of(key))
         pending.marks = seen(session, self._cluster)
         return no_file(key, self._run(self._engine, pending, timeout))
 
     def row_of(self, key: bytes) -> Row:
-        row: Row = self._run(self._engine, Pending(self._loop.create_future(), key), None)
+        row: Row = self._run(self._engine, Pending(self._unsent, key), None)
         return row
 
     def put(
@@ -197,7 +207,7 @@ class CallingThread:
         timeout: float | None,
     ) -> Version:
         if ttl is None:
-            future, marks = self._loop.create_future(), seen(session, self._cluster)
+            future, marks = self._unsent, seen(session, self._cluster)
             pending = write(future, op, key, value, if_version, once, marks)
             version: Version = self._run(self._engine, pending, timeout)
             self._clerk.remember(pending.key, version, op is Op.DELETE)
@@ -215,7 +225,7 @@ class CallingThread:
         self, one: Write, session: object, once: IdempotencyKey | None, timeout: float | None
     ) -> Done:
         """Run a transaction of one write. It has one shard, so it never needs two-phase commit."""
-        pending = TransactionPending(self._loop.create_future(), (), (one,))
+        pending = TransactionPending(self._unsent, (), (one,))
         pending.once, pending.marks = once, seen(session, self._cluster)
         kind = one.ttl_ms is not None, is_fine(pending.writes)
         engine = self._transaction_engines.get(kind)
@@ -234,86 +244,72 @@ class CallingThread:
         thread = get_ident()
         try:
             self._threads.add(thread)
-            if len(self._threads) <= THREADS_MAX:
-                return self._run_here(engine, pending, timeout)
-            begin = partial(engine.ask, pending, timeout)
+            is_crowded = len(self._threads) > THREADS_MAX
+            result = _NOT_SENT if is_crowded else self._attempt(engine, pending, timeout)
+            if result is _NOT_SENT:
+                begin = partial(self._begin, engine, pending, timeout, not is_crowded)
+            elif type(result) is _Unfinished:
+                begin = partial(self._resume, engine, pending, *result)
+            else:
+                return result
             return self._inbox.run(begin, partial(engine.abandon, pending))
         finally:
             self._threads.discard(thread)
 
-    def _run_here(self, engine: Operations, pending: Pending, timeout: float | None) -> Any:
-        seconds, begun = engine.seconds(timeout), monotonic()
-        attempt = self._attempt(engine, pending, seconds, begun) if seconds > 0 else None
-        if attempt is None:
-            begin = partial(self._begin, engine, pending, timeout)
-            return self._inbox.run(begin, partial(engine.abandon, pending))
-        link, _, _, reply, _ = attempt
-        if isinstance(reply, Reply) and reply.results:
-            result = reply.results[0]
-            if isinstance(result, Row):
-                link.note_marks((pending,), reply)
-                return result
-            if isinstance(result, Answer) and result.code in _FINAL:
-                engine.return_session(pending)
-                link.note_marks((pending,), reply)
-                if result.code is _OK:
-                    return pending.outcome(result)
-                error = error_of(result, shard=pending.shard, group=link.gid)
-                assert error is not None, result
-                raise error
-        begin = partial(self._resume, engine, pending, attempt, begun + seconds)
-        return self._inbox.run(begin, partial(engine.abandon, pending))
-
-    def _attempt(
-        self, engine: Operations, pending: Pending, seconds: float, now: float
-    ) -> Attempt | None:
-        """Send the operation once. Returns None, having sent nothing, if anything is missing."""
-        route = engine.borrow_route(pending)
-        if route is None:
-            return None
+    def _attempt(self, engine: Operations, pending: Pending, timeout: float | None) -> Any:
+        """Send the operation once. Returns its result, `_NOT_SENT` or `_Unfinished`."""
+        seconds, begun, batch = engine.seconds(timeout), monotonic(), (pending,)
+        if not seconds > 0 or (route := engine.borrow_route(pending)) is None:
+            return _NOT_SENT
         link, leader = route
-        connection = self._pool.borrow(leader)
-        if connection is None:
-            return None
+        if (connection := self._pool.borrow(leader)) is None:
+            return _NOT_SENT
+        reply: Reply | RpcError | BadFrame
         try:
-            if pending.op is None or engine.borrow_session(pending, now + self._loop_ahead):
-                return self._exchange(link, leader, connection, pending, seconds, now)
-            return None
+            is_write = pending.op is not None
+            if is_write and not engine.borrow_session(pending, begun + self._loop_ahead):
+                return _NOT_SENT
+            frame = link.encode(batch, [pending.wire()])
+            pending.sent = 1
+            # The engine's deadlines are up to a tick late too, so tiny timeouts work the same way.
+            patience = min(link.patience(batch, len(frame)), max(seconds, TICK_SECONDS))
+            reply = link.decode(batch, connection.call(link.method, frame, patience))
+        except (RpcError, BadFrame) as failure:
+            reply = failure.with_traceback(None)  # its frames would keep the connection open
+            reply.__context__ = None
         except BaseException:  # from a signal handler: the write is given up, as by a cancellation
             engine.return_session(pending)
             raise
         finally:
             self._pool.give_back(connection)
-
-    def _exchange(
-        self,
-        link: LeaderLink,
-        leader: "Address",
-        connection: "BlockingConnection",
-        pending: Pending,
-        seconds: float,
-        begun: float,
-    ) -> Attempt:
-        batch = (pending,)
-        frame = link.encode(batch, [pending.wire()])
-        pending.sent = 1
-        # The engine's deadlines are up to a tick late too, so tiny timeouts work the same way.
-        patience = min(link.patience(batch, len(frame)), max(seconds, TICK_SECONDS))
-        outcome: Reply | RpcError | BadFrame
-        try:
-            outcome = link.decode(batch, connection.call(link.method, frame, patience))
-        except (RpcError, BadFrame) as error:
-            outcome = error.with_traceback(None)  # its frames would keep the connection open
-            outcome.__context__ = None
-        return Attempt(link, leader, len(frame), outcome, monotonic() - begun)
+            del connection  # the caller may keep an exception, and with it this frame
+        if isinstance(reply, Reply) and reply.results:
+            result = reply.results[0]
+            if isinstance(result, Row):
+                link.note_marks(batch, reply)
+                return result
+            if isinstance(result, Answer) and result.code in _FINAL:
+                engine.return_session(pending)
+                link.note_marks(batch, reply)
+                if result.code is _OK:
+                    return pending.outcome(result)
+                error = error_of(result, shard=pending.shard, group=link.gid)
+                assert error is not None, result
+                raise error
+        attempt = Attempt(link, leader, len(frame), reply, monotonic() - begun)
+        return _Unfinished(attempt, begun + seconds)
 
     # On the event loop
 
     async def _engine_for(self, one: Write) -> Operations:
         return self._clerk.engine_for((one,))
 
-    def _begin(self, engine: Operations, pending: Pending, timeout: object) -> asyncio.Future[Any]:
-        pending.future.add_done_callback(lambda _: self._lend(engine, pending))
+    def _begin(
+        self, engine: Operations, pending: Pending, timeout: object, lends: bool
+    ) -> asyncio.Future[Any]:
+        pending.future = self._loop.create_future()
+        if lends:
+            pending.future.add_done_callback(lambda _: self._lend(engine, pending))
         return engine.ask(pending, timeout)
 
     def _resume(
@@ -321,6 +317,7 @@ class CallingThread:
     ) -> asyncio.Future[Any]:
         if isinstance(attempt.outcome, Unknown | Unreachable):
             self._pool.drop_idle(attempt.to)
+        pending.future = self._loop.create_future()
         pending.future.add_done_callback(lambda _: self._lend(engine, pending))
         return engine.resume(pending, attempt, deadline - monotonic())
 

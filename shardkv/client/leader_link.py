@@ -101,7 +101,7 @@ class LeaderLink(Link[Pending]):
         contexts: Mapping[Pending, str],
     ) -> None:
         super().__init__(gid, transport, rng, router)
-        self._method = KV
+        self.method = KV
         self._contexts = contexts
         self._leader: Address | None = None
         self._turn = 0  # whose turn it is while the leader is unknown
@@ -118,11 +118,6 @@ class LeaderLink(Link[Pending]):
     def leader(self) -> Address | None:
         """Who led at the last answer; None if that is not known."""
         return self._leader
-
-    @property
-    def method(self) -> str:
-        """The RPC method of this link's frames."""
-        return self._method
 
     def ready_leader(self) -> Address | None:
         """Return the leader, or None if it is unknown or the link is backing off."""
@@ -281,7 +276,7 @@ class LeaderLink(Link[Pending]):
     async def _call(
         self, to: Address, frame: bytes, batch: Sequence[Pending], patience: float
     ) -> bytes:
-        return await self._transport.call(to, self._method, frame, timeout=patience)
+        return await self._transport.call(to, self.method, frame, timeout=patience)
 
     def _on_reply(self, to: Address, batch: list[Pending], reply: Reply, took: float) -> None:
         match reply.status:

@@ -40,7 +40,7 @@ class TransactionLink(LeaderLink):
 
     def __init__(self, *args: Any, method: str, **more: Any) -> None:
         super().__init__(*args, **more)
-        self._method = method
+        self.method = method
         self.held_up = ""
         """Why the group takes no such frames at all. (`trouble` changes with each redirection.)"""
         self.takes = False
@@ -54,7 +54,7 @@ class TransactionLink(LeaderLink):
 
     def _leaves_beside(self) -> bool:
         """What others wait for must not be held up by whatever came before."""
-        if self._method != KV_2 and self._frames < AT_ONCE:
+        if self.method != KV_2 and self._frames < AT_ONCE:
             return True
         return super()._leaves_beside()
 

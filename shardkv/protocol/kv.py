@@ -229,8 +229,8 @@ def encode_frame(
     """
     fields = (FORMAT, gid, config_number, list(operations))
     if traces:
-        return pack((*fields, marks, traces))
-    return pack((*fields, True) if marks else fields)
+        return _pack_frame((*fields, marks, traces))
+    return _pack_frame((*fields, True) if marks else fields)
 
 
 def decode_frame(body: bytes, method: str = KV) -> Frame:
@@ -301,6 +301,10 @@ def decode_reply(body: bytes, marks: int | None = None) -> Reply:
         status, config_number, leader, rows, *more = unpack(body, 4, most=6)
         if type(rows) is not list or len(rows) > FRAME_OPERATIONS_MAX:
             raise BadFrame("a reply holds a list of results")
+        is_plain = type(status) is type(config_number) is int and leader is None and not more
+        if is_plain and status == 0 and 0 <= config_number <= INTEGER_MAX:  # the hot path
+            results = tuple(map(_result, rows))
+            return _new(Reply, (_STATUSES[0], config_number, None, results, 0, ()))
         if len(more) not in (0, 2):
             raise BadFrame("an applied index and epochs come together")
         applied, epochs = more or (0, [])
@@ -380,6 +384,7 @@ _ASKED: Final = (Mutation, Batch, OpenSession, HintedWrite)
 _OF_TRANSACTIONS: Final = (*get_args(commands.Transaction), Prolong)
 _STATUSES: Final = tuple(Status)
 _OK: Final = Code.OK
+_pack_frame: Final[Callable[[Any], bytes]] = msgpack.Packer().pack  # `packb` makes one each time
 _new: Final = tuple.__new__  # half of what a NamedTuple's own constructor takes
 _CODES: Final = {int(code): code for code in Code}
 _TROUBLES: Final = {int(trouble): trouble for trouble in Trouble}
@@ -398,7 +403,10 @@ def _result(row: Any) -> Result:
         value = row[2]
         if value is not None and (type(value) is not bytes or len(value) > VALUE_BYTES_MAX):
             raise BadFrame(f"a value is at most {VALUE_BYTES_MAX} bytes")
-        return Row(value, Version(integer("version", row[1])))
+        version = row[1]
+        if type(version) is not int or not 0 <= version <= INTEGER_MAX:
+            integer("version", version)  # raises
+        return _new(Row, (value, version))
     if number == _LIFE and len(row) == 4 and type(row[3]) is bool:
         left = None if row[2] is None else integer("time left", row[2])
         return Life(Version(integer("version", row[1])), left, row[3])
