@@ -13,6 +13,7 @@ from google.protobuf.message import DecodeError, Message
 from labrpc.address_book import AddressBook, Peer
 from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
+from labrpc.grpc.client_places import ClientPlaces, Place
 from labrpc.grpc.direct import LARGE_BYTES, DirectPort
 from labrpc.grpc.exchange import LOST, ByGrpc, Context, Exchange, Messages
 from labrpc.grpc.handshake import (
@@ -62,6 +63,7 @@ class WireServices:
     ) -> None:
         self._book = book or AddressBook()
         self._identity, self._work, self._tls, self._judge = identity, work, tls, judge
+        self._places = ClientPlaces(work)
         self._exchanges: list[Exchange] = []
         self._readers: list[asyncio.Task[None]] = []
         self._feed_checks: dict[asyncio.Task[None], Callable[[], None]] = {}  # by reader
@@ -119,13 +121,14 @@ class WireServices:
 
     async def _exchange(self, _requests: object, context: Context) -> None:
         met = await self._greeted(context, wire.Requests.FromString)
+        sender, remote = met.hello.sender, met.partner.address
         try:
-            with self._work.partner(met.hello.sender):
-                await self._answer_calls(context, met)
+            async with self._places.take(sender, remote, is_direct=met.hello.direct) as place:
+                await self._answer_calls(context, met, place)
         except Refused as refused:
             await _refuse(context, refused)
 
-    async def _answer_calls(self, context: Context, met: _Met) -> None:
+    async def _answer_calls(self, context: Context, met: _Met, place: Place) -> None:
         async with self._way(context, met.hello, lambda hello: wire.Answers(hello=hello)) as way:
             own: Mapping[str, CallHandler] = {}
             if self._judge is not None:
@@ -139,7 +142,8 @@ class WireServices:
                     exchange.caller = self._judge.caller(met.partner)
 
             try:
-                await self._until_closed(context, met.partner, exchange.read, judge)
+                read = partial(place.read, exchange.read)
+                await self._until_closed(context, met.partner, read, judge)
             finally:
                 self._exchanges.remove(exchange)
                 del self._partners[exchange]

@@ -47,6 +47,11 @@ class Work:
         self.clients = 0
         """Clients that are connected for calls."""
 
+    @property
+    def client_share(self) -> float:
+        """The share of the connection limit that clients are using, from 0 to 1."""
+        return self.clients / self._limits.connections_max
+
     @contextmanager
     def partner(self, name: str) -> Iterator[None]:
         """Count a partner that is connected for calls, as long as the block lasts.

@@ -25,6 +25,7 @@ from labrpc.errors import Refused
 from labrpc.grpc import blocking_pool
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import CLIENT, PortLimits
+from raft.types import GroupId
 from shardctrler.types import Directory, View
 from shardkv import Closed, OutcomeUnknown, Put, Store, Unavailable, VersionMismatch
 from shardkv.client import calling_thread, leader_link
@@ -34,7 +35,17 @@ from shardkv.client.tracing import SpanTracer
 from shardkv.limits import VALUE_BYTES_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import ExpireSessions, Mutation, OpenSession
-from shardkv.protocol.kv import KV, Frame, Proposal, Reply, Status, decode_frame, encode_reply
+from shardkv.protocol.kv import (
+    KV,
+    Frame,
+    Get,
+    Proposal,
+    Reply,
+    Status,
+    decode_frame,
+    encode_frame,
+    encode_reply,
+)
 from shardkv.types import Answer, Code
 from tests.support.fake_store import FakeStore, Fate
 from tests.support.hand_offs import hand_offs
@@ -493,11 +504,32 @@ def test_a_shard_that_opens_no_more_sessions_still_serves_all_threads(world: Wor
 def test_a_node_at_its_connection_limit_is_served_through_the_engine() -> None:
     world = World(PortLimits(connections_max=1))
     with world.kv as kv:
-        wait_for(lambda: kv.put("k", "v") and world.nodes[0].server.refused, "a refusal")
+        kv.put("k", "v")
+        node = world.transport.blocking_pool()._nodes[world.nodes[0].address]
+        wait_for(lambda: kv.put("k", "v") and node.paused_until, "a refusal")
         world.frames.clear()
         for _ in range(20):
             kv.put("k", "v", timeout=0.9)
         assert len(world.frames) == 20
+
+
+def test_a_pooled_connection_gives_way_to_another_client_at_the_limit() -> None:
+    world = World(PortLimits(connections_max=2))
+
+    async def call_as_another_client() -> None:
+        other = GrpcTransport(CLUSTER, CLIENT)
+        try:
+            frame = encode_frame(GroupId(1), 1, [Get(b"k")])
+            await other.call(world.nodes[0].address, KV, frame, timeout=5)
+        finally:
+            await other.close()
+
+    with world.kv as kv:
+        world.warm()
+        assert world.connections == 2
+        world.on_loop(call_as_another_client)
+        kv.append("log", "x")
+        assert kv.get("log") == b"x"
 
 
 def test_idle_connections_are_closed(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

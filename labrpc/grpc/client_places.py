@@ -1,0 +1,79 @@
+"""Keeps the additional streams of blocking clients from locking other clients out.
+
+A client needs one stream of calls to a node. A blocking client opens more on the same gRPC
+connection (`blocking_pool.py`), and works without them. All count against the port's connection
+limit, so additional streams are refused when the port is nearly full, and are ended to make room
+for another client's first stream. The port therefore takes as many clients as its limit says.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Final
+
+from labrpc.errors import Refused
+from labrpc.grpc.work import Work
+from labrpc.limits import CLIENT
+
+ADDITIONAL_SHARE_MAX: Final = 0.75
+"""Additional streams are accepted only while less than this share of the limit is in use."""
+
+
+class Place:
+    """One stream's place at the port."""
+
+    def __init__(self) -> None:
+        self.reader: asyncio.Task[object] | None = None
+        self.is_free = asyncio.Event()
+
+    async def read(self, read: Callable[[], Awaitable[None]]) -> None:
+        """Read the stream in the current task, which is cancelled if the place is needed."""
+        self.reader = asyncio.current_task()
+        await read()
+
+
+class ClientPlaces:
+    """The streams of calls at one port."""
+
+    def __init__(self, work: Work) -> None:
+        self._work = work
+        self._first: dict[str, Place] = {}  # by the remote address of the gRPC connection
+        self._additional: dict[Place, None] = {}  # oldest first
+
+    @asynccontextmanager
+    async def take(self, sender: str, remote: str, *, is_direct: bool) -> AsyncIterator[Place]:
+        """Hold a place for a stream during the block. Raises Refused if there is none.
+
+        Args:
+            is_direct: Whether the stream asks for a direct connection, as additional ones do.
+        """
+        place = Place()
+        try:
+            if sender == CLIENT and is_direct and remote in self._first:
+                if self._work.client_share >= ADDITIONAL_SHARE_MAX:
+                    raise Refused(
+                        "RESOURCE_EXHAUSTED",
+                        "this node is close to its connection limit and accepts only one stream "
+                        "from each client; use the stream that is already open",
+                    )
+                self._additional[place] = None
+            elif sender == CLIENT:
+                self._first.setdefault(remote, place)
+                await self._make_room()
+            with self._work.partner(sender):
+                yield place
+        finally:
+            self._additional.pop(place, None)
+            if self._first.get(remote) is place:
+                del self._first[remote]
+            place.is_free.set()
+
+    async def _make_room(self) -> None:
+        """End additional streams until one more client fits. Their calls are retried."""
+        while self._work.client_share >= 1:
+            place = next((one for one in self._additional if one.reader is not None), None)
+            if place is None or place.reader is None:
+                return
+            del self._additional[place]
+            place.reader.cancel()
+            await place.is_free.wait()
