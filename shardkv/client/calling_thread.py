@@ -36,7 +36,7 @@ from labrpc.errors import RpcError, Unknown, Unreachable
 from shardkv.client.arguments import key_of, seen, write, write_with_ttl
 from shardkv.client.blocking import Ask
 from shardkv.client.clerk import Clerk, no_file
-from shardkv.client.leader_link import Attempt
+from shardkv.client.leader_link import Attempt, LeaderLink
 from shardkv.client.loop_thread import Inbox
 from shardkv.client.operation import TICK_SECONDS, Pending
 from shardkv.client.operations import Operations
@@ -67,6 +67,7 @@ _NOT_SENT: Final = object()
 class _Unfinished(NamedTuple):
     """The result of an attempt that the engine must continue, until a `time.monotonic` deadline."""
 
+    link: LeaderLink
     attempt: Attempt
     deadline: float
 
@@ -296,8 +297,8 @@ class CallingThread:
                 error = error_of(result, shard=pending.shard, group=link.gid)
                 assert error is not None, result
                 raise error
-        attempt = Attempt(link, leader, len(frame), reply, monotonic() - begun)
-        return _Unfinished(attempt, begun + seconds)
+        attempt = Attempt(leader, len(frame), reply, monotonic() - begun)
+        return _Unfinished(link, attempt, begun + seconds)
 
     # On the event loop
 
@@ -313,13 +314,18 @@ class CallingThread:
         return engine.ask(pending, timeout)
 
     def _resume(
-        self, engine: Operations, pending: Pending, attempt: Attempt, deadline: float
+        self,
+        engine: Operations,
+        pending: Pending,
+        link: LeaderLink,
+        attempt: Attempt,
+        deadline: float,
     ) -> asyncio.Future[Any]:
         if isinstance(attempt.outcome, Unknown | Unreachable):
             self._pool.drop_idle(attempt.to)
         pending.future = self._loop.create_future()
         pending.future.add_done_callback(lambda _: self._lend(engine, pending))
-        return engine.resume(pending, attempt, deadline - monotonic())
+        return engine.resume(pending, link, attempt, deadline - monotonic())
 
     def _lend(self, engine: Operations, ended: Pending) -> None:
         """Prepare what the next call to the same shard will borrow."""

@@ -75,7 +75,6 @@ _SHOWN: Final = frozenset({Code.OK, *OF_AN_OPERATION, *OF_A_TRANSACTION})
 class Attempt(NamedTuple):
     """One frame that was sent to a node, and its outcome."""
 
-    link: "LeaderLink"
     to: Address
     frame_bytes: int
     outcome: Reply | RpcError | BadFrame
@@ -204,7 +203,7 @@ class LeaderLink(Link[Pending]):
             self._away -= len(batch)
             for pending in batch:
                 pending.in_flight = False
-        self.conclude(batch, Attempt(self, to, len(frame), outcome, self._loop.time() - begun))
+        self.conclude(batch, Attempt(to, len(frame), outcome, self._loop.time() - begun))
 
     # Any thread may call the next four methods, which change nothing in the link.
 

@@ -429,7 +429,9 @@ class Operations:
         if pending.session is not None:
             self._sessions[pending.shard].give_back(pending.session, pending.seq)
 
-    def resume(self, pending: Pending, attempt: Attempt, seconds: float) -> "asyncio.Future[Any]":
+    def resume(
+        self, pending: Pending, link: LeaderLink, attempt: Attempt, seconds: float
+    ) -> "asyncio.Future[Any]":
         """As `ask`: take over an operation, with its session, after a calling thread's attempt.
 
         The budget is not checked: a write that may have been sent must not fail as `Overloaded`,
@@ -450,7 +452,7 @@ class Operations:
             self._expired(pending)
         else:
             self._deadlines.add(pending, self._loop.time() + seconds)
-            attempt.link.resume(pending, attempt)
+            link.resume(pending, attempt)
         return pending.future
 
     def abandon(self, pending: Pending) -> None:

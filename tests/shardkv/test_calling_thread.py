@@ -326,6 +326,7 @@ def test_a_late_reply_does_not_answer_the_call_after_an_interrupted_one(
 
 
 @pytest.mark.release
+@pytest.mark.patches
 @pytest.mark.parametrize("path", ["calling thread", "engine"])
 def test_an_interrupt_at_any_line_leaves_the_client_correct_and_fast(
     world: World, path: str
@@ -408,6 +409,7 @@ def test_periodic_signals_do_not_extend_a_timeout(world: World) -> None:
     assert len(world.numbers(b"k")) == 1
 
 
+@pytest.mark.patches
 def test_close_wakes_a_thread_that_waits_for_a_reply(world: World) -> None:
     sent = threading.Event()
 
