@@ -175,7 +175,12 @@ class Link(Generic[P]):
         self._frame_ended(to)
         if not task.cancelled() and (error := task.exception()) is not None:
             raise error  # a mistake of ours: let the loop's handler report it
-        self._kick()
+        if self._queue:
+            # Callers that this frame has just answered may come back through a socket, as HTTP
+            # clients do. One more loop iteration lets those that are already back join the next
+            # frame. Otherwise they would settle into two groups that take turns, at twice the
+            # number of replication rounds.
+            self._loop.call_soon(self._kick)
 
     # What was not answered
 
