@@ -58,6 +58,7 @@ class Reading(NamedTuple):
 
 
 LINEARIZABLE: Final = Reading()
+_DEFAULT: Final = (Consistency.LINEARIZABLE, "linearizable")
 
 
 def reading(consistency: Consistency | str, max_age: float | None = None) -> Reading:
@@ -67,7 +68,7 @@ def reading(consistency: Consistency | str, max_age: float | None = None) -> Rea
         InvalidArgument: there is no such consistency; or the bound is out of range, or is given for
             a read that is not stale.
     """
-    if consistency == "linearizable" and max_age is None:  # most of them
+    if consistency in _DEFAULT and max_age is None:  # most of them
         return LINEARIZABLE
     try:
         chosen = REPLICAS.get(str(consistency)) or Consistency(consistency)

@@ -30,17 +30,18 @@ Request = TypeVar("Request", bound=Message)
 class Asking:
     """Who makes a call, as far as this layer knows. It is worked out only if somebody asks."""
 
-    __slots__ = ("_context",)
+    __slots__ = ("_address", "_context")
 
     def __init__(self, context: Context) -> None:
         self._context = context
+        self._address: str | None = None
 
     @property
     def authorization(self) -> tuple[bytes, ...]:
         """The values of `authorization` in the call's metadata. They are secret."""
         metadata = self._context.invocation_metadata() or ()
         found = [value for name, value in metadata if name == "authorization"]
-        return tuple(each.encode() if isinstance(each, str) else each for each in found)
+        return tuple([each.encode() if isinstance(each, str) else each for each in found])
 
     @property
     def names(self) -> Sequence[str]:
@@ -50,8 +51,10 @@ class Asking:
     @property
     def address(self) -> str:
         """The host that the connection comes from."""
-        host = unquote(self._context.peer()).partition(":")[2].rpartition(":")[0]
-        return host.strip("[]")
+        if self._address is None:
+            host = unquote(self._context.peer()).partition(":")[2].rpartition(":")[0]
+            self._address = host.strip("[]")
+        return self._address
 
 
 class KvDoor(Protocol):
@@ -143,7 +146,8 @@ def kv_service(door: KvDoor, work: Work) -> grpc.GenericRpcHandler:
                 await context.abort(grpc.StatusCode.UNAVAILABLE, str(stopping))
             except Refused as refusal:
                 await context.abort(grpc.StatusCode[refusal.code], refusal.message)
-            outcome: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+            loop = asyncio.get_running_loop()
+            outcome: asyncio.Future[bytes] = loop.create_future()
 
             async def job() -> None:
                 """Carry the operation out, in a task that goes on even if the client leaves."""
@@ -159,13 +163,15 @@ def kv_service(door: KvDoor, work: Work) -> grpc.GenericRpcHandler:
                     outcome.cancel()  # has no effect if it is settled
 
             work.start(job())
+            timer = loop.call_later(timeout, _expire, outcome)
             try:
-                async with asyncio.timeout(timeout):
-                    return await outcome
+                return await outcome
             except TimeoutError:
                 code, text = grpc.StatusCode.DEADLINE_EXCEEDED, "outcome unknown: no answer in time"
             except Exception as error:
                 code, text = _said(error)
+            finally:
+                timer.cancel()
             return await context.abort(code, text)
 
         return grpc.unary_unary_rpc_method_handler(answer)
@@ -245,6 +251,10 @@ async def _progress(size: int, what: str) -> AsyncIterator[None]:
         if not limit.expired():
             raise
         raise Refused("ABORTED", f"for {seconds:.0f} s the client {what}") from None
+
+
+def _expire(outcome: asyncio.Future[bytes]) -> None:
+    _settle(outcome, TimeoutError())
 
 
 def _settle(outcome: asyncio.Future[bytes], result: bytes | Exception) -> None:

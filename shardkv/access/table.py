@@ -10,6 +10,7 @@ protected by taking that away.
 
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 import msgpack
@@ -68,8 +69,12 @@ class User(NamedTuple):
     @property
     def reach(self) -> Reach:
         """The keys that the user may read and write."""
-        writes = (ALL,) if self.operates else self.writes
-        return Reach(self.name, tuple(dict.fromkeys((*writes, *self.reads))), writes)
+        return _reach(self.name, self.reads, (ALL,) if self.operates else self.writes)
+
+
+@lru_cache(1024)  # Every HTTP and typed gRPC request of a limited user needs it.
+def _reach(name: str, reads: tuple[bytes, ...], writes: tuple[bytes, ...]) -> Reach:
+    return Reach(name, tuple(dict.fromkeys((*writes, *reads))), writes)
 
 
 class Table(NamedTuple):

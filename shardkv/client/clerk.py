@@ -114,6 +114,7 @@ LOCK_SECONDS: Final = 15.0
 CACHE_MIB: Final = 16.0
 CACHE_SECONDS: Final = 10.0
 _ANY_AGE: Final = reading(Consistency.STALE, STALE_SECONDS_MAX)
+_LINEARIZABLE: Final = Consistency.LINEARIZABLE
 _PUT: Final = Op.PUT  # to look it up in the enum takes 60 ns
 
 OneNode = Callable[[Act, bytes, bytes | None, float], Awaitable[Told | None]]
@@ -278,9 +279,10 @@ class Clerk:
         of `get`."""
         how = reading(consistency, max_age)
         future = self._loop.create_future()
-        if how.consistency is Consistency.LINEARIZABLE:
+        if how.consistency is _LINEARIZABLE:
             pending = Pending(future, key_of(key))
-            pending.marks = seen(session, self._cluster)
+            if session is not None:
+                pending.marks = seen(session, self._cluster)
         else:
             pending = ReadPending(future, key_of(key), how, seen(session, self._cluster))
             if consistency == ONE and session is None and max_age is None:

@@ -612,19 +612,13 @@ class LingeringTransport:
     def __init__(self, transport: asyncio.Transport, sends: Callable[[], bool]) -> None:
         self._transport, self._sends = transport, sends
         self._end: asyncio.TimerHandle | None = None
+        # Every request calls these two, so they are the transport's own until `close` lingers.
+        self.write: Callable[[bytes], None] = transport.write
+        self.is_closing: Callable[[], bool] = transport.is_closing
         self.abort = transport.abort
         self.pause_reading, self.resume_reading = transport.pause_reading, transport.resume_reading
         self.get_extra_info = transport.get_extra_info
         self.get_write_buffer_size = transport.get_write_buffer_size
-
-    def write(self, data: bytes) -> None:
-        """Send data, unless this side has ended."""
-        if self._end is None:
-            self._transport.write(data)
-
-    def is_closing(self) -> bool:
-        """Whether this side has ended: it sends no more, and ignores what comes."""
-        return self._end is not None or self._transport.is_closing()
 
     def close(self) -> None:
         if self.is_closing():
@@ -634,6 +628,7 @@ class LingeringTransport:
             return
         if self._transport.can_write_eof():  # TLS cannot; the client knows the answer's length
             self._transport.write_eof()
+        self.write, self.is_closing = lambda data: None, lambda: True
         self._transport.resume_reading()
         loop = asyncio.get_running_loop()
         self._end = loop.call_later(PARTING_SECONDS, self._transport.close)

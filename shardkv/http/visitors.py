@@ -57,5 +57,6 @@ class Visitors:
         return user
 
 
-def _deed(request: Request, path: str, name: str) -> Deed:
-    return Deed(name, request.connection.peer.address, "http", f"{request.method} {path}")
+def _deed(request: Request, path: str, name: str, action: str) -> Deed:
+    address = request.connection.peer.address
+    return Deed(name, address, "http", action or f"{request.method} {path}")

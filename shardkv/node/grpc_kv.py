@@ -15,7 +15,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import nullcontext
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Concatenate, Final, NoReturn, ParamSpec, TypedDict, TypeVar
 
 from labrpc.errors import Refused, Unknown, Unreachable
@@ -97,6 +97,7 @@ METHODS: Final[Mapping[str, Rule]] = {
     ),
 }
 """What each call needs."""
+_OPEN: Final = Rule.OPEN  # Looking up an enum member is slow, and every call needs it.
 _LASTING: Final = frozenset({"Snapshot", "List", "Watch", "PutFile", "GetFile"})
 
 
@@ -126,18 +127,13 @@ class TypedDoor:
         self._places = Places()
 
     async def admitted(self, method: str, asking: Asking) -> "TypedService":
-        async def who() -> User:
-            return await self._logins.who(asking.authorization, asking.address, asking.names)
-
-        def deed(name: str) -> Deed:
-            return Deed(name, asking.address, "grpc", method)
-
         rule = METHODS.get(method)
+        who, deed = partial(self._who, asking), partial(_deed, asking, method)
         # Everybody is told which cluster this is; who is a user hears more of it.
-        by = Visitor(self._logins.keeper, Rule.USER if rule is Rule.OPEN else rule, who, deed)
+        by = Visitor(self._logins.keeper, Rule.USER if rule is _OPEN else rule, who, deed)
         by.lasts = method in _LASTING
         try:
-            if rule is not Rule.OPEN:
+            if rule is not _OPEN:
                 await by.still()
         except ShardKVError as error:
             by.failed(error)
@@ -148,6 +144,15 @@ class TypedDoor:
             return None if clerk is None else by.store(clerk)
 
         return TypedService(store, self._status, self._places, by)
+
+    def _who(self, asking: Asking) -> Awaitable[User]:
+        # A credential overrides the certificate, whose names are expensive to get.
+        shown = asking.authorization
+        return self._logins.who(shown, asking.address, () if shown else asking.names)
+
+
+def _deed(asking: Asking, method: str, name: str, action: str) -> Deed:
+    return Deed(name, asking.address, "grpc", action or method)
 
 
 class TypedService:

@@ -72,9 +72,9 @@ class Guarded:
             lasting: The write goes on for a while, so the right will be asked for again. That to
                 read always is: any read may wait.
         """
-        name = octets(key, "key")
+        name = key if type(key) is bytes else octets(key, "key")
         expect(self.reach, need, name)
-        if lasting or need in (READ, LIST):
+        if lasting or need is READ or need is LIST:
             self._lasting[need, name] = None
 
     def still(self) -> None:

@@ -28,7 +28,8 @@ class Visitor:
         rule: What the call needs.
         who: Says who asks, by what came with the request. It is asked again when the users have
             changed, and not at all while the cluster is open.
-        deed: Says for the audit what a user of this name has asked for, and from where.
+        deed: Returns the audit record for a user name and an action. An empty action stands for
+            the request itself.
     """
 
     __slots__ = ("_clerk", "_deed", "_judged", "_keeper", "_rule", "_who", "lasts", "user")
@@ -38,7 +39,7 @@ class Visitor:
         keeper: Doorkeeper,
         rule: Rule | None,
         who: Callable[[], Awaitable[User]],
-        deed: Callable[[str], Deed],
+        deed: Callable[[str, str], Deed],
     ) -> None:
         self._keeper, self._rule, self._who, self._deed = keeper, rule, who, deed
         self._judged: Users | None = None
@@ -139,12 +140,11 @@ class Visitor:
     @property
     def deed(self) -> Deed:
         """What the audit says of this visit."""
-        return self._deed(self.user.name)
+        return self._deed(self.user.name, "")
 
     def logged_in(self, user: User) -> None:
         """Tell the audit that the visitor has proved to be this user."""
-        _, address, door, _ = self._deed("")
-        self._keeper.audit.login(Deed(user.name, address, door, "login"))
+        self._keeper.audit.login(self._deed(user.name, "login"))
 
     def failed(self, error: BaseException) -> None:
         """Tell the audit of an error that ends the call, if it is a refusal."""
