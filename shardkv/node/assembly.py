@@ -40,6 +40,7 @@ from shardkv.limits import LATE_SECONDS
 from shardkv.migration.driver import MigrationDriver
 from shardkv.node.controller_redirect import ControllerRedirect
 from shardkv.node.file_cleaning import FileCleaning
+from shardkv.node.local_reads import LocalReads
 from shardkv.node.registration import Registrar
 from shardkv.protocol import hinted_codec
 from shardkv.protocol.admin import ShardStatus
@@ -239,6 +240,10 @@ class Assembly:
 
     def _leads_a_group(self) -> bool:
         return any(replica.leads for replica in self.host.replicas.values())
+
+    def local_reads(self) -> LocalReads:
+        """Return a reader of this node's replicas, for a `NodeClerk`."""
+        return LocalReads(self.service, lambda: self.feed.view, self._routing)
 
     def keep_writes(
         self,

@@ -174,3 +174,40 @@ def test_the_refusal_says_when_to_come_again() -> None:
     error = TooManyLogins("ops", HERE, 6.0)
 
     assert str(error) == "too many wrong passwords for ops from 10.0.0.7; retry in 6 s"
+
+
+def header(password: str = PASSWORD) -> list[bytes]:
+    return [b"Basic " + b64encode(f"ops:{password}".encode())]
+
+
+def test_a_cached_password_is_refused_while_its_address_is_throttled() -> None:
+    async def play() -> None:
+        door = Door()
+        for address in (HERE, THERE):
+            assert (await door.logins.who(header(), address)).name == "ops"
+        for guess in range(GUESSES_MAX):
+            with pytest.raises(WrongLogin):
+                await door.logins.who(header(f"{WRONG} {guess}"), HERE)
+
+        with pytest.raises(TooManyLogins):
+            await door.logins.who(header(), HERE)
+        assert (await door.logins.who(header(), THERE)).name == "ops"
+
+    story(play)
+
+
+@pytest.mark.parametrize("shown", [header(), [f"Bearer {secret('ops').token}".encode()]])
+def test_a_cached_login_follows_every_change_of_the_users(shown: list[bytes]) -> None:
+    async def play() -> None:
+        door = Door()
+        assert (await door.logins.who(shown, HERE)).operates
+
+        demoted = with_password(OPS)._replace(operates=False)
+        door.keeper.replace(Users(2, TABLE.with_user(demoted)))
+        assert not (await door.logins.who(shown, HERE)).operates
+
+        door.keeper.replace(Users(3, TABLE.without_user("ops")))
+        with pytest.raises(WrongLogin):
+            await door.logins.who(shown, HERE)
+
+    story(play)

@@ -22,6 +22,7 @@ from shardkv.http.status import Warnings, no_warnings
 from shardkv.http.visitors import Visitors
 from shardkv.node.admin_service import AdminService
 from shardkv.node.doorkeeper import Doorkeeper
+from shardkv.node.local_reads import NodeClerk
 from shardkv.node.logins import Logins
 from shardkv.protocol import admin
 from shardkv.protocol.admin import LOAD, STORAGE, NodeStatus, NodeStorage
@@ -264,7 +265,8 @@ class SimFront:
             aside=at_once,
             warnings=warnings,
         )
-        clerk = Clerk(node.transport, node.assembly.client, rng=Random(1))
+        local = node.assembly.local_reads()
+        clerk = NodeClerk(node.transport, node.assembly.client, rng=Random(1), local=local)
         self._runs = RunningNode(starting, clerk, node.host, node.assembly)
         self.front.run(self._runs)
         self.http = HttpClient(self.front.app)

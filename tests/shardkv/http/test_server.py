@@ -746,3 +746,73 @@ def test_the_date_of_answers_is_at_most_a_second_old() -> None:
     assert [date(seconds)[-12:] for seconds in (0.0, 0.9, 1.0, 1.9, 5.0)] == [
         b"00:00:00 GMT", b"00:00:00 GMT", b"00:00:01 GMT", b"00:00:01 GMT", b"00:00:05 GMT",
     ]  # fmt: skip
+
+
+def test_a_stop_waits_for_the_requests_in_flight() -> None:
+    begun, may_end = asyncio.Event(), asyncio.Event()
+
+    async def held(request: Request) -> None:
+        begun.set()
+        await may_end.wait()
+        request.connection.respond(request, 200, (), b"done")
+
+    async def story(server: HttpServer, port: int) -> None:
+        asking = asyncio.ensure_future(exchange(port, GET + GET))
+        await begun.wait()
+        closing = asyncio.ensure_future(server.close())
+        await asyncio.sleep(0)
+        may_end.set()
+        await closing
+        answer = await asking
+        assert statuses(answer) == [200, 200]
+        assert answer.endswith(b"connection: close\r\n\r\ndone")
+
+    with_server(story, held)
+
+
+def test_a_request_may_be_split_at_any_byte() -> None:
+    put = b"PUT /x HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc"
+
+    async def story(server: HttpServer, port: int) -> None:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        for at in range(1, len(put)):
+            writer.write(put[:at])
+            await asyncio.sleep(0.001)
+            writer.write(put[at:])
+            assert statuses(await reader.readuntil(b"\r\n\r\n3")) == [200]
+        writer.close()
+
+    with_server(story)
+
+
+@pytest.mark.parametrize("value", [b"a\r\nset-cookie: b", b"a\nb", b"a\0b"])
+def test_a_response_header_with_a_control_character_is_never_sent(
+    value: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def careless(request: Request) -> None:
+        request.connection.respond(request, 200, [(b"etag", value)], b"")
+
+    async def story(_: HttpServer, port: int) -> None:
+        answer = await exchange(port, GET)
+        assert statuses(answer) == [500]
+        assert b"etag" not in answer
+
+    with_server(story, careless)
+    assert "control character" in caplog.text
+
+
+@pytest.mark.parametrize("piece", [b"ab", b"abcd"], ids=["shorter", "longer"])
+def test_a_stream_that_misses_its_length_ends_the_connection(piece: bytes) -> None:
+    """Otherwise the client would take parts of one response for the next one."""
+
+    async def careless(request: Request) -> None:
+        request.connection.start_stream(request, 200, [(b"content-length", b"3")])
+        await request.connection.write_stream(request, piece)
+        request.connection.end_stream(request)
+
+    async def story(_: HttpServer, port: int) -> None:
+        answer = await exchange(port, GET + GET)
+        assert statuses(answer) == [200]
+        assert len(answer.partition(b"\r\n\r\n")[2]) < 3
+
+    with_server(story, careless)

@@ -1,0 +1,161 @@
+"""Serves a node's own linearizable reads from its replica, when that replica leads the key's group.
+
+HTTP and typed gRPC read through the node's client. On the leader, routing, tracking, encoding and
+decoding such a read cost more than the read itself. `LocalReads` instead collects the keys into a
+frame and passes it, unencoded, to `StoreService.answer`, which also answers the frames of remote
+clients. Admission, metrics, the ReadIndex barrier and the check of shard ownership are therefore
+the same code for both.
+
+Invariants:
+
+- *A read joins only a frame that has not been passed on yet.* The frame's barrier therefore begins
+  after the read did, and the read sees every write that was acknowledged before it.
+- *Only a row is an answer.* After any other result, or after `FRAME_SECONDS` without one, the
+  ordinary client repeats the read. It alone retries, follows redirects and reports errors.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final
+
+from raft.types import GroupId
+from shardctrler.types import View
+from shardkv.client.arguments import key_of
+from shardkv.client.clerk import Clerk, no_file
+from shardkv.client.leader_link import FRAME_OPERATIONS
+from shardkv.client.read_session import ReadSession
+from shardkv.consistency import Consistency
+from shardkv.protocol.kv import Frame, Get, Result
+from shardkv.routing import Routing
+from shardkv.server.group import GroupServer
+from shardkv.server.service import StoreService
+from shardkv.types import Row
+
+FRAME_SECONDS: Final = 0.4
+"""How long a frame may wait for its barrier before its reads are left to the ordinary client."""
+TIMEOUT_SECONDS_MIN: Final = 2 * FRAME_SECONDS + 0.05
+"""A read may wait for the frame before its own, too. One with less time is not served locally."""
+GATHER_ITERATIONS: Final = 3
+"""Loop iterations between two frames. In these, the callers of the first frame send their
+responses, and requests that have arrived meanwhile are parsed and join the second frame."""
+
+_LINEARIZABLE: Final = Consistency.LINEARIZABLE
+_Read = tuple[Get, "asyncio.Future[Row | None]"]
+
+
+class LocalReads:
+    """The reads that wait for this node's replicas. Each group has one frame in flight at a time.
+
+    Args:
+        view: Returns the newest configuration that the node knows.
+    """
+
+    def __init__(
+        self, service: StoreService, view: Callable[[], View | None], routing: Routing
+    ) -> None:
+        self._service, self._view, self._routing = service, view, routing
+        self._loop = asyncio.get_running_loop()
+        self._waiting: dict[GroupId, list[_Read]] = {}  # A group has an entry while it has a task.
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._is_closed = False
+
+    def read(self, key: bytes) -> "asyncio.Future[Row | None] | None":
+        """Start a read. If this or its future returns None, the caller must ask the group."""
+        view = self._view()
+        if view is None or self._is_closed:
+            return None
+        gid = view.config.shards[self._routing(key)]
+        waiting = self._waiting.get(gid)
+        if waiting is None:
+            if not _may_read(self._service.groups.get(gid)):
+                return None
+            waiting = self._waiting[gid] = []
+            task = self._loop.create_task(self._serve(gid, waiting))
+            self._tasks[task] = None
+            task.add_done_callback(self._tasks.pop)
+        elif len(waiting) >= FRAME_OPERATIONS:
+            return None
+        future: asyncio.Future[Row | None] = self._loop.create_future()
+        waiting.append((Get(key), future))
+        return future
+
+    async def close(self) -> None:
+        """Accept no more reads, and wait for those in flight."""
+        self._is_closed = True
+        await asyncio.gather(*self._tasks)
+
+    async def _serve(self, gid: GroupId, waiting: list[_Read]) -> None:
+        reads: list[_Read] = []
+        try:
+            while waiting and _may_read(self._service.groups.get(gid)):
+                reads = waiting.copy()
+                waiting.clear()
+                results = await self._results(gid, reads)
+                if not results:
+                    return
+                for (_, future), result in zip(reads, results, strict=True):
+                    if not future.done():
+                        future.set_result(result if type(result) is Row else None)
+                for _ in range(GATHER_ITERATIONS if waiting else 0):
+                    await asyncio.sleep(0)
+        finally:
+            del self._waiting[gid]
+            for _, future in reads + waiting:
+                if not future.done():
+                    future.set_result(None)
+
+    async def _results(self, gid: GroupId, reads: list[_Read]) -> tuple[Result, ...]:
+        """Return one result for each read, or none at all if the group did not answer them."""
+        frame = Frame(gid, 0, tuple([get for get, _ in reads]))
+        try:
+            async with asyncio.timeout(FRAME_SECONDS):
+                return (await self._service.answer(frame)).results
+        except TimeoutError:
+            return ()
+
+
+def _may_read(server: GroupServer | None) -> bool:
+    """Return whether a replica leads its group and would answer a frame without delay.
+
+    A replica of a group that was recovered without it is excluded, since clients no longer route to
+    it. So is one that holds requests for an arriving shard, which would delay reads of all others.
+    """
+    return server is not None and server.rsm.leads and server.is_meant and not server.holds
+
+
+class NodeClerk(Clerk):
+    """A node's own client, which tries `LocalReads` first. The other arguments are `Clerk`'s."""
+
+    def __init__(self, *args: Any, local: LocalReads, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._local = local
+
+    async def get_row(
+        self,
+        key: bytes | str,
+        *,
+        consistency: Consistency | str = Consistency.LINEARIZABLE,
+        max_age: float | None = None,
+        session: ReadSession | None = None,
+        timeout: float | None = None,
+    ) -> Row:
+        if (
+            consistency is _LINEARIZABLE
+            and max_age is None
+            and session is None
+            and timeout is not None
+            and timeout >= TIMEOUT_SECONDS_MIN
+            and (read := self._local.read(key_of(key))) is not None
+        ):
+            begun = self.clock()
+            row = await read
+            if row is not None:
+                return no_file(key, row)
+            timeout -= self.clock() - begun
+        return await super().get_row(
+            key, consistency=consistency, max_age=max_age, session=session, timeout=timeout
+        )
+
+    async def close(self) -> None:
+        await self._local.close()
+        await super().close()

@@ -1,0 +1,67 @@
+"""A call to the process's own port needs no connection, and ends as a remote call would."""
+
+import asyncio
+
+import pytest
+
+from labrpc.errors import Refused, RpcError
+from labrpc.grpc.local import LocalFirst
+from labrpc.grpc.transport import GrpcTransport
+from labrpc.limits import PortLimits
+from labrpc.transport import Address
+
+CLUSTER = bytes(16)
+
+
+async def handler(body: bytes) -> bytes:
+    if body == b"refuse":
+        raise Refused("FAILED_PRECONDITION", "not now")
+    if body == b"fail":
+        raise TimeoutError("a secret")
+    if body == b"hang":
+        await asyncio.sleep(1)
+    return body
+
+
+async def outcome(call) -> object:
+    try:
+        return await call
+    except Refused as refusal:
+        assert "secret" not in refusal.message
+        return refusal.code
+    except RpcError as error:
+        return type(error).__name__
+
+
+@pytest.mark.parametrize("is_local", [True, False], ids=["local", "remote"])
+def test_local_and_remote_calls_have_the_same_outcomes(is_local: bool) -> None:
+    async def main() -> None:
+        limits = PortLimits(node_operations_max=1)
+        port = GrpcTransport(
+            CLUSTER, "n1", address=Address("127.0.0.1:0"), limits=limits, close_grace_seconds=0
+        )
+        port.serve("m", handler)
+        address = await port.start()
+        remote = GrpcTransport(CLUSTER, "n1")
+        caller = LocalFirst(remote, port.server, ["m"] if is_local else [])
+        if is_local:
+            await remote.close()  # Any call through it would fail.
+
+        def call(body: bytes, timeout: float = 30.0):
+            return outcome(caller.call(address, "m", body, timeout=timeout))
+
+        try:
+            assert await call(b"echo") == b"echo"
+            assert await call(b"refuse") == "FAILED_PRECONDITION"
+            assert await call(b"fail") == "INTERNAL"
+            assert await call(b"echo", 0) == "Unreachable"
+            assert port.server.operations == 0
+            crowd = await asyncio.gather(call(b"hang", 0.3), call(b"echo"))
+            assert crowd == ["Unknown", "RESOURCE_EXHAUSTED"]
+            port.server.work.close()
+            assert await call(b"echo") == "Unreachable"
+        finally:
+            await caller.close()
+            await port.close()
+
+    asyncio.run(main())
