@@ -19,7 +19,6 @@ from bench.measuring import memory_megabytes
 from bench.stores import Certificates, Cluster, Etcd, Shardkv
 
 OPERATIONS: Final = ("put", "get")
-WARM_UP_SECONDS: Final = 2
 
 
 class Row(NamedTuple):
@@ -29,18 +28,20 @@ class Row(NamedTuple):
     generator: Callable[[Cluster], contextlib.AbstractContextManager[Generator]]
     protects: str | None = None
     """The row that this one repeats with TLS and a limited user. Both share their rounds."""
+    warm_up_seconds: int = 1
+    """Long enough for every client process to open its session with each of the 64 shards."""
 
 
 _PROCESSES_32: Final = partial(blocking, processes=32)
 _HTTP_32: Final = partial(http, connections=32)
 ROWS: Final[Mapping[str, Row]] = {
     "p1": Row("1 process", blocking),
-    "p8": Row("8 processes", partial(blocking, processes=8)),
-    "p32": Row("32 processes", _PROCESSES_32),
+    "p8": Row("8 processes", partial(blocking, processes=8), warm_up_seconds=2),
+    "p32": Row("32 processes", _PROCESSES_32, warm_up_seconds=6),
     "t16": Row("16 threads", partial(blocking, threads=16)),
     "http32": Row("32 HTTP connections", _HTTP_32),
     "grpc32": Row("32 gRPC connections", partial(grpc, connections=32)),
-    "p32-tls": Row("32 processes, TLS and login", _PROCESSES_32, protects="p32"),
+    "p32-tls": Row("32 processes, TLS and login", _PROCESSES_32, protects="p32", warm_up_seconds=6),
     "http32-tls": Row("32 HTTP connections, TLS and login", _HTTP_32, protects="http32"),
     "pipelined": Row("1 asyncio process, 100 in flight", partial(pipelined, in_flight=100)),
 }
@@ -92,7 +93,7 @@ def _subject(row: str, store: type[Shardkv] | type[Etcd], plan: Plan) -> Iterato
 def _rounds(subjects: Sequence[_Subject], operation: str, plan: Plan) -> Iterator[dict[str, Any]]:
     if operation == plan.operations[0]:
         for subject in subjects:  # Opens connections and sessions.
-            subject.generate(operation, WARM_UP_SECONDS)
+            subject.generate(operation, ROWS[subject.row].warm_up_seconds)
     rows: dict[str, dict[str, list[dict[str, Any]]]] = {}
     for number in range(plan.rounds):
         for subject in reversed(subjects) if number % 2 else subjects:

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from bench.clients import OPERATIONS, ROWS, WARM_UP_SECONDS
+from bench.clients import OPERATIONS, ROWS
 from bench.failover import ETCD_TIMEOUT_SECONDS
 from bench.measuring import median
 from bench.pages.tables import Found, Section, build, ratio, spread, table
@@ -27,7 +27,8 @@ def clients(found: Found) -> Section:
         "Every client picks keys at random and sends its next request when the last one returns.\n"
     )
     yield (
-        f"Each row starts new clusters and warms them up for {WARM_UP_SECONDS} s. It then measures "
+        "Each row starts new clusters and warms them up, so that opening connections and sessions "
+        "is not measured. It then measures "
         f"the stores alternately, in {options['rounds']} rounds of {options['seconds']} s each. "
         "Figures are medians over the rounds. The ratio is shardkv's rate divided by etcd's in the "
         "same round, with the lowest and highest in brackets. CPU is the CPU time per operation of "
