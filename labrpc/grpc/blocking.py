@@ -40,6 +40,7 @@ RECHECK_SECONDS: Final = 0.001
 has closed it, the caller then knows that the request was not delivered."""
 _LENGTH: Final = Struct(">I")
 _READ_BYTES: Final = 64 * 1024
+_TLS_RECORD_BYTES: Final = 16 * 1024
 
 _connections: Final["weakref.WeakSet[BlockingConnection]"] = weakref.WeakSet()
 
@@ -177,7 +178,7 @@ class BlockingConnection:
         plain = b""
         try:
             while self._incoming.pending:
-                if not (record := tls.read(_READ_BYTES)):
+                if not (record := tls.read(_TLS_RECORD_BYTES)):
                     break  # the peer is closing, and the next read finds the end of the stream
                 plain += record
         except ssl.SSLWantReadError:

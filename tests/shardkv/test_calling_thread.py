@@ -23,6 +23,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from labrpc.errors import Refused
 from labrpc.grpc import blocking_pool
+from labrpc.grpc.direct import Offer
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import CLIENT, PortLimits
 from raft.types import GroupId
@@ -296,6 +297,13 @@ def test_a_write_to_a_node_that_has_closed_the_connection_fails_definitely(world
         world.kv.put("k", "v", timeout=0.1)
 
 
+def test_a_write_that_a_stopping_node_rejects_fails_definitely(world: World) -> None:
+    world.on_loop(world.nodes[0].server.work.close)
+    with pytest.raises(Unavailable):
+        world.kv.put("k", "v", timeout=0.1)
+    assert world.store.value(b"k") is None
+
+
 # Signals, close and fork
 
 
@@ -387,6 +395,24 @@ def test_a_signal_handler_may_write_to_the_shard_of_the_call_that_it_interrupts(
         world.kv.append("log", "outer")
 
     assert world.kv.get("log") == b"outerinner"
+    (outer, _), (inner, _) = world.numbers(b"log")
+    assert outer != inner, "a session has one user at a time"
+
+
+@pytest.mark.parametrize("after", ["send", "recv"])
+def test_a_handlers_os_error_is_not_taken_for_an_error_of_the_socket(
+    world: World, after: str
+) -> None:
+    def handler(_: FrameType, event: str, function: Any) -> None:
+        if event == "c_return" and function.__name__ == after:
+            raise TimeoutError(110, "alarm")
+
+    sys.setprofile(handler)
+    try:
+        with pytest.raises(TimeoutError, match="alarm"):
+            world.kv.get("k")
+    finally:
+        sys.setprofile(None)
 
 
 def test_periodic_signals_do_not_extend_a_timeout(world: World) -> None:
@@ -421,10 +447,18 @@ def test_close_wakes_a_thread_that_waits_for_a_reply(world: World) -> None:
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as thread:
         patch.setattr(world.kv._own.engine._links[1], "_patience", 60.0)
         patch.setattr(leader_link, "CALL_SECONDS", 60.0)
-        writing = thread.submit(world.kv.put, "k", "v", timeout=60)
+        offers: list[Offer] = []  # like a hung node, this one does not close its sockets
+        patch.setattr(Offer, "close", lambda offer: offers.append(offer))
+        writing = thread.submit(world.kv.put, "k", "v", timeout=20)
         sent.wait()
+        loop = world.kv._own._loop
         world.kv.close()
-        assert isinstance(writing.exception(10), OutcomeUnknown)
+        try:
+            assert isinstance(writing.exception(10), OutcomeUnknown)
+        finally:
+            patch.undo()
+            for offer in offers:
+                loop.call_soon_threadsafe(offer.close)
     with pytest.raises(Closed):
         world.kv.get("k")
 
