@@ -176,6 +176,8 @@ class HttpConnection(asyncio.Protocol):
                         self._send_problem(internal(), request.method == "HEAD")
                 if not request.is_closed:
                     return  # Closing the connection tells the client that the body is incomplete.
+                if requests:  # A long pipeline must not keep Raft from the loop.
+                    await asyncio.sleep(0)
         finally:
             self._transport.close()
 
@@ -549,7 +551,7 @@ class HttpConnection(asyncio.Protocol):
         if not waiting and not self._requests:
             self._taken_at = None
             return
-        connection = socket_of(self._transport)
+        connection = socket_of(cast(asyncio.Transport, self._transport))
         sent = under_way(connection)
         if not waiting and sent is None:
             self._taken_at = None
@@ -612,7 +614,7 @@ class LingeringTransport:
     def __init__(self, transport: asyncio.Transport, sends: Callable[[], bool]) -> None:
         self._transport, self._sends = transport, sends
         self._end: asyncio.TimerHandle | None = None
-        # Every request calls these two, so they are the transport's own until `close` lingers.
+        # Every request calls these two, so they are the transport's own until this side ends.
         self.write: Callable[[bytes], None] = transport.write
         self.is_closing: Callable[[], bool] = transport.is_closing
         self.abort = transport.abort
@@ -628,15 +630,19 @@ class LingeringTransport:
             return
         if self._transport.can_write_eof():  # TLS cannot; the client knows the answer's length
             self._transport.write_eof()
-        self.write, self.is_closing = lambda data: None, lambda: True
+        self._end_output()
         self._transport.resume_reading()
         loop = asyncio.get_running_loop()
         self._end = loop.call_later(PARTING_SECONDS, self._transport.close)
 
     def closed(self) -> None:
         """Stop waiting for the client to close, since the connection is lost."""
+        self._end_output()
         if self._end is not None:
             self._end.cancel()
+
+    def _end_output(self) -> None:
+        self.write, self.is_closing = lambda data: None, lambda: True
 
 
 class _State:

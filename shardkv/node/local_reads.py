@@ -35,9 +35,10 @@ FRAME_SECONDS: Final = 0.4
 """How long a frame may wait for its barrier before its reads are left to the ordinary client."""
 TIMEOUT_SECONDS_MIN: Final = 2 * FRAME_SECONDS + 0.05
 """A read may wait for the frame before its own, too. One with less time is not served locally."""
-GATHER_ITERATIONS: Final = 3
-"""Loop iterations between two frames. In these, the callers of the first frame send their
-responses, and requests that have arrived meanwhile are parsed and join the second frame."""
+GATHER_ITERATIONS: Final = 16
+GATHER_SECONDS: Final = 0.005
+"""Bounds of the pause between two frames (`LocalReads._gather`). A caller needs about 3 loop
+iterations to come back through HTTP, and a dozen through gRPC."""
 
 _LINEARIZABLE: Final = Consistency.LINEARIZABLE
 _Read = tuple[Get, "asyncio.Future[Row | None]"]
@@ -96,13 +97,24 @@ class LocalReads:
                 for (_, future), result in zip(reads, results, strict=True):
                     if not future.done():
                         future.set_result(result if type(result) is Row else None)
-                for _ in range(GATHER_ITERATIONS if waiting else 0):
-                    await asyncio.sleep(0)
+                if waiting:
+                    await self._gather(waiting, len(waiting) + len(reads))
         finally:
             del self._waiting[gid]
             for _, future in reads + waiting:
                 if not future.done():
                     future.set_result(None)
+
+    async def _gather(self, waiting: list[_Read], expected: int) -> None:
+        """Let the callers that were just answered join the next frame, if they come back at once.
+
+        This only yields to other work and never sleeps, so an idle node passes it in microseconds.
+        """
+        until = self._loop.time() + GATHER_SECONDS
+        for _ in range(GATHER_ITERATIONS):
+            await asyncio.sleep(0)
+            if len(waiting) >= min(expected, FRAME_OPERATIONS) or self._loop.time() >= until:
+                return
 
     async def _results(self, gid: GroupId, reads: list[_Read]) -> tuple[Result, ...]:
         """Return one result for each read, or none at all if the group did not answer them."""

@@ -816,3 +816,18 @@ def test_a_stream_that_misses_its_length_ends_the_connection(piece: bytes) -> No
         assert len(answer.partition(b"\r\n\r\n")[2]) < 3
 
     with_server(story, careless)
+
+
+def test_other_work_runs_between_pipelined_requests() -> None:
+    events: list[str] = []
+
+    async def quick(request: Request) -> None:
+        events.append("request")
+        asyncio.get_running_loop().call_soon(events.append, "other")
+        request.connection.respond(request, 200, (), b"")
+
+    async def story(_: HttpServer, port: int) -> None:
+        await exchange(port, GET * 2 + b"GET / HTTP/1.0\r\n\r\n")
+        assert events == ["request", "other"] * 3
+
+    with_server(story, quick)
