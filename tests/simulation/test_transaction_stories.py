@@ -120,6 +120,7 @@ def told(story: Callable[[Scene], Awaitable[T]], seed: str) -> T:
             result = await story(scene)
             await rest(cluster)
         cluster.observer.finish()
+        await clerk.close()  # an isolated client would start another frame while the loop ends
         return result
 
     return run(main(), seed=seed)
