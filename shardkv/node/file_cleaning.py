@@ -47,6 +47,8 @@ SLACK: Final = 1.1
 """Chunks end a little late, and after an election some seconds."""
 PAUSE_SECONDS: Final = 0.01
 """After each record: to look at all takes what it takes."""
+SLOW_SEARCH_SECONDS: Final = 0.01
+"""If searching a shard takes longer than this, the cleaner pauses for as long again."""
 RECORDS_AT_ONCE: Final = 100
 CHUNKS_AT_ONCE: Final = 8
 """Their rows are read for this: some milliseconds."""
@@ -85,6 +87,19 @@ class _Ending(NamedTuple):
     """... of which these were not there."""
 
 
+async def _yield_to_clients(begun: float) -> None:
+    """Let the event loop run between two shards, and pause if the search since `begun` was slow.
+
+    Even an empty shard can be slow to search, because LevelDB steps over all deleted rows that
+    follow it, such as those of a shard that has just moved away. A request needs several
+    iterations of the loop, so it would wait for as many searches if there were no pause.
+    """
+    await asyncio.sleep(0)  # also makes uvloop update its cached time
+    took = asyncio.get_running_loop().time() - begun
+    if took > SLOW_SEARCH_SECONDS:
+        await asyncio.sleep(took)
+
+
 class FileCleaning:
     """Done for one group by the replica that leads it.
 
@@ -111,6 +126,7 @@ class FileCleaning:
 
     async def clean(self) -> None:
         """Look at each record once."""
+        loop = asyncio.get_running_loop()
         nshards = self._server.machine.nshards
         begin = Place.of(self._server.replica.core.term, nshards)
         unfinished, self._unfinished = self._unfinished, {}
@@ -118,6 +134,7 @@ class FileCleaning:
             shard = ShardId((begin.shard + turn) % nshards)
             lo = begin.key if turn == 0 else None
             hi = begin.key if turn == nshards else None
+            begun = loop.time()
             for key, version, value in self._records(shard, lo, hi):
                 # Anybody can write such a key: one that is no record holds up no other.
                 file = key[len(RECORDS) :].decode(errors="replace")
@@ -130,6 +147,9 @@ class FileCleaning:
                 except ShardKVError as error:  # next time
                     log.debug("file %s is left for now: %s", file, error)
                 await asyncio.sleep(PAUSE_SECONDS)
+                begun = loop.time()
+            if self._server.machine.serves(shard):
+                await _yield_to_clients(begun)
 
     def _records(
         self, shard: ShardId, after: bytes | None, end: bytes | None

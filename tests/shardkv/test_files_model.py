@@ -208,7 +208,7 @@ class Keys:
         store = SimpleNamespace(reader=SimpleNamespace(range=span_rows))
         return SimpleNamespace(
             rsm=SimpleNamespace(leads=True, listen=lambda _: None),
-            machine=SimpleNamespace(nshards=2, spans=spans),
+            machine=SimpleNamespace(nshards=2, spans=spans, serves=lambda _: True),
             replica=SimpleNamespace(
                 store=store, core=SimpleNamespace(term=self.rng.randrange(1_000))
             ),
@@ -446,6 +446,34 @@ def test_a_file_appears_between_any_two_steps_of_a_cleaner(
         world.may_be[b"a"].append({b"x" * 35 if version else None})
         await asyncio.sleep(HOUR)
         await world.judge()
+        await cleaner.close()
+
+    run(main(), seed=0)
+
+
+def test_clients_are_served_between_slow_searches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A request takes several loop iterations, and must not wait for one search in each."""
+    searches = 0
+
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+
+        def slow_search(*_: object) -> list[tuple[bytes, bytes]]:
+            nonlocal searches
+            searches += 1
+            monkeypatch.setattr(loop, "_now", loop.time() + 0.05)  # the loop is blocked that long
+            return []
+
+        world = World(0, trouble=0.0)
+        server = world.keys.server()
+        server.machine.nshards, server.replica.store.reader.range = 32, slow_search
+        cleaner = FileCleaning(server, world.clerk)
+        cleaning = asyncio.ensure_future(cleaner.clean())
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert searches == 1
+        await cleaning
+        assert searches >= 33
         await cleaner.close()
 
     run(main(), seed=0)
