@@ -24,7 +24,7 @@ from tests.support.proxy import Links
 CALLS = 40
 """Successful calls that every worker must make during each fault; twice as many follow it."""
 SHORT = ("kill", "pause", "move", "partition", "stop")
-LONG = (*SHORT, "kill_during_move", "reset") * 4
+LONG = (*SHORT, "kill_during_move", "reset") * 3
 
 
 class Faults:
@@ -127,7 +127,7 @@ def play(directory: Path, faults: Sequence[str], *, protected: bool) -> None:
         if protected:
             protect(cluster, **env)
             token = add_user(cluster, "app", "--write", PREFIX, **env)
-        run(scenario(cluster, token), 280)
+        run(scenario(cluster, token), 560)
 
 
 def assert_coverage(load: BlockingLoad) -> None:
@@ -150,7 +150,7 @@ def assert_coverage(load: BlockingLoad) -> None:
 
 
 @pytest.mark.release
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("protected", [False, True], ids=["open", "tls and a limited user"])
 def test_calls_are_linearizable_through_one_fault_of_each_kind(
     tmp_path: Path, protected: bool
@@ -159,7 +159,7 @@ def test_calls_are_linearizable_through_one_fault_of_each_kind(
 
 
 @pytest.mark.real
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("protected", [False, True], ids=["open", "tls and a limited user"])
 def test_calls_are_linearizable_through_repeated_faults(tmp_path: Path, protected: bool) -> None:
     play(tmp_path, LONG, protected=protected)

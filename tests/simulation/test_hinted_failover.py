@@ -236,3 +236,20 @@ def test_a_replica_that_caught_up_by_snapshot_knows_the_tombstones() -> None:
 
     compaction = CompactionConfig(log_entries_max=20, keep_entries=5)
     told(story, keeps=("cart/", "{cart/"), compaction=compaction)
+
+
+def test_a_write_waits_for_an_early_election_instead_of_being_hinted() -> None:
+    async def story(sides: Sides) -> None:
+        cluster = sides.cluster
+        leader = cluster.leader(cluster.gids[0])
+        assert leader is not None
+        last = [node for node in cluster.nodes.values() if node is not leader][-1]
+        assert last.host is not None
+        leader.kill()
+        last.host.peer_down(leader.address)
+
+        written = await keeper_of(sides, last.name).write(OLD, b"coffee", 5)
+
+        assert written.end is End.DONE
+
+    told(story)
