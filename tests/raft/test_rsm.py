@@ -8,10 +8,10 @@ import pytest
 
 from labrpc.sim.loop import run
 from raft.errors import NotLeader, OutcomeUnknown, Overloaded, ReplicaStopped, StopReplica
+from raft.host.group_commit import HOLD_SECONDS
 from raft.host.rsm import (
     GIVE_WAY_COMMANDS,
     HOLD_COMMANDS,
-    HOLD_SECONDS,
     ReplicatedStateMachine,
     decode_entry,
     encode_entry,

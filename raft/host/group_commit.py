@@ -1,0 +1,84 @@
+"""Decides how long a leader holds commands so that they share a log entry. Pure.
+
+An entry costs a message and an fsync on every node, however few commands it holds. Two rules let
+independent clients share that cost, and neither ever delays a lone client:
+
+1. While an entry of this leader is in flight, new requests wait for it to be applied.
+2. After that, they also wait briefly for the clients that the entry has just answered. Clients that
+   write in a loop would otherwise form two groups that take turns, and each write would wait for
+   two rounds. Linux's jbd2 journal delays its commits for the same reason.
+
+The second rule only adds latency if those clients do not come back at once. So the policy keeps
+count of the waits that were in vain, and mostly stops waiting if they are frequent.
+
+The policy affects only the time of a proposal, never its order or its outcome.
+"""
+
+from math import inf
+from typing import Final
+
+HOLD_SECONDS: Final = 0.01
+"""The longest wait under either rule. A round that takes longer, for example between regions,
+overlaps with the next one, and the second rule is then not used."""
+RETURN_ROUNDS: Final = 3
+"""Answered clients are awaited for at most the duration of this many replication rounds."""
+RETURN_SHARE: Final = 0.8
+"""A wait was in vain if fewer than this share of the answered clients came back. Unrelated arrivals
+at a steady rate reach only `RETURN_ROUNDS / (RETURN_ROUNDS + 1)`."""
+MISS_PENALTY: Final = 8
+"""What a wait in vain adds to the penalty. A successful wait subtracts 1."""
+PENALTY_TOLERATED: Final = 32
+PENALTY_MAX: Final = 512
+"""After a wait in vain, the second rule is off for one round per point above the tolerance."""
+
+
+class GroupCommit:
+    """The policy's state for one leader. Times are in loop seconds.
+
+    Attributes:
+        expected: How many queued requests end the wait while no entry is in flight.
+        deadline: When queued requests are proposed at the latest.
+    """
+
+    def __init__(self) -> None:
+        self.expected = 0
+        self.deadline = -inf
+        self._enough = 0.0  # queued requests that make the current wait a success
+        self._proposed_at = 0.0
+        self._round_seconds = 0.0  # a moving average
+        self._penalty = 0
+        self._rounds_off = 0
+
+    def proposed(self, now: float) -> None:
+        """Note that an entry was appended to the log."""
+        self._proposed_at = now
+        self.deadline = now + HOLD_SECONDS
+
+    def applied(self, now: float, answered: int, queued: int) -> None:
+        """Note that the last entry in flight was applied, and start to wait for its clients.
+
+        Args:
+            answered: How many requests the entry held.
+            queued: How many requests arrived while it was in flight.
+        """
+        seconds = now - self._proposed_at
+        if seconds >= HOLD_SECONDS:
+            return
+        self._round_seconds += (seconds - self._round_seconds) / 8
+        if self._rounds_off:
+            self._rounds_off -= 1
+        elif queued + answered > 1:
+            self.expected = queued + answered
+            self._enough = queued + RETURN_SHARE * answered
+            self.deadline = now + min(RETURN_ROUNDS * self._round_seconds, HOLD_SECONDS)
+
+    def closed(self, queued: int) -> None:
+        """Note that a batch of `queued` requests is being proposed."""
+        if not self.expected:
+            return
+        self.expected = 0
+        if queued >= self._enough:
+            self._penalty = max(self._penalty - 1, 0)
+        else:
+            self._penalty = min(self._penalty + MISS_PENALTY, PENALTY_MAX)
+            self._rounds_off = max(self._penalty - PENALTY_TOLERATED, 0)
