@@ -22,6 +22,7 @@ import socket
 import ssl
 import weakref
 from contextlib import suppress
+from functools import lru_cache
 from struct import Struct
 from time import monotonic
 from typing import Final
@@ -32,6 +33,7 @@ from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc import resolver
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.direct import NoDirectWay
+from labrpc.grpc.large_fields import ANSWER_BODY, ANSWERS, REQUEST_BODY, REQUESTS, large_head
 from labrpc.grpc.silence import keep_alive
 from labrpc.limits import MESSAGE_BYTES_MAX
 
@@ -40,6 +42,8 @@ RECHECK_SECONDS: Final = 0.001
 has closed it, the caller then knows that the request was not delivered."""
 _LENGTH: Final = Struct(">I")
 _READ_BYTES: Final = 64 * 1024
+_ANSWER_HEAD_BYTES: Final = range(10, 15)
+"""Possible sizes of a reply's head: a length, an ID, and two tags with sizes of 1 to 3 bytes."""
 _TLS_RECORD_BYTES: Final = 16 * 1024
 
 _connections: Final["weakref.WeakSet[BlockingConnection]"] = weakref.WeakSet()
@@ -73,7 +77,7 @@ class BlockingConnection:
         self._poll.register(connected, select.POLLIN)
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._calls = 0
+        self._number = 2  # of the latest request; they alternate between 1 and 2
         _connections.add(self)
 
     def call(self, method: str, body: bytes, timeout: float) -> bytes:
@@ -82,16 +86,24 @@ class BlockingConnection:
         self.is_reusable = False
         if now - self.used_at > RECHECK_SECONDS and self._poll.poll(0):
             raise Unreachable(f"{self.address} closed the connection")
-        self._calls = number = self._calls + 1
-        pack = wire.Requests()
-        pack.requests.add(id=number, method=method, body=body, deadline_ms=int(timeout * 1000) + 1)
+        self._number = number = 3 - self._number
+        deadline = now + timeout
         try:
-            self._send(pack.SerializeToString(), now + timeout)
-            answers = wire.Answers.FromString(self._receive(now + timeout)).answers
+            self._send(_request_head(number, method, timeout, len(body)) + body, deadline)
+            data = self._read(deadline)
+            if not data.startswith(head := _answer_head(number, len(data))):
+                return self._unusual_answer(self._receive(data, deadline))
         except (_Broken, DecodeError) as error:
             why = str(error) or f"timed out after {timeout:g} s"
             raise Unknown(f"no answer from {self.address}: {why}") from None
-        if len(answers) != 1 or (answer := answers[0]).id != number:
+        self.used_at = monotonic()
+        self.is_reusable = True
+        return data[len(head) :]
+
+    def _unusual_answer(self, message: bytes) -> bytes:
+        """Parse a reply that is a refusal or did not arrive in one piece."""
+        answers = wire.Answers.FromString(message).answers
+        if len(answers) != 1 or (answer := answers[0]).id != self._number:
             raise Unknown(f"{self.address} answered a request other than the one it was sent")
         if answer.stopping:
             raise Unreachable(f"{self.address}: {answer.message}")
@@ -114,8 +126,7 @@ class BlockingConnection:
         self.is_retired = True
         self._socket.close()
 
-    def _send(self, message: bytes, deadline: float) -> None:
-        data: bytes | memoryview = _LENGTH.pack(len(message)) + message
+    def _send(self, data: bytes | memoryview, deadline: float) -> None:
         if self._tls is not None:
             try:
                 self._tls.write(data)
@@ -138,9 +149,8 @@ class BlockingConnection:
                 raise _Broken
             self._poll.register(self._socket, select.POLLIN)
 
-    def _receive(self, deadline: float) -> bytes:
-        """Read exactly one message."""
-        data = self._read(deadline)
+    def _receive(self, data: bytes, deadline: float) -> bytes:
+        """Read the rest of a message that starts with `data`, and return it without its length."""
         while len(data) < _LENGTH.size:
             data += self._read(deadline)
         (length,) = _LENGTH.unpack_from(data)
@@ -217,6 +227,32 @@ class BlockingConnection:
             reply += data if self._tls is None else self._decrypt(self._tls, data)
         if reply != _LENGTH.pack(0):
             raise ConnectionResetError("the peer did not accept the key")
+
+
+# With many processes on a core, each wakes up with cold caches, and protobuf then takes a sixth of
+# a call's CPU time. A message is therefore a cached head followed by the body.
+
+
+@lru_cache(maxsize=1024)
+def _request_head(number: int, method: str, timeout: float, size: int) -> bytes:
+    """Return the bytes that precede a request's body of `size` bytes on the wire."""
+    request = wire.Request(id=number, method=method, deadline_ms=int(timeout * 1000) + 1)
+    head = large_head(REQUESTS, request, REQUEST_BODY, size)
+    return _LENGTH.pack(len(head) + size) + head
+
+
+@lru_cache(maxsize=1024)
+def _answer_head(number: int, total: int) -> bytes:
+    """Return the bytes that precede the body in a successful reply of `total` bytes.
+
+    If no such reply exists, the result is longer than `total`, so the data cannot start with it.
+    """
+    for head_bytes in _ANSWER_HEAD_BYTES:
+        if total > head_bytes:
+            head = large_head(ANSWERS, wire.Answer(id=number), ANSWER_BODY, total - head_bytes)
+            if _LENGTH.size + len(head) == head_bytes:
+                return _LENGTH.pack(total - _LENGTH.size) + head
+    return bytes(total + 1)
 
 
 async def connect(

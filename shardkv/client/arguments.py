@@ -8,7 +8,14 @@ from typing import Any, Final, TypeVar
 from shardkv.client.operation import Pending
 from shardkv.client.read_session import ReadSession
 from shardkv.errors import InvalidArgument, ShardKVError, TtlOutOfRange, Unavailable
-from shardkv.limits import INTEGER_MAX, TTL_SECONDS_MAX, TTL_SECONDS_MIN
+from shardkv.limits import (
+    INTEGER_MAX,
+    KEY_BYTES_MAX,
+    KEY_BYTES_MIN,
+    TTL_SECONDS_MAX,
+    TTL_SECONDS_MIN,
+    VALUE_BYTES_MAX,
+)
 from shardkv.protocol.commands import (
     KEEP_MS,
     NAME_BYTES_MAX,
@@ -38,13 +45,15 @@ def write(
     marks: ReadSession | None,
 ) -> Pending:
     """A write that was not sent yet. Raises InvalidArgument."""
-    expected = version(if_version)
-    key_bytes, value_bytes = octets(key, "key"), octets(value, "value")
-    check_key(key_bytes)
-    check_value(value_bytes)
+    expected = None if if_version is None else version(if_version)
+    key_bytes = octets(key, "key")
+    value_bytes = value if type(value) is bytes else octets(value, "value")
+    if not KEY_BYTES_MIN <= len(key_bytes) <= KEY_BYTES_MAX or len(value_bytes) > VALUE_BYTES_MAX:
+        check_key(key_bytes)
+        check_value(value_bytes)
     if value_bytes.startswith(HEAD):
         raise no_value()
-    request = named(once)
+    request = None if once is None else named(once)
     name = None if request is None else request.for_key(key_bytes)
     pending = Pending(future, key_bytes, op, value_bytes, expected, name)
     pending.marks = marks
@@ -111,7 +120,8 @@ def seen(session: object, cluster: bytes) -> ReadSession | None:
 def key_of(key: object) -> bytes:
     """A key within its limits."""
     data = octets(key, "key")
-    check_key(data)
+    if not KEY_BYTES_MIN <= len(data) <= KEY_BYTES_MAX:
+        check_key(data)
     return data
 
 

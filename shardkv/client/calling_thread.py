@@ -58,6 +58,7 @@ in shared frames, which then costs both the client and the leader less than a fr
 
 _LINEARIZABLE: Final = Consistency.LINEARIZABLE  # enum lookups are slow
 _PUT: Final = Op.PUT
+_DELETE: Final = Op.DELETE
 _OK: Final = Code.OK
 _FINAL: Final = (Code.OK, Code.VERSION_MISMATCH)
 _NOT_SENT: Final = object()
@@ -85,6 +86,7 @@ class CallingThread:
         self._clerk, self._pool, self._ask = clerk, pool, ask
         self._cluster = clerk.session().cluster
         self._engine = clerk.engine
+        self._seconds = clerk.engine.seconds(None)
         self._transaction_engines: dict[tuple[bool, bool], Operations] = {}
         self._tracer, self._contexts = clerk.engine.shared.tracer, clerk.engine.shared.contexts
         self._threads: set[int] = set()  # those that are in a call
@@ -105,10 +107,14 @@ class CallingThread:
         session: ReadSession | None = None,
         timeout: float | None = None,
     ) -> object:
-        value = self.get_row(
-            key, consistency=consistency, max_age=max_age, session=session, timeout=timeout
-        ).value
-        return default if value is None else value
+        is_plain = consistency is _LINEARIZABLE and max_age is None and session is None
+        if is_plain and not self._clerk.watches_reads:
+            row = no_file(key, self._run(self._engine, Pending(self._unsent, key_of(key)), timeout))
+        else:
+            row = self.get_row(
+                key, consistency=consistency, max_age=max_age, session=session, timeout=timeout
+            )
+        return default if row.value is None else row.value
 
     def get_row(
         self,
@@ -208,10 +214,10 @@ class CallingThread:
         timeout: float | None,
     ) -> Version:
         if ttl is None:
-            future, marks = self._unsent, seen(session, self._cluster)
-            pending = write(future, op, key, value, if_version, once, marks)
+            marks = None if session is None else seen(session, self._cluster)
+            pending = write(self._unsent, op, key, value, if_version, once, marks)
             version: Version = self._run(self._engine, pending, timeout)
-            self._clerk.remember(pending.key, version, op is Op.DELETE)
+            self._clerk.remember(pending.key, version, op is _DELETE)
             return version
         one, token = write_with_ttl(op, key, value, ttl, if_version, once)
         try:
@@ -259,7 +265,8 @@ class CallingThread:
 
     def _attempt(self, engine: Operations, pending: Pending, timeout: float | None) -> Any:
         """Send the operation once. Returns its result, `_NOT_SENT` or `_Unfinished`."""
-        seconds, begun, batch = engine.seconds(timeout), monotonic(), (pending,)
+        seconds = self._seconds if timeout is None else engine.seconds(timeout)
+        begun, batch = monotonic(), (pending,)
         if not seconds > 0 or (route := engine.borrow_route(pending)) is None:
             return _NOT_SENT
         link, leader = route
@@ -270,7 +277,7 @@ class CallingThread:
             is_write = pending.op is not None
             if is_write and not engine.borrow_session(pending, begun + self._loop_ahead):
                 return _NOT_SENT
-            frame = link.encode(batch, [pending.wire()])
+            frame = link.encode(batch, (pending.wire(),))
             pending.sent = 1
             # The engine's deadlines are up to a tick late too, so tiny timeouts work the same way.
             patience = min(link.patience(batch, len(frame)), max(seconds, TICK_SECONDS))
@@ -287,11 +294,13 @@ class CallingThread:
         if isinstance(reply, Reply) and reply.results:
             result = reply.results[0]
             if isinstance(result, Row):
-                link.note_marks(batch, reply)
+                if reply.epochs:
+                    link.note_marks(batch, reply)
                 return result
             if isinstance(result, Answer) and result.code in _FINAL:
                 engine.return_session(pending)
-                link.note_marks(batch, reply)
+                if reply.epochs:
+                    link.note_marks(batch, reply)
                 if result.code is _OK:
                     return pending.outcome(result)
                 error = error_of(result, shard=pending.shard, group=link.gid)

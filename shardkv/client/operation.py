@@ -111,7 +111,7 @@ class Pending:
                 self.once,
             )
         if self.key is not None:
-            return Get(self.key)
+            return tuple.__new__(Get, (self.key,))  # half the cost of the constructor
         return encode(OpenSession(self.shard))
 
 

@@ -408,7 +408,7 @@ class Operations:
         view, routing = self._known.view, self._known.routing
         if view is None or routing is None or self._closed:
             return None
-        if not self._budget.has_room(pending.size):
+        if self._budget.operations and not self._budget.has_room(pending.size):
             return None
         pending.shard = pending.place(routing)
         link = self._links.get(self._redirects.group(view.config, pending.shard))

@@ -196,6 +196,16 @@ def test_the_calls_keep_the_signatures_of_the_clerk(name: str) -> None:
     assert getattr(Store, name).__doc__ == getattr(Clerk, name).__doc__
 
 
+def test_messages_of_every_size_around_the_length_prefixes_are_exact(world: World) -> None:
+    """The heads of requests and replies are encoded by hand, and their lengths are varints."""
+    for size in (*range(140), *range(16_330, 16_400), *range(65_480, 65_550), 1024 * 1024):
+        value = bytes([size % 100]) * size
+
+        world.kv.put("k", value)
+
+        assert world.kv.get("k") == value
+
+
 def test_a_short_lived_client_opens_no_additional_connection() -> None:
     world = World()
     with world.kv as kv:
