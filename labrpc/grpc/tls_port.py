@@ -9,6 +9,7 @@ handshake begins after the other, and other work gets its turn in between.
 
 import asyncio
 import contextlib
+import logging
 import socket
 import ssl
 from collections.abc import Callable
@@ -18,6 +19,8 @@ from labrpc.limits import HANDSHAKE_SECONDS
 
 GREETING_TURNS: Final = 3
 """After a handshake has begun, the next one waits for this many turns of the loop."""
+
+log = logging.getLogger(__name__)
 
 
 class TlsPort:
@@ -98,6 +101,7 @@ class TlsPort:
                             ssl_handshake_timeout=HANDSHAKE_SECONDS,
                         )
                     )  # fmt: skip
+                    handshake.add_done_callback(_note_failure)
                     for _ in range(GREETING_TURNS):
                         await asyncio.sleep(0)
                 await handshake
@@ -106,6 +110,12 @@ class TlsPort:
                 stranger.close()
         finally:
             self.strangers -= 1
+
+
+def _note_failure(handshake: "asyncio.Task[object]") -> None:
+    """Retrieve a handshake's error, even if the task that started it has timed out meanwhile."""
+    if not handshake.cancelled() and (error := handshake.exception()) is not None:
+        log.debug("a TLS handshake failed: %s", error)
 
 
 async def _readable(stranger: socket.socket) -> None:
