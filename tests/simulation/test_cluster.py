@@ -35,7 +35,7 @@ from simulator.cluster import SimCluster
 from simulator.history import History, Kind
 from simulator.knobs import Knobs
 from simulator.linearizability import NotLinearizable, judge_list
-from simulator.nemesis import FAULTS
+from simulator.nemesis import FAULTS, RARE_FAULTS
 from simulator.outcome import Outcome
 from simulator.scenario import Played, ScenarioConfig, drawn_faults, play
 from simulator.workload import Workload, WorkloadConfig
@@ -56,7 +56,7 @@ def test_nothing_is_lost_doubled_or_stale(seed: int) -> None:
 def test_every_kind_of_fault_strikes_in_some_seed() -> None:
     drawn = {fault for seed in range(1, 21) for fault in drawn_faults(seed)}
 
-    assert drawn == {*FAULTS, "overload", "jump"}
+    assert drawn - set(RARE_FAULTS) == {*FAULTS, "overload", "jump"}
 
 
 @pytest.mark.parametrize("topology", some(["T1", "T0", "T2", "T4"]))

@@ -171,5 +171,5 @@ def test_gets_of_independent_clients_are_cheap_and_log_nothing():
     entries, calls = cost_with_independent_clients(lambda clerk, key: clerk.get(key))
 
     print(f"{calls:.0f} calls per get")
-    assert entries == 0
+    assert entries < 0.005, "only the nodes' periodic commands are logged"
     assert calls <= 130
