@@ -57,6 +57,11 @@ class LocalFirst:
             if limit.expired():
                 raise Unknown(f"no answer from {to} within {timeout:g} s") from None
             raise internal_error(f"method {method!r}", error) from None
+        except asyncio.CancelledError as stopped:
+            if (task := asyncio.current_task()) is None or task.cancelling():
+                raise
+            # Only something that the handler awaited was cancelled, so the caller must go on.
+            raise internal_error(f"method {method!r}", stopped) from None
         finally:
             port.work.release(share, len(body))
 

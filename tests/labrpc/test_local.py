@@ -18,6 +18,10 @@ async def handler(body: bytes) -> bytes:
         raise Refused("FAILED_PRECONDITION", "not now")
     if body == b"fail":
         raise TimeoutError("a secret")
+    if body == b"abandoned":  # The handler waits for a task that a stopping replica cancels.
+        shared = asyncio.create_task(asyncio.sleep(1))
+        shared.cancel()
+        await asyncio.shield(shared)
     if body == b"hang":
         await asyncio.sleep(1)
     return body
@@ -54,6 +58,7 @@ def test_local_and_remote_calls_have_the_same_outcomes(is_local: bool) -> None:
             assert await call(b"echo") == b"echo"
             assert await call(b"refuse") == "FAILED_PRECONDITION"
             assert await call(b"fail") == "INTERNAL"
+            assert await call(b"abandoned") == "INTERNAL"
             assert await call(b"echo", 0) == "Unreachable"
             assert port.server.operations == 0
             crowd = await asyncio.gather(call(b"hang", 0.3), call(b"echo"))
@@ -63,5 +68,25 @@ def test_local_and_remote_calls_have_the_same_outcomes(is_local: bool) -> None:
         finally:
             await caller.close()
             await port.close()
+
+    asyncio.run(main())
+
+
+def test_cancelling_the_caller_cancels_a_local_call() -> None:
+    async def main() -> None:
+        port = GrpcTransport(CLUSTER, "n1", address=Address("127.0.0.1:0"), close_grace_seconds=0)
+        port.serve("m", handler)
+        address = await port.start()
+        caller = LocalFirst(port, port.server, ["m"])
+        try:
+            call = asyncio.create_task(caller.call(address, "m", b"hang", timeout=30))
+            await asyncio.sleep(0)
+            assert port.server.operations == 1
+            call.cancel()
+            await asyncio.wait([call])
+            assert call.cancelled()
+            assert port.server.operations == 0
+        finally:
+            await caller.close()
 
     asyncio.run(main())
