@@ -136,7 +136,7 @@ class Request:
         self.version = version
         self.keep_alive = keep_alive
         self.expects_continue = self.is_complete = self.is_closed = False
-        self._buffer = b""
+        self._buffer = bytearray()
         self._waiter: asyncio.Future[None] | None = None
 
     async def receive(self, seconds: float) -> bytes:
@@ -160,13 +160,14 @@ class Request:
                 raise TimeoutError
         if self.is_closed:
             raise ClientGone
-        piece, self._buffer = self._buffer, b""
+        piece = bytes(self._buffer)
+        self._buffer.clear()
         return piece
 
     async def wait_closed(self) -> None:
         """Return when the client has disconnected. The rest of the body is discarded."""
         while not self.is_closed:
-            self._buffer = b""
+            self._buffer.clear()
             self.connection.want_input(self)
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter

@@ -170,7 +170,9 @@ class HttpConnection(asyncio.Protocol):
                 request = requests[0]
                 try:
                     await self._app(request)
-                except Exception:
+                except (Exception, asyncio.CancelledError):
+                    if self._task is not None and self._task.cancelling():
+                        raise  # The server is stopping.
                     app_log.exception("unexpected error while answering an HTTP request")
                     if not request.is_closed and not self._is_streaming:
                         self._send_problem(internal(), request.method == "HEAD")

@@ -10,6 +10,7 @@ import socket
 import struct
 import sys
 import time
+import tracemalloc
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import Any
@@ -20,7 +21,7 @@ from shardctrler.types import ShardId
 from shardkv.cli.nodes import SHARDS_MAX
 from shardkv.client.read_session import ReadSession
 from shardkv.http.limits import PIPELINE_MAX, URL_BYTES_MAX
-from shardkv.http.message import CLOSE, ClientGone, Request
+from shardkv.http.message import BUFFER_BYTES_MAX, CLOSE, ClientGone, Headers, Request
 from shardkv.http.server import HttpServer, LingeringTransport, _State
 
 SECONDS = 5.0
@@ -831,3 +832,36 @@ def test_other_work_runs_between_pipelined_requests() -> None:
         assert events == ["request", "other"] * 3
 
     with_server(story, quick)
+
+
+def test_a_handler_whose_awaited_task_is_cancelled_gets_an_error_response(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def abandoned(request: Request) -> None:
+        shared = asyncio.create_task(asyncio.sleep(SECONDS))
+        shared.cancel()
+        await shared
+
+    async def story(_: HttpServer, port: int) -> None:
+        assert statuses(await exchange(port, GET)) == [500]
+
+    with_server(story, abandoned)
+    assert "CancelledError" in caplog.text
+
+
+def test_a_small_chunk_does_not_copy_the_buffered_body() -> None:
+    """One read can hold thousands of chunks, and Raft waits while they are buffered."""
+    request = Request(SimpleNamespace(), "PUT", b"/", b"", Headers())
+    assert request.feed(bytes(BUFFER_BYTES_MAX - 1))
+    assert request.feed(b"\0")  # The buffer may grow here, with room to spare.
+    tracemalloc.start()
+    try:
+        has_room = request.feed(b"x")
+        _, allocated = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert allocated < BUFFER_BYTES_MAX // 2
+    assert not has_room
+    request.feed_end()
+    assert asyncio.run(request.receive(SECONDS)) == bytes(BUFFER_BYTES_MAX) + b"x"
+    assert request.feed(b"y"), "receiving empties the buffer"
