@@ -29,8 +29,16 @@ def silence_grpc() -> None:
 def reduce_garbage_collection() -> None:
     """Keep the garbage collector from scanning the imported modules at start and again at exit.
 
-    A long-running command still collects cycles, only less often. Cycles that remain at exit are
-    not finalized, so a command must close the files that it writes.
+    The first collection restores the usual threshold, so long-running commands are not affected.
+    Cycles that remain at exit are not finalized, so a command must close the files that it writes.
     """
+    usual = gc.get_threshold()
+
+    def restore(phase: str, _: object) -> None:
+        if phase == "stop":
+            gc.callbacks.remove(restore)
+            gc.set_threshold(*usual)
+
+    gc.callbacks.append(restore)
     gc.set_threshold(COLLECT_AFTER_OBJECTS)
     atexit.register(gc.freeze)
