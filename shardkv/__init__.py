@@ -12,6 +12,7 @@
 """
 
 # ruff: noqa: E402 - before anything of ours is imported
+import sys as _sys
 from typing import TYPE_CHECKING
 
 from shardkv.import_check import see_that_none_is_hidden, see_that_the_server_is_named
@@ -140,11 +141,25 @@ if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
         if name in _PACKAGES:
             _load("shardkv.sync")  # This sets their attributes, such as `client.clerk`.
         if name in _MODULES or name in _PACKAGES:
-            return _load(f"shardkv.{name}")
+            return _load_and_bind(f"shardkv.{name}")
         for module, names in _EXPORTS.items():
             if name in names.split():
-                return globals().setdefault(name, getattr(_load(module), name))
+                return getattr(_load_and_bind(module), name)
         raise AttributeError(f"module 'shardkv' has no attribute {name!r}")
+
+
+def _load_and_bind(module: str) -> object:
+    """Import a module, and bind the exported names of all modules that are loaded by then.
+
+    Nothing can be imported while the interpreter shuts down, but a `__del__` method may still
+    evaluate `except shardkv.Closed`.
+    """
+    loaded = _load(module)
+    for provider, names in _EXPORTS.items():
+        available = getattr(_sys.modules.get(provider), "__dict__", {})
+        for name in available.keys() & names.split():
+            globals().setdefault(name, available[name])  # The program may have patched it.
+    return loaded
 
 
 def __dir__() -> list[str]:
