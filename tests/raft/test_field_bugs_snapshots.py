@@ -10,6 +10,7 @@ import asyncio
 import pytest
 
 from labrpc.sim.loop import run
+from raft.host.group_commit import HOLD_SECONDS
 from raft.host.host import CompactionConfig
 from raft.types import NodeId
 from tests.raft.test_safeguards import CRASHES, QUICK, led
@@ -46,7 +47,7 @@ async def with_a_tail(world: ChaosWorld, count: int) -> tuple[ChaosNode, ChaosNo
     lost = []
     for number in range(count):
         lost.append(old.rsm.submit(b"nobody else has it %d" % number))
-        await asyncio.sleep(0.001)  # an entry of its own
+        await asyncio.sleep(HOLD_SECONDS)  # an entry of its own
     await world.until(lambda: world.leading() is not old)
     new = await led(world)
     for number in range(count // 2):
@@ -99,7 +100,7 @@ def test_scylladb_9551_the_membership_in_force_is_the_snapshots() -> None:
         lost = []
         for number in range(20):
             lost.append(old.rsm.submit(b"nobody else has it %d" % number))
-            await asyncio.sleep(0.001)
+            await asyncio.sleep(HOLD_SECONDS)
         old.replica.change_members(add=[(NodeId("n9"), "n9")])
         assert [m.node for m in old.replica.core.membership.learners] == ["n9"]
         await world.until(lambda: world.leading() is not old)

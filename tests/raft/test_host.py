@@ -16,6 +16,7 @@ from raft.disk.log_store import ReplicaRecord
 from raft.errors import NotLeader, OutcomeUnknown, RaftError
 from raft.host.envelope import Envelope
 from raft.host.frames import CHECKSUM_BYTES, FORMAT, FrameCodec
+from raft.host.group_commit import HOLD_SECONDS
 from raft.host.host import ANOTHERS_NAME, LARGE_TIMES, REASONS_MAX, CompactionConfig, Host
 from raft.host.replica import APPLY_BEHIND_MAX, Replica
 from raft.types import Member, NodeId, ReplicaId, Role
@@ -88,7 +89,7 @@ def test_a_leadership_that_ends_answers_some_of_what_is_committed_and_stops_nobo
             waiting = []
             for command in commands:  # an entry each
                 waiting.append(leader.rsm.submit(command))
-                await asyncio.sleep(0)
+                await asyncio.sleep(HOLD_SECONDS)
             await world.until(lambda: len(leader.replica._committed) == len(commands))
             others = [node.address for node in world.nodes.values() if node is not leader]
             world.network.isolate(leader.address, others)
@@ -431,7 +432,7 @@ def test_a_follower_applies_under_a_load_that_never_pauses() -> None:
             await asyncio.sleep(0.002)
 
         committed = leader.replica.core.commit
-        assert committed > 300
+        assert committed > 4 * APPLY_BEHIND_MAX
         assert follower.replica.applied > committed - 2 * APPLY_BEHIND_MAX
         await asyncio.gather(*writes)
 
