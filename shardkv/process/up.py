@@ -403,6 +403,8 @@ class Launcher:
         while waiting:
             seen = await operator.observe()
             while waiting and (status := seen[waiting[0].name]) is not None:
+                if status.state == "stopping":
+                    break  # `_first_death` starts it again when it has ended
                 node = waiting.pop(0)
                 self._say(f"{node.name} client {node.place.client} pid {status.pid}")
             if waiting and asyncio.get_running_loop().time() > deadline:
