@@ -173,7 +173,9 @@ class Link(Generic[P]):
     def _ended(self, to: Address, task: "asyncio.Task[None]") -> None:
         del self._tasks[task]
         self._frame_ended(to)
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled():
+            return  # The link or the event loop is closing, so a new task would never run.
+        if (error := task.exception()) is not None:
             raise error  # a mistake of ours: let the loop's handler report it
         if self._queue:
             # Callers that this frame has just answered may come back through a socket, as HTTP
