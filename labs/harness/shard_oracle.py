@@ -82,12 +82,12 @@ class _WatchedMachine(StoreMachine):
     def __init__(self, gid: GroupId, nshards: int, watch: ShardWatch) -> None:
         super().__init__(gid, nshards)
         self._watch = watch
-        self._index, self._place = Index(0), 0
+        self._entry, self._place = Index(0), 0  # `_index` belongs to the base class
 
     def apply(self, index: Index, command: bytes | Command, rows: Rows) -> Answer:
         answer = super().apply(index, command, rows)
-        self._place = self._place + 1 if index == self._index else 1
-        self._index = index
+        self._place = self._place + 1 if index == self._entry else 1
+        self._entry = index
         self._watch.saw(self, index, self._place)
         return answer
 
