@@ -72,6 +72,8 @@ def test_a_shard_is_served_where_it_is_while_its_next_owner_has_no_room(
     """Although its copy has begun again as often as it may, and a part of it is there."""
     monkeypatch.setattr("shardkv.migration.driver.CHANGE_ROWS_MAX", 50)
     monkeypatch.setattr("shardkv.server.copy_source.CHANGE_ROWS_MAX", 50)
+    # In one batch the whole shard would arrive at once.
+    monkeypatch.setattr("shardkv.pacing.IDLE_BATCH_CHUNKS", 1)
     monkeypatch.setattr(RateLimit.__init__, "__defaults__", (100_000.0,))
 
     async def main() -> None:

@@ -46,6 +46,7 @@ def test_a_cluster_that_began_with_one_node_gets_its_copies(seed: int) -> None:
         await lasting(5.0, lambda: max(counts(cluster)) == 3, "and then nothing more")
         assert healer(cluster).report().why == ()
         await until(lambda: all(map(cluster.converged, cluster.placement)), 10, "caught up")
+        await clients.learn_of_new_nodes()  # Their only endpoint is n1.
         cluster.nodes["n1"].crash()  # it founded all
         await clients.judged()
 

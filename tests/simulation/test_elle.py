@@ -81,6 +81,15 @@ def verdict(text: Sequence[str]) -> str:
             )
         )  # fmt: skip
     assert any(step.read for step in steps) and any(len(step.appended) > 1 for step in steps)
+    # The file has no final read, so what was appended after a list's last read is at its end.
+    for key in dict.fromkeys(key for step in steps for key in step.appended):
+        reads = [step.began for step in steps if key in dict(step.read) and step.ended < inf]
+        seen = {name for elements in last.values() for name in elements}
+        for step in sorted(steps, key=lambda step: step.ended):
+            is_late = key in step.appended and step.ended > max(reads, default=-1)
+            is_done = step.ended < inf or step.name in seen
+            if is_late and is_done and step.name not in last.setdefault(key, []):
+                last[key].append(step.name)
     return judge(steps, last)
 
 

@@ -165,6 +165,11 @@ class Clients:
     def acknowledged(self) -> int:
         return sum(one.happened is True for one in self._history.operations)
 
+    async def learn_of_new_nodes(self) -> None:
+        """Fetch the directory again. A client does so by itself only after a failure."""
+        for clerk in self._clerks:
+            await clerk.engine.shared.view.current(refresh=True, stale=False)
+
     async def judged(self) -> None:
         """Stop asking; nothing that was acknowledged is missing, and nothing is out of order."""
         self._workload.stop()

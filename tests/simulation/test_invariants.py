@@ -233,19 +233,19 @@ def test_a_failure_says_all_and_is_shrunk(
 ) -> None:
     """The write that was answered is taken for one that was not done."""
     monkeypatch.setattr(Pending, "unknown", property(lambda pending: False))
-    words = "simulate --seed 5 --seconds 4 --faults loss,isolate,deadlines --shrink-seconds 8"
+    words = "simulate --seed 6 --seconds 4 --faults loss,isolate,deadlines --shrink-seconds 8"
     monkeypatch.setattr("sys.argv", ["labs", *words.split()])
 
     status = main()
 
     said = capsys.readouterr().out
     assert status == 1
-    assert re.search(r"seed 5: BROKEN C[14]:", said), (
+    assert re.search(r"seed 6: BROKEN C[14]:", said), (
         "no legal order, or an answer that is not true"
     )
     assert "commit " in said
     assert "the last events:" in said
-    again = "again: python -m labs simulate --seed 5 --seconds 4 --faults loss,isolate,deadlines\n"
+    again = "again: python -m labs simulate --seed 6 --seconds 4 --faults loss,isolate,deadlines\n"
     assert again in said
     shrunk = re.search(r"shrunk, in \d+ tries: python -m labs simulate (.*)", said)
     assert shrunk is not None
