@@ -21,8 +21,9 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from labrpc.errors import Refused
+from labrpc.errors import Refused, Unreachable
 from labrpc.grpc import blocking_pool
+from labrpc.grpc.blocking import RECHECK_SECONDS
 from labrpc.grpc.direct import Offer
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import CLIENT, PortLimits
@@ -300,11 +301,14 @@ def test_a_write_is_not_renumbered_if_its_session_expired_after_it_was_applied(
     assert world.kv.get("log") == b"x"
 
 
-def test_a_write_to_a_node_that_has_closed_the_connection_fails_definitely(world: World) -> None:
-    for node in world.nodes:
-        world.on_loop(node.close)
-    with pytest.raises(Unavailable):
-        world.kv.put("k", "v", timeout=0.1)
+def test_a_call_on_a_connection_that_the_node_has_closed_fails_definitely(world: World) -> None:
+    connection = world.transport.blocking_pool().borrow(world.nodes[0].address)
+    world.on_loop(world.nodes[0].close)
+    connection.used_at -= 2 * RECHECK_SECONDS
+
+    with pytest.raises(Unreachable):
+        connection.call(KV, b"", 1.0)
+    assert not connection.is_reusable
 
 
 def test_a_write_that_a_stopping_node_rejects_fails_definitely(world: World) -> None:
