@@ -131,9 +131,9 @@ def scaleout(found: Found) -> Section:
     loads = sorted({(row["kind"], row["in_flight"]) for row in found["rows"]}, reverse=True)
     rows = []
     for kind, in_flight in loads:
-        alike = [r for r in found["rows"] if (r["kind"], r["in_flight"]) == (kind, in_flight)]
+        same = [r for r in found["rows"] if (r["kind"], r["in_flight"]) == (kind, in_flight)]
         cells = [
-            f"{row['rate']:,.0f} ({row['gain']:.2f}), {row['microseconds']:.0f} µs" for row in alike
+            f"{row['rate']:,.0f} ({row['gain']:.2f}), {row['microseconds']:.0f} µs" for row in same
         ]
         rows.append([f"{kind}, {in_flight} in flight", *cells])
     counts = sorted({row["nodes"] for row in found["rows"]})

@@ -8,7 +8,8 @@ Invariants:
 
 - **A late reply never answers another call.** `is_reusable` is false from before the first byte of
   a request is sent until its whole reply has been read. A call that ends in any other way, for
-  example by a timeout or an exception from a signal handler, leaves it false for good.
+  example by a timeout or an exception from a signal handler, leaves it false permanently.
+  Request IDs only need to differ from the previous one, as a second check.
 - **A descriptor is never closed while a thread may use it.** `abort` only shuts the socket down.
   The descriptor is closed when the last reference to the connection is dropped.
 - **A forked child never uses or shuts down its parent's sockets.** It closes its copies of the
@@ -229,8 +230,10 @@ class BlockingConnection:
             raise ConnectionResetError("the peer did not accept the key")
 
 
-# With many processes on a core, each wakes up with cold caches, and protobuf then takes a sixth of
-# a call's CPU time. A message is therefore a cached head followed by the body.
+# With many processes on a core, each wakes up with cold caches, which makes protobuf expensive. A
+# message is therefore a cached head followed by the body. A reply's head includes its total length
+# and its ID, so data that starts with that head is exactly one complete, successful reply to this
+# request. Protobuf parses everything else.
 
 
 @lru_cache(maxsize=1024)

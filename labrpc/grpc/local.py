@@ -60,7 +60,7 @@ class LocalFirst:
         except asyncio.CancelledError as stopped:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
-            # Only something that the handler awaited was cancelled, so the caller must go on.
+            # Only something that the handler awaited was cancelled, so the caller gets an error.
             raise internal_error(f"method {method!r}", stopped) from None
         finally:
             port.work.release(share, len(body))

@@ -7,7 +7,7 @@ as no reordering was asked for.
 
 A process is a `SimTransport`. When it crashes, what was on its way *to* it is lost and those who
 call it learn that the connection broke; what it had already sent arrives all the same, as from a
-real one: that is the harder case for whoever promised something in it. A process that is killed
+real one: that is the harder case for the protocol. A process that is killed
 or closed is also reported to its peers (`on_peer_down`); one that loses power is not.
 """
 

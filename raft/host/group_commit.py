@@ -1,15 +1,15 @@
 """Decides how long a leader holds commands so that they share a log entry. Pure.
 
 An entry costs a message and an fsync on every node, however few commands it holds. Two rules let
-independent clients share that cost, and neither ever delays a lone client:
+independent clients share that cost. Neither applies while only one client is writing:
 
 1. While an entry of this leader is in flight, new requests wait for it to be applied.
 2. After that, they also wait briefly for the clients that the entry has just answered. Clients that
    write in a loop would otherwise form two groups that take turns, and each write would wait for
    two rounds. Linux's jbd2 journal delays its commits for the same reason.
 
-The second rule only adds latency if those clients do not come back at once. So the policy keeps
-count of the waits that were in vain, and mostly stops waiting if they are frequent.
+The second rule only adds latency if those clients do not come back at once. Such a wait is a
+*miss*. Frequent misses suspend the rule, which is then only retried now and then.
 
 The policy affects only the time of a proposal, never its order or its outcome.
 """
@@ -23,13 +23,13 @@ overlaps with the next one, and the second rule is then not used."""
 RETURN_ROUNDS: Final = 3
 """Answered clients are awaited for at most the duration of this many replication rounds."""
 RETURN_SHARE: Final = 0.8
-"""A wait was in vain if fewer than this share of the answered clients came back. Unrelated arrivals
+"""A wait is a miss if fewer than this share of the answered clients came back. Unrelated arrivals
 at a steady rate reach only `RETURN_ROUNDS / (RETURN_ROUNDS + 1)`."""
 MISS_PENALTY: Final = 8
-"""What a wait in vain adds to the penalty. A successful wait subtracts 1."""
+"""A miss adds this to the penalty. A successful wait subtracts 1."""
 PENALTY_TOLERATED: Final = 32
 PENALTY_MAX: Final = 512
-"""After a wait in vain, the second rule is off for one round per point above the tolerance."""
+"""A miss suspends the second rule for `penalty - PENALTY_TOLERATED` rounds."""
 
 
 class GroupCommit:

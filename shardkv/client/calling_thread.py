@@ -280,8 +280,8 @@ class CallingThread:
             frame = link.encode(batch, (pending.wire(),))
             pending.sent = 1
             # The engine's deadlines are up to a tick late too, so tiny timeouts work the same way.
-            patience = min(link.patience(batch, len(frame)), max(seconds, TICK_SECONDS))
-            reply = link.decode(batch, connection.call(link.method, frame, patience))
+            wait = min(link.reply_timeout(batch, len(frame)), max(seconds, TICK_SECONDS))
+            reply = link.decode(batch, connection.call(link.method, frame, wait))
         except (RpcError, BadFrame) as failure:
             reply = failure.with_traceback(None)  # its frames would keep the connection open
             reply.__context__ = None
@@ -294,13 +294,11 @@ class CallingThread:
         if isinstance(reply, Reply) and reply.results:
             result = reply.results[0]
             if isinstance(result, Row):
-                if reply.epochs:
-                    link.note_marks(batch, reply)
+                link.note_marks(batch, reply)
                 return result
             if isinstance(result, Answer) and result.code in _FINAL:
                 engine.return_session(pending)
-                if reply.epochs:
-                    link.note_marks(batch, reply)
+                link.note_marks(batch, reply)
                 if result.code is _OK:
                     return pending.outcome(result)
                 error = error_of(result, shard=pending.shard, group=link.gid)

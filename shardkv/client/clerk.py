@@ -1240,7 +1240,7 @@ async def each_of(
 
 def no_file(key: bytes | str, row: Row) -> Row:
     """Return the row, or raise IsAFile if it is the head of a file."""
-    if row.value is not None and row.value.startswith(HEAD):
+    if is_head(row.value):
         raise IsAFile(key_of(key))
     return row
 

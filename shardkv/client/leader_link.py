@@ -195,7 +195,7 @@ class LeaderLink(Link[Pending]):
         begun = self._loop.time()
         outcome: Reply | RpcError | BadFrame
         try:
-            body = await self._call(to, frame, batch, self.patience(batch, len(frame)))
+            body = await self._call(to, frame, batch, self.reply_timeout(batch, len(frame)))
             outcome = self.decode(batch, body)
         except (RpcError, BadFrame) as error:
             outcome = error.with_traceback(None)  # a reference cycle would keep the frame alive
@@ -213,7 +213,7 @@ class LeaderLink(Link[Pending]):
         marks = _wants_marks(batch)
         return encode_frame(self.gid, self.config_number, operations, marks=marks, traces=traces)
 
-    def patience(self, batch: Sequence[Pending], frame_bytes: int) -> float:
+    def reply_timeout(self, batch: Sequence[Pending], frame_bytes: int) -> float:
         """Return how many seconds to wait for the reply to a frame."""
         if self._patience <= CALL_SECONDS:
             return self._patience

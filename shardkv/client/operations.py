@@ -403,7 +403,7 @@ class Operations:
         operation checks for itself that it leads the group and that the group serves the shard.
 
         Returns:
-            None if only the engine can go on: it is closed or overloaded, or knows no leader.
+            None if the engine is closed or overloaded, or knows no leader.
         """
         view, routing = self._known.view, self._known.routing
         if view is None or routing is None or self._closed:

@@ -4,7 +4,7 @@ Each connection has one task, which passes the connection's requests to the appl
 A request that arrives in one packet therefore needs no task or timer of its own, and a complete
 response takes one write.
 
-httptools limits neither the URL nor the headers, and would wait for them for ever, so
+httptools limits neither the URL nor the headers, and would wait for them indefinitely, so
 `HttpConnection` enforces the limits in `limits.py`. A connection that exceeds one gets a short
 response and is closed.
 
@@ -264,7 +264,7 @@ class HttpConnection(asyncio.Protocol):
         return b"".join((_STATUS_LINES[status], self._state.date_line(), lines, framing, end))
 
     def _finish(self, request: Request) -> None:
-        """Go on to the next request, now that the oldest one has been answered."""
+        """Start the next request, now that the oldest one has been answered."""
         request.close()
         self._requests.popleft()
         if not request.keep_alive:
@@ -319,7 +319,7 @@ class HttpConnection(asyncio.Protocol):
             self._refuse_malformed(error, data)
             return
         except HttpParserUpgrade as upgrade:
-            # The server ignores the wish for another protocol and answers the request. But the
+            # The server ignores the `Upgrade` header and answers the request. But the
             # parser has stopped after the headers, so any further requests in `data` are lost.
             if upgrade.args[0] < len(data):
                 self._refuse(_NO_UPGRADE)

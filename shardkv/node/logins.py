@@ -8,7 +8,7 @@ These clients send their credentials with every request, so a successful login i
 never changes an outcome, because it maintains these invariants:
 
 - An entry is valid only for the table of users that it was verified against.
-- A cached password is not used while its source is throttled. Otherwise a guesser could go on
+- A cached password is not used while its source is throttled. Otherwise an attacker could keep
   guessing, and recognize the correct password by its success.
 - The cache holds keyed hashes of the credentials, not the credentials.
 """
