@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from labrpc.errors import Refused
+from labrpc.errors import Refused, Unreachable
+from labrpc.grpc.tls import NOT_YET
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from shardkv.protocol.admin import STATUS, NodeStatus, Nothing, decode, encode
@@ -162,7 +163,7 @@ def test_a_clients_certificate_opens_no_channel_of_raft(
 ) -> None:
     """It is of the CA, and names no node: it may ask at the clients' port, and nothing else."""
 
-    async def scenario() -> None:
+    async def is_refused() -> bool:
         transport = GrpcTransport(cluster.cluster, name, tls=tls(client))
         try:
             body = await transport.call(
@@ -173,12 +174,18 @@ def test_a_clients_certificate_opens_no_channel_of_raft(
                 await transport.call(
                     Address(cluster.nodes["n1"].peer), STATUS, encode(Nothing()), timeout=10
                 )
+        except Unreachable as error:
+            # Until the node has loaded the member list, it asks unknown peers to try again.
+            if NOT_YET not in str(error):
+                raise
+            return False
         finally:
             await transport.close()
         assert caught.value.code == "PERMISSION_DENIED"
         assert reason in caught.value.message
+        return True
 
-    asyncio.run(scenario())
+    wait_for(lambda: asyncio.run(is_refused()), "n1 to refuse the certificate")
 
 
 @pytest.mark.parametrize(
