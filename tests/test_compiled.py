@@ -22,8 +22,7 @@ def compiled() -> list[Path]:
     """The files that `hatch_build.py` names. It needs hatchling, so it is read, not imported."""
     for node in ast.parse((ROOT / "hatch_build.py").read_text()).body:
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "COMPILED":
-            modules: dict[str, str] = ast.literal_eval(node.value)
-            return [ROOT / at / f"{name}.py" for at in modules for name in modules[at].split()]
+            return [ROOT / path for path in ast.literal_eval(node.value)]
     raise AssertionError("hatch_build.py names nothing")
 
 
