@@ -12,7 +12,7 @@
 
 Words of stores where one says how many replicas must answer mean the read that promises the same:
 `one` is stale, `quorum` and `all` are linearizable. Where the cluster keeps writes while a majority
-is away (`shardkv/kept/`), `one` also shows what the client's node keeps.
+is away (`shardkv/hinted_handoff/`), `one` also shows what the client's node keeps.
 
 `docs/data-model.md` says which to choose; `raft/core/reads.py` and `raft/host/staleness.py` why
 they are right.

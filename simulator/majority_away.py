@@ -22,7 +22,7 @@ from labrpc.sim.chance import Chance
 from labrpc.transport import Address
 from shardkv.client.clerk import Clerk
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
-from shardkv.kept.rows import decoded
+from shardkv.hinted_handoff.rows import decoded
 from shardkv.protocol.kept import Act, End
 from shardkv.routing import SlotRouting
 from shardkv.server.session_expiry import SESSION_IDLE_SECONDS

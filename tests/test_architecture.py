@@ -120,7 +120,7 @@ FLOORS: Final = (
     ("client", "statemachine"),
     ("datadir", "server"),
     ("admin", "migration"),
-    ("backup", "healing", "kept", "recovery", "verify"),
+    ("backup", "healing", "hinted_handoff", "recovery", "verify"),
     ("node",),
     ("http", "redis", "face"),  # what users import: `shardkv`, `shardkv.aio`, `shardkv.sync`
     ("process",),

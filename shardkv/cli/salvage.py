@@ -17,8 +17,8 @@ from shardkv.client.deliveries import Deliveries
 from shardkv.client.wall_clock import wall_ms
 from shardkv.datadir import node_directory, offline
 from shardkv.errors import Unfinished
-from shardkv.kept.keeper import Keeper
-from shardkv.kept.replicas import Replicas
+from shardkv.hinted_handoff.keeper import Keeper
+from shardkv.hinted_handoff.replicas import Replicas
 from shardkv.text import quoted
 
 SALVAGE_SECONDS: Final = 600.0

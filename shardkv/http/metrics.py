@@ -24,9 +24,9 @@ from shardctrler.node_states import NodeState
 from shardkv.datadir.node_directory import Opened
 from shardkv.datadir.space import space_of
 from shardkv.diagnosis.readiness import reasons_not_ready
+from shardkv.hinted_handoff.keeper import Keeper
 from shardkv.http.cluster import placement_of
 from shardkv.http.node_view import AccessFigures, RunningNode, StartingNode
-from shardkv.kept.keeper import Keeper
 from shardkv.node.assembly import Assembly
 from shardkv.node.audit import DOORS
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus

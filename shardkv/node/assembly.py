@@ -33,9 +33,9 @@ from shardkv.backup.stillness import stand_still
 from shardkv.client.clerk import Clerk
 from shardkv.client.deliveries import Deliveries
 from shardkv.client.transaction_runner import Errands
-from shardkv.kept.keeper import Keeper
-from shardkv.kept.replicas import Replicas
-from shardkv.kept.service import KeepService
+from shardkv.hinted_handoff.keeper import Keeper
+from shardkv.hinted_handoff.replicas import Replicas
+from shardkv.hinted_handoff.service import KeepService
 from shardkv.limits import LATE_SECONDS
 from shardkv.migration.driver import MigrationDriver
 from shardkv.node.controller_redirect import ControllerRedirect

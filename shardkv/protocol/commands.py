@@ -143,7 +143,7 @@ class Mutation(NamedTuple):
 
 
 class Base(NamedTuple):
-    """The state of a key that a hinted write may replace (`shardkv/kept/writes.py`)."""
+    """The state of a key that a hinted write may replace (`shardkv/hinted_handoff/writes.py`)."""
 
     version: Version
     """The key's version; 0 if it was absent."""

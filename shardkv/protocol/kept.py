@@ -1,4 +1,4 @@
-"""Messages about hinted writes, which any node accepts from clients (`shardkv/kept/`).
+"""Messages about hinted writes, which any node accepts from clients (`shardkv/hinted_handoff/`).
 
 =============  ============================================================================
 method         request and response

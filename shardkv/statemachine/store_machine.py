@@ -402,7 +402,7 @@ class StoreMachine(OwnedShards):
         return answer
 
     def _supersede(self, held: HeldShard, command: HintedWrite, rows: Rows) -> Answer:
-        """Write the key if the rule in `shardkv/kept/writes.py` allows it."""
+        """Write the key if the rule in `shardkv/hinted_handoff/writes.py` allows it."""
         key, base, stamp = command.key, command.base, command.stamp
         row_key = held.data_prefix + key
         row = rows.get(row_key)

@@ -59,8 +59,8 @@ from shardctrler.types import (
     ShardId,
     View,
 )
-from shardkv.kept import rows as hinted_rows
-from shardkv.kept.writes import Hint, Kept, Number, sibling_key
+from shardkv.hinted_handoff import rows as hinted_rows
+from shardkv.hinted_handoff.writes import Hint, Kept, Number, sibling_key
 from shardkv.protocol import admin, kept, kv, views
 from shardkv.protocol import commands as store
 from shardkv.protocol.command_codec import decode, encode

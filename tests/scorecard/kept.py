@@ -3,8 +3,8 @@
 from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, cluster, tests
 
-KEEPER, WRITES = "shardkv.kept.keeper", "shardkv.kept.writes"
-COPIES, VIEW = "shardkv.client.copies", "shardkv.kept.view"
+KEEPER, WRITES = "shardkv.hinted_handoff.keeper", "shardkv.hinted_handoff.writes"
+COPIES, VIEW = "shardkv.client.copies", "shardkv.hinted_handoff.view"
 OWN, MACHINE = "shardkv.client.own_writes", "shardkv.statemachine.store_machine"
 STORIES = "tests/simulation/test_kept.py::test_"
 CONFLICTS = "tests/simulation/test_hinted_conflicts.py::test_"

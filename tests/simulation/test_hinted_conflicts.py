@@ -1,16 +1,16 @@
-"""What a hinted write may supersede: the rule in `shardkv/kept/writes.py`, case by case."""
+"""What a hinted write may supersede: the rule in `shardkv/hinted_handoff/writes.py`, case by case."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
 
 import pytest
 
-import shardkv.kept.keeper
+import shardkv.hinted_handoff.keeper
 from labrpc.errors import Refused
 from shardkv.client.clerk import Clerk
 from shardkv.client.copies import merge_seen
 from shardkv.errors import OutcomeUnknown
-from shardkv.kept.service import KeepService
+from shardkv.hinted_handoff.service import KeepService
 from shardkv.protocol import kept
 from shardkv.protocol.kept import End
 from shardkv.types import Delete, Put
@@ -109,7 +109,7 @@ def test_an_unconditional_attempt_is_never_reported_as_hinted(
     async def story(sides: Sides) -> None:
         await make_n1_follow(sides)
         await sides.keeper.write(OLD, b"opens a session", 5)
-        monkeypatch.setattr(shardkv.kept.keeper, "CONDITIONAL_ATTEMPTS", 0)
+        monkeypatch.setattr(shardkv.hinted_handoff.keeper, "CONDITIONAL_ATTEMPTS", 0)
         sides.cluster.network.retransmits = True
         await sides.part(0)
 

@@ -5,12 +5,12 @@ import asyncio
 
 import pytest
 
-import shardkv.kept.keeper
-import shardkv.kept.view
+import shardkv.hinted_handoff.keeper
+import shardkv.hinted_handoff.view
 from shardkv.client.copies import COPIES_MAX, NotAllSeen, merge_seen, siblings
 from shardkv.client.keepers import SURE_SECONDS
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable
-from shardkv.kept.rows import decoded
+from shardkv.hinted_handoff.rows import decoded
 from shardkv.protocol.kept import End, original_of, place_of
 from shardkv.routing import slot_of
 from simulator.node import KEPT as KEPT_DISK
@@ -21,7 +21,7 @@ from tests.support.seeds import some
 
 @pytest.mark.parametrize("seed", some(range(1, 9)))
 def test_every_value_is_accounted_for(seed: int) -> None:
-    play(f"kept/{seed}", ScenarioConfig(also=("kept",)))
+    play(f"hinted_handoff/{seed}", ScenarioConfig(also=("kept",)))
 
 
 def test_two_sides_leave_both_values_and_a_merge_takes_only_what_it_has_seen() -> None:
@@ -169,7 +169,7 @@ def test_a_node_shows_what_it_replaces_though_its_replica_is_behind(key: bytes) 
 
 
 def test_a_write_that_a_node_cannot_show_is_not_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shardkv.kept.view, "RECENT_BYTES_MAX", 0)
+    monkeypatch.setattr(shardkv.hinted_handoff.view, "RECENT_BYTES_MAX", 0)
 
     async def story(sides: Sides) -> None:
         await sides.part(6)
@@ -245,7 +245,7 @@ def test_more_copies_are_merged_than_a_transaction_takes() -> None:
 
 
 def test_a_node_that_keeps_its_fill_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shardkv.kept.keeper, "KEPT_KEYS_MAX", 1)
+    monkeypatch.setattr(shardkv.hinted_handoff.keeper, "KEPT_KEYS_MAX", 1)
 
     async def story(sides: Sides) -> None:
         await sides.part()

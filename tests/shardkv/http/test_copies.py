@@ -12,7 +12,7 @@ from labrpc.grpc import kv_pb2 as kv
 from shardkv.access.reach import Reach
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotAllowed
-from shardkv.kept.service import KeepService
+from shardkv.hinted_handoff.service import KeepService
 from shardkv.node.grpc_kv import TypedService
 from shardkv.node.guarded import Guarded
 from simulator.node import KEPT

@@ -16,7 +16,7 @@ import msgpack
 from raft.disk.records import KEPT, USE_NEWER
 from raft.errors import DataUnusable
 from raft.ports import Reader
-from shardkv.kept.writes import Hint, Kept, Number
+from shardkv.hinted_handoff.writes import Hint, Kept, Number
 from shardkv.protocol.commands import NO_BASE, Base, Stamp
 
 _FORMAT: Final = 2

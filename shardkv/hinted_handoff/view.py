@@ -16,8 +16,8 @@ from raft.host.background import end_tasks
 from shardkv.client.clerk import Clerk
 from shardkv.client.network import Network
 from shardkv.errors import ShardKVError, Unavailable
-from shardkv.kept.replicas import Replicas, Seen
-from shardkv.kept.writes import Hint
+from shardkv.hinted_handoff.replicas import Replicas, Seen
+from shardkv.hinted_handoff.writes import Hint
 from shardkv.limits import MIB
 from shardkv.protocol.commands import NO_STAMP, Base, Stamp
 from shardkv.protocol.kept import KEEP_2, Act, End, Question, decode_told, encode_question

@@ -32,11 +32,11 @@ from shardkv.client.deliveries import (
     Withdrawn,
 )
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
-from shardkv.kept import writes
-from shardkv.kept.replicas import Replicas, Seen
-from shardkv.kept.rows import encoded, kept_on
-from shardkv.kept.view import LOOK_SECONDS, NodeView, size_of
-from shardkv.kept.writes import Hint, Kept, Number
+from shardkv.hinted_handoff import writes
+from shardkv.hinted_handoff.replicas import Replicas, Seen
+from shardkv.hinted_handoff.rows import encoded, kept_on
+from shardkv.hinted_handoff.view import LOOK_SECONDS, NodeView, size_of
+from shardkv.hinted_handoff.writes import Hint, Kept, Number
 from shardkv.pacing import Backoff
 from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
 from shardkv.protocol.kept import (
