@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
-from shardkv.alike import Alike
 from shardkv.client.clerk import Clerk
 from shardkv.errors import ShardKVError
 from shardkv.file_errors import FileDamaged
 from shardkv.protocol.files import decode_record, record_key_of
+from shardkv.singleflight import Alike
 
 ASK_SECONDS: Final = 0.5
 """A frame waits for the answer, and its client counts on one within a second."""

@@ -44,7 +44,6 @@ from raft.errors import RaftError
 from raft.ports import Rows
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
-from shardkv.alike import Alike
 from shardkv.limits import KIB, MIB
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.kv import BadFrame, Status
@@ -65,6 +64,7 @@ from shardkv.protocol.news import (
 )
 from shardkv.server.group import GroupServer
 from shardkv.server.service import INVALID, StoreService
+from shardkv.singleflight import Alike
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import COPIES, DATA, DATA_KEY_BYTES, copy_of, decode_row
 from shardkv.types import Answer, Version

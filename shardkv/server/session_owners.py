@@ -27,12 +27,12 @@ from raft.errors import RaftError
 from raft.host.background import end_tasks
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardId, View
-from shardkv.alike import Alike
 from shardkv.client.cluster_view import members_of
 from shardkv.protocol.fields import as_tuple, name, optional, session_id, shard_id
 from shardkv.protocol.kv import FORMAT, BadFrame, message, pack
 from shardkv.server.group import GroupServer
 from shardkv.server.service import INVALID
+from shardkv.singleflight import Alike
 from shardkv.types import SessionId
 
 OWNER: Final = "session.owner"

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from labrpc.sim.loop import run
-from shardkv.alike import Alike
+from shardkv.singleflight import Alike
 
 
 class Calls:
