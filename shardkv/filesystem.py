@@ -36,7 +36,7 @@ from shardkv.client.loop_thread import LoopThread
 from shardkv.errors import Closed, KeyTooLong, NotAllowed, VersionMismatch
 from shardkv.file_errors import NoSuchFile, NotAFile
 from shardkv.limits import KEY_BYTES_MAX, MIB
-from shardkv.outputs import writing
+from shardkv.output_files import writing
 from shardkv.settings.sources import environment, variable
 from shardkv.settings.tls import TlsFiles, of_texts
 

@@ -75,7 +75,7 @@ EDGE: Final = (
     "shardkv/datadir/*",
     "shardkv/filesystem.py",
     "shardkv/lazy_import.py",
-    "shardkv/outputs.py",
+    "shardkv/output_files.py",
     "shardkv/portable.py",
     "shardkv/process/*",
     "shardkv/cli/*",

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv import outputs, portable
+from shardkv import output_files, portable
 from shardkv.datadir import node_directory
 from shardkv.datadir.cluster_file import NodePlace
 from shardkv.process.up import FoundProcess
@@ -66,7 +66,7 @@ LINUX_PATHS = {
     "raft/disk/process.py": "a lock's holder is not named; compaction keeps its priority",
     "shardkv/cli/guard.py": "processes are listed with ps",
     "shardkv/healing/effort.py": "load is measured as CPU time",
-    "shardkv/outputs.py": "/dev/fd is recognized too",
+    "shardkv/output_files.py": "/dev/fd is recognized too",
     "shardkv/portable.py": "a private temporary directory is used",
     "shardkv/process/standard_streams.py": "the shared descriptor is used",
 }
@@ -189,7 +189,7 @@ def test_a_download_overwrites_a_hard_linked_file_with_a_longer_one(tmp_path: Pa
     (file := tmp_path / "file").write_bytes(b"old")
     os.link(file, tmp_path / "link")
 
-    with outputs.writing(file) as out:
+    with output_files.writing(file) as out:
         out.write(b"new and longer")
 
     assert (tmp_path / "link").read_bytes() == b"new and longer"
@@ -209,7 +209,7 @@ def test_a_download_reaches_a_pipe_without_poll(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.delattr(select, "poll")
     reading, writing = os.pipe()
 
-    with outputs.writing(f"/dev/fd/{writing}") as out:
+    with output_files.writing(f"/dev/fd/{writing}") as out:
         out.write(b"data")
     os.close(writing)
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from shardkv.errors import ValueTooLong
 from shardkv.limits import KEY_BYTES_MAX, KIB, VALUE_BYTES_MAX
-from shardkv.outputs import LOOK_SECONDS, writing
+from shardkv.output_files import LOOK_SECONDS, writing
 from shardkv.text import shown
 
 if TYPE_CHECKING:

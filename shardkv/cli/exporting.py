@@ -50,7 +50,7 @@ from shardkv.cli.options import Reading, reads
 from shardkv.cli.request import Place, Request, print_json, run, talks, text_fields
 from shardkv.cli.siblings import with_siblings
 from shardkv.limits import KEY_BYTES_MAX, KEY_BYTES_MIN, MIB, VALUE_BYTES_MAX
-from shardkv.outputs import STANDARD_OUTPUT, Output, is_stream, open_file, writing
+from shardkv.output_files import STANDARD_OUTPUT, Output, is_stream, open_file, writing
 from shardkv.protocol.lists import Listed
 from shardkv.text import shown
 

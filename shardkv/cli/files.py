@@ -27,7 +27,7 @@ from shardkv.cli.options import escaped_option, key_bytes
 from shardkv.cli.request import Request, print_json, run, say_done, talking, text_fields
 from shardkv.errors import KeyTooLong
 from shardkv.limits import KIB, MIB
-from shardkv.outputs import STANDARD_OUTPUT, is_stream, open_file
+from shardkv.output_files import STANDARD_OUTPUT, is_stream, open_file
 from shardkv.text import shown
 
 if TYPE_CHECKING:

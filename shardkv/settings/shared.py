@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from shardkv.outputs import is_stream
+from shardkv.output_files import is_stream
 from shardkv.settings import sources
 from shardkv.settings.sources import Given, variable
 from shardkv.settings.table import ConfigError
