@@ -36,6 +36,7 @@ from raft.types import EntryId, GroupId, Index, Term
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER, View
 from shardkv.admin.operator import Operator
+from shardkv.backoff import RateLimit
 from shardkv.backup.protocol import (
     CLOSE,
     NEXT,
@@ -51,7 +52,6 @@ from shardkv.backup.protocol import (
 from shardkv.backup.rows import BackupDamaged, Contents, RowReader, check_cut
 from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.errors import ShardKVError
-from shardkv.pacing import RateLimit
 from shardkv.protocol import admin
 from shardkv.protocol.admin import BadAdmin, ReplicaStatus, Seen
 

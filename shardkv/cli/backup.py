@@ -13,6 +13,7 @@ import click
 from raft.host.background import end_tasks
 from raft.types import GroupId
 from shardkv.admin.founding import BASE_PORT_DEFAULT, NODES_MAX, REPLICAS_MAX
+from shardkv.backoff import RateLimit
 from shardkv.backup import files
 from shardkv.backup.manifest import Manifest
 from shardkv.backup.protocol import SETTINGS, NodeSettings
@@ -21,7 +22,6 @@ from shardkv.cli.connection import Reached, controller
 from shardkv.cli.kept import not_backed_up, prefixes_of
 from shardkv.cli.request import Place, Request, Seconds, Whole, print_json, run, talks
 from shardkv.diagnosis.ask_nodes import ask
-from shardkv.pacing import RateLimit
 from shardkv.protocol.kept import ABOUT, About
 from shardkv.settings.carried import Carried, merged
 

@@ -17,10 +17,10 @@ from shardctrler.errors import NotAllowed as ControllerRefused
 from shardctrler.errors import Rejected, ShardCtrlerError
 from shardctrler.types import CONTROLLER, ShardConfig, View
 from shardkv.access.rules import denial_of
+from shardkv.backoff import Backoff
 from shardkv.diagnosis.ask_nodes import GRACE_SECONDS, ask_around
 from shardkv.diagnosis.waiting import Diagnosis
 from shardkv.errors import Closed, IncompatibleCluster, ShardKVError, Unavailable, unavailable
-from shardkv.pacing import Backoff
 from shardkv.routing import Routing, SlotRouting
 
 log = logging.getLogger("shardkv.operations")

@@ -16,9 +16,9 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
+from shardkv.backoff import Backoff
 from shardkv.client.operation import Pending
 from shardkv.errors import NotAllowed, ShardKVError
-from shardkv.pacing import Backoff
 from shardkv.protocol.kv import Result
 
 EAGER_OPERATIONS: Final = 64

@@ -30,6 +30,7 @@ from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ShardId, View
 from shardkv.access.rules import refusal_of as denial_of
+from shardkv.backoff import Backoff
 from shardkv.client.arguments import no_time, seconds_of
 from shardkv.client.network import Network, Route
 from shardkv.client.read_session import ReadSession, seal, unseal
@@ -44,7 +45,6 @@ from shardkv.limits import (
     PAGE_BYTES_MAX,
     PAGE_ROWS_MAX,
 )
-from shardkv.pacing import Backoff
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import (

@@ -26,6 +26,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 from raft.host.background import Work, begin_chore
+from shardkv.backoff import Backoff
 from shardkv.client.arguments import no_time, octets, seconds_of
 from shardkv.client.blocking import Ask, Transaction, blocking, blocking_on_several, transact
 from shardkv.client.fenced import Fenced
@@ -46,7 +47,6 @@ from shardkv.errors import (
     Unavailable,
     VersionMismatch,
 )
-from shardkv.pacing import Backoff
 from shardkv.protocol.lists import Listed
 from shardkv.protocol.locks import Standing
 from shardkv.types import Version as Token

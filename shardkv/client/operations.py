@@ -42,6 +42,7 @@ from raft.types import GroupId
 from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId, View
 from shardkv import forks
 from shardkv.access.rules import denial_of
+from shardkv.backoff import Backoff
 from shardkv.client.arguments import no_time, seconds_of
 from shardkv.client.cluster_view import ClusterView, Controller, Subscriber, members_of
 from shardkv.client.leader_link import Attempt, LeaderLink
@@ -65,7 +66,6 @@ from shardkv.errors import (
     error_of,
     unavailable,
 )
-from shardkv.pacing import Backoff
 from shardkv.protocol.kv import Denied, Result, Trouble
 from shardkv.routing import Routing
 from shardkv.types import LOCKED, Answer, Code, Row, SessionId

@@ -36,6 +36,7 @@ from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.types import ShardId, View
 from shardkv.access.rules import refusal_of
+from shardkv.backoff import Backoff
 from shardkv.client.arguments import key_of, no_time, octets, seconds_of
 from shardkv.client.blocking import Ask
 from shardkv.client.leader_monitor import LeaderMoved
@@ -48,7 +49,6 @@ from shardkv.consistency import Consistency, reading
 from shardkv.coordination import Change
 from shardkv.errors import Closed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.limits import MIB
-from shardkv.pacing import Backoff
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import Listed
 from shardkv.protocol.news import (

@@ -23,6 +23,7 @@ from raft.disk.records import KEPT
 from raft.host.background import begin_chore, end_tasks, keep_up
 from raft.ports import Disk, Write
 from shardctrler.types import ShardId
+from shardkv.backoff import Backoff
 from shardkv.client.clerk import Clerk
 from shardkv.client.deliveries import (
     Deliveries,
@@ -37,7 +38,6 @@ from shardkv.hinted_handoff.replicas import Replicas, Seen
 from shardkv.hinted_handoff.rows import encoded, kept_on
 from shardkv.hinted_handoff.view import LOOK_SECONDS, NodeView, size_of
 from shardkv.hinted_handoff.writes import Hint, Kept, Number
-from shardkv.pacing import Backoff
 from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
 from shardkv.protocol.kept import (
     ID_BYTES,

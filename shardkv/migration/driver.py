@@ -28,6 +28,7 @@ from raft.host.background import end_tasks
 from raft.types import GroupId
 from shardctrler.codec import encode_config
 from shardctrler.types import NO_GROUP, ConfigNumber, ShardId
+from shardkv.backoff import REST_SECONDS_MAX, Backoff, CopyPace
 from shardkv.limits import (
     CHANGE_ROWS_MAX,
     CHUNK_BYTES_MAX,
@@ -47,7 +48,6 @@ from shardkv.migration.plan import (
     todo,
 )
 from shardkv.migration.progress import Meter, Progress
-from shardkv.pacing import REST_SECONDS_MAX, Backoff, CopyPace
 from shardkv.protocol import migration
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (

@@ -27,10 +27,10 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import NotAllowed, ShardCtrlerError
 from shardctrler.types import NO_ACCESS, Access
 from shardkv.admin.protecting import NO_NODE
+from shardkv.backoff import Backoff
 from shardkv.datadir import access_file, node_directory
 from shardkv.errors import InvalidArgument
 from shardkv.node.doorkeeper import Doorkeeper
-from shardkv.pacing import Backoff
 from shardkv.server.config_feed import ConfigFeed
 
 log = logging.getLogger("shardkv.access")

@@ -26,8 +26,8 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import ConfigChanged, ShardCtrlerError
 from shardctrler.feature_level import cluster_level, raising
 from shardctrler.types import View
+from shardkv.backoff import Backoff
 from shardkv.diagnosis.ask_nodes import ask
-from shardkv.pacing import Backoff
 from shardkv.protocol.admin import STATUS, NodeStatus
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.fields import whole

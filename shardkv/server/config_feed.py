@@ -18,7 +18,7 @@ from raft.host.background import begin_chore, end_tasks, keep_up
 from raft.types import GroupId, NodeId
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import ConfigNumber, ShardConfig, View
-from shardkv.pacing import Backoff
+from shardkv.backoff import Backoff
 
 log = logging.getLogger("shardkv.feed")
 

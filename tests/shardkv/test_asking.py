@@ -18,8 +18,8 @@ from shardctrler.types import (
     ShardConfig,
     View,
 )
+from shardkv.backoff import CopyPace
 from shardkv.migration.driver import MigrationDriver
-from shardkv.pacing import CopyPace
 from shardkv.protocol.commands import Freeze
 from shardkv.protocol.migration import SETTLED, SettledReply, decode_settled, encode_settled_reply
 from shardkv.server.config_feed import CONFIGS_MAX, ConfigFeed

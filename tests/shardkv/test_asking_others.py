@@ -13,8 +13,8 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.backoff import CopyPace
 from shardkv.migration.driver import MigrationDriver
-from shardkv.pacing import CopyPace
 from shardkv.protocol import migration
 from shardkv.protocol.commands import Freeze, Restart
 from shardkv.statemachine.phases import Phase

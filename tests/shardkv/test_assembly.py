@@ -16,9 +16,9 @@ from raft.disk.log_store import ReplicaRecord
 from raft.types import GroupId, ReplicaId
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER, ConfigNumber, ShardId
+from shardkv.backoff import RateLimit
 from shardkv.client.clerk import Clerk
 from shardkv.limits import VALUE_BYTES_MAX
-from shardkv.pacing import RateLimit
 from shardkv.protocol import commands, migration
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Batch, BatchWrite, Mutation, Op, OpenSession

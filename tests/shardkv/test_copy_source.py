@@ -11,6 +11,7 @@ from raft.disk.overlay import Overlay
 from raft.errors import NotLeader, OutcomeUnknown
 from raft.types import GroupId, Index, Member, NodeId, ReplicaId
 from shardctrler.types import ConfigNumber
+from shardkv.backoff import CopyPace
 from shardkv.limits import (
     HOLD_SECONDS,
     ROUNDS_IN_VAIN_MAX,
@@ -19,7 +20,6 @@ from shardkv.limits import (
     WRITE_OVERHEAD_BYTES,
 )
 from shardkv.migration.progress import Meter, Progress
-from shardkv.pacing import CopyPace
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import ROWS_DONE, Command, OpenSession, changes_cursor
 from shardkv.protocol.migration import PullReply, PullRequest

@@ -9,9 +9,9 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import EntryId, GroupId, Index, Term
 from shardctrler.types import ShardId
+from shardkv.backoff import RateLimit
 from shardkv.backup.taking import Cut, Taker
 from shardkv.client.files import Files
-from shardkv.pacing import RateLimit
 from shardkv.protocol.files import chunk_key, decode_head, is_head, unseal
 from shardkv.statemachine.rows import prefix_of
 from tests.simulation.test_backup import Memory, Rows, scene
