@@ -31,7 +31,7 @@ from shardkv.datadir.space import PLENTY, DiskSpace, Space
 from shardkv.healing.beats import Own
 from shardkv.healing.healer import Healer
 from shardkv.healing.planner import HealPolicy
-from shardkv.hinted_handoff.keeper import Keeper
+from shardkv.hinted_handoff.queue import Keeper
 from shardkv.node.admin_service import AdminService
 from shardkv.node.assembly import Assembly
 from shardkv.node.replica_removal import ReplicaRemoval

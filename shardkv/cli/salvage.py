@@ -17,7 +17,7 @@ from shardkv.client.deliveries import Deliveries
 from shardkv.client.wall_clock import wall_ms
 from shardkv.datadir import node_directory, offline
 from shardkv.errors import Unfinished
-from shardkv.hinted_handoff.keeper import Keeper
+from shardkv.hinted_handoff.queue import Keeper
 from shardkv.hinted_handoff.replicas import Replicas
 from shardkv.text import quoted
 

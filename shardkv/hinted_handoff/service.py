@@ -6,7 +6,7 @@ from typing import Final
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
-from shardkv.hinted_handoff.keeper import Keeper
+from shardkv.hinted_handoff.queue import Keeper
 from shardkv.protocol.admin import Nothing, answering
 from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
 from shardkv.protocol.kept import (

@@ -24,7 +24,7 @@ from shardctrler.node_states import NodeState
 from shardkv.datadir.node_directory import Opened
 from shardkv.datadir.space import space_of
 from shardkv.diagnosis.readiness import reasons_not_ready
-from shardkv.hinted_handoff.keeper import Keeper
+from shardkv.hinted_handoff.queue import Keeper
 from shardkv.http.cluster import placement_of
 from shardkv.http.node_view import AccessFigures, RunningNode, StartingNode
 from shardkv.node.assembly import Assembly

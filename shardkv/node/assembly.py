@@ -33,7 +33,7 @@ from shardkv.backup.stillness import stand_still
 from shardkv.client.clerk import Clerk
 from shardkv.client.deliveries import Deliveries
 from shardkv.client.transaction_runner import Errands
-from shardkv.hinted_handoff.keeper import Keeper
+from shardkv.hinted_handoff.queue import Keeper
 from shardkv.hinted_handoff.replicas import Replicas
 from shardkv.hinted_handoff.service import KeepService
 from shardkv.limits import LATE_SECONDS

@@ -3,7 +3,7 @@
 from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, cluster, tests
 
-KEEPER, WRITES = "shardkv.hinted_handoff.keeper", "shardkv.hinted_handoff.writes"
+KEEPER, WRITES = "shardkv.hinted_handoff.queue", "shardkv.hinted_handoff.writes"
 COPIES, VIEW = "shardkv.client.copies", "shardkv.hinted_handoff.view"
 OWN, MACHINE = "shardkv.client.own_writes", "shardkv.statemachine.store_machine"
 STORIES = "tests/simulation/test_kept.py::test_"

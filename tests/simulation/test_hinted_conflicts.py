@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-import shardkv.hinted_handoff.keeper
+import shardkv.hinted_handoff.queue
 from labrpc.errors import Refused
 from shardkv.client.clerk import Clerk
 from shardkv.client.copies import merge_seen
@@ -109,7 +109,7 @@ def test_an_unconditional_attempt_is_never_reported_as_hinted(
     async def story(sides: Sides) -> None:
         await make_n1_follow(sides)
         await sides.keeper.write(OLD, b"opens a session", 5)
-        monkeypatch.setattr(shardkv.hinted_handoff.keeper, "CONDITIONAL_ATTEMPTS", 0)
+        monkeypatch.setattr(shardkv.hinted_handoff.queue, "CONDITIONAL_ATTEMPTS", 0)
         sides.cluster.network.retransmits = True
         await sides.part(0)
 

@@ -5,7 +5,7 @@ import asyncio
 
 import pytest
 
-import shardkv.hinted_handoff.keeper
+import shardkv.hinted_handoff.queue
 import shardkv.hinted_handoff.view
 from shardkv.client.copies import COPIES_MAX, NotAllSeen, merge_seen, siblings
 from shardkv.client.keepers import SURE_SECONDS
@@ -245,7 +245,7 @@ def test_more_copies_are_merged_than_a_transaction_takes() -> None:
 
 
 def test_a_node_that_keeps_its_fill_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shardkv.hinted_handoff.keeper, "KEPT_KEYS_MAX", 1)
+    monkeypatch.setattr(shardkv.hinted_handoff.queue, "KEPT_KEYS_MAX", 1)
 
     async def story(sides: Sides) -> None:
         await sides.part()

@@ -9,7 +9,7 @@ from raft.host.host import CompactionConfig
 from shardctrler.client import ControllerClient
 from shardkv.client.clerk import Clerk
 from shardkv.client.copies import siblings
-from shardkv.hinted_handoff.keeper import Keeper
+from shardkv.hinted_handoff.queue import Keeper
 from shardkv.protocol.kept import Taken
 from shardkv.types import Version
 from simulator.cluster import SimCluster
