@@ -223,7 +223,7 @@ class Coordinator:
 
     @property
     def wanted(self) -> tuple[bytes, ...]:
-        """The keys at which callers of one client may take turns (`key_turns.py`). None where
+        """The keys at which callers of one client may take turns (`key_queues.py`). None where
         versions or values are checked: they would be old ones by then."""
         if any(_grows_old(check) for share in self._shares for check in share.part.checks):
             return ()

@@ -34,7 +34,7 @@ from shardkv.client.coordinator import (
     Take,
     Tell,
 )
-from shardkv.client.key_turns import Turns
+from shardkv.client.key_queues import Turns
 from shardkv.client.leader_link import LeaderLink
 from shardkv.client.operation import Pending
 from shardkv.client.operations import TIMEOUT_SECONDS_MAX, Operations

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from labrpc.sim.loop import run
-from shardkv.client.key_turns import PASSED_MAX, Turns
+from shardkv.client.key_queues import PASSED_MAX, Turns
 from shardkv.client.optimistic import Transaction, Trials, transact
 from shardkv.errors import CheckFailed, Unavailable
 from shardkv.transactions import Checked, Done, Written
