@@ -29,7 +29,7 @@ from enum import Enum, auto
 from typing import Final
 
 from shardctrler.types import ShardId
-from shardkv.client.news import Heard
+from shardkv.client.change_feed import Heard
 from shardkv.coordination import Change
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.lists import Listed

@@ -9,7 +9,7 @@ import pytest
 
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
-from shardkv.client import news as client_news
+from shardkv.client import change_feed as client_news
 from shardkv.client import watch_state, watches
 from shardkv.client.clerk import Clerk
 from shardkv.server import news

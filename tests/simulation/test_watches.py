@@ -13,8 +13,8 @@ from raft.host.host import CompactionConfig
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.client import watches
+from shardkv.client.change_feed import Questions
 from shardkv.client.clerk import Clerk
-from shardkv.client.news import Questions
 from shardkv.client.watches import Feed, Watch
 from shardkv.coordination import Change
 from shardkv.errors import Closed, InvalidArgument, Unavailable
