@@ -9,8 +9,8 @@ import os
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from shardkv.client.copies import merge
 from shardkv.client.fenced import Fenced
+from shardkv.client.siblings import merge
 from shardkv.errors import InvalidArgument, VersionMismatch
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.kept import Taken

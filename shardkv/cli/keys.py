@@ -287,7 +287,7 @@ def _print_all(request: Request, name: bytes, typed: str) -> None:
         typed: The key, as it was given.
     """
     from shardkv.cli.failures import not_found
-    from shardkv.client.copies import siblings
+    from shardkv.client.siblings import siblings
 
     found = run(_with_store(request, lambda kv: siblings(kv, name)))
     own = Listed(key=name, version=found.row.version, value=found.row.value)
@@ -405,7 +405,7 @@ def merge(
     A copy is a value that one node kept while others wrote KEY, too. `get KEY --all` shows them,
     and `list --copies` the keys that have any.
     """
-    from shardkv.client.copies import merge_seen
+    from shardkv.client.siblings import merge_seen
 
     if as_it_is == (value is not None):
         raise click.UsageError("either VALUE or --as-it-is is needed")

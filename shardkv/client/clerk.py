@@ -36,7 +36,6 @@ from shardkv.client.arguments import (
     write_with_ttl,
 )
 from shardkv.client.cluster_view import Controller
-from shardkv.client.copies import merge, with_copies
 from shardkv.client.key_queues import Turns
 from shardkv.client.lists import ListPage, Lists
 from shardkv.client.operation import BatchPending, Pending
@@ -45,6 +44,7 @@ from shardkv.client.optimistic import Transaction, Trials, transact
 from shardkv.client.read_session import ReadSession
 from shardkv.client.replica_link import ReadPending
 from shardkv.client.shared_state import Tracer
+from shardkv.client.siblings import merge, with_copies
 from shardkv.client.snapshots import snapshot
 from shardkv.client.transaction import HomedPending, Write, checked, listed, transaction, written
 from shardkv.client.transactions import Transactions

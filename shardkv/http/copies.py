@@ -1,8 +1,8 @@
-"""Serves the copies that kept writes leave beside a key: `/copies` (`shardkv/client/copies.py`)."""
+"""Serves the copies that kept writes leave beside a key: `/copies` (`shardkv/client/siblings.py`)."""
 
 from typing import Final
 
-from shardkv.client.copies import merge_seen, siblings
+from shardkv.client.siblings import merge_seen, siblings
 from shardkv.http.keys import value_of
 from shardkv.http.limits import JSON_BODY_BYTES_MAX
 from shardkv.http.listing import row_document, shown

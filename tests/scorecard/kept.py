@@ -4,7 +4,7 @@ from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, cluster, tests
 
 KEEPER, WRITES = "shardkv.hinted_handoff.queue", "shardkv.hinted_handoff.writes"
-COPIES, VIEW = "shardkv.client.copies", "shardkv.hinted_handoff.view"
+COPIES, VIEW = "shardkv.client.siblings", "shardkv.hinted_handoff.view"
 OWN, MACHINE = "shardkv.client.own_writes", "shardkv.statemachine.store_machine"
 STORIES = "tests/simulation/test_kept.py::test_"
 CONFLICTS = "tests/simulation/test_hinted_conflicts.py::test_"

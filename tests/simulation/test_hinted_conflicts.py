@@ -8,7 +8,7 @@ import pytest
 import shardkv.hinted_handoff.queue
 from labrpc.errors import Refused
 from shardkv.client.clerk import Clerk
-from shardkv.client.copies import merge_seen
+from shardkv.client.siblings import merge_seen
 from shardkv.errors import OutcomeUnknown
 from shardkv.hinted_handoff.service import KeepService
 from shardkv.protocol import kept

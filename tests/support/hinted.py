@@ -8,7 +8,7 @@ from labrpc.sim.loop import run
 from raft.host.host import CompactionConfig
 from shardctrler.client import ControllerClient
 from shardkv.client.clerk import Clerk
-from shardkv.client.copies import siblings
+from shardkv.client.siblings import siblings
 from shardkv.hinted_handoff.queue import Keeper
 from shardkv.protocol.kept import Taken
 from shardkv.types import Version
