@@ -88,7 +88,7 @@ from shardkv.types import Append, BatchOperation, Delete, Keep, Living, Put, Row
 if TYPE_CHECKING:
     from shardkv.client.cache import Cache
     from shardkv.client.files import Files
-    from shardkv.client.keepers import Keepers
+    from shardkv.client.hint_nodes import Keepers
     from shardkv.client.leases import Lease
     from shardkv.client.locks import Lock
     from shardkv.client.own_writes import Acknowledged
@@ -579,7 +579,7 @@ class Clerk:
         self._operations.expect_open()
         seconds = self._operations.seconds(timeout)
         if self._one_node is None and self._nodes is not None:
-            from shardkv.client.keepers import Keepers  # few need it
+            from shardkv.client.hint_nodes import Keepers  # few need it
             from shardkv.client.own_writes import OwnWrites
 
             own = OwnWrites(self._acknowledged, self.rng)

@@ -14,7 +14,7 @@ from shardkv.access.reach import CHANNELS, Reach, plain
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.client import files
 from shardkv.client.clerk import Clerk
-from shardkv.client.keepers import Keepers
+from shardkv.client.hint_nodes import Keepers
 from shardkv.client.lock_queue import place_of as claims_of
 from shardkv.client.own_writes import OwnWrites
 from shardkv.errors import OutcomeUnknown

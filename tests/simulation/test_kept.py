@@ -7,7 +7,7 @@ import pytest
 
 import shardkv.hinted_handoff.queue
 import shardkv.hinted_handoff.view
-from shardkv.client.keepers import SURE_SECONDS
+from shardkv.client.hint_nodes import SURE_SECONDS
 from shardkv.client.siblings import COPIES_MAX, NotAllSeen, merge_seen, siblings
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable
 from shardkv.hinted_handoff.rows import decoded
