@@ -37,7 +37,7 @@ from shardkv.client.arguments import (
 )
 from shardkv.client.cluster_view import Controller
 from shardkv.client.key_queues import Turns
-from shardkv.client.lists import ListPage, Lists
+from shardkv.client.listing import ListPage, Lists
 from shardkv.client.operation import BatchPending, Pending
 from shardkv.client.operations import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Operations
 from shardkv.client.optimistic import Transaction, Trials, transact

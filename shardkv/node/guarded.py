@@ -14,7 +14,7 @@ from shardkv.access.rules import expect, refusal
 from shardkv.client.arguments import octets
 from shardkv.client.clerk import Clerk
 from shardkv.client.files import FileInfo, FileReader, Files, FileWriter, Opening
-from shardkv.client.lists import ListPage
+from shardkv.client.listing import ListPage
 from shardkv.client.read_session import ReadSession
 from shardkv.client.watches import Watch
 from shardkv.protocol.commands import IdempotencyKey

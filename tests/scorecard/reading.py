@@ -12,7 +12,7 @@ from raft.host.host import Host
 from raft.host.read_barriers import ReadBarriers
 from raft.host.staleness import Staleness
 from raft.types import Role
-from shardkv.client.lists import Scan
+from shardkv.client.listing import Scan
 from shardkv.server.reads import ReplicaReads
 from shardkv.statemachine.store_machine import StoreMachine
 from simulator.scenario import ScenarioConfig

@@ -14,7 +14,7 @@ from labrpc.sim.loop import run
 from raft.disk.heads import Head, heads
 from raft.disk.leveldb import LevelDB
 from raft.ports import Disk
-from shardkv.client.lists import rows_wanted
+from shardkv.client.listing import rows_wanted
 from shardkv.limits import PAGE_BYTES_MAX, PAGE_ROWS_MAX, VALUE_BYTES_MAX
 from shardkv.protocol import lists as protocol_lists
 from shardkv.protocol.kv import BadFrame, pack

@@ -20,7 +20,7 @@ from shardctrler.types import (
     ShardId,
     View,
 )
-from shardkv.client.lists import Lists, Pages, Scan, Way
+from shardkv.client.listing import Lists, Pages, Scan, Way
 from shardkv.client.network import Network
 from shardkv.consistency import reading
 from shardkv.errors import TooStale, Unavailable
@@ -280,7 +280,7 @@ def test_without_anybody_a_list_ends_in_its_time() -> None:
 def test_a_question_is_of_no_more_shards_than_a_frame_holds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("shardkv.client.lists.FRAME_OPERATIONS_MAX", 2)
+    monkeypatch.setattr("shardkv.client.listing.FRAME_OPERATIONS_MAX", 2)
 
     async def story() -> None:
         store = Store(Random(6), 100)

@@ -429,7 +429,7 @@ class ListPage(NamedTuple):
 
 
 class Lists:
-    """Lists over all shards. `lists.py` says what they promise.
+    """Lists over all shards. `listing.py` says what they promise.
 
     Args:
         network: How groups are asked.
