@@ -7,7 +7,7 @@ answered.
   `leader_link.py`, or by `replica_link.py` where any replica may answer.
 - Transactions: `transactions.py`; over several groups `coordinator.py`, which is pure.
 - Lists: `listing.py`. Watches: `watch_state.py`, which is pure, and `watches.py`. Whom both ask:
-  `network.py`.
+  `group_calls.py`.
 - Keys that end by themselves: `ttl_client.py` and `leases.py`. Locks and elections made of them:
   `lock_queue.py`, which is pure, and `locks.py`. Files of any size: `files.py`.
 """

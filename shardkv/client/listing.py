@@ -32,7 +32,7 @@ from shardctrler.types import ShardId, View
 from shardkv.access.rules import refusal_of as denial_of
 from shardkv.backoff import Backoff
 from shardkv.client.arguments import no_time, seconds_of
-from shardkv.client.network import Network, Route
+from shardkv.client.group_calls import Network, Route
 from shardkv.client.read_session import ReadSession, seal, unseal
 from shardkv.client.redirects import Next
 from shardkv.consistency import Consistency, Reading, reading

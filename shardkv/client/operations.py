@@ -45,9 +45,9 @@ from shardkv.access.rules import denial_of
 from shardkv.backoff import Backoff
 from shardkv.client.arguments import no_time, seconds_of
 from shardkv.client.cluster_view import ClusterView, Controller, Subscriber, members_of
+from shardkv.client.group_calls import Network
 from shardkv.client.leader_link import Attempt, LeaderLink
 from shardkv.client.link import Router
-from shardkv.client.network import Network
 from shardkv.client.operation import NO_SHARD, Deadlines, Pending, ShardSessions
 from shardkv.client.redirects import Next, Redirects
 from shardkv.client.replica_link import ReadPending, ReplicaLink, ReplicaLinks

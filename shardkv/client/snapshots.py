@@ -45,7 +45,7 @@ from shardkv.client.coordinator import (
     Release,
     Step,
 )
-from shardkv.client.network import Network
+from shardkv.client.group_calls import Network
 from shardkv.client.operations import LOCKED_SECONDS_MAX, LOCKED_SECONDS_MIN, Operations
 from shardkv.client.optimistic import Trials
 from shardkv.client.transaction import Share, Tally, sort

@@ -40,9 +40,9 @@ from shardkv.backoff import Backoff
 from shardkv.client.arguments import key_of, no_time, octets, seconds_of
 from shardkv.client.blocking import Ask
 from shardkv.client.change_feed import Heard, Questions
+from shardkv.client.group_calls import Network, Route
 from shardkv.client.leader_monitor import LeaderMoved
 from shardkv.client.listing import Pages, Way, _check_prefix, pinned_shard, visible
-from shardkv.client.network import Network, Route
 from shardkv.client.redirects import Next
 from shardkv.client.watch_state import Following, Stage
 from shardkv.consistency import Consistency, reading

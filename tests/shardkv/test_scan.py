@@ -20,8 +20,8 @@ from shardctrler.types import (
     ShardId,
     View,
 )
+from shardkv.client.group_calls import Network
 from shardkv.client.listing import Lists, Pages, Scan, Way
-from shardkv.client.network import Network
 from shardkv.consistency import reading
 from shardkv.errors import TooStale, Unavailable
 from shardkv.limits import PAGE_BYTES_MAX
