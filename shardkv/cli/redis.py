@@ -16,7 +16,7 @@ LISTEN: Final = "127.0.0.1:6379"
 
 def _print_commands(context: click.Context, _: click.Parameter, is_asked: bool) -> None:
     if is_asked:
-        from shardkv.redis.about import SERVED
+        from shardkv.redis.server_commands import SERVED
 
         click.echo(textwrap.fill(" ".join(sorted(SERVED)).upper(), 80))
         context.exit()

@@ -31,7 +31,13 @@ from shardkv.file_errors import IsAFile
 from shardkv.limits import KIB, MIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.node.node_tls import has_certificate
 from shardkv.redis import quick
-from shardkv.redis.about import (
+from shardkv.redis.blocking import KINDS, may_wait
+from shardkv.redis.errors import NO_AUTH, loading, refusal
+from shardkv.redis.parsing import Malformed, Parser
+from shardkv.redis.pubsub import SUBSCRIPTIONS, UNSENT_BYTES_MAX, Subscriber, check_subscribed
+from shardkv.redis.replies import NULL_ARRAY, OK, QUEUED, REPLY_BYTES_MAX, Refused, Reply, encode
+from shardkv.redis.rows import name_of
+from shardkv.redis.server_commands import (
     ABOUT,
     FOR_STRANGERS,
     LOGINS,
@@ -40,12 +46,6 @@ from shardkv.redis.about import (
     WHILE_LOADING,
     user_name,
 )
-from shardkv.redis.blocking import KINDS, may_wait
-from shardkv.redis.errors import NO_AUTH, loading, refusal
-from shardkv.redis.parsing import Malformed, Parser
-from shardkv.redis.pubsub import SUBSCRIPTIONS, UNSENT_BYTES_MAX, Subscriber, check_subscribed
-from shardkv.redis.replies import NULL_ARRAY, OK, QUEUED, REPLY_BYTES_MAX, Refused, Reply, encode
-from shardkv.redis.rows import name_of
 from shardkv.redis.table import COMMANDS, Call, check_arity
 from shardkv.redis.whole import WHOLE, check_rights
 

@@ -20,8 +20,8 @@ from typing import Any, Final, NamedTuple
 import pytest
 
 from shardkv import aio
-from shardkv.redis.about import SERVED
 from shardkv.redis.gateway import serving
+from shardkv.redis.server_commands import SERVED
 from tests.support.redis_wire import Marked, Wire, is_error, real_server, wired
 
 GROUPS: Final = {

@@ -13,8 +13,8 @@ from redis.exceptions import ResponseError, WatchError
 from shardkv import aio
 from shardkv.errors import Unavailable
 from shardkv.redis import connection, whole
-from shardkv.redis.about import SERVED
 from shardkv.redis.gateway import Gateway, serving
+from shardkv.redis.server_commands import SERVED
 from tests.support.redis_wire import Marked, is_error, wired
 
 
