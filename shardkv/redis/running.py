@@ -27,8 +27,8 @@ from shardkv.file_errors import IsAFile
 from shardkv.limits import MIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.redis import sweeping
 from shardkv.redis.blocking import Wait
+from shardkv.redis.contention_backoff import Pace
 from shardkv.redis.messages import MESSAGES, Stamps, channel_of, prefix_of
-from shardkv.redis.pace import Pace
 from shardkv.redis.pieces import is_piece
 from shardkv.redis.remembered import FRESH_SECONDS, Remembered
 from shardkv.redis.replies import REPLY_BYTES_MAX, Refused, Reply, weight
@@ -202,7 +202,7 @@ class Runner:
 
     async def _next_try(self, names: Sequence[bytes], trials: Trials, took: float) -> None:
         """Wait after a commit in vain that took so many seconds. Another gateway leaves only short
-        gaps (`pace.py`), so pauses do not grow.
+        gaps (`contention_backoff.py`), so pauses do not grow.
 
         Raises:
             Unavailable: the time is over.

@@ -8,7 +8,7 @@ import pytest
 from shardkv.client.clerk import Clerk
 from shardkv.client.watches import Feed
 from shardkv.redis import running, waiters
-from shardkv.redis.pace import IN_A_ROW_MAX
+from shardkv.redis.contention_backoff import IN_A_ROW_MAX
 from tests.support.redis_cluster import Client, World, played, story
 
 
