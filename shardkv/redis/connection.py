@@ -30,7 +30,7 @@ from shardkv.errors import (
 from shardkv.file_errors import IsAFile
 from shardkv.limits import KIB, MIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.node.node_tls import has_certificate
-from shardkv.redis import quick
+from shardkv.redis import fast_path
 from shardkv.redis.blocking import KINDS, may_wait
 from shardkv.redis.errors import NO_AUTH, loading, refusal
 from shardkv.redis.parsing import Malformed, Parser
@@ -86,7 +86,7 @@ NAME_BYTES_MAX: Final = 64
 PLAIN: Final = {(b"GET", 2): "get", (b"get", 2): "get", (b"SET", 3): "set", (b"set", 3): "set"}
 FROM_BROWSERS: Final = frozenset({"post", "host:"})
 """A web page can make its reader's browser send these, and commands behind them."""
-GENERAL: Final = (quick.Unsure, VersionMismatch, NotANumber, IsAFile)
+GENERAL: Final = (fast_path.Unsure, VersionMismatch, NotANumber, IsAFile)
 """What a quick way ends in where the general one knows more."""
 NOT_WATCHED: Final = b""
 """Stands among the watched keys for those of a WATCH that failed. No key has this name."""
@@ -497,7 +497,7 @@ class Connection(asyncio.Protocol):
             name = name_of(words[1], self.db)
             if name in self._busy or user.runner.is_busy(name):
                 return False
-            begun = quick.begin_plain(user.kv, name, value, user.runner.remembered)
+            begun = fast_path.begin_plain(user.kv, name, value, user.runner.remembered)
         except (Refused, ShardKVError):  # nothing was sent; the usual way says why
             return False
         if begun is None:
@@ -635,12 +635,12 @@ class Connection(asyncio.Protocol):
             self._answers[-1].began = 0.0
         return self._is_blocked
 
-    def _begin_quickly(self, call: Call, name: bytes) -> quick.Begun | None:
+    def _begin_quickly(self, call: Call, name: bytes) -> fast_path.Begun | None:
         account = self.account
         runner = account.runner
         if runner.is_busy(name):  # the next round costs it nothing
             return None
-        return quick.begin(account.kv, call, self.gateway.clock, runner.remembered)
+        return fast_path.begin(account.kv, call, self.gateway.clock, runner.remembered)
 
     def _quickly_done(
         self,
