@@ -37,11 +37,11 @@ from shardkv.errors import (
 from shardkv.node.doorkeeper import REMEMBERED_SECONDS
 from shardkv.node.passwords import Aside, PasswordChecker, is_possible
 from shardkv.redis.pubsub import Audience, Channels
-from shardkv.redis.remembered import REMEMBERED_BYTES_MAX
 from shardkv.redis.rounds import Rounds
 from shardkv.redis.running import Runner
 from shardkv.redis.scripts import Helpers, Scripts
 from shardkv.redis.sweeping import keep_sweeping
+from shardkv.redis.value_cache import REMEMBERED_BYTES_MAX
 from shardkv.redis.waiters import Waiters
 from shardkv.redis.whole import Listing
 

@@ -14,12 +14,12 @@ from shardkv.limits import TTL_SECONDS_MIN
 from shardkv.protocol.files import HEAD, is_head
 from shardkv.protocol.kv import Life, LivingRow
 from shardkv.redis.pieces import is_long
-from shardkv.redis.remembered import Remembered
 from shardkv.redis.replies import OK, Reply
 from shardkv.redis.rows import A_FILE, Rows, Seen, name_of
 from shardkv.redis.running import carried_out, ends_at, overwrites
 from shardkv.redis.strings import end_of, integer, sized
 from shardkv.redis.table import Call
+from shardkv.redis.value_cache import Remembered
 from shardkv.redis.values import MARK
 from shardkv.transactions import Version
 from shardkv.types import KEEP, Delete

@@ -9,7 +9,7 @@
 The store sees only versions and new values, and does everything or nothing. So a run may stop
 anywhere, and what it did to its rows is thrown away.
 
-Values that are at hand (`remembered.py`) are not read again: the commit says whether they are still
+Values that are at hand (`value_cache.py`) are not read again: the commit says whether they are still
 so. Where nothing is written the leader is asked for their versions.
 """
 
@@ -30,11 +30,11 @@ from shardkv.redis.blocking import Wait
 from shardkv.redis.contention_backoff import Pace
 from shardkv.redis.messages import MESSAGES, Stamps, channel_of, prefix_of
 from shardkv.redis.pieces import is_piece
-from shardkv.redis.remembered import FRESH_SECONDS, Remembered
 from shardkv.redis.replies import REPLY_BYTES_MAX, Refused, Reply, weight
 from shardkv.redis.rows import A_FILE, LISTINGS, UNREAD, Look, Missing, Ran, Rows, Seen, name_of
 from shardkv.redis.scripts import SCRIPTS, Scripts
 from shardkv.redis.table import Call
+from shardkv.redis.value_cache import FRESH_SECONDS, Remembered
 from shardkv.transactions import Done, Version, Written
 from shardkv.types import KEEP, Append, Delete, Put
 
