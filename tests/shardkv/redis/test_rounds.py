@@ -8,8 +8,8 @@ import pytest
 
 from shardkv import aio
 from shardkv.client.clerk import Clerk
+from shardkv.redis.batching import Rounds
 from shardkv.redis.replies import Refused
-from shardkv.redis.rounds import Rounds
 from shardkv.redis.running import Runner
 from shardkv.redis.table import Call, call
 
