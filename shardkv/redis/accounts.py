@@ -37,8 +37,8 @@ from shardkv.errors import (
 from shardkv.node.doorkeeper import REMEMBERED_SECONDS
 from shardkv.node.passwords import Aside, PasswordChecker, is_possible
 from shardkv.redis.batching import Rounds
+from shardkv.redis.executor import Runner
 from shardkv.redis.pubsub import Audience, Channels
-from shardkv.redis.running import Runner
 from shardkv.redis.scripts import Helpers, Scripts
 from shardkv.redis.sweeping import keep_sweeping
 from shardkv.redis.value_cache import REMEMBERED_BYTES_MAX

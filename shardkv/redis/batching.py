@@ -18,9 +18,9 @@ from raft.host.background import end_tasks
 from shardkv.errors import InvalidArgument, NotAllowed
 from shardkv.limits import KIB
 from shardkv.redis.blocking import keys_of
+from shardkv.redis.executor import Runner
 from shardkv.redis.replies import Refused, Reply
 from shardkv.redis.rows import name_of
-from shardkv.redis.running import Runner
 from shardkv.redis.scripts import SCRIPTS
 from shardkv.redis.table import Call
 

@@ -1,7 +1,7 @@
 """Asks the store directly for what most programs send: one round trip, and no task for reads.
 
 These ways are taken only where success says all. Whatever else comes of them, the general way
-(`running.py`) is asked, which knows each answer and each error's text.
+(`executor.py`) is asked, which knows each answer and each error's text.
 """
 
 import asyncio
@@ -13,10 +13,10 @@ from shardkv.errors import CheckFailed
 from shardkv.limits import TTL_SECONDS_MIN
 from shardkv.protocol.files import HEAD, is_head
 from shardkv.protocol.kv import Life, LivingRow
+from shardkv.redis.executor import carried_out, ends_at, overwrites
 from shardkv.redis.pieces import is_long
 from shardkv.redis.replies import OK, Reply
 from shardkv.redis.rows import A_FILE, Rows, Seen, name_of
-from shardkv.redis.running import carried_out, ends_at, overwrites
 from shardkv.redis.strings import end_of, integer, sized
 from shardkv.redis.table import Call
 from shardkv.redis.value_cache import Remembered

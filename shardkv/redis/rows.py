@@ -1,7 +1,7 @@
 """The keys that a run of commands sees: as they were read, and what the commands made of them.
 
 A command asks for any key by `get`. One that has not been read ends the run: it is noted in
-`missing`, the loop of `running.py` reads it, and all commands run again, on new rows. So commands
+`missing`, the loop of `executor.py` reads it, and all commands run again, on new rows. So commands
 may change what they get in place, and need no table that says where their keys are.
 """
 
@@ -244,7 +244,7 @@ class Rows:
         """Send a message with the commit; returns how many clients of this gateway will get it.
 
         That number is asked for as a row is, by the beginning of the channel's keys. The message
-        is written under this name, too: `running.py` adds a stamp.
+        is written under this name, too: `executor.py` adds a stamp.
         """
         prefix = prefix_of(channel)
         seen = self._seen.get(prefix)

@@ -1,7 +1,7 @@
 """Scripts run in a process of their own, with the rows that they need: so one that never ends, or
 takes all memory, can be killed, and nothing was done.
 
-The process carries out whole transactions, as `running.py` does for commands without scripts. It
+The process carries out whole transactions, as `executor.py` does for commands without scripts. It
 gets the commands and what was read, and tells the answers, what to check and what to write.
 
 A process only ever serves one user. A script that exploited a bug in the interpreter could stay in

@@ -3,11 +3,11 @@
 from collections.abc import Iterator
 from typing import Any
 
+from shardkv.redis.executor import carried_out, to_read
 from shardkv.redis.messages import MESSAGES
 from shardkv.redis.pieces import is_piece
 from shardkv.redis.replies import encode
 from shardkv.redis.rows import Rows, Seen
-from shardkv.redis.running import carried_out, to_read
 from shardkv.redis.structures import Value
 from shardkv.redis.table import Call, call
 from shardkv.redis.values import Broken, loaded

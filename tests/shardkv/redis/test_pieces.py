@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from shardkv.limits import KIB, VALUE_BYTES_MAX
-from shardkv.redis import long_list, running, sweeping
+from shardkv.redis import executor, long_list, sweeping
 from shardkv.redis.long_list import List
 from shardkv.redis.pieces import is_piece, piece_name
 from shardkv.redis.rows import Rows, Seen
@@ -105,7 +105,7 @@ def test_a_list_takes_its_pieces_to_its_new_name() -> None:
 
     seen = {name: Seen(data, 1, None) for name, data in store.stored.items()}
     rows = Rows(seen | {b"\0\1web/r": Seen(None, 0, None)}, store.now)
-    assert running.carried_out([Call("move", [b"web/r", b"1"])], rows) == [1]
+    assert executor.carried_out([Call("move", [b"web/r", b"1"])], rows) == [1]
     put = [write.key for write in rows.commit({})[1] if isinstance(write, Put)]
     assert len(put) > 2 and all(b"\0\1web/r" in name for name in put)
 
@@ -136,7 +136,7 @@ ITEMS = [f"{at:03}" * 30 for at in range(100)]
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """A piece has two of the items, and a commit deletes few."""
     monkeypatch.setattr(long_list, "PIECE_BYTES", 150)
-    monkeypatch.setattr(running, "DROPPED_MAX", 4)
+    monkeypatch.setattr(executor, "DROPPED_MAX", 4)
 
 
 async def stored(world: World) -> dict[bytes, bytes]:

@@ -9,8 +9,8 @@ import pytest
 from shardkv import aio
 from shardkv.client.clerk import Clerk
 from shardkv.redis.batching import Rounds
+from shardkv.redis.executor import Runner
 from shardkv.redis.replies import Refused
-from shardkv.redis.running import Runner
 from shardkv.redis.table import Call, call
 
 

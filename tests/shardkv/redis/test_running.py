@@ -13,8 +13,8 @@ import pytest
 from shardkv import aio
 from shardkv.client.clerk import Clerk
 from shardkv.limits import KIB
+from shardkv.redis.executor import Runner
 from shardkv.redis.replies import Refused, Reply, Simple
-from shardkv.redis.running import Runner
 from shardkv.redis.table import Call, call
 
 

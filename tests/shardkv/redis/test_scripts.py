@@ -12,7 +12,7 @@ from redis import asyncio as redis
 from redis.exceptions import LockNotOwnedError, NoScriptError, ResponseError
 
 from shardkv import aio
-from shardkv.redis import running, scripts
+from shardkv.redis import executor, scripts
 from shardkv.redis.gateway import serving
 from shardkv.redis.replies import Refused
 from shardkv.redis.table import Call
@@ -124,7 +124,7 @@ def test_a_process_whose_client_goes_while_it_starts_is_ended(
 def test_a_script_ends_whatever_keys_it_makes_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(running, "TRANSACTION_OPERATIONS_MAX", 10)
+    monkeypatch.setattr(executor, "TRANSACTION_OPERATIONS_MAX", 10)
 
     async def use() -> None:
         async with (
@@ -257,16 +257,16 @@ def test_a_process_serves_one_user_and_idle_processes_are_bounded(
         try:
             for user in (first, second, first):
                 await run_script(user)
-            assert running() == [True, True]
+            assert executor() == [True, True]
             await run_script(third)
-            assert running() == [True, False, True]
+            assert executor() == [True, False, True]
             await first.close()
-            assert running() == [False, False, True]
+            assert executor() == [False, False, True]
             in_flight = asyncio.ensure_future(run_script(third))
             await asyncio.sleep(0)
             await third.close()
             await in_flight
-            assert running() == [False, False, False]
+            assert executor() == [False, False, False]
         finally:
             await pool.close()
 

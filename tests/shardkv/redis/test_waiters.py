@@ -7,7 +7,7 @@ import pytest
 
 from shardkv.client.clerk import Clerk
 from shardkv.client.watches import Feed
-from shardkv.redis import running, waiters
+from shardkv.redis import executor, waiters
 from shardkv.redis.contention_backoff import IN_A_ROW_MAX
 from tests.support.redis_cluster import Client, World, played, story
 
@@ -249,5 +249,5 @@ def test_so_it_does_where_a_read_takes_longer_than_a_gap(monkeypatch: pytest.Mon
         assert 90 < await other.ask("TTL h") < 100
 
     monkeypatch.setattr(Clerk, "get_living", slowly)
-    monkeypatch.setattr(running, "KNOCK_SECONDS", 0.3)
+    monkeypatch.setattr(executor, "KNOCK_SECONDS", 0.3)
     played(tell)
