@@ -40,7 +40,7 @@ from shardkv.redis.batching import Rounds
 from shardkv.redis.executor import Runner
 from shardkv.redis.pubsub import Audience, Channels
 from shardkv.redis.scripts import Helpers, Scripts
-from shardkv.redis.sweeping import keep_sweeping
+from shardkv.redis.segment_gc import keep_sweeping
 from shardkv.redis.value_cache import REMEMBERED_BYTES_MAX
 from shardkv.redis.waiters import Waiters
 from shardkv.redis.whole import Listing

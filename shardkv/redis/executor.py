@@ -25,7 +25,7 @@ from shardkv.client.optimistic import Trials, next_turn
 from shardkv.errors import CheckFailed, ShardKVError, VersionMismatch
 from shardkv.file_errors import IsAFile
 from shardkv.limits import MIB, TRANSACTION_OPERATIONS_MAX
-from shardkv.redis import sweeping
+from shardkv.redis import segment_gc
 from shardkv.redis.blocking import Wait
 from shardkv.redis.contention_backoff import Pace
 from shardkv.redis.messages import MESSAGES, Stamps, channel_of, prefix_of
@@ -169,13 +169,13 @@ class Runner:
         """After a commit: delete the pieces that it left over. Where a list has grown long, do so
         for earlier lists of that key."""
         if dropped:
-            self._begin_chore(sweeping.delete(self._kv, dropped))
+            self._begin_chore(segment_gc.delete(self._kv, dropped))
         for write in writes:
             name = _name(write.key)
             if is_piece(name):
                 self.remembered.take(name)
                 if isinstance(write, Put) and write.if_version == 0:
-                    self._begin_chore(sweeping.sweep(self._kv, name[: name.rindex(b"/") + 1]))
+                    self._begin_chore(segment_gc.sweep(self._kv, name[: name.rindex(b"/") + 1]))
 
     def _begin_chore(self, work: Coroutine[Any, Any, None]) -> None:
         def end(task: "asyncio.Task[None]") -> None:

@@ -6,7 +6,7 @@
 
 **Why a crash loses nothing.** A piece is put by the very commit that makes the list refer to it,
 and deleted by the one that drops it, or later. So a stored list always has all of its pieces. What
-is left over belongs to no list, and `sweeping.py` finds it.
+is left over belongs to no list, and `segment_gc.py` finds it.
 
 **Why pieces need no checks.** None ever changes, and no name is given twice. Whoever has read the
 list at one moment may read its pieces at any other. If one is gone the list has changed.

@@ -22,8 +22,8 @@ from shardkv.redis.matching import matcher
 from shardkv.redis.pieces import is_piece
 from shardkv.redis.replies import OK, REPLY_BYTES_MAX, Refused, Reply
 from shardkv.redis.rows import DATABASES, LISTINGS, Seen, name_of
+from shardkv.redis.segment_gc import sweep
 from shardkv.redis.strings import SYNTAX, integer
-from shardkv.redis.sweeping import sweep
 from shardkv.redis.table import check_arity
 from shardkv.redis.values import type_of_data
 

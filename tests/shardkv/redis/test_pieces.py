@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from shardkv.limits import KIB, VALUE_BYTES_MAX
-from shardkv.redis import executor, long_list, sweeping
+from shardkv.redis import executor, long_list, segment_gc
 from shardkv.redis.long_list import List
 from shardkv.redis.pieces import is_piece, piece_name
 from shardkv.redis.rows import Rows, Seen
@@ -140,7 +140,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def stored(world: World) -> dict[bytes, bytes]:
-    rows = [row async for row in world.kv.list(values=True) if row.key != sweeping.SWEEPER]
+    rows = [row async for row in world.kv.list(values=True) if row.key != segment_gc.SWEEPER]
     return {row.key: row.value or b"" for row in rows}
 
 
@@ -211,7 +211,7 @@ def test_a_queue_is_whole_wherever_its_gateway_dies() -> None:
             assert found in (ITEMS[:30], ITEMS[20:30]), step
             lengths.add(len(found))
         assert lengths == {10, 30}
-        await sweeping.sweep(world.kv, b"{")
+        await segment_gc.sweep(world.kv, b"{")
         left = await stored(world)
         assert needed(left) == {*filter(is_piece, left)}
 
@@ -236,6 +236,6 @@ def test_pieces_of_a_list_that_has_ended_are_swept(monkeypatch: pytest.MonkeyPat
         assert await world.client(1).ask("LRANGE a 0 -1") == ITEMS[:9]
 
     monkeypatch.setattr("shardkv.redis.rows.MOVED_BYTES_MAX", 0)  # its pieces stay where they are
-    monkeypatch.setattr(sweeping, "SWEEP_SECONDS", 2)
-    monkeypatch.setattr(sweeping, "SECOND_LOOK_SECONDS", 1)
+    monkeypatch.setattr(segment_gc, "SWEEP_SECONDS", 2)
+    monkeypatch.setattr(segment_gc, "SECOND_LOOK_SECONDS", 1)
     played(tell)
