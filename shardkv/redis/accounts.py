@@ -38,12 +38,12 @@ from shardkv.node.doorkeeper import REMEMBERED_SECONDS
 from shardkv.node.passwords import Aside, PasswordChecker, is_possible
 from shardkv.redis.batching import Rounds
 from shardkv.redis.executor import Runner
+from shardkv.redis.keyspace_commands import Listing
 from shardkv.redis.pubsub import Audience, Channels
 from shardkv.redis.scripts import Helpers, Scripts
 from shardkv.redis.segment_gc import keep_sweeping
 from shardkv.redis.value_cache import REMEMBERED_BYTES_MAX
 from shardkv.redis.waiters import Waiters
-from shardkv.redis.whole import Listing
 
 if TYPE_CHECKING:
     from shardkv.redis.connection import Connection

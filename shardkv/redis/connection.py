@@ -33,6 +33,7 @@ from shardkv.node.node_tls import has_certificate
 from shardkv.redis import fast_path
 from shardkv.redis.blocking import KINDS, may_wait
 from shardkv.redis.errors import NO_AUTH, loading, refusal
+from shardkv.redis.keyspace_commands import WHOLE, check_rights
 from shardkv.redis.parsing import Malformed, Parser
 from shardkv.redis.pubsub import SUBSCRIPTIONS, UNSENT_BYTES_MAX, Subscriber, check_subscribed
 from shardkv.redis.replies import NULL_ARRAY, OK, QUEUED, REPLY_BYTES_MAX, Refused, Reply, encode
@@ -47,7 +48,6 @@ from shardkv.redis.server_commands import (
     user_name,
 )
 from shardkv.redis.table import COMMANDS, Call, check_arity
-from shardkv.redis.whole import WHOLE, check_rights
 
 if TYPE_CHECKING:
     from shardkv.redis.accounts import Account

@@ -21,7 +21,7 @@ _ROWS = (
     (
         "Q13", "a cursor that was forgotten answers 0",
         Edit(
-            "shardkv.redis.whole",
+            "shardkv.redis.keyspace_commands",
             '        after = self._cursors.get(cursor, b"")',
             '        if cursor and cursor not in self._cursors:\n            return [b"0", []]\n'
             '        after = self._cursors.get(cursor, b"")',
@@ -30,7 +30,7 @@ _ROWS = (
     ),
     (
         "Q30", "all gateways count their cursors from 1",
-        Edit("shardkv.redis.whole", "self._last = rng.randrange(2**52)", "self._last = 0"),
+        Edit("shardkv.redis.keyspace_commands", "self._last = rng.randrange(2**52)", "self._last = 0"),
         SCAN,
     ),
     (

@@ -12,7 +12,7 @@ from redis.exceptions import ResponseError, WatchError
 
 from shardkv import aio
 from shardkv.errors import Unavailable
-from shardkv.redis import connection, whole
+from shardkv.redis import connection, keyspace_commands
 from shardkv.redis.gateway import Gateway, serving
 from shardkv.redis.server_commands import SERVED
 from tests.support.redis_wire import Marked, is_error, wired
@@ -264,7 +264,7 @@ def test_long_transactions_share_one_bound_and_short_ones_pass_them(
 def test_a_random_key_is_found_behind_a_page_of_another_database(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(whole, "PAGE_ROWS_MAX", 2)
+    monkeypatch.setattr(keyspace_commands, "PAGE_ROWS_MAX", 2)
 
     async def use() -> None:
         async with served(tmp_path) as (gateway, _), wired(gateway.port) as wire:
