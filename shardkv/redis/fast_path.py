@@ -14,7 +14,7 @@ from shardkv.limits import TTL_SECONDS_MIN
 from shardkv.protocol.files import HEAD, is_head
 from shardkv.protocol.kv import Life, LivingRow
 from shardkv.redis.executor import carried_out, ends_at, overwrites
-from shardkv.redis.pieces import is_long
+from shardkv.redis.list_segments import is_long
 from shardkv.redis.replies import OK, Reply
 from shardkv.redis.rows import A_FILE, Rows, Seen, name_of
 from shardkv.redis.strings import end_of, integer, sized

@@ -18,8 +18,8 @@ from shardkv.errors import OutcomeUnknown, Overloaded, Unavailable
 from shardkv.limits import KEY_BYTES_MAX, MIB, PAGE_ROWS_MAX
 from shardkv.protocol.lists import Listed
 from shardkv.redis.arguments import cursor_of
+from shardkv.redis.list_segments import is_piece
 from shardkv.redis.matching import matcher
-from shardkv.redis.pieces import is_piece
 from shardkv.redis.replies import OK, REPLY_BYTES_MAX, Refused, Reply
 from shardkv.redis.rows import DATABASES, LISTINGS, Seen, name_of
 from shardkv.redis.segment_gc import sweep

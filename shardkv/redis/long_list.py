@@ -1,4 +1,4 @@
-"""What lists are made of (pure). A long one has most of its items in *pieces*: `pieces.py`.
+"""What lists are made of (pure). A long one has most of its items in *pieces*: `list_segments.py`.
 
 A list is a row of *parts*. Each is some items, or a `Span` of a piece. A piece never changes. So a
 push touches the items at an end, a pop shortens a span, and a change in the middle takes the items

@@ -15,9 +15,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgpack
 
 from shardkv.limits import KIB, TTL_SECONDS_MIN
+from shardkv.redis.list_segments import is_long, is_piece, piece_name, piece_writes
 from shardkv.redis.long_list import ITEM_BYTES, List, Span
 from shardkv.redis.messages import MESSAGE_SECONDS, prefix_of, stored
-from shardkv.redis.pieces import is_long, is_piece, piece_name, piece_writes
 from shardkv.redis.replies import Refused, Reply
 from shardkv.redis.structures import CHANGED, Value
 from shardkv.redis.values import Broken, loaded, written

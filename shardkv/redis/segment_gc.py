@@ -17,8 +17,8 @@ from typing import Final
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotAllowed, ShardKVError, VersionMismatch
 from shardkv.file_errors import IsAFile
+from shardkv.redis.list_segments import parsed, piece_name
 from shardkv.redis.long_list import List
-from shardkv.redis.pieces import parsed, piece_name
 from shardkv.redis.values import Broken, loaded
 
 log = logging.getLogger("shardkv.redis")

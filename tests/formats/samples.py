@@ -65,8 +65,8 @@ from shardkv.protocol import admin, kept, kv, views
 from shardkv.protocol import commands as store
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import ROWS_DONE, TOKEN_BYTES, IdempotencyKey, changes_cursor
+from shardkv.redis import list_segments
 from shardkv.redis import messages as published
-from shardkv.redis import pieces
 from shardkv.redis.values import MARK, loaded, packed
 from shardkv.statemachine import parts, rows
 from shardkv.statemachine.key_history import KeyHistory
@@ -562,7 +562,7 @@ def _on_disk() -> dict[str, Sample]:
             for kind, (effects, _) in EFFECTS.items()
         },
         "name of a piece of a long list": (
-            pieces.piece_name(pieces.homes_of(b"q") + b"00000000000000ff", 7), pieces.parsed,
+            list_segments.piece_name(list_segments.homes_of(b"q") + b"00000000000000ff", 7), list_segments.parsed,
             (b"{q}/list/00000000000000ff", 7),
         ),
         "key of a published message": (

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from shardkv.redis.executor import carried_out, to_read
+from shardkv.redis.list_segments import is_piece
 from shardkv.redis.messages import MESSAGES
-from shardkv.redis.pieces import is_piece
 from shardkv.redis.replies import encode
 from shardkv.redis.rows import Rows, Seen
 from shardkv.redis.structures import Value

@@ -9,8 +9,8 @@ import pytest
 
 from shardkv.limits import KIB, VALUE_BYTES_MAX
 from shardkv.redis import executor, long_list, segment_gc
+from shardkv.redis.list_segments import is_piece, piece_name
 from shardkv.redis.long_list import List
-from shardkv.redis.pieces import is_piece, piece_name
 from shardkv.redis.rows import Rows, Seen
 from shardkv.redis.table import Call
 from shardkv.redis.values import loaded
