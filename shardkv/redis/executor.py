@@ -29,7 +29,7 @@ from shardkv.redis import segment_gc
 from shardkv.redis.blocking import Wait
 from shardkv.redis.contention_backoff import Pace
 from shardkv.redis.list_segments import is_piece
-from shardkv.redis.messages import MESSAGES, Stamps, channel_of, prefix_of
+from shardkv.redis.pubsub_messages import MESSAGES, Stamps, channel_of, prefix_of
 from shardkv.redis.replies import REPLY_BYTES_MAX, Refused, Reply, weight
 from shardkv.redis.rows import A_FILE, LISTINGS, UNREAD, Look, Missing, Ran, Rows, Seen, name_of
 from shardkv.redis.scripts import SCRIPTS, Scripts

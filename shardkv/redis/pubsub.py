@@ -1,6 +1,6 @@
 """Subscriptions to channels. Messages go through the store, since gateways cannot reach each other.
 
-`PUBLISH` is a write (`messages.py`), so it takes part in transactions and scripts. A gateway
+`PUBLISH` is a write (`pubsub_messages.py`), so it takes part in transactions and scripts. A gateway
 watches the keys of the channels that its clients want, as their user. A subscription is confirmed
 when that watch has begun: whatever is published from then on arrives.
 
@@ -22,7 +22,7 @@ from shardkv.limits import MIB
 from shardkv.redis.errors import refusal
 from shardkv.redis.keyspace_commands import literal
 from shardkv.redis.matching import matcher
-from shardkv.redis.messages import beginning, channel_of, prefix_of, text_of
+from shardkv.redis.pubsub_messages import beginning, channel_of, prefix_of, text_of
 from shardkv.redis.replies import Encoded, Push, Refused, Reply, encode
 
 UNSENT_BYTES_MAX: Final = 32 * MIB

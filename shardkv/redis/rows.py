@@ -17,7 +17,7 @@ import msgpack
 from shardkv.limits import KIB, TTL_SECONDS_MIN
 from shardkv.redis.list_segments import is_long, is_piece, piece_name, piece_writes
 from shardkv.redis.long_list import ITEM_BYTES, List, Span
-from shardkv.redis.messages import MESSAGE_SECONDS, prefix_of, stored
+from shardkv.redis.pubsub_messages import MESSAGE_SECONDS, prefix_of, stored
 from shardkv.redis.replies import Refused, Reply
 from shardkv.redis.structures import CHANGED, Value
 from shardkv.redis.values import Broken, loaded, written

@@ -66,7 +66,7 @@ from shardkv.protocol import commands as store
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import ROWS_DONE, TOKEN_BYTES, IdempotencyKey, changes_cursor
 from shardkv.redis import list_segments
-from shardkv.redis import messages as published
+from shardkv.redis import pubsub_messages as published
 from shardkv.redis.values import MARK, loaded, packed
 from shardkv.statemachine import parts, rows
 from shardkv.statemachine.key_history import KeyHistory

@@ -41,7 +41,7 @@ from shardkv.protocol.files import HIDDEN, Record, chunk_key, decode_head, note_
 from shardkv.protocol.kept import Act, End
 from shardkv.protocol.marks import NOTHING
 from shardkv.redis.list_segments import homes_of
-from shardkv.redis.messages import beginning, prefix_of
+from shardkv.redis.pubsub_messages import beginning, prefix_of
 from shardkv.statemachine.rows import owner_key
 from shardkv.transactions import Add, AtLeast, Value
 from shardkv.types import DONE, KEEP, Answer, Code, Put

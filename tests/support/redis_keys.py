@@ -5,7 +5,7 @@ from typing import Any
 
 from shardkv.redis.executor import carried_out, to_read
 from shardkv.redis.list_segments import is_piece
-from shardkv.redis.messages import MESSAGES
+from shardkv.redis.pubsub_messages import MESSAGES
 from shardkv.redis.replies import encode
 from shardkv.redis.rows import Rows, Seen
 from shardkv.redis.structures import Value

@@ -5,7 +5,13 @@ import asyncio
 import pytest
 
 from shardkv.redis import pubsub
-from shardkv.redis.messages import MESSAGE_SECONDS, MESSAGES, beginning, channel_of, prefix_of
+from shardkv.redis.pubsub_messages import (
+    MESSAGE_SECONDS,
+    MESSAGES,
+    beginning,
+    channel_of,
+    prefix_of,
+)
 from shardkv.routing import hash_tag
 from shardkv.server import news
 from tests.support.redis_cluster import World, played, story
