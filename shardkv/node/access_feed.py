@@ -30,7 +30,7 @@ from shardkv.admin.protecting import NO_NODE
 from shardkv.backoff import Backoff
 from shardkv.datadir import access_file, node_directory
 from shardkv.errors import InvalidArgument
-from shardkv.node.doorkeeper import Doorkeeper
+from shardkv.node.authenticator import Doorkeeper
 from shardkv.server.config_feed import ConfigFeed
 
 log = logging.getLogger("shardkv.access")

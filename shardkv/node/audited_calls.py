@@ -23,8 +23,8 @@ from shardkv.access.tokens import TOKEN_SHOWN, read_token
 from shardkv.backup import protocol as backups
 from shardkv.errors import InvalidArgument, NotAllowed
 from shardkv.node.audit import OK, Deed, Door
+from shardkv.node.authenticator import Doorkeeper
 from shardkv.node.callers import Callers
-from shardkv.node.doorkeeper import Doorkeeper
 from shardkv.protocol import admin, recovery, verify
 from shardkv.text import quoted, shown
 

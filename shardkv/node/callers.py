@@ -2,7 +2,7 @@
 
 - *A node* may do everything. Its certificate says that it is one (`admission.py`), or its hello
   proves that it has the secret that the nodes share.
-- *A user* is known by a token or a certificate (`doorkeeper.py`). Operators may do everything, too,
+- *A user* is known by a token or a certificate (`authenticator.py`). Operators may do everything, too,
   but for what only nodes do.
 - *Everybody* may do everything while the cluster is open.
 
@@ -26,7 +26,7 @@ from shardkv.access.tokens import Credential, read_token
 from shardkv.access.who import CALLERS, CALLERS_MAX, WHO, AllConnected, Connected, Who
 from shardkv.errors import NotAllowed, Unavailable, WrongLogin
 from shardkv.node.admission import KnownNodes, NodeGuard, is_node
-from shardkv.node.doorkeeper import Doorkeeper
+from shardkv.node.authenticator import Doorkeeper
 from shardkv.protocol.admin import Nothing, answering
 from shardkv.server.limited import Asker, LimitedService, what_is_left
 from shardkv.text import shown

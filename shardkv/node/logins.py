@@ -22,7 +22,7 @@ from typing import Final
 from shardkv.access import tokens
 from shardkv.access.table import ANYBODY, User, Users
 from shardkv.errors import InvalidArgument, NotLoggedIn, TooManyLogins, WrongLogin
-from shardkv.node.doorkeeper import Doorkeeper
+from shardkv.node.authenticator import Doorkeeper
 from shardkv.node.passwords import Aside, PasswordChecker, Source
 
 CACHED_MAX: Final = 4096

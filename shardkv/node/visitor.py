@@ -10,7 +10,7 @@ from shardkv.access.table import ANYBODY, OPEN, User, Users
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotAllowed, ShardKVError, TooManyLogins, Unavailable
 from shardkv.node.audit import Audit, Deed
-from shardkv.node.doorkeeper import Doorkeeper
+from shardkv.node.authenticator import Doorkeeper
 from shardkv.node.guarded import Guarded, Store
 
 NOBODY: Final = User(ANYBODY)

@@ -41,7 +41,7 @@ from shardkv.datadir import node_directory, node_secret, room
 from shardkv.datadir.shard_count import agreed
 from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.errors import ShardKVError
-from shardkv.node.doorkeeper import Doorkeeper
+from shardkv.node.authenticator import Doorkeeper
 from shardkv.node.grpc_kv import TypedDoor
 from shardkv.node.logins import Logins
 from shardkv.node.node_tls import NodeTls, addresses_of, files_of

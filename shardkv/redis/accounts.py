@@ -34,7 +34,7 @@ from shardkv.errors import (
     Unavailable,
     WrongLogin,
 )
-from shardkv.node.doorkeeper import REMEMBERED_SECONDS
+from shardkv.node.authenticator import REMEMBERED_SECONDS
 from shardkv.node.passwords import Aside, PasswordChecker, is_possible
 from shardkv.redis.batching import Rounds
 from shardkv.redis.executor import Runner

@@ -10,7 +10,7 @@ from labrpc.sim.loop import run
 from shardkv.access.table import OPEN, Users
 from shardkv.access.tokens import Credential, of_password
 from shardkv.errors import InvalidArgument, NotLoggedIn, Overloaded, TooManyLogins, WrongLogin
-from shardkv.node.doorkeeper import Doorkeeper
+from shardkv.node.authenticator import Doorkeeper
 from shardkv.node.logins import Logins
 from shardkv.node.passwords import GUESS_SECONDS, GUESSES_MAX, WAITING_MAX
 from tests.support.people import OPS, PASSWORD, SALT, TABLE, secret, with_password

@@ -15,7 +15,7 @@ from shardkv.access.who import Who
 from shardkv.client.clerk import Clerk
 from shardkv.errors import Overloaded, WrongLogin
 from shardkv.node import passwords
-from shardkv.node.doorkeeper import Doorkeeper
+from shardkv.node.authenticator import Doorkeeper
 from shardkv.node.logins import Logins
 from shardkv.node.passwords import GUESSES_MAX, WAITING_MAX, PasswordChecker
 from shardkv.redis.accounts import Access, Accounts

@@ -21,7 +21,7 @@ from shardkv.http.setup import HttpConfig, NodeHttp
 from shardkv.http.status import Warnings, no_warnings
 from shardkv.http.visitors import Visitors
 from shardkv.node.admin_service import AdminService
-from shardkv.node.doorkeeper import Doorkeeper
+from shardkv.node.authenticator import Doorkeeper
 from shardkv.node.local_reads import NodeClerk
 from shardkv.node.logins import Logins
 from shardkv.protocol import admin
