@@ -39,7 +39,7 @@ from shardkv.http.requests import (
     timeout_of,
 )
 from shardkv.limits import INTEGER_MAX, KIB, PAGE_ROWS_MAX
-from shardkv.node.guarded import Store
+from shardkv.node.authorized_store import Store
 from shardkv.node.uploads import CHUNKS_EACH, Uploads
 from shardkv.node.visitor import ClerkOf
 from shardkv.protocol.files import (

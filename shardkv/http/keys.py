@@ -59,7 +59,7 @@ from shardkv.http.requests import (
     ttl_of,
     wanted,
 )
-from shardkv.node.guarded import Store
+from shardkv.node.authorized_store import Store
 from shardkv.node.visitor import ClerkOf
 from shardkv.protocol.commands import IdempotencyKey, check_key
 from shardkv.types import Row

@@ -30,7 +30,7 @@ from shardkv.http.status import StatusPages, Warnings, no_warnings
 from shardkv.http.transactions import Transactions
 from shardkv.http.ttl_keys import TtlKeys
 from shardkv.http.visitors import Visitors
-from shardkv.node.guarded import Store
+from shardkv.node.authorized_store import Store
 from shardkv.node.logins import Logins
 from shardkv.node.visitor import Visitor
 from shardkv.settings.table import NodeConfig

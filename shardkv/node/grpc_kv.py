@@ -47,8 +47,8 @@ from shardkv.errors import (
 from shardkv.file_errors import NoSuchFile
 from shardkv.limits import MIB, PAGE_ROWS_MAX
 from shardkv.node.audit import Deed
+from shardkv.node.authorized_store import Store
 from shardkv.node.grpc_files import TypedFiles
-from shardkv.node.guarded import Store
 from shardkv.node.logins import Logins
 from shardkv.node.visitor import Visitor
 from shardkv.protocol.admin import NodeStatus

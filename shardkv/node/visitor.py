@@ -11,7 +11,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.errors import NotAllowed, ShardKVError, TooManyLogins, Unavailable
 from shardkv.node.audit import Audit, Deed
 from shardkv.node.authenticator import Doorkeeper
-from shardkv.node.guarded import Guarded, Store
+from shardkv.node.authorized_store import Guarded, Store
 
 NOBODY: Final = User(ANYBODY)
 _OPEN: Final = Rule.OPEN  # Looking up an enum member is slow, and every request needs it.

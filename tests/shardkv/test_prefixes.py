@@ -18,7 +18,7 @@ from shardkv.client.hint_nodes import Keepers
 from shardkv.client.lock_queue import place_of as claims_of
 from shardkv.client.own_writes import OwnWrites
 from shardkv.errors import OutcomeUnknown
-from shardkv.node.guarded import Guarded
+from shardkv.node.authorized_store import Guarded
 from shardkv.protocol import kv, lists, locks, news, reads
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
