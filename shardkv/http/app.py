@@ -42,7 +42,7 @@ from shardkv.http.replies import (
 from shardkv.http.requests import Asked, Body, Budget, staying
 from shardkv.http.visitors import Visitors
 from shardkv.node.audit import OK
-from shardkv.node.visitor import Visitor
+from shardkv.node.principal import Visitor
 
 if TYPE_CHECKING:
     from shardkv.http.routes import Route

@@ -40,8 +40,8 @@ from shardkv.http.requests import (
 )
 from shardkv.limits import INTEGER_MAX, KIB, PAGE_ROWS_MAX
 from shardkv.node.authorized_store import Store
+from shardkv.node.principal import ClerkOf
 from shardkv.node.uploads import CHUNKS_EACH, Uploads
-from shardkv.node.visitor import ClerkOf
 from shardkv.protocol.files import (
     CHUNK_BYTES,
     Digest,

@@ -60,7 +60,7 @@ from shardkv.http.requests import (
     wanted,
 )
 from shardkv.node.authorized_store import Store
-from shardkv.node.visitor import ClerkOf
+from shardkv.node.principal import ClerkOf
 from shardkv.protocol.commands import IdempotencyKey, check_key
 from shardkv.types import Row
 

@@ -32,7 +32,7 @@ from shardkv.http.ttl_keys import TtlKeys
 from shardkv.http.visitors import Visitors
 from shardkv.node.authorized_store import Store
 from shardkv.node.logins import Logins
-from shardkv.node.visitor import Visitor
+from shardkv.node.principal import Visitor
 from shardkv.settings.table import NodeConfig
 from shardkv.settings.values import host_of, is_loopback
 

@@ -11,7 +11,7 @@ from shardkv.http.login import PageLogins
 from shardkv.http.message import Request
 from shardkv.node.audit import Deed
 from shardkv.node.logins import Logins
-from shardkv.node.visitor import Visitor
+from shardkv.node.principal import Visitor
 
 AUTHORIZATION: Final = b"authorization"
 

@@ -50,7 +50,7 @@ from shardkv.node.audit import Deed
 from shardkv.node.authorized_store import Store
 from shardkv.node.grpc_files import TypedFiles
 from shardkv.node.logins import Logins
-from shardkv.node.visitor import Visitor
+from shardkv.node.principal import Visitor
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.commands import NAME_BYTES_MAX, IdempotencyKey, check_key
 from shardkv.transactions import Add, AtLeast, Checked, Value, Version, Written
