@@ -11,6 +11,6 @@ TROUBLES: Final = "admin.troubles"
 
 class Troubles(NamedTuple):
     """Replicas that differ (`verify/inspector.py`), and processes of the node's name
-    (`namesakes.py`)."""
+    (`duplicate_nodes.py`)."""
 
     found: tuple[str, ...]

@@ -11,7 +11,7 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import NodeId
 from shardctrler.types import Directory, NodeAddresses, View, first_config
-from shardkv.node.namesakes import Namesakes
+from shardkv.node.duplicate_nodes import Namesakes
 from shardkv.protocol import admin
 from shardkv.server.config_feed import ConfigFeed
 
