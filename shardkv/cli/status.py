@@ -46,8 +46,8 @@ from shardkv.diagnosis.events import ASPECTS, ONCE
 from shardkv.diagnosis.serving import SERVED, not_served
 from shardkv.diagnosis.survey import Survey, ask_all
 from shardkv.http.cluster import kept_json, placement_of, storage_json
+from shardkv.node.alarms import TROUBLES, Troubles
 from shardkv.node.event_log import EVENTS, Events
-from shardkv.node.troubles import TROUBLES, Troubles
 from shardkv.protocol.admin import (
     STORAGE,
     HealthReport,
