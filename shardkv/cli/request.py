@@ -70,7 +70,7 @@ def nodes_here() -> tuple[str, ...]:
 
 def known_homes(addresses: Sequence[str]) -> tuple["Home", ...]:
     """The nodes of the cluster file in this directory, if it is about these addresses."""
-    from shardkv.node.neighbours import homes_in
+    from shardkv.node.peer_directories import homes_in
 
     file = _file_of(addresses)
     if file is None:

@@ -55,7 +55,7 @@ from shardctrler import protocol as ctrl
 from shardctrler.codec import BadConfig
 from shardctrler.commands import RegisterNode, Request, UpdateMembers, decode_command
 from shardkv.datadir.cluster_file import replace_file
-from shardkv.node.neighbours import NODES_FILE as NODES_FILE
+from shardkv.node.peer_directories import NODES_FILE as NODES_FILE
 from shardkv.protocol import migration
 from shardkv.settings.tls_contexts import covers
 from shardkv.settings.values import host_of

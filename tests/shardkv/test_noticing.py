@@ -17,7 +17,7 @@ from shardkv.diagnosis.events import EventLog, Local, local_events
 from shardkv.diagnosis.homes import Home
 from shardkv.healing.planner import NodeView
 from shardkv.node.event_log import NEWS, Noticing, Surroundings
-from shardkv.node.neighbours import NODES_FILE, Neighbours
+from shardkv.node.peer_directories import NODES_FILE, Neighbours
 
 NAMES = ("n1", "n2", "n3")
 
