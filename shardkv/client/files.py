@@ -9,7 +9,7 @@ w1     The writer puts the chunks, each with a ttl, which it renews for as long 
 w2     It puts the file's *record*, which stays.
 w3     It lets the chunks stay. Their bytes are not written again.
 w4     One transaction: if the record has not been touched since w2, put the head. The file is seen.
-c1     A cleaner (`file_cleaning.py`) comes by a record, and its file's head does not name it, nor
+c1     A cleaner (`file_gc.py`) comes by a record, and its file's head does not name it, nor
        does it a minute later, and nobody has touched the record.
 c2     It touches the record: from here on w4 fails.
 c3     It looks at the head again. If that still does not name the record it never will: no head

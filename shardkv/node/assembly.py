@@ -39,7 +39,7 @@ from shardkv.hinted_handoff.service import KeepService
 from shardkv.limits import LATE_SECONDS
 from shardkv.migration.driver import MigrationDriver
 from shardkv.node.controller_redirect import ControllerRedirect
-from shardkv.node.file_cleaning import FileCleaning
+from shardkv.node.file_gc import FileCleaning
 from shardkv.node.local_reads import LocalReads
 from shardkv.node.registration import Registrar
 from shardkv.protocol import hinted_codec

@@ -81,7 +81,7 @@ _ROWS = (
     (
         "W10", "a cleaner does not look again at a file that has just appeared", CLEANER,
         Edit(
-            "shardkv.node.file_cleaning",
+            "shardkv.node.file_gc",
             "if await clerk.files.names(record.key, file, None):  # c3",
             "if False:",
         ),

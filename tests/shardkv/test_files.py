@@ -25,9 +25,9 @@ from shardkv.file_errors import (
     NoSuchFile,
     NotAFile,
 )
-from shardkv.node import file_cleaning
+from shardkv.node import file_gc
 from shardkv.node.embedded import open_store
-from shardkv.node.file_cleaning import FileCleaning
+from shardkv.node.file_gc import FileCleaning
 from shardkv.protocol.files import CHUNK_BYTES, HIDDEN, HIDDEN_END, chunk_key, record_key
 
 SIZES = (0, 1, 16 * 1024, 16 * 1024 + 1, CHUNK_BYTES - 1, CHUNK_BYTES, 3 * CHUNK_BYTES + 17)
@@ -170,9 +170,9 @@ class Clean:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.cleaners: list[FileCleaning] = []
-        monkeypatch.setattr(file_cleaning, "PATIENCE_SECONDS", 0.0)
-        monkeypatch.setattr(file_cleaning, "KEPT_SECONDS", 1.0)
-        monkeypatch.setattr(file_cleaning, "PAUSE_SECONDS", 0.0)
+        monkeypatch.setattr(file_gc, "PATIENCE_SECONDS", 0.0)
+        monkeypatch.setattr(file_gc, "KEPT_SECONDS", 1.0)
+        monkeypatch.setattr(file_gc, "PAUSE_SECONDS", 0.0)
         make = FileCleaning.__init__
 
         def note(cleaner: FileCleaning, *arguments: Any) -> None:

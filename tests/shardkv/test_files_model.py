@@ -1,7 +1,7 @@
 """Writers, readers and cleaners of files against a store that is slow, loses answers, and lets keys
 end: a model, by seeds.
 
-The real halves meet here, `client/files.py` and `node/file_cleaning.py`, over a map in memory, for
+The real halves meet here, `client/files.py` and `node/file_gc.py`, over a map in memory, for
 hours of virtual time. Chunks are of ten bytes and every bound is small. What must hold: a file is
 what was written last, whole; who has opened one reads that content on; and at the end
 nothing is left but what can be read.
@@ -20,8 +20,8 @@ from shardkv.client import files as client
 from shardkv.client.files import FileReader, Files
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError, Unavailable, VersionMismatch
 from shardkv.file_errors import FileIsThere, FileNotWritten, NoSuchFile
-from shardkv.node import file_cleaning
-from shardkv.node.file_cleaning import FileCleaning
+from shardkv.node import file_gc
+from shardkv.node.file_gc import FileCleaning
 from shardkv.protocol.files import HIDDEN, RECORDS, Record, decode_head, decode_record
 from shardkv.protocol.kv import Life as LifeLeft
 from shardkv.protocol.lists import Listed
@@ -372,10 +372,10 @@ def draw(seed: int, patch: pytest.MonkeyPatch) -> None:
     patch.setattr(client, "STAY_AT_ONCE", rng.choice((1, 3, 2_048)))
     patch.setattr(client, "ROUND", 1)
     patch.setattr(client, "IN_FLIGHT_MAX", rng.choice((2, 3, 12)))
-    patch.setattr(file_cleaning, "LOOK_SECONDS", 55.0)
-    patch.setattr(file_cleaning, "CHUNKS_AT_ONCE", rng.choice((1, 3, 8)))
-    patch.setattr(file_cleaning, "RECORDS_AT_ONCE", rng.choice((1, 100)))
-    patch.setattr(file_cleaning, "CHUNKS_A_LOOK", rng.choice((4, 8_192)))
+    patch.setattr(file_gc, "LOOK_SECONDS", 55.0)
+    patch.setattr(file_gc, "CHUNKS_AT_ONCE", rng.choice((1, 3, 8)))
+    patch.setattr(file_gc, "RECORDS_AT_ONCE", rng.choice((1, 100)))
+    patch.setattr(file_gc, "CHUNKS_A_LOOK", rng.choice((4, 8_192)))
 
 
 @pytest.mark.parametrize("first", some(range(0, 60, 15)))
@@ -483,7 +483,7 @@ def test_a_slow_writer_is_not_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """It touches its record while it lets chunks stay. Its last step takes most of a minute."""
     draw(0, monkeypatch)
     monkeypatch.setattr(client, "STAY_AT_ONCE", 1)
-    monkeypatch.setattr(file_cleaning, "LOOK_SECONDS", 20.0)
+    monkeypatch.setattr(file_gc, "LOOK_SECONDS", 20.0)
 
     async def main() -> None:
         world = World(0, trouble=0.0)
@@ -509,7 +509,7 @@ def test_a_record_that_names_chunks_without_end_holds_up_no_other_file(
 ) -> None:
     """Whoever may write one file can make such a record. The other file takes several looks."""
     draw(0, monkeypatch)
-    monkeypatch.setattr(file_cleaning, "CHUNKS_A_LOOK", 3)
+    monkeypatch.setattr(file_gc, "CHUNKS_A_LOOK", 3)
 
     async def main() -> None:
         world = World(0, trouble=0.0)

@@ -12,7 +12,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.files import Files
 from shardkv.errors import ShardKVError, TooStale
 from shardkv.file_errors import FileReplaced
-from shardkv.node import file_cleaning
+from shardkv.node import file_gc
 from shardkv.protocol.files import HEAD, HIDDEN
 from shardkv.types import Row, Version
 from simulator.cluster import SimCluster
@@ -125,9 +125,9 @@ def test_files_are_whole_whatever_crashes(seed: int) -> None:
 @pytest.mark.patches
 def test_what_nobody_can_read_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """And an old reader goes on for as long as it reads. All patience is a tenth of what it is."""
-    monkeypatch.setattr(file_cleaning, "LOOK_SECONDS", 2.0)
-    monkeypatch.setattr(file_cleaning, "PATIENCE_SECONDS", 6.0)
-    monkeypatch.setattr(file_cleaning, "KEPT_SECONDS", 90.0)
+    monkeypatch.setattr(file_gc, "LOOK_SECONDS", 2.0)
+    monkeypatch.setattr(file_gc, "PATIENCE_SECONDS", 6.0)
+    monkeypatch.setattr(file_gc, "KEPT_SECONDS", 90.0)
     monkeypatch.setattr(client, "LOOK_SECONDS", 24.0)
     monkeypatch.setattr(client, "WRITING_SECONDS", 60.0)
 

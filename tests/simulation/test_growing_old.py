@@ -14,7 +14,7 @@ from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.client import files as client
 from shardkv.client.files import Files
-from shardkv.node import file_cleaning
+from shardkv.node import file_gc
 from shardkv.protocol.files import RECORDS
 from shardkv.server import key_expiry, session_expiry
 from shardkv.server.group import GroupServer
@@ -30,9 +30,9 @@ STEPS = 36
 
 @pytest.fixture
 def tenths(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(file_cleaning, "LOOK_SECONDS", 2.0)
-    monkeypatch.setattr(file_cleaning, "PATIENCE_SECONDS", 6.0)
-    monkeypatch.setattr(file_cleaning, "KEPT_SECONDS", 90.0)
+    monkeypatch.setattr(file_gc, "LOOK_SECONDS", 2.0)
+    monkeypatch.setattr(file_gc, "PATIENCE_SECONDS", 6.0)
+    monkeypatch.setattr(file_gc, "KEPT_SECONDS", 90.0)
     monkeypatch.setattr(client, "LOOK_SECONDS", 24.0)
     monkeypatch.setattr(client, "WRITING_SECONDS", 60.0)
     monkeypatch.setattr(key_expiry, "SAY_SECONDS", 6.0)
