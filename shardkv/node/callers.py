@@ -1,6 +1,6 @@
 """Judges who calls this node by our own protocol: at the clients' port, and at the peers'.
 
-- *A node* may do everything. Its certificate says that it is one (`admission.py`), or its hello
+- *A node* may do everything. Its certificate says that it is one (`peer_admission.py`), or its hello
   proves that it has the secret that the nodes share.
 - *A user* is known by a token or a certificate (`authenticator.py`). Operators may do everything, too,
   but for what only nodes do.
@@ -25,8 +25,8 @@ from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.access.tokens import Credential, read_token
 from shardkv.access.who import CALLERS, CALLERS_MAX, WHO, AllConnected, Connected, Who
 from shardkv.errors import NotAllowed, Unavailable, WrongLogin
-from shardkv.node.admission import KnownNodes, NodeGuard, is_node
 from shardkv.node.authenticator import Doorkeeper
+from shardkv.node.peer_admission import KnownNodes, NodeGuard, is_node
 from shardkv.protocol.admin import Nothing, answering
 from shardkv.server.limited import Asker, LimitedService, what_is_left
 from shardkv.text import shown
