@@ -24,7 +24,7 @@ from shardkv.backup import protocol as backups
 from shardkv.errors import InvalidArgument, NotAllowed
 from shardkv.node.audit import OK, Deed, Door
 from shardkv.node.authenticator import Doorkeeper
-from shardkv.node.callers import Callers
+from shardkv.node.rpc_authorizer import Callers
 from shardkv.protocol import admin, recovery, verify
 from shardkv.text import quoted, shown
 

@@ -15,7 +15,7 @@ OPERATIONS = "shardkv.access.operations"
 _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     (
         "P01", "a method without a rule counts as one for users",
-        Edit("shardkv.node.callers", "rule = METHODS.get(method)",
+        Edit("shardkv.node.rpc_authorizer", "rule = METHODS.get(method)",
              "rule = METHODS.get(method, Rule.USER)"),
         DOORS + "test_each_method_is_for_those_who_have_its_right",
     ),

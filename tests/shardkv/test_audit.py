@@ -19,7 +19,7 @@ from shardkv.access.tokens import Credential
 from shardkv.node.audit import FOLD_SECONDS, KINDS_MAX, Audit, Deed
 from shardkv.node.audited_calls import AuditedCalls
 from shardkv.node.authenticator import Doorkeeper
-from shardkv.node.callers import Callers
+from shardkv.node.rpc_authorizer import Callers
 from shardkv.process import logs
 from shardkv.process.log_writer import WAITING_BYTES_MAX
 from tests.support.http import JSON, World, silent, with_world

@@ -20,7 +20,7 @@ from shardctrler.client import ControllerClient
 from shardkv.access.table import ANYBODY, Table, User, Users
 from shardkv.client.clerk import Clerk
 from shardkv.node.authenticator import Doorkeeper
-from shardkv.node.callers import Callers
+from shardkv.node.rpc_authorizer import Callers
 from shardkv.protocol import kv
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Asked
