@@ -22,7 +22,7 @@ which file a chunk is of, needs a look at a row: `shardkv/server/limited.py` doe
 from collections.abc import Sequence
 from typing import assert_never
 
-from shardkv.access.reach import READ, WRITE, Reach
+from shardkv.access.permissions import READ, WRITE, Reach
 from shardkv.access.rules import expect, refusal
 from shardkv.file_errors import FileDamaged
 from shardkv.protocol.commands import (

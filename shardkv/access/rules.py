@@ -9,7 +9,7 @@ from enum import Enum
 from typing import Final
 
 from labrpc.errors import Refused
-from shardkv.access.reach import Need, Reach
+from shardkv.access.permissions import Need, Reach
 from shardkv.access.table import ANYBODY, User
 from shardkv.errors import NotAllowed, NotLoggedIn, ShardKVError, Unavailable, WrongLogin
 from shardkv.text import shown

@@ -17,8 +17,8 @@ import msgpack
 
 from shardctrler.commands import ACCESS_BYTES_MAX
 from shardkv.access import tokens
-from shardkv.access.reach import ALL as ALL
-from shardkv.access.reach import Reach
+from shardkv.access.permissions import ALL as ALL
+from shardkv.access.permissions import Reach
 from shardkv.access.tokens import SALT_BYTES, SECRET_BYTES, Credential
 from shardkv.errors import BadCommand, InvalidArgument
 from shardkv.protocol.fields import array, each, name, raw, whole

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import wraps
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
-from shardkv.access.reach import ALL, KEEP, LIST, READ, WRITE, Need, Reach
+from shardkv.access.permissions import ALL, KEEP, LIST, READ, WRITE, Need, Reach
 from shardkv.access.rules import expect, refusal
 from shardkv.client.arguments import octets
 from shardkv.client.clerk import Clerk

@@ -30,9 +30,9 @@ from labrpc.errors import Refused
 from labrpc.transport import CallHandler
 from raft.errors import RaftError
 from shardctrler.types import ShardId
-from shardkv.access import reach as needs
+from shardkv.access import permissions as needs
 from shardkv.access.operations import expect_operation, expect_read, may_write_file, replaced_record
-from shardkv.access.reach import Reach, plain
+from shardkv.access.permissions import Reach, plain
 from shardkv.access.rules import expect, refusal, refused
 from shardkv.errors import NotAllowed
 from shardkv.protocol.command_codec import encode

@@ -32,7 +32,7 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "P04", "a right begins with the key, instead of the key with the right",
-        Edit("shardkv.access.reach", "if key.startswith(prefixes):",
+        Edit("shardkv.access.permissions", "if key.startswith(prefixes):",
              "if any(key.startswith(one) or one.startswith(key) for one in prefixes):"),
         TWIN,
     ),

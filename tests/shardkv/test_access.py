@@ -7,7 +7,7 @@ from itertools import product
 import pytest
 
 from shardkv.access import tokens
-from shardkv.access.reach import Reach
+from shardkv.access.permissions import Reach
 from shardkv.access.table import (
     ANYBODY,
     OPEN,

@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import pytest
 
-from shardkv.access.reach import Reach
+from shardkv.access.permissions import Reach
 from shardkv.client.clerk import Clerk
 from shardkv.client.files import Files
 from shardkv.errors import NotAllowed

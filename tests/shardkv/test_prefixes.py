@@ -10,7 +10,7 @@ import pytest
 
 from labrpc.errors import Refused
 from shardkv import NotAllowed, NotLoggedIn
-from shardkv.access.reach import CHANNELS, Reach, plain
+from shardkv.access.permissions import CHANNELS, Reach, plain
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.client import files
 from shardkv.client.clerk import Clerk

@@ -9,7 +9,7 @@ import pytest
 
 from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as kv
-from shardkv.access.reach import Reach
+from shardkv.access.permissions import Reach
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotAllowed
 from shardkv.hinted_handoff.service import KeepService
