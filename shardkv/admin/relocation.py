@@ -18,7 +18,7 @@ from shardctrler.copies import Wishes, wishes_in
 from shardctrler.errors import ChangeRefused
 from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardctrler.types import CONTROLLER, RETIRED, Directory
-from shardkv.admin import copies_wished
+from shardkv.admin import replication_factor
 from shardkv.admin.bootstrap import Complete
 from shardkv.admin.cordons import check_targets, out_of_service, record_vacated
 from shardkv.admin.operator import (
@@ -158,7 +158,7 @@ class Relocation:
         avoid = out_of_service(self._directory)
         for change in changes:
             if not change.arriving:
-                await self._wish(change.gid, partial(copies_wished.before, change))
+                await self._wish(change.gid, partial(replication_factor.before, change))
             await self._operator.pursue(
                 lambda seen, change=change: next_step(change, seen, avoid),  # type: ignore[misc]
                 deadline=self._deadline,
@@ -167,7 +167,7 @@ class Relocation:
             if not change.departing:
                 await self._wish(
                     change.gid,
-                    lambda group, wishes, gid=change.gid: copies_wished.after(  # type: ignore[misc]
+                    lambda group, wishes, gid=change.gid: replication_factor.after(  # type: ignore[misc]
                         gid, len(group.voters), wishes
                     ),
                 )

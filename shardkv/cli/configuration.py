@@ -16,7 +16,7 @@ from shardctrler.types import CONTROLLER, ConfigNumber, ShardConfig, ShardId, Vi
 from shardkv.admin import configuration
 from shardkv.admin.bootstrap import Wish
 from shardkv.admin.configuration import GID_MAX
-from shardkv.admin.copies_wished import wished_in
+from shardkv.admin.replication_factor import wished_in
 from shardkv.cli.connection import controller
 from shardkv.cli.options import Switch
 from shardkv.cli.request import (

@@ -17,7 +17,7 @@ import click
 from labrpc.transport import Transport
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId
-from shardkv.admin.copies_wished import spare
+from shardkv.admin.replication_factor import spare
 from shardkv.cli.connection import controller, reach
 from shardkv.cli.request import Request, print_json, run, talks
 from shardkv.diagnosis.ask_nodes import ask

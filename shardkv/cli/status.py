@@ -23,7 +23,7 @@ from rich.text import Text
 from labrpc.errors import Refused
 from shardctrler.node_states import NodeState, states_in
 from shardctrler.types import CONTROLLER
-from shardkv.admin.copies_wished import shortages, spare
+from shardkv.admin.replication_factor import shortages, spare
 from shardkv.cli.connection import Reached, loads, reach
 from shardkv.cli.explain import disk_words, health_json, health_report
 from shardkv.cli.kept import kept_by, prefixes_of, unlike

@@ -37,9 +37,9 @@ from shardctrler.errors import ShardCtrlerError
 from shardctrler.growth import grows
 from shardctrler.node_states import NodeState, is_migrated, record_of, setting_states, states_in
 from shardctrler.types import CONTROLLER, Directory, View
-from shardkv.admin.copies_wished import wished_in
 from shardkv.admin.cordons import migrating, out_of_service
 from shardkv.admin.operator import is_mismatch
+from shardkv.admin.replication_factor import wished_in
 from shardkv.diagnosis.ask_nodes import answer_of, ask
 from shardkv.errors import ShardKVError
 from shardkv.healing import planner

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from labrpc.transport import Transport
 from raft.host.host import Host
 from shardctrler.types import CONTROLLER, View
-from shardkv.admin.copies_wished import shortages, wished_in
+from shardkv.admin.replication_factor import shortages, wished_in
 from shardkv.client.clerk import Clerk
 from shardkv.datadir.node_directory import Opened
 from shardkv.diagnosis.events import EventLog, Local

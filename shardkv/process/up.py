@@ -44,7 +44,6 @@ from shardctrler.errors import ShardCtrlerError
 from shardkv import portable
 from shardkv.admin.bootstrap import Wish
 from shardkv.admin.configuration import endpoints_of, groups_complete, join_founders
-from shardkv.admin.copies_wished import remember_founding
 from shardkv.admin.founding import (
     FOUNDED,
     FOUNDING,
@@ -56,6 +55,7 @@ from shardkv.admin.founding import (
 )
 from shardkv.admin.operator import Operator
 from shardkv.admin.protecting import admin_password, protect_new
+from shardkv.admin.replication_factor import remember_founding
 from shardkv.backup.replication import complete_restore
 from shardkv.client.credentials import without_logins
 from shardkv.datadir import access_file, cluster_file, node_directory, node_secret, room

@@ -6,7 +6,7 @@ import pytest
 
 from raft.core.facts import Facts
 from raft.core.patience import Patience
-from shardkv.admin import copies_wished
+from shardkv.admin import replication_factor
 from shardkv.healing import growth, homes
 from shardkv.healing.growth import Begun
 from shardkv.healing.planner import Growth, _Planner
@@ -64,7 +64,7 @@ def rows() -> list[Row]:
             tests("tests/shardkv/test_growth.py::"
                   "test_who_is_full_stays_so_until_well_below_the_limit")),
         Row("V09", "growth gives back a copy that an operator took away",
-            lambda p: p.setattr(copies_wished, "_told", lambda wishes, gid, copies: wishes),
+            lambda p: p.setattr(replication_factor, "_told", lambda wishes, gid, copies: wishes),
             ("test",), tests("tests/shardkv/test_copies_wished.py::"
                              "test_healing_is_told_before_a_copy_is_taken_away")),
     ]  # fmt: skip

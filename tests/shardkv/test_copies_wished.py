@@ -17,7 +17,8 @@ from shardctrler.types import (
     ShardConfig,
     View,
 )
-from shardkv.admin.copies_wished import (
+from shardkv.admin.replica_moves import Change
+from shardkv.admin.replication_factor import (
     after,
     as_founded,
     before,
@@ -26,7 +27,6 @@ from shardkv.admin.copies_wished import (
     spare,
     wished_in,
 )
-from shardkv.admin.replica_moves import Change
 from shardkv.cli.configuration import told
 from tests.shardkv.test_moving_replicas import members, node, replica, seen
 
