@@ -32,8 +32,8 @@ from shardkv.admin.operator import (
     Operator,
     Reporter,
 )
-from shardkv.admin.places import place
 from shardkv.admin.replica_moves import Change, Refuse, ReplicaMoveStep, groups_of, groups_on
+from shardkv.admin.replica_placement import place
 from shardkv.errors import Unfinished
 from shardkv.protocol.admin import Seen, leader_of
 

@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from shardctrler.node_states import NodeState
 from shardkv.admin.bootstrap import Complete, Strike, Wait
-from shardkv.admin.places import Place, nearness
 from shardkv.admin.replica_moves import (
     Change,
     Refuse,
@@ -22,6 +21,7 @@ from shardkv.admin.replica_moves import (
     outline,
     title,
 )
+from shardkv.admin.replica_placement import Place, nearness
 from shardkv.protocol.admin import ReplicaStatus, Seen, leader_of
 from shardkv.text import named
 

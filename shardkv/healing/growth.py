@@ -21,7 +21,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from shardkv.admin.bootstrap import Wish
-from shardkv.admin.places import Place, apart, nearness, needless_risk
+from shardkv.admin.replica_placement import Place, apart, nearness, needless_risk
 from shardkv.healing.homes import FULL
 
 FULL_DISK: Final = 0.6

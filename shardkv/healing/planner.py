@@ -26,7 +26,7 @@
 - Leaderships: a group that is led by a node without room on its disk goes to a node with room, at
   once. Otherwise `homes.py` says who should lead what. That is done when it has stood for a while,
   one step at a time, with a pause after it.
-- Copies of a group are kept as far apart as the nodes allow (`shardkv/admin/places.py`). Whatever
+- Copies of a group are kept as far apart as the nodes allow (`shardkv/admin/replica_placement.py`). Whatever
   makes a replica chooses its node so. A living replica is moved for that only if the controller
   remembers that somebody wants growth, while all nodes of the group live and none lags, one in the
   whole cluster at a time. The newcomer has caught up before the joint change that takes the other
@@ -55,7 +55,7 @@ from shardctrler.node_states import NodeState
 from shardctrler.types import CONTROLLER
 from shardkv.admin.bootstrap import Wish, shortage, too_few
 from shardkv.admin.configuration import SHARDS_OF_GROUP
-from shardkv.admin.places import (
+from shardkv.admin.replica_placement import (
     Place,
     apart,
     closeness,

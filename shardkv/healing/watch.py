@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from raft.types import GroupId
 from shardctrler.node_states import NodeState
 from shardctrler.types import CONTROLLER, RETIRED
-from shardkv.admin.places import place
+from shardkv.admin.replica_placement import place
 from shardkv.healing import planner
 from shardkv.healing.planner import ClusterView, GroupView, Growth, HealPolicy, NodeView
 from shardkv.protocol.admin import Beat, FullBeat, LedGroup, MemberStatus

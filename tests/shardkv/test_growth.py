@@ -12,7 +12,7 @@ import pytest
 
 from shardctrler.node_states import NodeState
 from shardkv.admin.bootstrap import Wish, sets_of, spread
-from shardkv.admin.places import Place, apart, closeness, place
+from shardkv.admin.replica_placement import Place, apart, closeness, place
 from shardkv.healing.growth import Begun, Fill, is_crowded, next_groups, shared_groups
 from shardkv.healing.planner import (
     Add,
