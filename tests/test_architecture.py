@@ -79,7 +79,7 @@ EDGE: Final = (
     "shardkv/portable.py",
     "shardkv/process/*",
     "shardkv/cli/*",
-    "shardkv/admin/founding.py",
+    "shardkv/admin/cluster_init.py",
     "shardkv/backup/files.py",
     "shardkv/backup/replication.py",
     "shardkv/backup/restoring.py",

@@ -72,7 +72,7 @@ from shardctrler.types import (
     ShardConfig,
 )
 from shardkv.access.table import Users
-from shardkv.admin.founding import (
+from shardkv.admin.cluster_init import (
     FOUNDED,
     NODES_MAX,
     REPLICAS_DEFAULT,

@@ -12,7 +12,7 @@ import click
 
 from raft.host.background import end_tasks
 from raft.types import GroupId
-from shardkv.admin.founding import BASE_PORT_DEFAULT, NODES_MAX, REPLICAS_MAX
+from shardkv.admin.cluster_init import BASE_PORT_DEFAULT, NODES_MAX, REPLICAS_MAX
 from shardkv.backoff import RateLimit
 from shardkv.backup import files
 from shardkv.backup.manifest import Manifest

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from labrpc.errors import Refused
-from shardkv.admin.founding import (
+from shardkv.admin.cluster_init import (
     BASE_PORT_DEFAULT,
     GROUPS_MAX,
     HOST,

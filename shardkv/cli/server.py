@@ -11,7 +11,7 @@ from typing import Final
 import click
 
 from raft.errors import DataUnusable
-from shardkv.admin.founding import REPLICAS_DEFAULT, REPLICAS_MAX
+from shardkv.admin.cluster_init import REPLICAS_DEFAULT, REPLICAS_MAX
 from shardkv.cli.options import ports_chosen
 from shardkv.cli.request import Place, Whole, parse_endpoints, short
 from shardkv.datadir import cluster_file, node_directory, room

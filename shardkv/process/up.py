@@ -43,8 +43,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardkv import portable
 from shardkv.admin.bootstrap import Wish
-from shardkv.admin.configuration import endpoints_of, groups_complete, join_founders
-from shardkv.admin.founding import (
+from shardkv.admin.cluster_init import (
     FOUNDED,
     FOUNDING,
     DirectoryLock,
@@ -53,6 +52,7 @@ from shardkv.admin.founding import (
     prepare,
     wishes_of,
 )
+from shardkv.admin.configuration import endpoints_of, groups_complete, join_founders
 from shardkv.admin.operator import Operator
 from shardkv.admin.protecting import admin_password, protect_new
 from shardkv.admin.replication_factor import remember_founding

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from shardkv import aio
-from shardkv.admin.founding import Plan, prepare
+from shardkv.admin.cluster_init import Plan, prepare
 from shardkv.datadir import node_directory
 from tests.support.processes import (
     Cluster,

@@ -16,7 +16,7 @@ import pytest
 
 from labrpc.errors import AddressInUse, CannotListen
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
-from shardkv.admin.founding import Plan, founding
+from shardkv.admin.cluster_init import Plan, founding
 from shardkv.cli.failures import Exit, told
 from shardkv.cli.main import COMMANDS, run, shardkv
 from shardkv.cli.nodes import by_others

@@ -10,8 +10,8 @@ import pytest
 
 from labrpc.errors import AddressInUse
 from raft.errors import DataInUse, DataUnusable
-from shardkv.admin import founding as admin_founding
-from shardkv.admin.founding import DirectoryLock, Plan, founding, prepare, wishes_of
+from shardkv.admin import cluster_init as admin_founding
+from shardkv.admin.cluster_init import DirectoryLock, Plan, founding, prepare, wishes_of
 from shardkv.datadir import cluster_file, node_directory, node_secret
 from shardkv.settings.table import ConfigError
 

@@ -11,7 +11,7 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address, CallHandler
 from raft.types import NodeId
 from shardctrler.types import Directory, NodeAddresses, View, first_config
-from shardkv.admin.founding import Plan, founding
+from shardkv.admin.cluster_init import Plan, founding
 from shardkv.cli.status import merged
 from shardkv.diagnosis.events import EventLog, Local, local_events
 from shardkv.diagnosis.homes import Home

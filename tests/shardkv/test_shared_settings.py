@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.admin.founding import Plan, founding
+from shardkv.admin.cluster_init import Plan, founding
 from shardkv.cli.main import run
 from shardkv.process.up import OwnProcess
 from shardkv.settings import sources
