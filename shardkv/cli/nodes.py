@@ -477,7 +477,7 @@ async def _ask(
 ) -> tuple[Found, dict[str, str]]:
     """Ask as the new node will, and so without a login."""
     from labrpc.grpc.transport import GrpcTransport
-    from shardkv.admin.protecting import check_joining
+    from shardkv.admin.auth_setup import check_joining
     from shardkv.cli.connection import statuses
     from shardkv.cli.failures import refused
     from shardkv.cli.kept import prefixes_of

@@ -26,7 +26,7 @@ from raft.host.background import end_tasks, keep_up
 from shardctrler.client import ControllerClient
 from shardctrler.errors import NotAllowed, ShardCtrlerError
 from shardctrler.types import NO_ACCESS, Access
-from shardkv.admin.protecting import NO_NODE
+from shardkv.admin.auth_setup import NO_NODE
 from shardkv.backoff import Backoff
 from shardkv.datadir import access_file, node_directory
 from shardkv.errors import InvalidArgument

@@ -32,10 +32,10 @@ from raft.errors import DataInUse
 from raft.host.background import end_tasks
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
+from shardkv.admin.auth_setup import admin_password, check_joining, protect_new
 from shardkv.admin.bootstrap import Wait
 from shardkv.admin.configuration import endpoints_of, join_founders
 from shardkv.admin.operator import Operator
-from shardkv.admin.protecting import admin_password, check_joining, protect_new
 from shardkv.admin.replication_factor import remember_founding
 from shardkv.datadir import node_directory, node_secret, room
 from shardkv.datadir.shard_count import agreed

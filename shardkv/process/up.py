@@ -42,6 +42,7 @@ from raft.host.background import end_tasks
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardkv import portable
+from shardkv.admin.auth_setup import admin_password, protect_new
 from shardkv.admin.bootstrap import Wish
 from shardkv.admin.cluster_init import (
     FOUNDED,
@@ -54,7 +55,6 @@ from shardkv.admin.cluster_init import (
 )
 from shardkv.admin.configuration import endpoints_of, groups_complete, join_founders
 from shardkv.admin.operator import Operator
-from shardkv.admin.protecting import admin_password, protect_new
 from shardkv.admin.replication_factor import remember_founding
 from shardkv.backup.replication import complete_restore
 from shardkv.client.credentials import without_logins
