@@ -82,7 +82,7 @@ EDGE: Final = (
     "shardkv/admin/cluster_init.py",
     "shardkv/backup/files.py",
     "shardkv/backup/replication.py",
-    "shardkv/backup/restoring.py",
+    "shardkv/backup/restore.py",
     "shardkv/client/calling_thread.py",
     "shardkv/client/discovery.py",
     "shardkv/client/loop_thread.py",

@@ -227,7 +227,7 @@ def restore(
     depended on, such as keep_writes. To run it in containers or on several machines, copy each
     node's directory there and start `shardkv auto` as usual.
     """
-    from shardkv.backup.restoring import Shape, restore_to
+    from shardkv.backup.restore import Shape, restore_to
 
     restored = restore_to(
         directory,

@@ -13,7 +13,7 @@ import pytest
 from shardkv.backup import manifest
 from shardkv.backup.files import read_manifest
 from shardkv.backup.replication import PLAN_FILE, RestorePlan, pending_plan
-from shardkv.backup.restoring import Shape, restore_to
+from shardkv.backup.restore import Shape, restore_to
 from shardkv.backup.rows import BackupDamaged
 from shardkv.process.restored import inherited_settings
 from shardkv.settings import sources

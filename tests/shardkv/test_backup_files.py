@@ -12,7 +12,7 @@ from raft.types import GroupId
 from shardkv.backup import files
 from shardkv.backup.files import BackupWriter
 from shardkv.backup.manifest import GroupFile, Manifest, decode, encode
-from shardkv.backup.restoring import Shape, _planned
+from shardkv.backup.restore import Shape, _planned
 
 GID = GroupId(0)
 ROWS = b"rows"

@@ -10,7 +10,7 @@ from raft.types import GroupId, GroupUuid
 from shardctrler.codec import encode_config
 from shardctrler.machine import SESSIONS_SKIPPED
 from shardctrler.types import NO_GROUP, ConfigNumber, GroupInfo, ShardConfig, ShardId
-from shardkv.backup.restoring import rewrite_group
+from shardkv.backup.restore import rewrite_group
 from shardkv.migration.plan import Ask, Pull, todo
 from shardkv.protocol.command_codec import NEWEST_FORMAT, encode
 from shardkv.protocol.commands import (

@@ -18,7 +18,7 @@ from shardctrler.types import ShardId
 from shardkv.backoff import RateLimit
 from shardkv.backup.manifest import GroupFile, Manifest, decode, encode
 from shardkv.backup.protocol import NEXT, OPEN, Next, Open, Opened
-from shardkv.backup.restoring import Birth, plant
+from shardkv.backup.restore import Birth, plant
 from shardkv.backup.rows import BackupDamaged, RowReader, check_cut
 from shardkv.backup.taking import BackupFailed, Cut, Taker
 from shardkv.healing.planner import HealPolicy
