@@ -28,7 +28,7 @@ from shardctrler.machine import ControllerMachine
 from shardctrler.server import ControllerServer
 from shardctrler.types import CONTROLLER, ConfigNumber, NodeAddresses, ShardId
 from shardkv.backup.protocol import Stood, Unsettled
-from shardkv.backup.serving import BackupService
+from shardkv.backup.service import BackupService
 from shardkv.backup.stillness import stand_still
 from shardkv.client.clerk import Clerk
 from shardkv.client.deliveries import Deliveries
@@ -401,7 +401,7 @@ class Assembly:
         return Page(max([self.feed.number, *[config.number for config in applied]]), page)
 
     async def read_barrier(self, gid: GroupId) -> None:
-        """See `shardkv.backup.serving.Groups`."""
+        """See `shardkv.backup.service.Groups`."""
         group = self.groups.get(gid)
         rsm = self._controller_rsm if group is None else group.server.rsm
         if rsm is None:
@@ -449,7 +449,7 @@ class Assembly:
         )
 
     async def stand_still(self, gid: GroupId, seconds: float) -> Stood | None:
-        """See `shardkv.backup.serving.Groups`."""
+        """See `shardkv.backup.service.Groups`."""
         group = self.groups.get(gid)
         return None if group is None else await stand_still(group.server, seconds)
 
