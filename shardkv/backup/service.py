@@ -64,7 +64,7 @@ class Groups(Protocol):
         ...
 
     async def stand_still(self, gid: GroupId, seconds: float) -> Stood | None:
-        """See `stillness.py`. None: this node does not lead the group.
+        """See `transaction_pause.py`. None: this node does not lead the group.
 
         Raises:
             RaftError: that cannot be known now.

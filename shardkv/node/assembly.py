@@ -29,7 +29,7 @@ from shardctrler.server import ControllerServer
 from shardctrler.types import CONTROLLER, ConfigNumber, NodeAddresses, ShardId
 from shardkv.backup.protocol import Stood, Unsettled
 from shardkv.backup.service import BackupService
-from shardkv.backup.stillness import stand_still
+from shardkv.backup.transaction_pause import stand_still
 from shardkv.client.clerk import Clerk
 from shardkv.client.deliveries import Deliveries
 from shardkv.client.transaction_runner import Errands
