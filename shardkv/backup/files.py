@@ -27,9 +27,9 @@ from typing import IO, Final
 from raft.errors import DataInUse
 from raft.types import EntryId, GroupId, Index, Term
 from shardkv.backup import manifest as manifests
+from shardkv.backup.create import BackupFailed, Cut
 from shardkv.backup.manifest import GroupFile, Manifest, file_name
 from shardkv.backup.rows import BackupDamaged, Contents, RowReader, check_cut
-from shardkv.backup.taking import BackupFailed, Cut
 from shardkv.datadir.cluster_file import sync_directory
 from shardkv.settings.carried import Carried
 from shardkv.settings.table import ConfigError

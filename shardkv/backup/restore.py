@@ -82,11 +82,11 @@ from shardkv.admin.cluster_init import (
     wishes_of,
 )
 from shardkv.backup import files
+from shardkv.backup.create import BackupFailed
 from shardkv.backup.files import check_target
 from shardkv.backup.manifest import GroupFile, Manifest
 from shardkv.backup.replication import RestorePlan
 from shardkv.backup.rows import BackupDamaged
-from shardkv.backup.taking import BackupFailed
 from shardkv.datadir import access_file, cluster_file, node_directory, node_secret
 from shardkv.datadir.cluster_file import ClusterFile
 from shardkv.errors import InvalidArgument

@@ -1,6 +1,6 @@
 """A group stands still for a backup: it begins no transaction over several groups.
 
-`backup/taking.py` says what that is for. One that was let in before may still come; then the leader
+`backup/create.py` says what that is for. One that was let in before may still come; then the leader
 says something else when it is asked again, and the backup begins anew.
 """
 

@@ -15,9 +15,9 @@ from raft.types import GroupId
 from shardkv.admin.cluster_init import BASE_PORT_DEFAULT, NODES_MAX, REPLICAS_MAX
 from shardkv.backoff import RateLimit
 from shardkv.backup import files
+from shardkv.backup.create import CALL_SECONDS, Taker
 from shardkv.backup.manifest import Manifest
 from shardkv.backup.protocol import SETTINGS, NodeSettings
-from shardkv.backup.taking import CALL_SECONDS, Taker
 from shardkv.cli.connection import Reached, controller
 from shardkv.cli.kept import not_backed_up, prefixes_of
 from shardkv.cli.request import Place, Request, Seconds, Whole, print_json, run, talks

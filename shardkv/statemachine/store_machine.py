@@ -129,7 +129,7 @@ class StoreMachine(OwnedShards):
     """The simulator, where all replicas of a group are in one process, reads each command once."""
     parts_made = 0
     """How many parts were kept here since the process began. While it and the leader stay as they
-    are, no transaction over several groups begins (`backup/taking.py`)."""
+    are, no transaction over several groups begins (`backup/create.py`)."""
 
     def __init__(
         self,

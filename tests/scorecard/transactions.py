@@ -13,9 +13,9 @@ import pytest
 from raft.host.sessions import SessionTable, Verdict
 from raft.ports import Rows
 from shardctrler.types import ShardId
-from shardkv.backup import taking
+from shardkv.backup import create
+from shardkv.backup.create import Taker
 from shardkv.backup.protocol import Stood
-from shardkv.backup.taking import Taker
 from shardkv.client import coordinator, snapshots
 from shardkv.client.coordinator import (
     AskHome,
@@ -409,7 +409,7 @@ def late_backups() -> Iterator[Trial]:
 
     def play(seed: int) -> None:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(taking, "STILL_SECONDS", 0.001)
+            patch.setattr(create, "STILL_SECONDS", 0.001)
             whole.taken(seed, 12)
 
     for seed in range(6):

@@ -10,7 +10,7 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from shardctrler.errors import ShardCtrlerError
 from shardkv.backoff import RateLimit
-from shardkv.backup.taking import BackupFailed, Taker
+from shardkv.backup.create import BackupFailed, Taker
 from simulator.nemesis import Nemesis
 from simulator.transfers import OPENING, Heirs, Transfers, list_of
 from tests.simulation.test_backup import Memory, keys_in, scene
