@@ -19,7 +19,7 @@ from shardkv.backup.create import CALL_SECONDS, Taker
 from shardkv.backup.manifest import Manifest
 from shardkv.backup.protocol import SETTINGS, NodeSettings
 from shardkv.cli.connection import Reached, controller
-from shardkv.cli.kept import not_backed_up, prefixes_of
+from shardkv.cli.hinted_writes import not_backed_up, prefixes_of
 from shardkv.cli.request import Place, Request, Seconds, Whole, print_json, run, talks
 from shardkv.diagnosis.ask_nodes import ask
 from shardkv.protocol.kept import ABOUT, About

@@ -15,7 +15,7 @@ from shardkv.admin.cordons import cordoning, uncordoning
 from shardkv.admin.drain import Drain
 from shardkv.admin.replica_moves import title
 from shardkv.cli.connection import controller, reach
-from shardkv.cli.kept import handed_over
+from shardkv.cli.hinted_writes import handed_over
 from shardkv.cli.replicas import MOVE_SECONDS, dry_run_option, print_outline, tell
 from shardkv.cli.request import TIMEOUT_SECONDS, Request, print_json, run, talking
 

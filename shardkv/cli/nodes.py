@@ -480,7 +480,7 @@ async def _ask(
     from shardkv.admin.auth_setup import check_joining
     from shardkv.cli.connection import statuses
     from shardkv.cli.failures import refused
-    from shardkv.cli.kept import prefixes_of
+    from shardkv.cli.hinted_writes import prefixes_of
     from shardkv.client.discovery import find_cluster
     from shardkv.datadir.shard_count import agreed
     from shardkv.diagnosis.survey import ask_all

@@ -15,7 +15,7 @@ from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.relocation import Relocation
 from shardkv.admin.replica_moves import Change, title
 from shardkv.cli.connection import Reached, controller, reach
-from shardkv.cli.kept import left_on_disk
+from shardkv.cli.hinted_writes import left_on_disk
 from shardkv.cli.request import (
     TIMEOUT_SECONDS,
     Request,

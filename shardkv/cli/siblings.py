@@ -75,7 +75,7 @@ def prefixed(prefix: bytes, key: bytes) -> bytes:
 async def _takes_hinted_writes(request: Request, prefix: bytes) -> bool:
     """Whether any node accepts hinted writes for keys with this prefix."""
     from shardkv.cli.connection import reach
-    from shardkv.cli.kept import kept_by
+    from shardkv.cli.hinted_writes import kept_by
 
     async with reach(request, "cli") as reached:
         nodes = await kept_by(reached, await reached.survey())

@@ -26,7 +26,7 @@ from shardctrler.types import CONTROLLER
 from shardkv.admin.replication_factor import shortages, spare
 from shardkv.cli.connection import Reached, loads, reach
 from shardkv.cli.explain import disk_words, health_json, health_report
-from shardkv.cli.kept import kept_by, prefixes_of, unlike
+from shardkv.cli.hinted_writes import kept_by, prefixes_of, unlike
 from shardkv.cli.node_health import (
     ALIVE,
     DEAD,

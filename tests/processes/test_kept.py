@@ -14,7 +14,7 @@ import shardkv.aio
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from shardkv.cli.connection import Reached
-from shardkv.cli.kept import handed_over, not_backed_up
+from shardkv.cli.hinted_writes import handed_over, not_backed_up
 from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown, Unavailable, Unfinished
 from shardkv.protocol.kept import original_of
