@@ -44,8 +44,8 @@ import click
 
 from shardkv import text_files
 from shardkv.cli import output
-from shardkv.cli.copying import PIECE_BYTES
 from shardkv.cli.failures import misused, refused
+from shardkv.cli.file_transfer import PIECE_BYTES
 from shardkv.cli.options import Reading, reads
 from shardkv.cli.request import Place, Request, print_json, run, talks, text_fields
 from shardkv.cli.siblings import with_siblings

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import click
 
 from shardkv.cli import output
-from shardkv.cli.copying import (
+from shardkv.cli.file_transfer import (
     PIECE_BYTES,
     Skipped,
     copy_in,

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final, Protocol, cast
 
 import click
 
-from shardkv.cli.copying import (
+from shardkv.cli.file_transfer import (
     NothingToWrite,
     Skipped,
     copy_in,

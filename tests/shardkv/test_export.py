@@ -11,7 +11,6 @@ import pytest
 
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.cli.copying import walk
 from shardkv.cli.exporting import (
     NAME,
     PARTIAL,
@@ -22,6 +21,7 @@ from shardkv.cli.exporting import (
     read_export,
 )
 from shardkv.cli.failures import Exit, Failure
+from shardkv.cli.file_transfer import walk
 from shardkv.cli.importing import _written_by_export, put_rows
 from shardkv.cli.main import run
 from shardkv.errors import DiskFull
