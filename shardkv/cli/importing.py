@@ -34,7 +34,7 @@ from shardkv.text import shown
 from shardkv.types import Version
 
 if TYPE_CHECKING:
-    from shardkv.cli.exporting import FilePart
+    from shardkv.cli.export_command import FilePart
     from shardkv.client.files import Files
 
 FILES_IN_FLIGHT_MAX: Final = 128
@@ -120,7 +120,7 @@ def import_(request: Request, place: str, prefix: str) -> None:
 
 def _written_by_export(source: Path) -> Path:
     """If `source` is a directory that `export` has made, the file in it; else `source` itself."""
-    from shardkv.cli.exporting import NAME, PARTIAL, is_export
+    from shardkv.cli.export_command import NAME, PARTIAL, is_export
 
     names = [entry.name for entry in source.iterdir()] if source.is_dir() else []
     alone = [name for name in names if not name.startswith(PARTIAL)] == [NAME]
@@ -142,7 +142,7 @@ async def _import(request: Request, directory: Path, prefix: bytes) -> Tally:
 
 
 async def _import_export(request: Request, source: Path, file: BinaryIO, prefix: bytes) -> Tally:
-    from shardkv.cli.exporting import BadExport, NoExport, read_export
+    from shardkv.cli.export_command import BadExport, NoExport, read_export
     from shardkv.cli.failures import refused
 
     try:
@@ -186,7 +186,7 @@ async def put_rows(
     Args:
         files: Where the files among them go.
     """
-    from shardkv.cli.exporting import FilePart
+    from shardkv.cli.export_command import FilePart
     from shardkv.cli.siblings import prefixed
 
     tally = Tally()

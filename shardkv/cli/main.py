@@ -89,7 +89,7 @@ COMMANDS: Final = {
     "watch": ("shardkv.cli.watch:watch", "Print changes, or run a command for each."),
     "files": ("shardkv.cli.files:files", "Put, get and list files of any size."),
     "import": ("shardkv.cli.importing:import_", "Write files to keys, or an export back."),
-    "export": ("shardkv.cli.exporting:export", "Write keys and values to a file."),
+    "export": ("shardkv.cli.export_command:export", "Write keys and values to a file."),
     "status": ("shardkv.cli.status:status", "Show nodes, groups, members and shards."),
     "top": ("shardkv.cli.top:top", "Watch nodes, leaders, rates, latencies and moves."),
     "ctl": ("shardkv.cli.main:ctl", "Join and leave groups, move shards, see configurations."),

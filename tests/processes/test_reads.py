@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from shardkv.cli.exporting import NAME
+from shardkv.cli.export_command import NAME
 from tests.support.processes import Cluster
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.cli.exporting import (
+from shardkv.cli.export_command import (
     NAME,
     PARTIAL,
     BadExport,

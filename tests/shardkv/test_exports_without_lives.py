@@ -7,7 +7,7 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardkv import aio
-from shardkv.cli.exporting import _pages
+from shardkv.cli.export_command import _pages
 from shardkv.client.keys_with_ttl import keys_with_ttl
 from shardkv.protocol.kv import KV_3
 from simulator.cluster import SimCluster

@@ -6,7 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.cli.exporting import NAME, BadExport, ExportWriter, FilePart, _add_file, read_export
+from shardkv.cli.export_command import (
+    NAME,
+    BadExport,
+    ExportWriter,
+    FilePart,
+    _add_file,
+    read_export,
+)
 from shardkv.cli.importing import put_files, put_rows
 from shardkv.node.embedded import open_store
 from shardkv.protocol.lists import Listed
