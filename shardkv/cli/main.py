@@ -88,7 +88,7 @@ COMMANDS: Final = {
     "lease": ("shardkv.cli.locks:lease", "Keep a key for as long as a command runs."),
     "watch": ("shardkv.cli.watch:watch", "Print changes, or run a command for each."),
     "files": ("shardkv.cli.files:files", "Put, get and list files of any size."),
-    "import": ("shardkv.cli.importing:import_", "Write files to keys, or an export back."),
+    "import": ("shardkv.cli.import_command:import_", "Write files to keys, or an export back."),
     "export": ("shardkv.cli.export_command:export", "Write keys and values to a file."),
     "status": ("shardkv.cli.status:status", "Show nodes, groups, members and shards."),
     "top": ("shardkv.cli.top:top", "Watch nodes, leaders, rates, latencies and moves."),

@@ -22,7 +22,7 @@ from shardkv.cli.export_command import (
 )
 from shardkv.cli.failures import Exit, Failure
 from shardkv.cli.file_transfer import walk
-from shardkv.cli.importing import _written_by_export, put_rows
+from shardkv.cli.import_command import _written_by_export, put_rows
 from shardkv.cli.main import run
 from shardkv.errors import DiskFull
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX

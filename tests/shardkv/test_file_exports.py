@@ -14,7 +14,7 @@ from shardkv.cli.export_command import (
     _add_file,
     read_export,
 )
-from shardkv.cli.importing import put_files, put_rows
+from shardkv.cli.import_command import put_files, put_rows
 from shardkv.node.embedded import open_store
 from shardkv.protocol.lists import Listed
 from shardkv.types import Version
