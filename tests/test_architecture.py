@@ -56,7 +56,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
         "shardkv/process/up.py",
         "shardkv/process/machine.py",
         "shardkv/cli/demo.py",
-        "shardkv/cli/guard.py",
+        "shardkv/cli/supervisor.py",
         "labrpc/grpc/generate.py",
         "labs/*",
     ),

@@ -64,7 +64,7 @@ LINUX_PATHS = {
     "raft/disk/leveldb_files.py": "LevelDB's own log is not truncated",
     "raft/disk/preallocation.py": "the WAL grows with each write",
     "raft/disk/process.py": "a lock's holder is not named; compaction keeps its priority",
-    "shardkv/cli/guard.py": "processes are listed with ps",
+    "shardkv/cli/supervisor.py": "processes are listed with ps",
     "shardkv/healing/effort.py": "load is measured as CPU time",
     "shardkv/output_files.py": "/dev/fd is recognized too",
     "shardkv/portable.py": "a private temporary directory is used",

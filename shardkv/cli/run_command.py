@@ -3,7 +3,7 @@
 What would end this process, or stop it, goes to the program. So the program decides when it ends,
 and what was held for it is left after that. What it leaves behind when it ends by itself, such as a
 server, stays. In all other cases whatever came from it ends before that, too: by a process between
-the two, which goes on even if this one is killed (`guard.py`).
+the two, which goes on even if this one is killed (`supervisor.py`).
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import click
 
-from shardkv.cli import guard
+from shardkv.cli import supervisor
 from shardkv.settings.sources import environment
 from shardkv.text import shown
 
@@ -53,10 +53,10 @@ async def run_while(
         patience: Seconds from SIGTERM to SIGKILL.
         given: Its standard input; None: ours.
     """
-    guard.adopt_orphans()  # in case that somebody kills the guard
+    supervisor.adopt_orphans()  # in case that somebody kills the guard
     told, tells = _pipe()
     heard, says = _pipe()
-    program = (sys.executable, "-I", "-S", guard.__file__, str(told), str(says))
+    program = (sys.executable, "-I", "-S", supervisor.__file__, str(told), str(says))
     try:
         process = await asyncio.create_subprocess_exec(
             *(*program, str(_terminal_job()), f"{patience:.3f}", *command),
@@ -81,7 +81,7 @@ async def run_while(
         said = os.read(heard, 4096).split()
         os.close(heard)
     if not said:
-        await asyncio.to_thread(guard.end_all, patience)
+        await asyncio.to_thread(supervisor.end_all, patience)
         return -signal.SIGKILL
     if said[0] == b"refused":
         number = int(said[1])

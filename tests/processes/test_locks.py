@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from shardkv.cli.guard import below, processes
+from shardkv.cli.supervisor import below, processes
 from tests.support.processes import PROGRAM, Cluster, environment, wait_for
 from tests.support.seeds import some
 
