@@ -42,7 +42,7 @@ from shardkv.cli.request import (
     short,
 )
 from shardkv.datadir import cluster_file as datadir_cluster_file
-from shardkv.datadir import node_directory, node_secret, room
+from shardkv.datadir import location_check, node_directory, node_secret
 from shardkv.datadir.node_directory import SETTINGS_FILE
 from shardkv.errors import Unavailable
 from shardkv.process.standard_streams import never_wait
@@ -112,7 +112,7 @@ def node(data: Path, file: Path | None, lifeline: int | None, **flags: str | Non
     """
     from shardkv.process.run import run
 
-    room.check(data, new=False)
+    location_check.check(data, new=False)
     never_wait()
     given = {key: text for key, text in flags.items() if text is not None}
     if file is not None:
@@ -197,7 +197,7 @@ def auto(
     """
     from shardkv.process.auto import Founding, run
 
-    room.check(data, new=not node_directory.exists(data))
+    location_check.check(data, new=not node_directory.exists(data))
     never_wait()
     given = {key: text for key, text in flags.items() if text is not None}
     if processes > 1:
@@ -285,9 +285,9 @@ def up(
     """
     wished = None if file is None else check_for_all(file)
     sources.load(flags={"node": "n1", "keep_writes": keep_writes or ""})  # refuses what is wrong
-    with room.unusable(data):
+    with location_check.unusable(data):
         is_new = not (data / datadir_cluster_file.NAME).exists()
-    room.check(data, new=is_new)
+    location_check.check(data, new=is_new)
     never_wait()
     plan = Plan(
         data=data.absolute(),
@@ -300,7 +300,7 @@ def up(
         keep_writes=tuple(keep_writes.split(",")) if keep_writes else (),
     )
 
-    with room.unusable(data):
+    with location_check.unusable(data):
         count = len(foreseen(plan).nodes)
     click.echo(f"starting {count} node{'s'[: count > 1]} in {short(str(data))} ...", err=True)
 
@@ -386,7 +386,7 @@ def init(
     settings = sources.load(flags=given, environment=sources.environment()).config
     file = node_secret_file or settings.node_secret_file
     told = b"" if file is None else node_secret.read(data, file)
-    room.check(data, new=True)
+    location_check.check(data, new=True)
     if node_directory.exists(data):
         node_directory.create(data, cluster=b"", settings={})  # refuses, and says what is there
     endpoints = parse_endpoints(join, "--join")

@@ -14,7 +14,7 @@ from raft.errors import DataUnusable
 from shardkv.admin.cluster_init import REPLICAS_DEFAULT, REPLICAS_MAX
 from shardkv.cli.options import ports_chosen
 from shardkv.cli.request import Place, Whole, parse_endpoints, short
-from shardkv.datadir import cluster_file, node_directory, room
+from shardkv.datadir import cluster_file, location_check, node_directory
 from shardkv.process.standard_streams import never_wait
 from shardkv.settings import sources, values
 from shardkv.settings.table import ConfigError
@@ -107,7 +107,7 @@ def server(
             f"joins the cluster of {', '.join(seeds)}; a cluster's first node is started without "
             "--seed-nodes"
         )
-    room.check(data_dir, new=not node_directory.exists(data_dir))
+    location_check.check(data_dir, new=not node_directory.exists(data_dir))
     if (data_dir / cluster_file.NAME).exists() and not node_directory.exists(data_dir):
         raise DataUnusable(
             f"{data_dir}: holds a cluster that `shardkv up` created. Give this node a directory of "

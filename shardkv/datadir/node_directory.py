@@ -42,7 +42,7 @@ from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
 from raft.errors import DataInUse, DataUnusable
 from raft.types import NodeId
-from shardkv.datadir import access_file, cluster_file, node_secret, room, shard_count
+from shardkv.datadir import access_file, cluster_file, location_check, node_secret, shard_count
 from shardkv.datadir.cluster_file import replace_file, sync_directory
 from shardkv.limits import SHARDS_DEFAULT
 from shardkv.settings import sources, table, values
@@ -166,9 +166,9 @@ def create(
         DataUnusable: something is there already, and was not touched; or nothing can be made.
     """
     check_place(directory)
-    with room.unusable(directory):
+    with location_check.unusable(directory):
         directory.parent.mkdir(parents=True, exist_ok=True)
-    with _one_at_a_time(directory.parent), room.unusable(directory):
+    with _one_at_a_time(directory.parent), location_check.unusable(directory):
         if exists(directory):
             raise DataUnusable(f"{directory}: a node is there already; nothing was changed")
         if directory.exists() and any(directory.iterdir()):
@@ -331,7 +331,7 @@ class NodeLock:
                 "running cluster, or `shardkv up`, which makes a cluster"
             )
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
-        with room.unusable(directory):
+        with location_check.unusable(directory):
             self._handle = os.open(directory / LOCK_FILE, flags, 0o600)
         for tries_left in reversed(range(LOCK_TRIES)):
             try:

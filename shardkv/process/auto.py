@@ -37,7 +37,7 @@ from shardkv.admin.bootstrap import Wait
 from shardkv.admin.configuration import endpoints_of, join_founders
 from shardkv.admin.operator import Operator
 from shardkv.admin.replication_factor import remember_founding
-from shardkv.datadir import node_directory, node_secret, room
+from shardkv.datadir import location_check, node_directory, node_secret
 from shardkv.datadir.shard_count import agreed
 from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.errors import ShardKVError
@@ -127,7 +127,7 @@ def run(
             f"with, in one order for all nodes; see {variable('seeds')}"
         )
     node_directory.check_place(directory)
-    room.check(directory, new=not node_directory.exists(directory))
+    location_check.check(directory, new=not node_directory.exists(directory))
     lock = _lock(directory)
     try:
         if not node_directory.exists(directory):
@@ -173,7 +173,7 @@ def completed(flags: Mapping[str, str], environment: Mapping[str, str]) -> dict[
 def _lock(directory: Path) -> int:
     """Lock the directory's name while this process lives: two processes would both
     make the directory."""
-    with room.unusable(directory):
+    with location_check.unusable(directory):
         directory.parent.mkdir(parents=True, exist_ok=True)
         path = directory.with_name(directory.name + LOCK_SUFFIX)
         handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

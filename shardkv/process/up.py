@@ -58,7 +58,7 @@ from shardkv.admin.operator import Operator
 from shardkv.admin.replication_factor import remember_founding
 from shardkv.backup.replication import complete_restore
 from shardkv.client.credentials import without_logins
-from shardkv.datadir import access_file, cluster_file, node_directory, node_secret, room
+from shardkv.datadir import access_file, cluster_file, location_check, node_directory, node_secret
 from shardkv.datadir.cluster_file import ClusterFile, NodePlace
 from shardkv.errors import ShardKVError, Unavailable
 from shardkv.settings import sources, tls
@@ -485,7 +485,7 @@ def up(
         ConfigError, DataUnusable, AddressInUse, DataInUse: nothing was started.
     """
     password_file = _common(plan.config).admin_password_file
-    with room.unusable(plan.data):
+    with location_check.unusable(plan.data):
         if password_file is not None and not (plan.data / FOUNDED).exists():
             admin_password(password_file)  # what is wrong with it is said before anything is made
         plan.data.mkdir(parents=True, exist_ok=True)
@@ -493,7 +493,7 @@ def up(
             check_vacant(plan.data)  # before the lock, which is a file, too
         lock = DirectoryLock(plan.data)
     try:
-        with room.unusable(plan.data):
+        with location_check.unusable(plan.data):
             file = prepare(plan)
         places = file.nodes.values()
         tls.check_names(

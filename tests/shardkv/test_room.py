@@ -10,7 +10,7 @@ import pytest
 
 from raft.errors import DataUnusable
 from shardkv.cli.main import run
-from shardkv.datadir import node_directory, room
+from shardkv.datadir import location_check, node_directory
 
 
 def a_file(place: Path) -> str:
@@ -69,15 +69,15 @@ def test_a_full_disk_and_one_that_is_read_only(
 ) -> None:
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=1000))
     with pytest.raises(DataUnusable, match="new: 1000 bytes are free on its disk"):
-        room.check(tmp_path / "new", new=True)
-    room.check(tmp_path, new=False)  # a node gives up its ballast first
+        location_check.check(tmp_path / "new", new=True)
+    location_check.check(tmp_path, new=False)  # a node gives up its ballast first
 
     monkeypatch.setattr("os.access", lambda *_, **__: False)
     with pytest.raises(DataUnusable, match="cannot be written: it is for another user"):
-        room.check(tmp_path, new=False)
+        location_check.check(tmp_path, new=False)
     monkeypatch.setattr("os.statvfs", lambda _: SimpleNamespace(f_flag=os.ST_RDONLY))
     with pytest.raises(DataUnusable, match="cannot be written: its disk is mounted read-only"):
-        room.check(tmp_path, new=False)
+        location_check.check(tmp_path, new=False)
 
 
 def test_an_error_on_the_way_is_one_of_the_place(
