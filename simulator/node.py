@@ -27,7 +27,7 @@ from raft.host.tracing import EntryTracer
 from raft.ports import StateMachine
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.types import NodeAddresses
-from shardkv.datadir.space import PLENTY, DiskSpace, Space
+from shardkv.datadir.disk_space import PLENTY, DiskSpace, Space
 from shardkv.healing.beats import Own
 from shardkv.healing.healer import Healer
 from shardkv.healing.planner import HealPolicy

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from labrpc.errors import CannotListen
 from raft.errors import DataUnusable
-from shardkv.datadir.space import OPENING_BYTES
+from shardkv.datadir.disk_space import OPENING_BYTES
 
 
 def check(place: Path, *, new: bool) -> None:

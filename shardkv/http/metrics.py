@@ -21,8 +21,8 @@ from raft.histogram import BOUNDS_US, Histogram
 from raft.host.host import Host
 from raft.types import NOBODY
 from shardctrler.node_states import NodeState
+from shardkv.datadir.disk_space import space_of
 from shardkv.datadir.node_directory import Opened
-from shardkv.datadir.space import space_of
 from shardkv.diagnosis.readiness import reasons_not_ready
 from shardkv.hinted_handoff.queue import Keeper
 from shardkv.http.cluster import placement_of

@@ -38,8 +38,8 @@ from shardctrler.types import CONTROLLER, GroupMember, NodeAddresses
 from shardkv.client.clerk import TIMEOUT_SECONDS, Clerk
 from shardkv.closing import to_the_end
 from shardkv.datadir import node_directory, shard_count
+from shardkv.datadir.disk_space import space_of
 from shardkv.datadir.reopen_reserve import RoomToOpen
-from shardkv.datadir.space import space_of
 from shardkv.errors import DataUnusable, InvalidArgument, StoreInUse, Unavailable
 from shardkv.limits import SHARDS_DEFAULT, SHARDS_MAX
 from shardkv.node.assembly import Assembly

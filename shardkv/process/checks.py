@@ -6,7 +6,7 @@ from pathlib import Path
 
 from raft.disk.records import NodeIdentity
 from raft.errors import DataUnusable
-from shardkv.datadir.space import OPENING_BYTES, give_up_ballast
+from shardkv.datadir.disk_space import OPENING_BYTES, give_up_ballast
 from shardkv.node import open_files
 from shardkv.settings.table import ConfigError, NodeConfig
 

@@ -19,7 +19,7 @@ import pytest
 
 from shardkv import aio
 from shardkv.client.clerk import Clerk
-from shardkv.datadir.space import BALLAST_FILE
+from shardkv.datadir.disk_space import BALLAST_FILE
 from shardkv.errors import DiskFull
 from shardkv.settings.table import TABLE
 from tests.support.load import Load

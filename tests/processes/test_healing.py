@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from shardkv import aio
-from shardkv.datadir.space import BALLAST_FILE
+from shardkv.datadir.disk_space import BALLAST_FILE
 from shardkv.errors import DiskFull
 from tests.support.load import Load
 from tests.support.patience import Stopwatch

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from shardctrler.types import ShardId
-from shardkv.datadir.space import (
+from shardkv.datadir.disk_space import (
     BALLAST_FILE,
     DatabaseSizes,
     DiskSpace,

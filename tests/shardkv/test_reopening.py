@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 import shardkv
+from shardkv.datadir.disk_space import Space
 from shardkv.datadir.reopen_reserve import ARRIVING_BYTES, LOOK_SECONDS, PLENTY_BYTES, RoomToOpen
-from shardkv.datadir.space import Space
 from shardkv.limits import MIB
 from tests.support.small_disk import small_disk
 

@@ -11,7 +11,7 @@ from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER
 from shardkv.client.clerk import Clerk
-from shardkv.datadir.space import Space
+from shardkv.datadir.disk_space import Space
 from shardkv.errors import ShardKVError
 from shardkv.healing.planner import HealPolicy
 from simulator.cluster import SimCluster

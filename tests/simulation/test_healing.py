@@ -19,7 +19,7 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER
 from shardkv.client.clerk import Clerk
-from shardkv.datadir.space import Space
+from shardkv.datadir.disk_space import Space
 from shardkv.errors import DiskFull
 from shardkv.healing.healer import Healer
 from shardkv.healing.planner import HealPolicy
