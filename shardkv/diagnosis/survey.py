@@ -15,7 +15,7 @@ from labrpc.transport import Address, Transport
 from raft.types import NodeId
 from shardctrler.types import CONTROLLER, ShardConfig, View
 from shardkv.diagnosis.ask_nodes import answer_of, ask_around
-from shardkv.diagnosis.homes import HOMES, Home, Homes
+from shardkv.diagnosis.data_directories import HOMES, Home, Homes
 from shardkv.diagnosis.majorities import Outage, outages, sentence
 from shardkv.protocol import admin
 from shardkv.protocol.admin import BadAdmin, NodeStatus, Seen

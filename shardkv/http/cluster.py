@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from raft.histogram import BOUNDS_US
 from shardctrler.node_states import state_of
 from shardctrler.types import NO_GROUP, View
-from shardkv.diagnosis.homes import Home
+from shardkv.diagnosis.data_directories import Home
 from shardkv.diagnosis.majorities import outages, sentence
 from shardkv.diagnosis.survey import members_of
 from shardkv.protocol.admin import (

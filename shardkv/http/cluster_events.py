@@ -17,8 +17,8 @@ from labrpc.transport import Transport
 from raft.host.background import end_tasks, keep_up
 from shardctrler.types import CONTROLLER, View
 from shardkv.diagnosis.ask_nodes import ask
+from shardkv.diagnosis.data_directories import Home
 from shardkv.diagnosis.events import EventLog, Local, events_between, local_events
-from shardkv.diagnosis.homes import Home
 from shardkv.http.cluster import Sample, cluster_document
 from shardkv.http.replies import RETRY_MS
 from shardkv.protocol import admin

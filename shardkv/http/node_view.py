@@ -11,8 +11,8 @@ from shardctrler.types import CONTROLLER, View
 from shardkv.admin.replication_factor import shortages, wished_in
 from shardkv.client.clerk import Clerk
 from shardkv.datadir.node_directory import Opened
+from shardkv.diagnosis.data_directories import Home
 from shardkv.diagnosis.events import EventLog, Local
-from shardkv.diagnosis.homes import Home
 from shardkv.diagnosis.serving import missing_here
 from shardkv.http.cluster_events import Surroundings
 from shardkv.node.assembly import Assembly

@@ -28,6 +28,7 @@ from raft.host.background import end_tasks, keep_up
 from raft.host.host import Host
 from raft.host.replica import Replica
 from shardctrler.types import View
+from shardkv.diagnosis.data_directories import Home
 from shardkv.diagnosis.events import (
     Event,
     EventLog,
@@ -37,7 +38,6 @@ from shardkv.diagnosis.events import (
     local_events,
     silent_event,
 )
-from shardkv.diagnosis.homes import Home
 from shardkv.diagnosis.readiness import LAG_ENTRIES_MAX, OLD_MS
 from shardkv.diagnosis.survey import Survey, survey
 from shardkv.healing.planner import NodeView

@@ -22,7 +22,7 @@ from shardkv.cli.node_health import (
 )
 from shardkv.cli.status import Picture
 from shardkv.cli.top import render
-from shardkv.diagnosis.homes import Home
+from shardkv.diagnosis.data_directories import Home
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import (
     HealthReport,

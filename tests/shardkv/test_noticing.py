@@ -13,8 +13,8 @@ from raft.types import NodeId
 from shardctrler.types import Directory, NodeAddresses, View, first_config
 from shardkv.admin.cluster_init import Plan, founding
 from shardkv.cli.status import merged
+from shardkv.diagnosis.data_directories import Home
 from shardkv.diagnosis.events import EventLog, Local, local_events
-from shardkv.diagnosis.homes import Home
 from shardkv.healing.planner import NodeView
 from shardkv.node.event_log import NEWS, Noticing, Surroundings
 from shardkv.node.peer_directories import NODES_FILE, Neighbours
