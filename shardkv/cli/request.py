@@ -90,7 +90,7 @@ def _file_of(addresses: Sequence[str]) -> "ClusterFile | None":
 def all_down(addresses: Sequence[str], error: Unavailable) -> Unavailable:
     """The error if no node answers: where `shardkv up` made the cluster, it says what starts it."""
     file = _file_of(addresses)
-    from shardkv.diagnosis.majorities import silence  # seldom needed
+    from shardkv.diagnosis.quorum_loss import silence  # seldom needed
 
     closed = all(why.endswith("Connection refused") for why in error.silent.values())
     if file is None or not closed:  # else a certificate may be wrong, say

@@ -16,7 +16,7 @@ from labrpc.errors import Refused, RpcError
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardConfig
-from shardkv.diagnosis.majorities import listed
+from shardkv.diagnosis.quorum_loss import listed
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen, leader_of
 from shardkv.protocol.kv import (
     KV,

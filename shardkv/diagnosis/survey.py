@@ -16,7 +16,7 @@ from raft.types import NodeId
 from shardctrler.types import CONTROLLER, ShardConfig, View
 from shardkv.diagnosis.ask_nodes import answer_of, ask_around
 from shardkv.diagnosis.data_directories import HOMES, Home, Homes
-from shardkv.diagnosis.majorities import Outage, outages, sentence
+from shardkv.diagnosis.quorum_loss import Outage, outages, sentence
 from shardkv.protocol import admin
 from shardkv.protocol.admin import BadAdmin, NodeStatus, Seen
 

@@ -9,7 +9,7 @@ from raft.histogram import BOUNDS_US
 from shardctrler.node_states import state_of
 from shardctrler.types import NO_GROUP, View
 from shardkv.diagnosis.data_directories import Home
-from shardkv.diagnosis.majorities import outages, sentence
+from shardkv.diagnosis.quorum_loss import outages, sentence
 from shardkv.diagnosis.survey import members_of
 from shardkv.protocol.admin import (
     HealthReport,

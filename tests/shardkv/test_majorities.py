@@ -6,7 +6,7 @@ import pytest
 
 from labrpc.errors import Refused, Unreachable
 from shardkv.cli.explain import unplanned
-from shardkv.diagnosis.majorities import outages, sentence, silence
+from shardkv.diagnosis.quorum_loss import outages, sentence, silence
 from shardkv.diagnosis.survey import Survey, sorted_out
 from shardkv.protocol.admin import SUPERSEDED, MemberStatus, NodeStatus, ReplicaStatus, Seen
 
