@@ -21,7 +21,7 @@ from shardkv.admin.replication_factor import spare
 from shardkv.cli.connection import controller, reach
 from shardkv.cli.request import Request, print_json, run, talks
 from shardkv.diagnosis.ask_nodes import ask
-from shardkv.diagnosis.serving import not_served
+from shardkv.diagnosis.shard_availability import not_served
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import (
     HEALTH,

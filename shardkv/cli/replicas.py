@@ -25,7 +25,7 @@ from shardkv.cli.request import (
     run,
     talking,
 )
-from shardkv.diagnosis.serving import not_served
+from shardkv.diagnosis.shard_availability import not_served
 from shardkv.errors import Unavailable, Unfinished
 from shardkv.text import quoted
 

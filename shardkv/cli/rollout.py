@@ -33,7 +33,7 @@ from shardkv.cli.failures import Failure, misused, refused
 from shardkv.cli.request import Request, Whole, run, say_done, talking
 from shardkv.client.discovery import ClusterMismatch
 from shardkv.diagnosis.ask_nodes import views_of
-from shardkv.diagnosis.serving import not_served
+from shardkv.diagnosis.shard_availability import not_served
 from shardkv.diagnosis.survey import ask_all
 from shardkv.errors import Unavailable, Unfinished
 from shardkv.protocol.admin import NodeStatus

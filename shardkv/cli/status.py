@@ -43,7 +43,7 @@ from shardkv.cli.node_health import (
 )
 from shardkv.cli.request import Request, print_json, run, talks
 from shardkv.diagnosis.events import ASPECTS, ONCE
-from shardkv.diagnosis.serving import SERVED, not_served
+from shardkv.diagnosis.shard_availability import SERVED, not_served
 from shardkv.diagnosis.survey import Survey, ask_all
 from shardkv.http.cluster import kept_json, placement_of, storage_json
 from shardkv.node.alarms import TROUBLES, Troubles

@@ -13,7 +13,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.datadir.node_directory import Opened
 from shardkv.diagnosis.data_directories import Home
 from shardkv.diagnosis.events import EventLog, Local
-from shardkv.diagnosis.serving import missing_here
+from shardkv.diagnosis.shard_availability import missing_here
 from shardkv.http.cluster_events import Surroundings
 from shardkv.node.assembly import Assembly
 from shardkv.node.audit import Door

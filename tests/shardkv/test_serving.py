@@ -8,7 +8,7 @@ from labrpc.inproc import InprocTransport
 from labrpc.transport import Address
 from raft.types import GroupId, GroupUuid
 from shardctrler.types import ConfigNumber, GroupInfo, ShardConfig
-from shardkv.diagnosis.serving import not_served, unserved
+from shardkv.diagnosis.shard_availability import not_served, unserved
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen, ShardStatus
 from shardkv.protocol.kv import KV, Reply, Status, Trouble, decode_frame, encode_reply
 from shardkv.routing import SlotRouting
