@@ -27,7 +27,7 @@ assert run(["put", "imports/cli", "1", "--endpoints", sys.argv[1]]) == 0
 assert run(["get", "imports/cli", "--endpoints", sys.argv[1]]) == 0
 """
 # A client that waits for half a second, as on a busy machine, loads the diagnostics.
-BEGIN = "import sys, shardkv.diagnosis.waiting as w; w.GRACE_SECONDS = 60\n"
+BEGIN = "import sys, shardkv.diagnosis.missing_nodes as w; w.GRACE_SECONDS = 60\n"
 END = "print('', *sys.modules, sep='\\n')"
 
 UNWANTED = (
