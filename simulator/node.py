@@ -28,8 +28,8 @@ from raft.ports import StateMachine
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.types import NodeAddresses
 from shardkv.datadir.disk_space import PLENTY, DiskSpace, Space
-from shardkv.healing.beats import Own
 from shardkv.healing.healer import Healer
+from shardkv.healing.heartbeats import Own
 from shardkv.healing.planner import HealPolicy
 from shardkv.hinted_handoff.queue import Keeper
 from shardkv.node.admin_service import AdminService

@@ -43,7 +43,7 @@ from shardkv.admin.replication_factor import wished_in
 from shardkv.diagnosis.ask_nodes import answer_of, ask
 from shardkv.errors import ShardKVError
 from shardkv.healing import planner
-from shardkv.healing.beats import Own, full_beat, serve_beats
+from shardkv.healing.heartbeats import Own, full_beat, serve_beats
 from shardkv.healing.planner import (
     Add,
     ClusterView,

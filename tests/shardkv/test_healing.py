@@ -24,8 +24,8 @@ from shardctrler.types import (
     first_config,
 )
 from shardkv.errors import Unavailable
-from shardkv.healing.beats import Own
 from shardkv.healing.healer import STEP_SECONDS_MAX, Healer
+from shardkv.healing.heartbeats import Own
 from shardkv.healing.planner import GroupView, HealingStep, HealPolicy, Plan, Undo
 from shardkv.healing.watch import REST_SECONDS, SHUN_SECONDS, Ours
 from shardkv.protocol import admin

@@ -18,7 +18,7 @@ from raft.errors import DataInUse, DataUnusable, StorageFailed
 from raft.types import NodeId
 from shardkv.datadir import node_directory
 from shardkv.datadir.node_directory import NodeLock
-from shardkv.healing.beats import rest_seconds
+from shardkv.healing.heartbeats import rest_seconds
 from shardkv.process.checks import check_identity
 from shardkv.process.run import run
 from shardkv.settings.sources import load
