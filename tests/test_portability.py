@@ -65,7 +65,7 @@ LINUX_PATHS = {
     "raft/disk/preallocation.py": "the WAL grows with each write",
     "raft/disk/process.py": "a lock's holder is not named; compaction keeps its priority",
     "shardkv/cli/supervisor.py": "processes are listed with ps",
-    "shardkv/healing/effort.py": "load is measured as CPU time",
+    "shardkv/healing/load_meter.py": "load is measured as CPU time",
     "shardkv/output_files.py": "/dev/fd is recognized too",
     "shardkv/portable.py": "a private temporary directory is used",
     "shardkv/process/standard_streams.py": "the shared descriptor is used",

@@ -2,7 +2,7 @@
 
 import time
 
-from shardkv.healing.effort import WINDOW_SECONDS, Effort, Spent, spent_here, this_machine
+from shardkv.healing.load_meter import WINDOW_SECONDS, Effort, Spent, spent_here, this_machine
 from shardkv.protocol.admin import GroupWork, Work
 
 
