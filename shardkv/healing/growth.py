@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 from shardkv.admin.bootstrap import Wish
 from shardkv.admin.replica_placement import Place, apart, nearness, needless_risk
-from shardkv.healing.homes import FULL
+from shardkv.healing.leader_placement import FULL
 
 FULL_DISK: Final = 0.6
 """From this share on a disk is full enough for others to take a part: what moves needs room."""

@@ -24,7 +24,7 @@
   number stays odd, so several may come in at once: a second voter alone would not save the group
   from standing still when a node is lost, but double the chance of that.
 - Leaderships: a group that is led by a node without room on its disk goes to a node with room, at
-  once. Otherwise `homes.py` says who should lead what. That is done when it has stood for a while,
+  once. Otherwise `leader_placement.py` says who should lead what. That is done when it has stood for a while,
   one step at a time, with a pause after it.
 - Copies of a group are kept as far apart as the nodes allow (`shardkv/admin/replica_placement.py`). Whatever
   makes a replica chooses its node so. A living replica is moved for that only if the controller
@@ -64,7 +64,7 @@ from shardkv.admin.replica_placement import (
     shared,
 )
 from shardkv.healing.growth import FULL_DISK, Begun, Fill, is_crowded, next_groups, shared_groups
-from shardkv.healing.homes import Led, Loop, next_hand_over
+from shardkv.healing.leader_placement import Led, Loop, next_hand_over
 from shardkv.limits import COPIES
 from shardkv.protocol.admin import IT_WILL, STOPS_IF, MemberStatus
 from shardkv.text import name_of, named
@@ -797,7 +797,7 @@ class _Planner:
         return Transfer(group.gid, group.leader, to.node, to.replica, reason)
 
     def settling(self, *, ready: bool) -> Transfer | Gather | None:
-        """The leaderships that are to be handed on, by `homes.py`.
+        """The leaderships that are to be handed on, by `leader_placement.py`.
 
         Args:
             ready: Only move groups whose leader has led for a while and whose shards do not move.

@@ -7,7 +7,7 @@ import pytest
 from raft.core.facts import Facts
 from raft.core.patience import Patience
 from shardkv.admin import replication_factor
-from shardkv.healing import growth, homes
+from shardkv.healing import growth, leader_placement
 from shardkv.healing.growth import Begun
 from shardkv.healing.planner import Growth, _Planner
 from tests.scorecard.trials import Row, tests
@@ -34,10 +34,10 @@ def begun_is_what_takes_no_part(patch: Patch) -> None:
 def rows() -> list[Row]:
     return [
         Row("V01", "groups gather whatever their nodes have to do",
-            lambda p: p.setattr(homes, "CALM", 9.0), ("test",),
+            lambda p: p.setattr(leader_placement, "CALM", 9.0), ("test",),
             tests("tests/shardkv/test_planner.py::"
                   "test_groups_of_the_same_nodes_gather_at_one")),
-        Row("V02", "a group goes to a loop that it fills", lambda p: p.setattr(homes, "GAIN", -1.0),
+        Row("V02", "a group goes to a loop that it fills", lambda p: p.setattr(leader_placement, "GAIN", -1.0),
             ("test",), tests("tests/shardkv/test_planner.py::"
                              "test_leaderships_come_to_rest_whatever_the_load")),
         Row("V03", "after a crash each group waits as long as it likes",
