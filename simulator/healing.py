@@ -20,8 +20,8 @@ from shardctrler.errors import ShardCtrlerError
 from shardkv.admin.relocation import Relocation
 from shardkv.admin.replica_moves import Change
 from shardkv.errors import ShardKVError
+from shardkv.healing.observations import SHUN_SECONDS
 from shardkv.healing.planner import HealPolicy
-from shardkv.healing.watch import SHUN_SECONDS
 from simulator.cluster import SimCluster
 from simulator.operator import Operator
 

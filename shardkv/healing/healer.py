@@ -44,6 +44,7 @@ from shardkv.diagnosis.ask_nodes import answer_of, ask
 from shardkv.errors import ShardKVError
 from shardkv.healing import planner
 from shardkv.healing.heartbeats import Own, full_beat, serve_beats
+from shardkv.healing.observations import BEAT_SECONDS, Ours, Watch
 from shardkv.healing.planner import (
     Add,
     ClusterView,
@@ -62,7 +63,6 @@ from shardkv.healing.planner import (
 )
 from shardkv.healing.state_updates import state_updates
 from shardkv.healing.steps import carry_out
-from shardkv.healing.watch import BEAT_SECONDS, Ours, Watch
 from shardkv.limits import COPIES
 from shardkv.protocol.admin import (
     BEAT,

@@ -26,8 +26,8 @@ from shardctrler.types import (
 from shardkv.errors import Unavailable
 from shardkv.healing.healer import STEP_SECONDS_MAX, Healer
 from shardkv.healing.heartbeats import Own
+from shardkv.healing.observations import REST_SECONDS, SHUN_SECONDS, Ours
 from shardkv.healing.planner import GroupView, HealingStep, HealPolicy, Plan, Undo
-from shardkv.healing.watch import REST_SECONDS, SHUN_SECONDS, Ours
 from shardkv.protocol import admin
 from shardkv.protocol.admin import (
     BEAT,
