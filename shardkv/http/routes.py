@@ -9,7 +9,6 @@ from shardkv.access.rules import Rule
 from shardkv.http import openapi
 from shardkv.http.actions import Actions
 from shardkv.http.conditions import taken
-from shardkv.http.copies import Copies
 from shardkv.http.files import Files
 from shardkv.http.key_watches import KeyWatches
 from shardkv.http.keys import Keys
@@ -18,6 +17,7 @@ from shardkv.http.login import PageLogins
 from shardkv.http.openapi import Documents
 from shardkv.http.page import Page
 from shardkv.http.replies import Reply, Streamed
+from shardkv.http.siblings import Copies
 from shardkv.http.status import StatusPages
 from shardkv.http.transactions import Transactions
 from shardkv.http.ttl_keys import TtlKeys

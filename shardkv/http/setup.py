@@ -12,7 +12,6 @@ from labrpc.transport import Address
 from shardkv.http.actions import Actions
 from shardkv.http.app import App
 from shardkv.http.cluster_events import Watching
-from shardkv.http.copies import Copies
 from shardkv.http.files import Files
 from shardkv.http.key_watches import KeyWatches
 from shardkv.http.keys import Keys
@@ -26,6 +25,7 @@ from shardkv.http.page import Page
 from shardkv.http.problems import not_ready
 from shardkv.http.routes import ROUTES, bound
 from shardkv.http.server import HttpServer
+from shardkv.http.siblings import Copies
 from shardkv.http.status import StatusPages, Warnings, no_warnings
 from shardkv.http.transactions import Transactions
 from shardkv.http.ttl_keys import TtlKeys
