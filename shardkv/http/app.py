@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias, cast
 from shardctrler.errors import ShardCtrlerError
 from shardkv.access.rules import Rule
 from shardkv.errors import ShardKVError
+from shardkv.http.authentication import Visitors
 from shardkv.http.browser_origin import (
     SAFE_METHODS,
     UnknownPage,
@@ -40,7 +41,6 @@ from shardkv.http.replies import (
     problem_reply,
 )
 from shardkv.http.requests import Asked, Body, Budget, staying
-from shardkv.http.visitors import Visitors
 from shardkv.node.audit import OK
 from shardkv.node.principal import Visitor
 

@@ -1,6 +1,6 @@
 """Decides whether a request may come from where it comes from. Pure.
 
-`visitors.py` says who somebody is. But a *web page* of somebody else must not reach the node
+`authentication.py` says who somebody is. But a *web page* of somebody else must not reach the node
 through the browser of a person who may:
 
 - A page of another origin may not write. Browsers say where a request comes from (`Origin`,

@@ -11,6 +11,7 @@ from labrpc.grpc.addresses import probe
 from labrpc.transport import Address
 from shardkv.http.actions import Actions
 from shardkv.http.app import App
+from shardkv.http.authentication import Visitors
 from shardkv.http.cluster_events import Watching
 from shardkv.http.files import Files
 from shardkv.http.key_watches import KeyWatches
@@ -29,7 +30,6 @@ from shardkv.http.siblings import Copies
 from shardkv.http.status import StatusPages, Warnings, no_warnings
 from shardkv.http.transactions import Transactions
 from shardkv.http.ttl_keys import TtlKeys
-from shardkv.http.visitors import Visitors
 from shardkv.node.authorized_store import Store
 from shardkv.node.logins import Logins
 from shardkv.node.principal import Visitor

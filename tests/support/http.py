@@ -14,12 +14,12 @@ from labrpc.sim.loop import run
 from shardctrler.types import View
 from shardkv.access.table import OPEN, Table, Users
 from shardkv.client.clerk import Clerk
+from shardkv.http.authentication import Visitors
 from shardkv.http.login import PageLogins
 from shardkv.http.message import Application, ClientGone, Header, Headers, Peer, Request
 from shardkv.http.node_view import RunningNode, StartingNode
 from shardkv.http.setup import HttpConfig, NodeHttp
 from shardkv.http.status import Warnings, no_warnings
-from shardkv.http.visitors import Visitors
 from shardkv.node.admin_service import AdminService
 from shardkv.node.authenticator import Doorkeeper
 from shardkv.node.local_reads import NodeClerk
