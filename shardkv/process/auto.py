@@ -1,7 +1,7 @@
 """`shardkv auto`: one process for each node, which founds its cluster with the others or joins it.
 
 This is what a container runs. It needs a name, an address, the seeds and one directory that it may
-write. All else is as for `shardkv node`, which the process becomes. `forming.py` decides what is
+write. All else is as for `shardkv node`, which the process becomes. `cluster_formation.py` decides what is
 done and says why that is safe; this module does it. While a node is blank it holds its ports: over
 gRPC it says that it is of no cluster, over HTTP that it is alive and not ready.
 """
@@ -46,7 +46,7 @@ from shardkv.node.grpc_kv import TypedDoor
 from shardkv.node.logins import Logins
 from shardkv.node.node_tls import NodeTls, addresses_of, files_of
 from shardkv.process import logs
-from shardkv.process.forming import (
+from shardkv.process.cluster_formation import (
     Adopt,
     Answers,
     Conflict,

@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.admin.bootstrap import Wait, Wish
 from shardkv.process.auto import completed
-from shardkv.process.forming import (
+from shardkv.process.cluster_formation import (
     Adopt,
     Answers,
     BirthStep,
