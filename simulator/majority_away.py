@@ -23,7 +23,7 @@ from labrpc.transport import Address
 from shardkv.client.clerk import Clerk
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
 from shardkv.hinted_handoff.rows import decoded
-from shardkv.protocol.kept import Act, End
+from shardkv.protocol.hinted_handoff import Act, End
 from shardkv.routing import SlotRouting
 from shardkv.server.session_expiry import SESSION_IDLE_SECONDS
 from simulator.cluster import SimCluster

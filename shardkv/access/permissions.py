@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from shardkv.protocol.files import HIDDEN
-from shardkv.protocol.kept import place_of
+from shardkv.protocol.hinted_handoff import place_of
 
 ALL: Final = b""
 """The prefix of every key."""

@@ -22,7 +22,7 @@ from shardkv.cli.connection import Reached, controller
 from shardkv.cli.hinted_writes import not_backed_up, prefixes_of
 from shardkv.cli.request import Place, Request, Seconds, Whole, print_json, run, talks
 from shardkv.diagnosis.ask_nodes import ask
-from shardkv.protocol.kept import ABOUT, About
+from shardkv.protocol.hinted_handoff import ABOUT, About
 from shardkv.settings.carried import Carried, merged
 
 MIB: Final = 1024 * 1024

@@ -13,7 +13,7 @@ from shardkv.client.fenced import Fenced
 from shardkv.client.siblings import merge
 from shardkv.errors import InvalidArgument, VersionMismatch
 from shardkv.limits import KEY_BYTES_MAX
-from shardkv.protocol.kept import Taken
+from shardkv.protocol.hinted_handoff import Taken
 from shardkv.text import quoted, shown, unescaped
 from shardkv.transactions import Checked, Done, Written
 from shardkv.types import BatchOperation, Keep, Version

@@ -13,7 +13,7 @@ from raft.errors import DataInUse, DataUnusable
 from shardkv.cli.connection import Reached
 from shardkv.diagnosis.survey import Survey, ask_all
 from shardkv.errors import Unfinished
-from shardkv.protocol.kept import ABOUT, About
+from shardkv.protocol.hinted_handoff import ABOUT, About
 from shardkv.settings.values import EVERY_KEY
 
 LOOK_SECONDS: Final = 0.2

@@ -484,7 +484,7 @@ async def _ask(
     from shardkv.client.discovery import find_cluster
     from shardkv.datadir.shard_count import agreed
     from shardkv.diagnosis.survey import ask_all
-    from shardkv.protocol.kept import ABOUT, About
+    from shardkv.protocol.hinted_handoff import ABOUT, About
 
     node, endpoints, files = settings.node, request.addresses(), request.tls()
     tls = files.dialling() if files is not None else None

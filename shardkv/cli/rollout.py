@@ -37,7 +37,7 @@ from shardkv.diagnosis.shard_availability import not_served
 from shardkv.diagnosis.survey import ask_all
 from shardkv.errors import Unavailable, Unfinished
 from shardkv.protocol.admin import NodeStatus
-from shardkv.protocol.kept import ABOUT, About
+from shardkv.protocol.hinted_handoff import ABOUT, About
 from shardkv.settings import sources
 from shardkv.text import quoted
 

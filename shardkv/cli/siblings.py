@@ -12,7 +12,7 @@ from shardkv.cli.options import Reading
 from shardkv.cli.request import Request
 from shardkv.errors import NotAllowed
 from shardkv.limits import KEY_BYTES_MAX
-from shardkv.protocol.kept import original_of, place_of
+from shardkv.protocol.hinted_handoff import original_of, place_of
 from shardkv.protocol.lists import Listed
 from shardkv.text import quoted
 

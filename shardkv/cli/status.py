@@ -57,7 +57,7 @@ from shardkv.protocol.admin import (
     ReplicaStatus,
     ShardStatus,
 )
-from shardkv.protocol.kept import About
+from shardkv.protocol.hinted_handoff import About
 from shardkv.protocol.locks import LOCKS, Locks
 from shardkv.text import shown
 

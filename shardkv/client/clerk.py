@@ -78,7 +78,7 @@ from shardkv.protocol.commands import (
     is_fine,
 )
 from shardkv.protocol.files import HEAD, is_head
-from shardkv.protocol.kept import Act, End, Taken, Told, original_of, place_of
+from shardkv.protocol.hinted_handoff import Act, End, Taken, Told, original_of, place_of
 from shardkv.protocol.kv import Life, LivingRow
 from shardkv.protocol.lists import Listed
 from shardkv.routing import Routing

@@ -16,7 +16,7 @@ from shardkv.errors import ShardKVError
 from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import NO_STAMP, Base, HintedWrite, Op, Stamp
-from shardkv.protocol.kept import Conflict
+from shardkv.protocol.hinted_handoff import Conflict
 from shardkv.protocol.kv import Get, Result
 from shardkv.types import Answer, Code, SessionId, Version
 

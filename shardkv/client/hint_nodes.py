@@ -21,7 +21,7 @@ from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.errors import InvalidArgument, OutcomeUnknown, Unavailable
 from shardkv.protocol.admin import BadAdmin
 from shardkv.protocol.commands import Base
-from shardkv.protocol.kept import (
+from shardkv.protocol.hinted_handoff import (
     ABOUT,
     KEEP,
     KEEP_2,

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from shardkv.limits import MIB
 from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
-from shardkv.protocol.kept import End, Told
+from shardkv.protocol.hinted_handoff import End, Told
 from shardkv.types import Row, Version
 
 BYTES_MAX: Final = 8 * MIB

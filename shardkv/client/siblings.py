@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 from shardkv.client.arguments import several
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable, VersionMismatch
 from shardkv.limits import TRANSACTION_OPERATIONS_MAX
-from shardkv.protocol.kept import original_of
+from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.kv import Life
 from shardkv.protocol.lists import Listed
 from shardkv.text import quoted

@@ -2,5 +2,5 @@
 
 `writes.py` states what a hinted write may supersede, and is pure. `queue.py` drives it with the
 node's disk (`rows.py`) and its connections to the groups. The messages between clients and nodes
-are in `shardkv/protocol/kept.py`.
+are in `shardkv/protocol/hinted_handoff.py`.
 """

@@ -39,7 +39,7 @@ from shardkv.hinted_handoff.rows import encoded, kept_on
 from shardkv.hinted_handoff.view import LOOK_SECONDS, NodeView, size_of
 from shardkv.hinted_handoff.writes import Hint, Kept, Number
 from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
-from shardkv.protocol.kept import (
+from shardkv.protocol.hinted_handoff import (
     ID_BYTES,
     KEPT_BYTES_MAX,
     KEPT_KEYS_MAX,

@@ -9,7 +9,7 @@ from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
 from shardkv.hinted_handoff.queue import Keeper
 from shardkv.protocol.admin import Nothing, answering
 from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
-from shardkv.protocol.kept import (
+from shardkv.protocol.hinted_handoff import (
     ABOUT,
     KEEP,
     KEEP_2,
@@ -29,7 +29,7 @@ ANSWER_SECONDS: Final = 0.2
 
 
 class KeepService:
-    """Serves the methods of `protocol/kept.py` on a transport."""
+    """Serves the methods of `protocol/hinted_handoff.py` on a transport."""
 
     def __init__(self, keeper: Keeper) -> None:
         self._keeper = keeper

@@ -20,7 +20,7 @@ from shardkv.hinted_handoff.replicas import Replicas, Seen
 from shardkv.hinted_handoff.writes import Hint
 from shardkv.limits import MIB
 from shardkv.protocol.commands import NO_STAMP, Base, Stamp
-from shardkv.protocol.kept import KEEP_2, Act, End, Question, decode_told, encode_question
+from shardkv.protocol.hinted_handoff import KEEP_2, Act, End, Question, decode_told, encode_question
 from shardkv.protocol.kv import BadFrame
 from shardkv.routing import Routing
 from shardkv.types import Row

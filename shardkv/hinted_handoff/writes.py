@@ -39,7 +39,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from shardkv.protocol.commands import NO_STAMP, Base, Stamp
-from shardkv.protocol.kept import place_of, sibling_id
+from shardkv.protocol.hinted_handoff import place_of, sibling_id
 from shardkv.types import SessionId
 
 

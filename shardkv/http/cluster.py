@@ -21,7 +21,7 @@ from shardkv.protocol.admin import (
     leader_of,
     percentile_ms,
 )
-from shardkv.protocol.kept import About
+from shardkv.protocol.hinted_handoff import About
 
 SERVING = "serving"
 BUCKETS: Final = len(BOUNDS_US) + 1

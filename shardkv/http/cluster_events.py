@@ -32,7 +32,7 @@ from shardkv.protocol.admin import (
     NodeStorage,
     leader_of,
 )
-from shardkv.protocol.kept import ABOUT, About
+from shardkv.protocol.hinted_handoff import ABOUT, About
 
 log = logging.getLogger("shardkv.http.watching")
 

@@ -19,7 +19,7 @@ from shardkv.node.assembly import Assembly
 from shardkv.node.audit import Door
 from shardkv.node.event_log import Noticing, owed
 from shardkv.protocol.admin import NodeLoad, NodeStatus, NodeStorage
-from shardkv.protocol.kept import About
+from shardkv.protocol.hinted_handoff import About
 from shardkv.verify.inspector import Inspector
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from shardkv.http.problems import MEDIA_TYPE, Problem
 from shardkv.http.requests import JSON, OCTETS
-from shardkv.protocol.kept import Taken
+from shardkv.protocol.hinted_handoff import Taken
 from shardkv.types import Living, Row
 
 Headers = tuple[tuple[bytes, bytes], ...]

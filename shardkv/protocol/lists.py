@@ -48,7 +48,7 @@ from shardkv.protocol.fields import (
     shard_id,
     whole,
 )
-from shardkv.protocol.kept import is_deletion
+from shardkv.protocol.hinted_handoff import is_deletion
 from shardkv.protocol.kv import FORMAT, BadFrame, Status, message, pack, status_of
 from shardkv.protocol.marks import NOTHING, Mark
 from shardkv.protocol.reads import AGE_MS_MAX, Refusal, refusal_of, wire_refusal

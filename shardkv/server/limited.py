@@ -46,7 +46,7 @@ from shardkv.protocol.commands import (
     Prepare,
 )
 from shardkv.protocol.files import is_chunk_key
-from shardkv.protocol.kept import KEEP, KEEP_2, Act, decode_question
+from shardkv.protocol.hinted_handoff import KEEP, KEEP_2, Act, decode_question
 from shardkv.protocol.kv import (
     KV,
     BadFrame,

@@ -61,7 +61,7 @@ from shardctrler.types import (
 )
 from shardkv.hinted_handoff import rows as hinted_rows
 from shardkv.hinted_handoff.writes import Hint, Kept, Number, sibling_key
-from shardkv.protocol import admin, kept, kv, views
+from shardkv.protocol import admin, hinted_handoff, kv, views
 from shardkv.protocol import commands as store
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import ROWS_DONE, TOKEN_BYTES, IdempotencyKey, changes_cursor
@@ -155,9 +155,9 @@ HINTED: tuple[store.Command, ...] = (
     store.TrackKeys(ShardId(3), (b"cart/", b"")),
     store.Raise(5),
 )
-TO_KEEP = kept.Question(kept.Act.PUT, b"cart/7", b"tea", 6000)
-TOLD = kept.Told(kept.End.KEPT, node="n1")
-ABOUT = kept.About("n1", ("cart/",), keys=3, size=640, age_ms=12_000, damaged=1)
+TO_KEEP = hinted_handoff.Question(hinted_handoff.Act.PUT, b"cart/7", b"tea", 6000)
+TOLD = hinted_handoff.Told(hinted_handoff.End.KEPT, node="n1")
+ABOUT = hinted_handoff.About("n1", ("cart/",), keys=3, size=640, age_ms=12_000, damaged=1)
 
 CLUSTER = bytes(range(16))
 UUID = GroupUuid(bytes(range(16, 32)))
@@ -575,24 +575,24 @@ def _on_disk() -> dict[str, Sample]:
             for what, held in KEPT_WRITES.items()
         },
         "disk: key of a copy": (
-            sibling_key(b"cart/7", bytes(range(8))), kept.original_of, b"cart/7"
+            sibling_key(b"cart/7", bytes(range(8))), hinted_handoff.original_of, b"cart/7"
         ),
         "disk: key of a copy of a key with a tag": (
-            sibling_key(b"{7}cart", bytes(range(8))), kept.original_of, b"{7}cart"
+            sibling_key(b"{7}cart", bytes(range(8))), hinted_handoff.original_of, b"{7}cart"
         ),
-        "wire: keep": (kept.encode_question(TO_KEEP), kept.decode_question, TO_KEEP),
+        "wire: keep": (hinted_handoff.encode_question(TO_KEEP), hinted_handoff.decode_question, TO_KEEP),
         "disk: key of a sibling that stands for a delete": (
-            sibling_key(b"cart/7", kept.sibling_id(bytes(range(8)), is_deletion=True)),
-            lambda raw: kept.is_deletion(raw, b""), True,
+            sibling_key(b"cart/7", hinted_handoff.sibling_id(bytes(range(8)), is_deletion=True)),
+            lambda raw: hinted_handoff.is_deletion(raw, b""), True,
         ),
         "wire: keep.2": (
-            kept.encode_question(TO_KEEP._replace(own=BASE, stamp=STAMP), kept.KEEP_2),
-            lambda raw: kept.decode_question(raw, kept.KEEP_2),
+            hinted_handoff.encode_question(TO_KEEP._replace(own=BASE, stamp=STAMP), hinted_handoff.KEEP_2),
+            lambda raw: hinted_handoff.decode_question(raw, hinted_handoff.KEEP_2),
             TO_KEEP._replace(own=BASE, stamp=STAMP),
         ),
         "wire: answer to keep.2": (
-            kept.encode_told(TOLD._replace(base=BASE, changed_at=7), kept.KEEP_2),
-            lambda raw: kept.decode_told(raw, kept.KEEP_2),
+            hinted_handoff.encode_told(TOLD._replace(base=BASE, changed_at=7), hinted_handoff.KEEP_2),
+            lambda raw: hinted_handoff.decode_told(raw, hinted_handoff.KEEP_2),
             TOLD._replace(base=BASE, changed_at=7),
         ),
         "disk: tracked prefixes, a last writer and a tombstone": (
@@ -603,9 +603,9 @@ def _on_disk() -> dict[str, Sample]:
             lambda raw: (records.decode_identity(raw), records.sign_of(raw)),
             (identity, records.SIGN),
         ),
-        "wire: answer to keep": (kept.encode_told(TOLD), kept.decode_told, TOLD),
+        "wire: answer to keep": (hinted_handoff.encode_told(TOLD), hinted_handoff.decode_told, TOLD),
         "wire: what a node keeps": (
-            admin.encode(ABOUT), lambda raw: admin.decode(kept.About, raw), ABOUT
+            admin.encode(ABOUT), lambda raw: admin.decode(hinted_handoff.About, raw), ABOUT
         ),
         "wire: view": (codec.encode_view(VIEW), codec.decode_view, VIEW),
         "disk: configuration that gives a group up": (

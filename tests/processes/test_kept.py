@@ -17,7 +17,7 @@ from shardkv.cli.connection import Reached
 from shardkv.cli.hinted_writes import handed_over, not_backed_up
 from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown, Unavailable, Unfinished
-from shardkv.protocol.kept import original_of
+from shardkv.protocol.hinted_handoff import original_of
 from tests.support import linked
 from tests.support.processes import Cluster, Seen, run, running, wait_for
 from tests.support.proxy import Links

@@ -28,7 +28,7 @@ from shardkv.datadir import node_directory
 from shardkv.errors import CheckFailed, NotAllowed
 from shardkv.node.grpc_kv import TypedDoor
 from shardkv.process.node import Node
-from shardkv.protocol import kept, kv, lists, locks, news, reads
+from shardkv.protocol import hinted_handoff, kv, lists, locks, news, reads
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Commit, Mutation, Op, Part, Prolong
 from shardkv.protocol.marks import NOTHING
@@ -77,16 +77,24 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
         lists.LIST: lists.encode_list(page),
         news.NEWS: news.encode_news(watch),
         locks.QUEUE: locks.encode_queue(locks.QueueQuestion(gid, 0, 0, key, key)),
-        kept.KEEP: kept.encode_question(kept.Question(kept.Act.GET, key, None, 1000)),
-        kept.KEEP_2: kept.encode_question(kept.Question(kept.Act.PEEK, key, None, 1), kept.KEEP_2),
+        hinted_handoff.KEEP: hinted_handoff.encode_question(
+            hinted_handoff.Question(hinted_handoff.Act.GET, key, None, 1000)
+        ),
+        hinted_handoff.KEEP_2: hinted_handoff.encode_question(
+            hinted_handoff.Question(hinted_handoff.Act.PEEK, key, None, 1), hinted_handoff.KEEP_2
+        ),
     }
     writing = {
         kv.KV: kv.encode_frame(gid, 0, [encode(Mutation(Op.DELETE, 0, 9, 1, 1, key))]),
         kv.KV_2: kv.encode_frame(gid, 0, [commit]),
         kv.KV_3: kv.encode_frame(gid, 0, [encode(Prolong(0, ((key, 1),)))]),
         kv.KV_4: kv.encode_frame(gid, 0, [commit]),
-        kept.KEEP: kept.encode_question(kept.Question(kept.Act.PUT, key, b"1", 1000)),
-        kept.KEEP_2: kept.encode_question(kept.Question(kept.Act.PUT, key, b"1", 1), kept.KEEP_2),
+        hinted_handoff.KEEP: hinted_handoff.encode_question(
+            hinted_handoff.Question(hinted_handoff.Act.PUT, key, b"1", 1000)
+        ),
+        hinted_handoff.KEEP_2: hinted_handoff.encode_question(
+            hinted_handoff.Question(hinted_handoff.Act.PUT, key, b"1", 1), hinted_handoff.KEEP_2
+        ),
     }
     return reading, writing
 

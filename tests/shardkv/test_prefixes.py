@@ -38,7 +38,7 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 from shardkv.protocol.files import HIDDEN, Record, chunk_key, decode_head, note_key, record_key
-from shardkv.protocol.kept import Act, End
+from shardkv.protocol.hinted_handoff import Act, End
 from shardkv.protocol.marks import NOTHING
 from shardkv.redis.list_segments import homes_of
 from shardkv.redis.pubsub_messages import beginning, prefix_of

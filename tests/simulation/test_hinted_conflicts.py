@@ -11,8 +11,8 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.siblings import merge_seen
 from shardkv.errors import OutcomeUnknown
 from shardkv.hinted_handoff.service import KeepService
-from shardkv.protocol import kept
-from shardkv.protocol.kept import End
+from shardkv.protocol import hinted_handoff
+from shardkv.protocol.hinted_handoff import End
 from shardkv.types import Delete, Put
 from tests.support.hinted import IDLE_SECONDS, KEPT, Sides, done_and_not_heard_of, told
 
@@ -365,7 +365,9 @@ def test_a_client_moves_to_the_next_node_when_its_node_shuts_down() -> None:
         assert await kv.put(OLD, "second", consistency="one") > 0
         assert await kv.get(OLD, consistency="one") == b"second"
         with pytest.raises(Refused, match="shutting down") as refusal:  # as a 0.3.0 client asks
-            await KeepService(keeper).keep(kept.encode_question(kept.Question(3, OLD, None, 1000)))
+            await KeepService(keeper).keep(
+                hinted_handoff.encode_question(hinted_handoff.Question(3, OLD, None, 1000))
+            )
         assert refusal.value.code == "UNAVAILABLE"
 
     told(story)

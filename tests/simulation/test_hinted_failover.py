@@ -9,7 +9,7 @@ from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.hinted_handoff.queue import Keeper
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Op, OpenSession, Prepare, TransactionId
-from shardkv.protocol.kept import End
+from shardkv.protocol.hinted_handoff import End
 from shardkv.types import Delete, Put
 from tests.support.hinted import KEPT, Sides, told
 

@@ -11,7 +11,7 @@ from shardkv.client.hint_nodes import SURE_SECONDS
 from shardkv.client.siblings import COPIES_MAX, NotAllSeen, merge_seen, siblings
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable
 from shardkv.hinted_handoff.rows import decoded
-from shardkv.protocol.kept import End, original_of, place_of
+from shardkv.protocol.hinted_handoff import End, original_of, place_of
 from shardkv.routing import slot_of
 from simulator.node import KEPT as KEPT_DISK
 from simulator.scenario import ScenarioConfig, play

@@ -10,7 +10,7 @@ from shardctrler.client import ControllerClient
 from shardkv.client.clerk import Clerk
 from shardkv.client.siblings import siblings
 from shardkv.hinted_handoff.queue import Keeper
-from shardkv.protocol.kept import Taken
+from shardkv.protocol.hinted_handoff import Taken
 from shardkv.types import Version
 from simulator.cluster import SimCluster
 from simulator.knobs import Knobs, turned
