@@ -39,7 +39,7 @@ from raft.host.tracing import CONTEXT_CHARACTERS_MAX, TRACES_MAX, Traces
 from raft.types import Entry, EntryId, GroupId, Index, ReplicaId
 from shardkv.client.tracing import NAME, PARENT, PROPAGATOR, traceparent
 from shardkv.protocol.kv import Frame, Proposal
-from shardkv.protocol.lifetime_codec import without_time
+from shardkv.protocol.ttl_codec import without_time
 
 ENTRIES_MAX: Final = 64
 """How many traced entries of one replica are followed at a time. For one more,

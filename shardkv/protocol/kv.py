@@ -58,9 +58,9 @@ from shardkv.protocol.commands import (
     Prolong,
 )
 from shardkv.protocol.fields import GID_MAX, T, array, integer, key_of, octets, text
-from shardkv.protocol.lifetime_codec import FORMAT as LIFE_FORMAT
-from shardkv.protocol.lifetime_codec import oldest_format, timed_shards
 from shardkv.protocol.transaction_codec import commit_format
+from shardkv.protocol.ttl_codec import FORMAT as LIFE_FORMAT
+from shardkv.protocol.ttl_codec import oldest_format, timed_shards
 from shardkv.types import Answer, Code, Row, Version
 
 KV: Final = "kv"

@@ -56,7 +56,7 @@ from shardkv.limits import EXPIRE_KEYS_MAX, PROLONG_KEYS_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import At, Command, Expire, Finish
 from shardkv.protocol.kv import Life, Proposal
-from shardkv.protocol.lifetime_codec import timed_shards
+from shardkv.protocol.ttl_codec import timed_shards
 from shardkv.server.group_machine import GroupStateMachine
 from shardkv.statemachine.lifetimes import NEVER
 from shardkv.statemachine.store_machine import StoreMachine

@@ -71,8 +71,8 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 from shardkv.protocol.files import HEAD
-from shardkv.protocol.lifetime_codec import FORMAT, oldest_format
 from shardkv.protocol.transaction_codec import commit_format
+from shardkv.protocol.ttl_codec import FORMAT, oldest_format
 from shardkv.statemachine import transactions
 from shardkv.statemachine.idempotency import NAMES_MAX, Life, Names, life, old_names
 from shardkv.statemachine.lifetimes import Lifetime, Lifetimes
