@@ -2,7 +2,7 @@
 
 A command is a msgpack array `[format, kind, field, ...]`. The type and range of every field are
 checked when it is read: by the server that lets the command in, and again by each replica that
-applies it. Here is format 1. `transaction_codec.py` has format 2, and `part_codec.py` and
+applies it. Here is format 1. `transaction_codec.py` has format 2, and `two_phase_codec.py` and
 `ttl_codec.py` formats 3 and 4, and `hinted_codec.py` format 5; a group takes a format only
 once all nodes know it. Bytes of a newer one raise `StopReplica`, and so does a newer kind: a
 replica that guessed what they mean, or passed them over, would differ from the others. Keys and
@@ -35,7 +35,7 @@ from shardkv.limits import (
     SLOTS,
     VALUE_BYTES_MAX,
 )
-from shardkv.protocol import hinted_codec, part_codec, transaction_codec, ttl_codec
+from shardkv.protocol import hinted_codec, transaction_codec, ttl_codec, two_phase_codec
 from shardkv.protocol.commands import (
     COPY_END,
     PASS_MS_MAX,
@@ -114,14 +114,14 @@ _PLAIN: Final[tuple[Plain, ...]] = (
     plain(Abandoned, FORMAT, 28, _configuration, flag("whether arriving shards begin anew")),
     plain(Renew, FORMAT, 29, shard_id, config_number, config_number, flag("whether it arrives")),
     plain(OpenSessionFor, transaction_codec.FINE_FORMAT, 38, shard_id, name("user")),
-    *part_codec.PLAIN,
+    *two_phase_codec.PLAIN,
     *ttl_codec.PLAIN,
     *hinted_codec.PLAIN,
 )  # fmt: skip
 _HEADS: Final = {each.kind: each.head for each in _PLAIN}
 _FIELDS: Final[dict[type, Callable[[Any], tuple[Any, ...]]]] = {
     **transaction_codec.FIELDS,
-    **part_codec.FIELDS,
+    **two_phase_codec.FIELDS,
     **ttl_codec.FIELDS,
 }
 """What is packed for a command whose format depends on what it says."""
@@ -356,13 +356,13 @@ _DECODERS: Final[dict[int, Callable[[list[Any]], Command]]] = {
 }
 _NEWEST_KIND: Final = max(_DECODERS)
 _NEWER_DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = {
-    (part_codec.FORMAT, _CHUNK): _chunk,
+    (two_phase_codec.FORMAT, _CHUNK): _chunk,
     (transaction_codec.FINE_FORMAT, _CHUNK): _chunk,
     (hinted_codec.FORMAT, _CHUNK): _chunk,
     (hinted_codec.FORMAT, transaction_codec.RAISE): transaction_codec.read_raise,
     **{head: read for _, head, read in _PLAIN if head[0] != FORMAT},
     **transaction_codec.DECODERS,
-    **part_codec.DECODERS,
+    **two_phase_codec.DECODERS,
     **ttl_codec.DECODERS,
 }
 """By format and kind."""

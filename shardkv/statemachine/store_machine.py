@@ -30,7 +30,7 @@ from shardctrler.machine import SESSIONS_SKIPPED
 from shardctrler.types import ShardId
 from shardkv.errors import InvalidArgument
 from shardkv.limits import INTEGER_MAX, SESSION_WINDOW, SESSIONS_MAX, VALUE_BYTES_MAX
-from shardkv.protocol import hinted_codec, part_codec
+from shardkv.protocol import hinted_codec, two_phase_codec
 from shardkv.protocol.command_codec import decode, decode_answer
 from shardkv.protocol.commands import (
     KEEP_MS,
@@ -722,7 +722,7 @@ class StoreMachine(OwnedShards):
 
     def _commit(self, home: HeldShard, command: Commit, rows: Rows) -> Answer:
         """Done whole and once, or not at all."""
-        if self.level < part_codec.FORMAT and self.level < commit_format(command):
+        if self.level < two_phase_codec.FORMAT and self.level < commit_format(command):
             return Answer(Code.TOO_EARLY, (self.level,))
         if not home.serves:
             return self._elsewhere(home)
@@ -826,7 +826,7 @@ class StoreMachine(OwnedShards):
     def _settle(self, home: HeldShard, command: Settle, rows: Rows) -> Answer:
         """OK with 1: it was done; with 0: it was not, and never will be. GONE: the number is
         forgotten, so it is not done now, and a part that still waits was never to be."""
-        if self.level < part_codec.FORMAT:
+        if self.level < two_phase_codec.FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         if not home.serves:
             return self._elsewhere(home)
@@ -846,7 +846,7 @@ class StoreMachine(OwnedShards):
         return Answer(_OK, (0,))
 
     def _forget(self, home: HeldShard, command: Forget, rows: Rows) -> Answer:
-        if self.level < part_codec.FORMAT:
+        if self.level < two_phase_codec.FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         if not home.serves:
             return self._elsewhere(home)
@@ -859,7 +859,7 @@ class StoreMachine(OwnedShards):
 
     def _prepare(self, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
         """Check and lock the keys, and keep what will be written; or refuse it for good."""
-        if self.level < part_codec.FORMAT:
+        if self.level < two_phase_codec.FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         id_ = command.id
         if id_.home >= self.nshards or id_.seq >= command.home_floor + self._window:
@@ -918,7 +918,7 @@ class StoreMachine(OwnedShards):
 
     def _finish(self, held: HeldShard, command: Finish, rows: Rows) -> Answer:
         """Do the part of a transaction, or drop it; nothing happens where there is none."""
-        if self.level < part_codec.FORMAT:
+        if self.level < two_phase_codec.FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         if not held.serves:
             return self._elsewhere(held)

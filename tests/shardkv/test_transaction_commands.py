@@ -16,7 +16,7 @@ from shardkv.errors import (
     TransactionCount,
     TransactionTooLong,
 )
-from shardkv.protocol import part_codec, transaction_codec
+from shardkv.protocol import transaction_codec, two_phase_codec
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.kv import KV_2, KV_3, BadFrame, decode_frame, encode_frame
 
@@ -144,7 +144,7 @@ def test_the_short_way_reads_as_the_long_one(
     short = [said(data) for data in samples]
 
     monkeypatch.setattr(transaction_codec, "plain_parts", lambda rows: None)
-    monkeypatch.setattr(part_codec, "plain_parts", lambda rows: None)
+    monkeypatch.setattr(two_phase_codec, "plain_parts", lambda rows: None)
 
     assert short == [said(data) for data in samples]
     assert len(set(map(repr, short))) > 20
