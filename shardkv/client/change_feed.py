@@ -21,9 +21,7 @@ from labrpc.transport import Address, Transport
 from shardctrler.types import ShardId
 from shardkv.client.leader_monitor import LeaderMonitor, Target
 from shardkv.coordination import Change
-from shardkv.protocol.kv import Status
-from shardkv.protocol.marks import Mark
-from shardkv.protocol.news import (
+from shardkv.protocol.change_feed import (
     NEWS,
     ROWS,
     Followed,
@@ -33,6 +31,8 @@ from shardkv.protocol.news import (
     decode_news_reply,
     encode_news,
 )
+from shardkv.protocol.kv import Status
+from shardkv.protocol.marks import Mark
 from shardkv.types import Version
 
 _Known: TypeAlias = tuple[ShardId, bytes, Version]

@@ -20,8 +20,8 @@ from labrpc.transport import Address, Transport
 from raft.host.background import begin_chore
 from raft.types import GroupId
 from shardctrler.types import ShardId
+from shardkv.protocol.change_feed import NEWS, NewsQuestion, Place, decode_news_reply, encode_news
 from shardkv.protocol.kv import BadFrame, Status
-from shardkv.protocol.news import NEWS, NewsQuestion, Place, decode_news_reply, encode_news
 
 IDLE_SECONDS: Final = 1.0
 """A node with open polls is pinged after this long without a response."""

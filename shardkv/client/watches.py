@@ -49,14 +49,14 @@ from shardkv.consistency import Consistency, reading
 from shardkv.coordination import Change
 from shardkv.errors import Closed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.limits import MIB
-from shardkv.protocol.kv import BadFrame, Status
-from shardkv.protocol.lists import Listed
-from shardkv.protocol.news import (
+from shardkv.protocol.change_feed import (
     Forgotten,
     NewsQuestion,
     NewsReply,
     Shards,
 )
+from shardkv.protocol.kv import BadFrame, Status
+from shardkv.protocol.lists import Listed
 from shardkv.routing import Routing, SlotRouting
 from shardkv.types import Answer, Row, Version
 

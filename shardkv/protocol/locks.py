@@ -21,9 +21,9 @@ from typing import Any, Final, NamedTuple
 
 from raft.types import GroupId
 from shardkv.limits import KEY_BYTES_MAX, KIB
+from shardkv.protocol.change_feed import WAIT_MS_MAX
 from shardkv.protocol.fields import group_id, integer, raw, whole
 from shardkv.protocol.kv import FORMAT, BadFrame, Status, message, pack, status_of
-from shardkv.protocol.news import WAIT_MS_MAX
 
 LOCKS: Final = "admin.locks"
 CLAIM: Final = b"/lock/"

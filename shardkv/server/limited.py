@@ -35,6 +35,7 @@ from shardkv.access.operations import expect_operation, expect_read, may_write_f
 from shardkv.access.permissions import Reach, plain
 from shardkv.access.rules import expect, refusal, refused
 from shardkv.errors import NotAllowed
+from shardkv.protocol.change_feed import NEWS, decode_news
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     Asked,
@@ -64,7 +65,6 @@ from shardkv.protocol.kv import (
 )
 from shardkv.protocol.lists import LIST, decode_list
 from shardkv.protocol.locks import QUEUE, decode_queue
-from shardkv.protocol.news import NEWS, decode_news
 from shardkv.protocol.reads import (
     READ,
     ReadFrame,

@@ -45,10 +45,7 @@ from raft.ports import Rows
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
 from shardkv.limits import KIB, MIB
-from shardkv.protocol.files import HIDDEN
-from shardkv.protocol.kv import BadFrame, Status
-from shardkv.protocol.lists import Listed
-from shardkv.protocol.news import (
+from shardkv.protocol.change_feed import (
     KEYS_MAX,
     NEWS,
     ROWS,
@@ -62,6 +59,9 @@ from shardkv.protocol.news import (
     decode_news,
     encode_news_reply,
 )
+from shardkv.protocol.files import HIDDEN
+from shardkv.protocol.kv import BadFrame, Status
+from shardkv.protocol.lists import Listed
 from shardkv.server.group import GroupServer
 from shardkv.server.service import INVALID, StoreService
 from shardkv.singleflight import Alike

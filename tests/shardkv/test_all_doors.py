@@ -28,7 +28,7 @@ from shardkv.datadir import node_directory
 from shardkv.errors import CheckFailed, NotAllowed
 from shardkv.node.grpc_kv import TypedDoor
 from shardkv.process.node import Node
-from shardkv.protocol import hinted_handoff, kv, lists, locks, news, reads
+from shardkv.protocol import change_feed, hinted_handoff, kv, lists, locks, reads
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Commit, Mutation, Op, Part, Prolong
 from shardkv.protocol.marks import NOTHING
@@ -68,14 +68,14 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
     commit = encode(Commit(0, 9, 1, 1, (Part(0, (), (BatchWrite(Op.PUT, key, b"1"),)),)))
     page = lists.ListFrame(gid, 0, False, 0, key, True, 9, 999, (lists.From(0, None, NOTHING),))
     read = reads.ReadFrame(gid, 0, False, 0, (reads.Question(key, NOTHING),))
-    watch = news.NewsQuestion(gid, 0, 0, key, True, (news.Place((0,), None),))
+    watch = change_feed.NewsQuestion(gid, 0, 0, key, True, (change_feed.Place((0,), None),))
     reading = {
         kv.KV: kv.encode_frame(gid, 0, [kv.Get(key)]),
         kv.KV_3: kv.encode_frame(gid, 0, [kv.GetLife(key)]),
         kv.KV_4: kv.encode_frame(gid, 0, [kv.GetLiving(key)]),
         reads.READ: reads.encode_read(read),
         lists.LIST: lists.encode_list(page),
-        news.NEWS: news.encode_news(watch),
+        change_feed.NEWS: change_feed.encode_news(watch),
         locks.QUEUE: locks.encode_queue(locks.QueueQuestion(gid, 0, 0, key, key)),
         hinted_handoff.KEEP: hinted_handoff.encode_question(
             hinted_handoff.Question(hinted_handoff.Act.GET, key, None, 1000)

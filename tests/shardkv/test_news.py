@@ -8,10 +8,7 @@ import pytest
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
 from shardkv.limits import FRAME_OPERATIONS_MAX, KEY_BYTES_MAX
-from shardkv.protocol.kv import BadFrame, Status, pack
-from shardkv.protocol.lists import Listed
-from shardkv.protocol.marks import Mark
-from shardkv.protocol.news import (
+from shardkv.protocol.change_feed import (
     WAIT_MS_MAX,
     Followed,
     Forgotten,
@@ -24,6 +21,9 @@ from shardkv.protocol.news import (
     encode_news,
     encode_news_reply,
 )
+from shardkv.protocol.kv import BadFrame, Status, pack
+from shardkv.protocol.lists import Listed
+from shardkv.protocol.marks import Mark
 from shardkv.server import news
 from shardkv.server.news import KEY_OVERHEAD_BYTES, Memory
 from shardkv.types import Answer, Code, Version

@@ -19,7 +19,7 @@ from shardkv.client.lock_queue import place_of as claims_of
 from shardkv.client.own_writes import OwnWrites
 from shardkv.errors import OutcomeUnknown
 from shardkv.node.authorized_store import Guarded
-from shardkv.protocol import kv, lists, locks, news, reads
+from shardkv.protocol import change_feed, kv, lists, locks, reads
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     BatchWrite,
@@ -547,7 +547,7 @@ def test_what_waits_is_judged_again_before_it_is_answered() -> None:
         (gid, to), ask = world.leader_of(0), world.connections(WRITER).call
         session = await session_of(world, WRITER, 0)
         server = world.cluster.nodes[to].assembly.groups[gid].server
-        place = news.Place((0,), lists.Mark(server.machine.epoch(0), server.replica.applied))
+        place = change_feed.Place((0,), lists.Mark(server.machine.epoch(0), server.replica.applied))
         page = lists.ListFrame(
             gid, 0, False, 0, b"web/", True, 9, 999, (lists.From(0, None, NOTHING),)
         )
@@ -558,7 +558,9 @@ def test_what_waits_is_judged_again_before_it_is_answered() -> None:
                 reads.ReadFrame(gid, 0, False, 0, (reads.Question(key, NOTHING),))
             ),
             lists.LIST: lists.encode_list(page),
-            news.NEWS: news.encode_news(news.NewsQuestion(gid, 0, 5000, b"web/", False, (place,))),
+            change_feed.NEWS: change_feed.encode_news(
+                change_feed.NewsQuestion(gid, 0, 5000, b"web/", False, (place,))
+            ),
             locks.QUEUE: locks.encode_queue(locks.QueueQuestion(gid, 0, 500, claim, claim + b"2")),
         }
         server.holds.begin(0)
