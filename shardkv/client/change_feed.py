@@ -21,6 +21,7 @@ from labrpc.transport import Address, Transport
 from shardctrler.types import ShardId
 from shardkv.client.leader_monitor import LeaderMonitor, Target
 from shardkv.coordination import Change
+from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import (
     NEWS,
     ROWS,
@@ -32,7 +33,6 @@ from shardkv.protocol.change_feed import (
     encode_news,
 )
 from shardkv.protocol.kv import Status
-from shardkv.protocol.marks import Mark
 from shardkv.types import Version
 
 _Known: TypeAlias = tuple[ShardId, bytes, Version]

@@ -45,6 +45,7 @@ from shardkv.limits import (
     PAGE_BYTES_MAX,
     PAGE_ROWS_MAX,
 )
+from shardkv.protocol.causal_tokens import NOTHING
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import (
@@ -57,7 +58,6 @@ from shardkv.protocol.lists import (
     decode_list_reply,
     encode_list,
 )
-from shardkv.protocol.marks import NOTHING
 from shardkv.protocol.reads import UNKNOWN_AGE_MS, Refusal, Trouble
 from shardkv.routing import Routing, SlotRouting
 

@@ -1,4 +1,4 @@
-"""What one client has seen, to be handed on as text; `shardkv/protocol/marks.py` says what it
+"""What one client has seen, to be handed on as text; `shardkv/protocol/causal_tokens.py` says what it
 promises."""
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
@@ -12,7 +12,7 @@ import msgpack
 from shardctrler.types import ShardId
 from shardkv.errors import InvalidArgument
 from shardkv.limits import INTEGER_MAX, SLOTS
-from shardkv.protocol.marks import NOTHING, Mark
+from shardkv.protocol.causal_tokens import NOTHING, Mark
 
 TOKEN_CHARACTERS_MAX: Final = 1024 * 1024
 """Enough for a mark of every shard that a cluster may have."""

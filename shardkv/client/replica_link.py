@@ -22,8 +22,8 @@ from shardkv.client.read_session import ReadSession
 from shardkv.consistency import Reading
 from shardkv.errors import TooStale
 from shardkv.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX, RETRY_SECONDS
+from shardkv.protocol.causal_tokens import NOTHING
 from shardkv.protocol.kv import BadFrame, Denied, Status
-from shardkv.protocol.marks import NOTHING
 from shardkv.protocol.reads import (
     READ,
     UNKNOWN_AGE_MS,

@@ -32,9 +32,9 @@ from shardctrler.types import ShardId
 from shardkv.client.change_feed import Heard
 from shardkv.coordination import Change
 from shardkv.errors import InvalidArgument
+from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import ROWS, Followed, Forgotten, Part, Place, Shards
 from shardkv.protocol.lists import Listed
-from shardkv.protocol.marks import Mark
 from shardkv.types import Version
 
 KEYS_MAX: Final = 1_000_000

@@ -190,7 +190,7 @@ class Frame(NamedTuple):
     config_number: int
     operations: tuple[Operation, ...]
     marks: bool = False
-    """Whether the reply shall say which states were shown, for a session (`marks.py`)."""
+    """Whether the reply shall say which states were shown, for a session (`causal_tokens.py`)."""
     traces: tuple[tuple[int, str], ...] = ()
     """The operations that are traced: the position of each in the frame, and its
     W3C `traceparent`."""

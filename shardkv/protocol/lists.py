@@ -37,6 +37,7 @@ from shardkv.limits import (
     PAGE_ROWS_MAX,
     VALUE_BYTES_MAX,
 )
+from shardkv.protocol.causal_tokens import NOTHING, Mark
 from shardkv.protocol.fields import (
     array,
     each,
@@ -50,7 +51,6 @@ from shardkv.protocol.fields import (
 )
 from shardkv.protocol.hinted_handoff import is_deletion
 from shardkv.protocol.kv import FORMAT, BadFrame, Status, message, pack, status_of
-from shardkv.protocol.marks import NOTHING, Mark
 from shardkv.protocol.reads import AGE_MS_MAX, Refusal, refusal_of, wire_refusal
 from shardkv.types import Answer, Version
 

@@ -7,7 +7,7 @@ result     [200, version, value or nil, epoch] | [code, fact, ...] | [105 to 108
            | [110, why]: not allowed
 =========  ===========================================================================
 
-`epoch` and `index` in a question are a session's mark of the key's shard (`marks.py`), 0 and 0
+`epoch` and `index` in a question are a session's mark of the key's shard (`causal_tokens.py`), 0 and 0
 without a session. The answer's `applied` and a result's `epoch` are the mark of what was shown.
 When a replica may answer, and why its answer is right, is in `shardkv/server/reads.py`.
 """
@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raft.types import GroupId
 from shardkv.consistency import STALE_SECONDS_MAX
 from shardkv.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX, VALUE_BYTES_MAX
+from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.fields import (
     array,
     each,
@@ -40,7 +41,6 @@ from shardkv.protocol.kv import (
     pack,
     status_of,
 )
-from shardkv.protocol.marks import Mark
 from shardkv.types import Answer, Code, Row, Version
 
 READ: Final = "read"

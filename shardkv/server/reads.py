@@ -34,9 +34,9 @@ from shardkv.limits import (
     PAGE_BYTES_MAX,
     PAGE_ROWS_MAX,
 )
+from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, Listed, ListFrame, ListReply, Part
-from shardkv.protocol.marks import Mark
 from shardkv.protocol.reads import (
     UNKNOWN_AGE_MS,
     ReadFrame,

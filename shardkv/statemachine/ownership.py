@@ -231,7 +231,7 @@ class OwnedShards:
 
     def epoch(self, shard: ShardId) -> int:
         """By which sessions tell the logs apart that a shard's state was in: see
-        `shardkv/protocol/marks.py`."""
+        `shardkv/protocol/causal_tokens.py`."""
         held = self._shards[shard]
         return max(2 * held.record.taken + 1, 2 * held.epoch_number)
 

@@ -29,9 +29,9 @@ from shardkv.errors import CheckFailed, NotAllowed
 from shardkv.node.grpc_kv import TypedDoor
 from shardkv.process.node import Node
 from shardkv.protocol import change_feed, hinted_handoff, kv, lists, locks, reads
+from shardkv.protocol.causal_tokens import NOTHING
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Commit, Mutation, Op, Part, Prolong
-from shardkv.protocol.marks import NOTHING
 from shardkv.settings import sources
 from shardkv.transactions import Value
 from shardkv.types import Put

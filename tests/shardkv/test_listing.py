@@ -17,9 +17,9 @@ from raft.ports import Disk
 from shardkv.client.listing import rows_wanted
 from shardkv.limits import PAGE_BYTES_MAX, PAGE_ROWS_MAX, VALUE_BYTES_MAX
 from shardkv.protocol import lists as protocol_lists
+from shardkv.protocol.causal_tokens import NOTHING
 from shardkv.protocol.kv import BadFrame, pack
 from shardkv.protocol.lists import From, Listed, ListFrame, ListReply, Part
-from shardkv.protocol.marks import NOTHING
 from shardkv.server import reads as server_lists
 from shardkv.server.reads import Least, answer_list
 from shardkv.statemachine.rows import encode_row

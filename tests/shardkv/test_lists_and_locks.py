@@ -5,9 +5,9 @@ from random import Random
 import pytest
 
 from shardctrler.types import ShardId
+from shardkv.protocol.causal_tokens import NOTHING
 from shardkv.protocol.commands import BatchWrite, Finish, Op, Prepare, Raise, TransactionId
 from shardkv.protocol.lists import From, Part
-from shardkv.protocol.marks import NOTHING
 from shardkv.types import LOCKED, Code, SessionId
 from tests.shardkv.test_listing import answered
 from tests.support.stores import S0, S1, S2, S3, A, Group, configures, put

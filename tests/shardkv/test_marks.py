@@ -10,10 +10,10 @@ import pytest
 from labrpc.sim.loop import run
 from raft.types import GroupUuid, Index
 from shardctrler.types import GroupInfo
+from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Drop, Freeze
 from shardkv.protocol.kv import Frame, Get, Proposal, Reply
-from shardkv.protocol.marks import Mark
 from shardkv.routing import SlotRouting
 from shardkv.server.group import GroupServer
 from shardkv.types import DONE

@@ -8,6 +8,7 @@ import pytest
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
 from shardkv.limits import FRAME_OPERATIONS_MAX, KEY_BYTES_MAX
+from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import (
     WAIT_MS_MAX,
     Followed,
@@ -23,7 +24,6 @@ from shardkv.protocol.change_feed import (
 )
 from shardkv.protocol.kv import BadFrame, Status, pack
 from shardkv.protocol.lists import Listed
-from shardkv.protocol.marks import Mark
 from shardkv.server import news
 from shardkv.server.news import KEY_OVERHEAD_BYTES, Memory
 from shardkv.types import Answer, Code, Version

@@ -20,6 +20,7 @@ from shardkv.client.own_writes import OwnWrites
 from shardkv.errors import OutcomeUnknown
 from shardkv.node.authorized_store import Guarded
 from shardkv.protocol import change_feed, kv, lists, locks, reads
+from shardkv.protocol.causal_tokens import NOTHING
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     BatchWrite,
@@ -39,7 +40,6 @@ from shardkv.protocol.commands import (
 )
 from shardkv.protocol.files import HIDDEN, Record, chunk_key, decode_head, note_key, record_key
 from shardkv.protocol.hinted_handoff import Act, End
-from shardkv.protocol.marks import NOTHING
 from shardkv.redis.list_segments import homes_of
 from shardkv.redis.pubsub_messages import beginning, prefix_of
 from shardkv.statemachine.rows import owner_key

@@ -6,7 +6,7 @@ from shardctrler.types import ShardId
 from shardkv.client.read_session import ReadSession, seal, unseal
 from shardkv.errors import InvalidArgument
 from shardkv.limits import SLOTS
-from shardkv.protocol.marks import NOTHING, Mark
+from shardkv.protocol.causal_tokens import NOTHING, Mark
 
 S1, S2 = ShardId(1), ShardId(2)
 CLUSTER = b"c" * 16

@@ -12,6 +12,7 @@ from raft.errors import NotLeader, ReplicaStopped
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.limits import FRAME_OPERATIONS_MAX, INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
+from shardkv.protocol.causal_tokens import NOTHING, Mark
 from shardkv.protocol.kv import BadFrame, Status, pack
 from shardkv.protocol.lists import (
     From,
@@ -24,7 +25,6 @@ from shardkv.protocol.lists import (
     encode_list,
     encode_list_reply,
 )
-from shardkv.protocol.marks import NOTHING, Mark
 from shardkv.protocol.reads import (
     AGE_MS_MAX,
     UNKNOWN_AGE_MS,
@@ -290,7 +290,7 @@ def test_a_question_about_a_shard_that_is_about_to_come_in_waits_for_it() -> Non
 
 
 def test_a_replica_of_an_older_epoch_covers_nothing() -> None:
-    """Indexes of two groups' logs cannot be compared (`shardkv/protocol/marks.py`)."""
+    """Indexes of two groups' logs cannot be compared (`shardkv/protocol/causal_tokens.py`)."""
     reads = ReplicaReads(FakeServer(epoch=4))  # type: ignore[arg-type]
     assert reads.covers(S, Mark(4, 100))
     assert not reads.covers(S, Mark(4, 101))

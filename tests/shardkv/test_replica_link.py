@@ -17,8 +17,8 @@ from shardkv.client.read_session import ReadSession
 from shardkv.client.replica_link import PASSED_OVER_SECONDS, ReadPending, ReplicaLink
 from shardkv.consistency import reading
 from shardkv.errors import ShardKVError, TooStale
+from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.kv import Result, Status
-from shardkv.protocol.marks import Mark
 from shardkv.protocol.reads import (
     ReadFrame,
     ReadReply,

@@ -14,9 +14,9 @@ from raft.types import Index
 from shardctrler.types import ShardId
 from shardkv.client.watch_state import Following, Stage
 from shardkv.coordination import Change
+from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import Followed, Forgotten, Part, Place
 from shardkv.protocol.lists import Listed
-from shardkv.protocol.marks import Mark
 from shardkv.server.news import Memory
 from shardkv.types import Version
 

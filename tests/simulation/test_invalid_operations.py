@@ -13,7 +13,7 @@ from shardkv.client.replica_link import ReadPending
 from shardkv.consistency import reading
 from shardkv.errors import InvalidArgument, Unavailable
 from shardkv.protocol import kv, reads
-from shardkv.protocol.marks import NOTHING
+from shardkv.protocol.causal_tokens import NOTHING
 from shardkv.server import invalid_operations
 from shardkv.types import KEEP, Answer, Code, Version
 from tests.support.limited import Judged, key_in, with_users

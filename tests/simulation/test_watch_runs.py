@@ -7,8 +7,8 @@ import pytest
 from raft.types import Index
 from shardctrler.types import ShardId
 from shardkv.client.watch_state import Following
+from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import NewsQuestion, NewsReply, Place
-from shardkv.protocol.marks import Mark
 from shardkv.server.news import Changed, Memory, News
 from simulator.nemesis import COSTLY_FAULTS, RARE_FAULTS
 from simulator.observer import InvariantBroken

@@ -18,9 +18,9 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.watches import Feed, Watch
 from shardkv.coordination import Change
 from shardkv.errors import Closed, InvalidArgument, Unavailable
+from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import NewsQuestion, NewsReply, Place, encode_news_reply
 from shardkv.protocol.kv import Status
-from shardkv.protocol.marks import Mark
 from shardkv.server import news
 from shardkv.types import Row
 from simulator.cluster import SimCluster, SimNode
