@@ -24,7 +24,7 @@ from shardctrler.types import ConfigNumber, View
 from shardkv.errors import ShardKVError
 from shardkv.healing.planner import HealPolicy
 from shardkv.protocol.admin import BadAdmin
-from shardkv.recovery.abandoner import Abandoner
+from shardkv.recovery.abandon_group import Abandoner
 from shardkv.recovery.assessment import RecoveryRefused
 from shardkv.recovery.losses import Losses
 from shardkv.recovery.recoverer import Recoverer

@@ -22,7 +22,7 @@ from shardkv.errors import Unavailable as GroupUnavailable
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.recovery import Left
 from shardkv.recovery import controller_history, shard_fates
-from shardkv.recovery.abandoner import Abandoner
+from shardkv.recovery.abandon_group import Abandoner
 from shardkv.recovery.assessment import Assessment, RecoveryRefused, choice_of, explained
 from shardkv.recovery.controller_history import Missed
 from shardkv.recovery.losses import Losses

@@ -15,7 +15,7 @@ from shardctrler.commands import Join
 from shardkv.protocol import admin
 from shardkv.protocol.recovery import LEFT, REBIRTH, STANDS, SUPERSEDED, Left, Stands, Voter
 from shardkv.protocol.views import PAGE, Page, encode_page
-from shardkv.recovery.abandoner import Abandoner
+from shardkv.recovery.abandon_group import Abandoner
 from shardkv.recovery.assessment import Assessment, RecoveryRefused, choice_of
 from shardkv.recovery.recoverer import Recoverer
 from tests.shardctrler.test_machine import Controller

@@ -20,7 +20,7 @@ from shardkv.errors import Unavailable
 from shardkv.healing.planner import HealPolicy
 from shardkv.migration import abandoned, driver
 from shardkv.protocol.commands import Abandoned
-from shardkv.recovery.abandoner import Abandoner
+from shardkv.recovery.abandon_group import Abandoner
 from shardkv.recovery.recoverer import Recoverer
 from shardkv.recovery.shard_fates import Fates
 from shardkv.statemachine.shard import HeldShard

@@ -29,7 +29,7 @@ from shardkv.errors import Unavailable
 from shardkv.healing.planner import HealPolicy
 from shardkv.protocol import admin
 from shardkv.protocol.recovery import REBIRTH, SUPERSEDED, Rebirth
-from shardkv.recovery.abandoner import Abandoner
+from shardkv.recovery.abandon_group import Abandoner
 from shardkv.recovery.assessment import RecoveryRefused, explained
 from shardkv.recovery.controller_history import Missed
 from shardkv.recovery.recoverer import Recoverer
