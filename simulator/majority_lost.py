@@ -27,7 +27,7 @@ from shardkv.protocol.admin import BadAdmin
 from shardkv.recovery.abandon_group import Abandoner
 from shardkv.recovery.assessment import RecoveryRefused
 from shardkv.recovery.losses import Losses
-from shardkv.recovery.recoverer import Recoverer
+from shardkv.recovery.recover_group import Recoverer
 from shardkv.statemachine.phases import SERVES
 from shardkv.statemachine.store_machine import StoreMachine
 from simulator.cluster import SimCluster

@@ -26,7 +26,7 @@ from shardkv.recovery.abandon_group import Abandoner
 from shardkv.recovery.assessment import Assessment, RecoveryRefused, choice_of, explained
 from shardkv.recovery.controller_history import Missed
 from shardkv.recovery.losses import Losses
-from shardkv.recovery.recoverer import Recoverer, check_history
+from shardkv.recovery.recover_group import Recoverer, check_history
 from shardkv.recovery.shard_fates import Fates, Forgotten
 from shardkv.text import quoted
 

@@ -11,7 +11,7 @@ def rows() -> list[Row]:
                  "            self._sink.write(line)\n"), ("test",),
             tests("tests/shardkv/test_audit.py::test_a_disk_that_takes_nothing_holds_nobody_up")),
         Row("P14", "the table of users falls back to the survivor's after `ctl recover`",
-            Edit("shardkv.recovery.recoverer",
+            Edit("shardkv.recovery.recover_group",
                  "heard if heard.version > kept.version else kept", "kept"), ("test",),
             tests("tests/simulation/test_recover.py::"
                   "test_who_was_removed_stays_out_when_the_controller_goes_on_without_that"

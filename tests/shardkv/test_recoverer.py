@@ -17,7 +17,7 @@ from shardkv.protocol.recovery import LEFT, REBIRTH, STANDS, SUPERSEDED, Left, S
 from shardkv.protocol.views import PAGE, Page, encode_page
 from shardkv.recovery.abandon_group import Abandoner
 from shardkv.recovery.assessment import Assessment, RecoveryRefused, choice_of
-from shardkv.recovery.recoverer import Recoverer
+from shardkv.recovery.recover_group import Recoverer
 from tests.shardctrler.test_machine import Controller
 from tests.support.controllers import group
 

@@ -7,7 +7,7 @@ import pytest
 from raft.types import GroupId
 from shardctrler.births import VERSIONS_SKIPPED
 from shardctrler.copies import Wishes, wishes_in
-from shardkv.recovery.recoverer import RecoveryRefused
+from shardkv.recovery.recover_group import RecoveryRefused
 from tests.simulation.test_recover import G1, G2, World, play
 
 
