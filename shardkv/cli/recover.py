@@ -21,13 +21,13 @@ from shardkv.cli.request import Place, Request, Whole, print_json, run, talks
 from shardkv.errors import Unavailable as GroupUnavailable
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.recovery import Left
-from shardkv.recovery import controller_history, shard_fates
+from shardkv.recovery import controller_history, lost_shards
 from shardkv.recovery.abandon_group import Abandoner
 from shardkv.recovery.assessment import Assessment, RecoveryRefused, choice_of, explained
 from shardkv.recovery.controller_history import Missed
 from shardkv.recovery.losses import Losses
+from shardkv.recovery.lost_shards import Fates, Forgotten
 from shardkv.recovery.recover_group import Recoverer, check_history
-from shardkv.recovery.shard_fates import Fates, Forgotten
 from shardkv.text import quoted
 
 if TYPE_CHECKING:
@@ -483,7 +483,7 @@ def _lines(planned: Planned) -> list[str]:
     if missed is not None:
         lines[-1:-1] = controller_history.explained(missed)
     if fates is not None:
-        lines[-1:-1] = shard_fates.explained(fates)
+        lines[-1:-1] = lost_shards.explained(fates)
     elif choice is not None and not found.alive and found.gid != CONTROLLER:
         lines[-1:-1] = [
             f"NOT KNOWN: {choice.node} does not say how its shards stand; some may begin anew, "

@@ -28,7 +28,7 @@ from shardkv.protocol.recovery import (
 )
 from shardkv.recovery.assessment import Assessment, assess, decided_survivor, of_the_latest
 from shardkv.recovery.controller_history import Missed, missed
-from shardkv.recovery.shard_fates import Fates, fates
+from shardkv.recovery.lost_shards import Fates, fates
 
 ASK_SECONDS: Final = 2.0
 STEP_SECONDS: Final = 15.0

@@ -4,7 +4,7 @@ import pytest
 
 from shardctrler.types import NO_GROUP, ConfigNumber, ShardConfig
 from shardkv.protocol.recovery import ShardStands, Stands
-from shardkv.recovery.shard_fates import Fates, Forgotten, explained, fates
+from shardkv.recovery.lost_shards import Fates, Forgotten, explained, fates
 from shardkv.statemachine.phases import Phase
 from tests.support.stores import S0, S1, A, B, C, History
 

@@ -21,8 +21,8 @@ from shardkv.healing.planner import HealPolicy
 from shardkv.migration import abandoned, driver
 from shardkv.protocol.commands import Abandoned
 from shardkv.recovery.abandon_group import Abandoner
+from shardkv.recovery.lost_shards import Fates
 from shardkv.recovery.recover_group import Recoverer
-from shardkv.recovery.shard_fates import Fates
 from shardkv.statemachine.shard import HeldShard
 from simulator.cluster import SimCluster
 from simulator.observer import NAMED_PROBES, InvariantBroken

@@ -32,8 +32,8 @@ from shardkv.protocol.recovery import REBIRTH, SUPERSEDED, Rebirth
 from shardkv.recovery.abandon_group import Abandoner
 from shardkv.recovery.assessment import RecoveryRefused, explained
 from shardkv.recovery.controller_history import Missed
+from shardkv.recovery.lost_shards import Fates
 from shardkv.recovery.recover_group import Recoverer
-from shardkv.recovery.shard_fates import Fates
 from shardkv.routing import SlotRouting
 from shardkv.statemachine.epochs import SPAN
 from shardkv.statemachine.phases import SETTLED, Phase
