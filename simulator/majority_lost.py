@@ -25,8 +25,8 @@ from shardkv.errors import ShardKVError
 from shardkv.healing.planner import HealPolicy
 from shardkv.protocol.admin import BadAdmin
 from shardkv.recovery.abandon_group import Abandoner
+from shardkv.recovery.abandoned_shards import Losses
 from shardkv.recovery.assessment import RecoveryRefused
-from shardkv.recovery.losses import Losses
 from shardkv.recovery.recover_group import Recoverer
 from shardkv.statemachine.phases import SERVES
 from shardkv.statemachine.store_machine import StoreMachine

@@ -23,9 +23,9 @@ from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.recovery import Left
 from shardkv.recovery import controller_history, lost_shards
 from shardkv.recovery.abandon_group import Abandoner
+from shardkv.recovery.abandoned_shards import Losses
 from shardkv.recovery.assessment import Assessment, RecoveryRefused, choice_of, explained
 from shardkv.recovery.controller_history import Missed
-from shardkv.recovery.losses import Losses
 from shardkv.recovery.lost_shards import Fates, Forgotten
 from shardkv.recovery.recover_group import Recoverer, check_history
 from shardkv.text import quoted

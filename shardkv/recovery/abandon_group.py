@@ -24,8 +24,8 @@ from shardctrler.types import (
 from shardkv.admin.operator import Operator
 from shardkv.errors import Unavailable
 from shardkv.protocol.admin import ReplicaStatus, Seen, leader_of
+from shardkv.recovery.abandoned_shards import Losses, losses
 from shardkv.recovery.assessment import RecoveryRefused
-from shardkv.recovery.losses import Losses, losses
 from shardkv.recovery.survivors import PAUSE_SECONDS, Survivors
 
 SETTLES_SECONDS: Final = 1.5

@@ -8,8 +8,8 @@ from raft.types import GroupId
 from shardctrler.types import ShardConfig
 from shardkv.protocol.admin import ReplicaStatus, ShardStatus
 from shardkv.protocol.recovery import SUPERSEDED, Left, Voter
+from shardkv.recovery.abandoned_shards import losses
 from shardkv.recovery.assessment import assess, explained
-from shardkv.recovery.losses import losses
 from tests.support.stores import History
 
 THREE = ("n1", "n2", "n3")
