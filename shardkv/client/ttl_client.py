@@ -201,7 +201,7 @@ class TtlLink(TransactionLink):
 
     def _on_refused(self, to: Address, batch: list[Pending], refusal: Refused) -> None:
         """A node that knows nothing of keys that end says so of all questions in the frame: its
-        group has none, since every node has to know them first (`server/levels.py`)."""
+        group has none, since every node has to know them first (`server/feature_levels.py`)."""
         if refusal.code == "UNIMPLEMENTED":
             for pending in batch:
                 if isinstance(pending, LifePending):

@@ -487,7 +487,7 @@ class Prolong(NamedTuple):
 
 class Raise(NamedTuple):
     """Let the group take commands of this format from here on: every node can read them
-    (`server/levels.py`)."""
+    (`server/feature_levels.py`)."""
 
     level: int = 2
 

@@ -1,7 +1,7 @@
 """Raise the cluster's feature level once every node reads a newer command format.
 
 The controller records the level (`shardctrler/feature_level.py`), and each group follows it
-(`levels.py`). Because it is recorded, a group can follow while some nodes are down.
+(`feature_levels.py`). Because it is recorded, a group can follow while some nodes are down.
 
 Invariant: every node that was registered when level L was recorded had reported that it reads
 format L. The record is written with a compare-and-swap on the directory, so a node either was asked
