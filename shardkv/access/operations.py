@@ -16,7 +16,7 @@ a record   who may read some keys    checks its version
 
 None of these changes a chunk, or brings its end nearer. A record tells the cleaner which chunks to
 end, so one that is there may be replaced only by who may write the file that *it* names. That, and
-which file a chunk is of, needs a look at a row: `shardkv/server/limited.py` does the rest.
+which file a chunk is of, needs a look at a row: `shardkv/server/authorization.py` does the rest.
 """
 
 from collections.abc import Sequence
@@ -100,7 +100,7 @@ def _expect_command(reach: Reach, command: Asked) -> None:
                 if not (keeps and is_chunk_key(key)):
                     expect(reach, WRITE, key)
         case OpenSession() | OpenSessionFor() | Finish() | Settle() | Forget():
-            pass  # no keys, but sessions: see `shardkv/server/limited.py`
+            pass  # no keys, but sessions: see `shardkv/server/authorization.py`
         case _:
             assert_never(command)
     if not reach.reads:  # who has no key puts nothing into a log

@@ -8,7 +8,7 @@
 
 For all of these no call is looked at, but for what certificates keep for nodes (`NodeGuard`). All
 others are `Limited`: there is a rule for each method (`shardkv/access/rules.py`), and keys are
-judged by `shardkv/server/limited.py`.
+judged by `shardkv/server/authorization.py`.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from shardkv.errors import NotAllowed, Unavailable, WrongLogin
 from shardkv.node.authenticator import Doorkeeper
 from shardkv.node.peer_admission import KnownNodes, NodeGuard, is_node
 from shardkv.protocol.admin import Nothing, answering
-from shardkv.server.limited import Asker, LimitedService, what_is_left
+from shardkv.server.authorization import Asker, LimitedService, what_is_left
 from shardkv.text import shown
 
 Keys = Callable[[], LimitedService | None]

@@ -9,7 +9,7 @@ HTTP = "tests/shardkv/http/test_users.py::"
 TWIN = DOORS + "test_a_limited_user_finds_each_door_as_the_model[0]"
 FILES = PREFIXES + "test_who_knows_the_id_of_a_file_can_read_it_and_do_it_no_harm"
 TWO_USERS = PREFIXES + "test_nobody_ends_the_transaction_of_another_or_has_a_leader_do_it"
-LIMITED = "shardkv.server.limited"
+LIMITED = "shardkv.server.authorization"
 OPERATIONS = "shardkv.access.operations"
 
 _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
