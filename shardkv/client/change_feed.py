@@ -2,7 +2,7 @@
 
 Watches of the same keys soon stand at the same place, since they hear the same answers. So a
 hundred of them in one program, or a hundred browsers at one node, cost the leader what one costs.
-`server/news.py` says why the answer is right for all of them.
+`server/change_feed.py` says why the answer is right for all of them.
 
 They also go on together, as a convoy: the first asks in its own task, and hands each answer, read
 once, to all others. These do nothing but take it. Only when an answer asks for more than that does

@@ -52,6 +52,7 @@ from shardkv.recovery.service import RecoveryService
 from shardkv.routing import Routing, SlotRouting
 from shardkv.server.abandoned_transactions import Settling
 from shardkv.server.authorization import LimitedService
+from shardkv.server.change_feed import NewsService
 from shardkv.server.chunk_owners import ChunkOwners
 from shardkv.server.cluster_level import ClusterLevel
 from shardkv.server.config_feed import ConfigFeed
@@ -59,7 +60,6 @@ from shardkv.server.feature_levels import Levels
 from shardkv.server.group import GroupServer
 from shardkv.server.group_machine import GroupStateMachine
 from shardkv.server.locks import QueueService, locks_held
-from shardkv.server.news import NewsService
 from shardkv.server.node_services import NodeServices
 from shardkv.server.read_service import ReadService
 from shardkv.server.service import StoreService

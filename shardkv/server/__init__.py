@@ -4,5 +4,5 @@
 lie what it refuses before anything is logged (`Door`), reads from any replica (`reads.py`), the
 copies that it gives to other groups (`copy_source.py`), and what its leader does by itself:
 `key_expiry.py` ends keys, `session_expiry.py` idle sessions, `abandoned_transactions.py` the
-transactions of dead clients; `news.py` tells watches.
+transactions of dead clients; `change_feed.py` tells watches.
 """

@@ -38,7 +38,7 @@ class GroupStateMachine(ReplicatedStateMachine):
         self._times: list[Callable[[], None]] = []
         self.noted: Callable[[Rows, Index], None] | None = None
         """Told of the rows that each batch has written, and of its last entry, while somebody
-        watches the group's keys (`news.py`)."""
+        watches the group's keys (`change_feed.py`)."""
         self.times_ends = False
         """Whether it is measured how long this replica is busy with ending keys."""
         self.ending_seconds = 0.0

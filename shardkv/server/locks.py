@@ -38,8 +38,8 @@ from shardkv.protocol.locks import (
     encode_standing,
     lock_of,
 )
+from shardkv.server.change_feed import News, NewsService
 from shardkv.server.group import GroupServer
-from shardkv.server.news import News, NewsService
 from shardkv.server.service import INVALID
 from shardkv.statemachine.rows import DATA, DATA_KEY_BYTES, row_version
 from shardkv.statemachine.store_machine import StoreMachine

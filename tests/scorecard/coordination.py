@@ -18,8 +18,8 @@ from shardkv.client.locks import Claim
 from shardkv.client.watch_state import Following, Stage
 from shardkv.protocol.commands import Expire
 from shardkv.server import key_expiry
+from shardkv.server.change_feed import News
 from shardkv.server.key_expiry import ShardClocks, SteadyClock
-from shardkv.server.news import News
 from shardkv.statemachine import store_machine
 from shardkv.statemachine.lifetimes import Lifetime, Lifetimes
 from shardkv.statemachine.parts import KeptWrite

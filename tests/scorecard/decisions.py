@@ -27,13 +27,13 @@ CACHE = "tests/simulation/test_cache.py"
 _ROWS = (
     (
         "W01", "what a leader has forgotten it claims to know", WATCHES,
-        Edit("shardkv.server.news", "(_, key), self.since = last", "(_, key), _ = last"),
+        Edit("shardkv.server.change_feed", "(_, key), self.since = last", "(_, key), _ = last"),
     ),
     (
         "W02", "an answer that is full lacks what changed in its last entry",
         "tests/shardkv/test_news.py::test_an_answer_that_is_full_ends_with_a_whole_entry",
         Edit(
-            "shardkv.server.news",
+            "shardkv.server.change_feed",
             "for each, at in found if at <= applied]",
             "for each, at in found if at < applied]",
         ),
@@ -45,7 +45,7 @@ _ROWS = (
     (
         "W04", "who waits does not hear that a shard left", LEFT,
         Edit(
-            "shardkv.server.news",
+            "shardkv.server.change_feed",
             "self._waiting.wake_all()  # some may have to ask elsewhere",
             "pass",
         ),

@@ -1,7 +1,7 @@
 """Makes small mistakes in a file, one after another, and tells which of them no test notices.
 
-    python -m tests.scorecard.mistakes shardkv/server/news.py
-    python -m tests.scorecard.mistakes shardkv/server/news.py tests/shardkv/test_news.py
+    python -m tests.scorecard.mistakes shardkv/server/change_feed.py
+    python -m tests.scorecard.mistakes shardkv/server/change_feed.py tests/shardkv/test_news.py
     python -m tests.scorecard.mistakes shardkv --some 100
 
 They are those of a tired expert: off by one, a wrong comparison, a condition or a line left out, a

@@ -24,8 +24,8 @@ from shardkv.protocol.change_feed import (
 )
 from shardkv.protocol.kv import BadFrame, Status, pack
 from shardkv.protocol.lists import Listed
-from shardkv.server import news
-from shardkv.server.news import KEY_OVERHEAD_BYTES, Memory
+from shardkv.server import change_feed
+from shardkv.server.change_feed import KEY_OVERHEAD_BYTES, Memory
 from shardkv.types import Answer, Code, Version
 
 G, S = GroupId(1), ShardId(3)
@@ -114,13 +114,13 @@ def test_an_answer_that_is_full_ends_with_a_whole_entry(monkeypatch: pytest.Monk
     memory.note(Index(11), [(S, b"a"), (S, b"b")])
     memory.note(Index(12), [(S, b"c")])
     memory.note(Index(13), [(S, b"d")])
-    monkeypatch.setattr(news, "ROWS", 2)
+    monkeypatch.setattr(change_feed, "ROWS", 2)
     leader = SimpleNamespace(
         server=SimpleNamespace(replica=SimpleNamespace(applied=Index(13))), _as_now=iter
     )
     question = NewsQuestion(G, 7, 0, b"", False, ())
 
-    told, rows = news.News._rows(cast(Any, leader), memory, question, {S: Index(10)})
+    told, rows = change_feed.News._rows(cast(Any, leader), memory, question, {S: Index(10)})
 
     assert (told, sorted(key for _, key in cast(Any, rows))) == (11, [b"a", b"b"])
 

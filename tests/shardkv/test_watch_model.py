@@ -17,7 +17,7 @@ from shardkv.coordination import Change
 from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import Followed, Forgotten, Part, Place
 from shardkv.protocol.lists import Listed
-from shardkv.server.news import Memory
+from shardkv.server.change_feed import Memory
 from shardkv.types import Version
 
 S = ShardId(0)

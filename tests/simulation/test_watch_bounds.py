@@ -12,7 +12,7 @@ from labrpc.sim.loop import run
 from shardkv.client import change_feed as client_news
 from shardkv.client import watch_state, watches
 from shardkv.client.clerk import Clerk
-from shardkv.server import news
+from shardkv.server import change_feed
 from shardkv.types import Version
 from simulator.cluster import SimCluster
 from simulator.watched import Follower
@@ -31,16 +31,16 @@ REST_SECONDS = 4.0
 def draw(rng: Random, patch: pytest.MonkeyPatch) -> None:
     """Each bound is tiny in some runs."""
     rows = rng.choice((1, 2, 3, 1_000))
-    for module in (news, client_news, watch_state):
+    for module in (change_feed, client_news, watch_state):
         patch.setattr(module, "ROWS", rows)
-    defaults = news.Memory.__init__.__kwdefaults__
+    defaults = change_feed.Memory.__init__.__kwdefaults__
     patch.setitem(defaults, "keys_max", rng.choice((1, 3, 10_000)))
     patch.setitem(defaults, "bytes_max", rng.choice((400, 2_000_000)))
-    patch.setattr(news, "VALUES_BYTES_MAX", rng.choice((0, 15, 1_000_000)))
-    patch.setattr(news, "SHARED_BYTES_MAX", rng.choice((0, 60_000)))
-    patch.setattr(news, "ANSWERS_MAX", rng.choice((1, 4_096)))
-    patch.setattr(news, "KNOWN_BYTES_MAX", rng.choice((0, 1_000)))
-    patch.setattr(news, "UNASKED_SECONDS", REST_SECONDS / 2)
+    patch.setattr(change_feed, "VALUES_BYTES_MAX", rng.choice((0, 15, 1_000_000)))
+    patch.setattr(change_feed, "SHARED_BYTES_MAX", rng.choice((0, 60_000)))
+    patch.setattr(change_feed, "ANSWERS_MAX", rng.choice((1, 4_096)))
+    patch.setattr(change_feed, "KNOWN_BYTES_MAX", rng.choice((0, 1_000)))
+    patch.setattr(change_feed, "UNASKED_SECONDS", REST_SECONDS / 2)
     patch.setattr(watches, "WAIT_SECONDS", rng.choice((3.0, 15.0)))
     patch.setattr(watches, "HELD_CHANGES_MAX", rng.choice((1, 3, 10_000)))
     patch.setattr(watches, "HELD_BYTES_MAX", rng.choice((1, 4_000_000)))

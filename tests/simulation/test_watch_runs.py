@@ -9,7 +9,7 @@ from shardctrler.types import ShardId
 from shardkv.client.watch_state import Following
 from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import NewsQuestion, NewsReply, Place
-from shardkv.server.news import Changed, Memory, News
+from shardkv.server.change_feed import Changed, Memory, News
 from simulator.nemesis import COSTLY_FAULTS, RARE_FAULTS
 from simulator.observer import InvariantBroken
 from simulator.scenario import ScenarioConfig, drawn_faults

@@ -21,7 +21,7 @@ from shardkv.errors import Closed, InvalidArgument, Unavailable
 from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import NewsQuestion, NewsReply, Place, encode_news_reply
 from shardkv.protocol.kv import Status
-from shardkv.server import news
+from shardkv.server import change_feed
 from shardkv.types import Row
 from simulator.cluster import SimCluster, SimNode
 from tests.support.seeds import some
@@ -149,7 +149,7 @@ def test_what_is_being_read_is_told_though_shards_come_to_its_group(
         kv, controller = await cluster.begin()
         watch = await kv.watch("a")
         await asyncio.sleep(5)
-        monkeypatch.setattr(news, "VALUES_BYTES_MAX", 0)
+        monkeypatch.setattr(change_feed, "VALUES_BYTES_MAX", 0)
         monkeypatch.setattr(Feed, "_row", slowly)
         leaves, stays = cluster.gids
         keys = [b"a%d" % number for number in range(20)]
@@ -191,7 +191,7 @@ def test_many_watches_of_the_same_keys_ask_as_one() -> None:
 
 def test_watches_that_have_ended_cost_a_leader_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also where nothing is written: it is the next write that clears what is known of them."""
-    monkeypatch.setattr(news, "ANSWERS_MAX", 10)
+    monkeypatch.setattr(change_feed, "ANSWERS_MAX", 10)
 
     async def story(cluster: SimCluster, kv: Clerk) -> None:
         last = await kv.watch(key="last")

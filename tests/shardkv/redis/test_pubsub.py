@@ -13,7 +13,7 @@ from shardkv.redis.pubsub_messages import (
     prefix_of,
 )
 from shardkv.routing import hash_tag
-from shardkv.server import news
+from shardkv.server import change_feed
 from tests.support.redis_cluster import World, played, story
 
 
@@ -104,7 +104,7 @@ def test_a_short_message_does_not_pass_long_ones_that_fill_an_answer(
 
         assert [(await hears.next())[2] for _ in texts] == texts
 
-    monkeypatch.setattr(news, "VALUES_BYTES_MAX", 1000)
+    monkeypatch.setattr(change_feed, "VALUES_BYTES_MAX", 1000)
     played(tell)
 
 
