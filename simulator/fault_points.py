@@ -34,8 +34,8 @@ from shardkv.migration.driver import MigrationDriver
 from shardkv.protocol.kv import Frame, Reply, Status
 from shardkv.protocol.migration import PullReply, PullRequest, SettledReply, SettledRequest
 from shardkv.server.config_feed import ConfigFeed
-from shardkv.server.copy_source import CopySource
 from shardkv.server.group import GroupServer
+from shardkv.server.transfer_source import CopySource
 from shardkv.types import Code
 from simulator.cluster import SimCluster, SimNode
 

@@ -11,8 +11,8 @@ from typing import Final
 
 import raft.host.host
 import shardkv.migration.driver
-import shardkv.server.copy_source
 import shardkv.server.session_expiry
+import shardkv.server.transfer_source
 import shardkv.statemachine.store_machine
 from raft.core.config import KIB, MIB, RaftConfig
 from raft.host.host import CompactionConfig
@@ -119,8 +119,8 @@ def turned(knobs: Knobs) -> Iterator[None]:
         (vars(shardkv.migration.driver), "CHUNK_BYTES_MAX", knobs.chunk_bytes),
         (vars(shardkv.migration.driver), "COPIES_MAX", knobs.copies),
         (vars(shardkv.migration.driver), "CHANGE_ROWS_MAX", knobs.change_rows_max),
-        (vars(shardkv.server.copy_source), "CHANGE_ROWS_MAX", knobs.change_rows_max),
-        (vars(shardkv.server.copy_source), "FREEZE_BYTES", knobs.freeze_bytes),
+        (vars(shardkv.server.transfer_source), "CHANGE_ROWS_MAX", knobs.change_rows_max),
+        (vars(shardkv.server.transfer_source), "FREEZE_BYTES", knobs.freeze_bytes),
         (vars(shardkv.statemachine.store_machine), "VALUE_BYTES_MAX", knobs.value_bytes_max),
         (vars(shardkv.server.session_expiry), "SESSION_IDLE_SECONDS", knobs.session_idle_seconds),
         (

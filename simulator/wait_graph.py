@@ -17,8 +17,8 @@ from typing import NamedTuple
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.protocol.migration import PullReply, PullRequest, SettledReply, SettledRequest
-from shardkv.server.copy_source import CopySource
 from shardkv.server.group import GroupServer
+from shardkv.server.transfer_source import CopySource
 from shardkv.statemachine.epochs import is_renewed
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import ShardRecord

@@ -18,7 +18,7 @@ committed. `end` is how many change rows there are, and is told of a frozen shar
 
 Every question may be repeated. Only one changes anything: a pull that wishes for the freeze. The
 group's leader grants it if little is left to copy, or if the copy does not get on
-(`server/copy_source.py`), and then answers from the frozen shard.
+(`server/transfer_source.py`), and then answers from the frozen shard.
 """
 
 from typing import Any, Final, NamedTuple

@@ -23,9 +23,9 @@ from shardkv.migration.progress import Meter, Progress
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import ROWS_DONE, Command, OpenSession, changes_cursor
 from shardkv.protocol.migration import PullReply, PullRequest
-from shardkv.server import copy_source
-from shardkv.server.copy_source import CopySource, Pace
+from shardkv.server import transfer_source
 from shardkv.server.group import Holds
+from shardkv.server.transfer_source import CopySource, Pace
 from shardkv.statemachine.phases import Phase
 from shardkv.types import NO_COPY, CopyId
 from tests.support.stores import S0, S1, A, B, Group, configures, put
@@ -183,8 +183,8 @@ async def rounds_until_frozen(source: Source) -> int:
 
 def test_a_copy_that_does_not_get_on_is_frozen_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """L4: with any number of change rows left."""
-    monkeypatch.setattr(copy_source, "FREEZE_BYTES", 1)
-    monkeypatch.setattr(copy_source, "CHUNK_BYTES_MAX", 1)
+    monkeypatch.setattr(transfer_source, "FREEZE_BYTES", 1)
+    monkeypatch.setattr(transfer_source, "CHUNK_BYTES_MAX", 1)
 
     assert told(rounds_until_frozen) == 1 + ROUNDS_IN_VAIN_MAX
 
@@ -192,13 +192,13 @@ def test_a_copy_that_does_not_get_on_is_frozen_in_the_end(monkeypatch: pytest.Mo
 def test_what_does_not_shrink_and_fits_in_one_chunk_is_frozen(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(copy_source, "FREEZE_BYTES", 1)
+    monkeypatch.setattr(transfer_source, "FREEZE_BYTES", 1)
 
     assert told(rounds_until_frozen) == 1 + ROUNDS_UNTIL_SLOWER
 
 
 def test_too_many_change_rows_are_told_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(copy_source, "CHANGE_ROWS_MAX", 8)
+    monkeypatch.setattr(transfer_source, "CHANGE_ROWS_MAX", 8)
 
     async def story(source: Source) -> None:
         source.write(range(2, 4))

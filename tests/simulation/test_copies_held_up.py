@@ -31,7 +31,7 @@ def test_a_shard_is_served_where_it_is_until_its_next_owner_is_there(
 ) -> None:
     """However much is written meanwhile: the copy begins again, and nothing is frozen."""
     monkeypatch.setattr("shardkv.migration.driver.CHANGE_ROWS_MAX", 50)
-    monkeypatch.setattr("shardkv.server.copy_source.CHANGE_ROWS_MAX", 50)
+    monkeypatch.setattr("shardkv.server.transfer_source.CHANGE_ROWS_MAX", 50)
 
     async def main() -> None:
         placement = {CONTROLLER: NODES[:3], ONE: NODES[:3], TWO: NODES[3:6]}
@@ -71,7 +71,7 @@ def test_a_shard_is_served_where_it_is_while_its_next_owner_has_no_room(
 ) -> None:
     """Although its copy has begun again as often as it may, and a part of it is there."""
     monkeypatch.setattr("shardkv.migration.driver.CHANGE_ROWS_MAX", 50)
-    monkeypatch.setattr("shardkv.server.copy_source.CHANGE_ROWS_MAX", 50)
+    monkeypatch.setattr("shardkv.server.transfer_source.CHANGE_ROWS_MAX", 50)
     # In one batch the whole shard would arrive at once.
     monkeypatch.setattr("shardkv.backoff.IDLE_BATCH_CHUNKS", 1)
     monkeypatch.setattr(RateLimit.__init__, "__defaults__", (100_000.0,))
@@ -181,7 +181,7 @@ def slow_copies(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_shard_that_waits_for_its_turn_is_served(monkeypatch: pytest.MonkeyPatch) -> None:
     """However much is written to it: its next owner is there, and copies others first."""
     monkeypatch.setattr("shardkv.migration.driver.CHANGE_ROWS_MAX", 50)
-    monkeypatch.setattr("shardkv.server.copy_source.CHANGE_ROWS_MAX", 50)
+    monkeypatch.setattr("shardkv.server.transfer_source.CHANGE_ROWS_MAX", 50)
 
     async def main() -> None:
         cluster = SimCluster(Chance("queue"), nodes=3, groups=2, nshards=16)

@@ -24,8 +24,8 @@ from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import Command, Mutation
 from shardkv.protocol.kv import Frame, Reply
 from shardkv.protocol.migration import PullReply, PullRequest
-from shardkv.server.copy_source import CopySource
 from shardkv.server.group import GroupServer
+from shardkv.server.transfer_source import CopySource
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import ShardRecord
 from shardkv.statemachine.store_machine import StoreMachine
