@@ -2,7 +2,7 @@
 
 The leader of a group looks for them and proposes it, so that every replica forgets the same. It may
 not lead for as long as that takes. So what has grown old under it is said through the log: the age
-of the shards about once a minute, and which sessions are idle since when (`idle_notes.py`) after
+of the shards about once a minute, and which sessions are idle since when (`idle_sessions.py`) after
 its first minute, after two, four, eight and so on. So whenever it falls the next one knows at least
 half of what it saw, and a leader that stays writes next to nothing.
 """
@@ -28,9 +28,9 @@ from shardkv.protocol.commands import (
     OpenSession,
     PassTime,
 )
-from shardkv.server import idle_notes
+from shardkv.server import idle_sessions as idle_notes
 from shardkv.server.group import GroupServer
-from shardkv.server.idle_notes import Stand
+from shardkv.server.idle_sessions import Stand
 from shardkv.server.leader_task import LeaderTask
 from shardkv.statemachine.idempotency import PASS_SECONDS, Life
 from shardkv.types import Answer, Code, SessionId
