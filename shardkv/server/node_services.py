@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from raft.host.tracing import EntryTracer
 from raft.types import GroupId
 from shardkv.protocol.kv import Frame
-from shardkv.server.meters import Meter
+from shardkv.server.request_metrics import Meter
 
 
 class Tracing(Protocol):

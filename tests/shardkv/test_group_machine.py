@@ -7,8 +7,8 @@ from raft.types import GroupId, Index
 from shardctrler.types import ShardId
 from shardkv.protocol.commands import Expire
 from shardkv.server.group_machine import GroupStateMachine
-from shardkv.server.meters import Meter
 from shardkv.server.node_services import NodeServices
+from shardkv.server.request_metrics import Meter
 from shardkv.statemachine.store_machine import StoreMachine
 from tests.support.memory_rows import MemoryRows
 

@@ -26,7 +26,7 @@ from shardkv.node.local_reads import NodeClerk
 from shardkv.node.logins import Logins
 from shardkv.protocol import admin
 from shardkv.protocol.admin import LOAD, STORAGE, NodeStatus, NodeStorage
-from shardkv.server.meters import node_load
+from shardkv.server.request_metrics import node_load
 from simulator.cluster import CLUSTER, SimCluster, SimNode
 
 T = TypeVar("T")

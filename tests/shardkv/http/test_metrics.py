@@ -17,7 +17,7 @@ from shardkv.errors import LockTimeout
 from shardkv.http.metrics import _node, buckets_of
 from shardkv.protocol.admin import percentile_ms
 from shardkv.protocol.command_codec import NEWEST_FORMAT
-from shardkv.server.meters import Meter
+from shardkv.server.request_metrics import Meter
 from tests.shardkv.test_moving_replicas import node
 from tests.support.http import World, series, with_world
 
