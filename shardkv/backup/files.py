@@ -31,7 +31,7 @@ from shardkv.backup.create import BackupFailed, Cut
 from shardkv.backup.manifest import GroupFile, Manifest, file_name
 from shardkv.backup.rows import BackupDamaged, Contents, RowReader, check_cut
 from shardkv.datadir.cluster_file import sync_directory
-from shardkv.settings.carried import Carried
+from shardkv.settings.backup_settings import Carried
 from shardkv.settings.table import ConfigError
 from shardkv.text import quoted
 from shardkv.version import __version__

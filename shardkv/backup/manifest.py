@@ -17,7 +17,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from shardkv.backup.rows import BackupDamaged
-from shardkv.settings.carried import Carried
+from shardkv.settings.backup_settings import Carried
 
 NAME: Final = "manifest"
 FORMAT: Final = 1

@@ -99,6 +99,6 @@ class Closed(NamedTuple):
 
 
 class NodeSettings(NamedTuple):
-    """The items of a node's `shardkv.settings.carried.Carried`."""
+    """The items of a node's `shardkv.settings.backup_settings.Carried`."""
 
     items: tuple[tuple[str, tuple[str, ...]], ...]

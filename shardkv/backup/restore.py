@@ -91,7 +91,7 @@ from shardkv.datadir import access_file, cluster_file, node_directory, node_secr
 from shardkv.datadir.cluster_file import ClusterFile
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.command_codec import NEWEST_FORMAT
-from shardkv.settings import carried, sources, values
+from shardkv.settings import backup_settings, sources, values
 from shardkv.settings.table import ConfigError
 from shardkv.statemachine.epochs import EPOCH, beginning
 from shardkv.statemachine.phases import Phase
@@ -207,7 +207,7 @@ def _settings(manifest: Manifest, progress: Callable[[str], None]) -> Mapping[st
         )
         return {}
     try:
-        settings = carried.checked(manifest.settings)
+        settings = backup_settings.checked(manifest.settings)
     except (ValueError, ConfigError) as error:
         raise BackupDamaged(f"the settings in the manifest are invalid: {error}") from error
     for key, items in manifest.settings.items():

@@ -23,7 +23,7 @@ from shardkv.cli.hinted_writes import not_backed_up, prefixes_of
 from shardkv.cli.request import Place, Request, Seconds, Whole, print_json, run, talks
 from shardkv.diagnosis.ask_nodes import ask
 from shardkv.protocol.hinted_handoff import ABOUT, About
-from shardkv.settings.carried import Carried, merged
+from shardkv.settings.backup_settings import Carried, merged
 
 MIB: Final = 1024 * 1024
 RATE_DEFAULT: Final = 24

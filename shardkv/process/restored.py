@@ -12,7 +12,7 @@ from shardkv.backup.replication import complete_restore, pending_plan
 from shardkv.datadir import cluster_file, node_directory, node_secret
 from shardkv.node.node_tls import files_of
 from shardkv.settings import sources
-from shardkv.settings.carried import CARRIED
+from shardkv.settings.backup_settings import CARRIED
 from shardkv.settings.table import NodeConfig
 
 

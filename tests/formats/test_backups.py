@@ -17,7 +17,7 @@ from shardkv.backup.restore import Shape, restore_to
 from shardkv.backup.rows import BackupDamaged
 from shardkv.process.restored import inherited_settings
 from shardkv.settings import sources
-from shardkv.settings.carried import Carried, carried_by, merged
+from shardkv.settings.backup_settings import Carried, carried_by, merged
 from shardkv.settings.table import ConfigError, NodeConfig
 from tests.support.versions import extract
 
