@@ -2,7 +2,7 @@
 
 It asks each shard but one to *prepare*: to check, to lock, and to keep what is to be written. Then
 it sends the `Commit` to the one that is left, the *home*, whose log decides. After that it tells
-the others what the home said. `statemachine/parts.py` is the shards' side of it.
+the others what the home said. `statemachine/two_phase_commit.py` is the shards' side of it.
 
 `Coordinator.run` is a generator. It yields what is to be sent, or to be waited for, and is sent the
 answers; `transaction_runner.py` carries that out. So it can be tried against any order of events

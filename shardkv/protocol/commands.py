@@ -382,7 +382,7 @@ class Commit(NamedTuple):
 
 class Prepare(NamedTuple):
     """Check and lock the keys of one shard for a transaction that another shard will decide, and
-    keep what it writes (`statemachine/parts.py`).
+    keep what it writes (`statemachine/two_phase_commit.py`).
 
     The number is one of the client's session in this shard. `home_floor` is the floor of its
     session in the home, for whoever has to settle the transaction.

@@ -40,7 +40,6 @@ from shardkv.statemachine.epochs import config_of
 from shardkv.statemachine.idempotency import Forgotten
 from shardkv.statemachine.key_history import KeyHistory
 from shardkv.statemachine.lifetimes import Lifetimes
-from shardkv.statemachine.parts import Unfinished
 from shardkv.statemachine.phases import SERVES, Phase
 from shardkv.statemachine.rows import (
     CHANGES,
@@ -57,6 +56,7 @@ from shardkv.statemachine.rows import (
     end_of_copy,
     prefix_of,
 )
+from shardkv.statemachine.two_phase_commit import Unfinished
 from shardkv.types import NO_GENERATION, CopyId, Generation
 
 GIVEN_OUT: Final = (Phase.MOVING, Phase.LEAVING)

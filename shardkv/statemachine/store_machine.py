@@ -5,7 +5,7 @@ rows. A refusal is a value, never an exception; what cannot be judged (a command
 a damaged row) raises, and the replica stops rather than guess.
 
 Which shards it answers for, and how they come and go, is for the `OwnedShards` below it. Why
-transactions are right is in `transactions.py` within one group, and in `parts.py` over several.
+transactions are right is in `transactions.py` within one group, and in `two_phase_commit.py` over several.
 
 **Keys that end by themselves.** `lifetimes.py` has the rows, and why each key ends in time and none
 too early. Here is what the log says: the time (`At`, around a command that gives keys a ttl or
@@ -77,7 +77,6 @@ from shardkv.statemachine import transactions
 from shardkv.statemachine.idempotency import NAMES_MAX, Life, Names, life, old_names
 from shardkv.statemachine.lifetimes import Lifetime, Lifetimes
 from shardkv.statemachine.ownership import OwnedShards
-from shardkv.statemachine.parts import KEEPS, KeptPart, KeptWrite
 from shardkv.statemachine.rows import (
     DATA,
     ROW_OVERHEAD_BYTES,
@@ -91,6 +90,7 @@ from shardkv.statemachine.rows import (
 )
 from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.transactions import number_in
+from shardkv.statemachine.two_phase_commit import KEEPS, KeptPart, KeptWrite
 from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, Row, SessionId, Version
 
 _BAD_COMMAND: Final = Answer(Code.BAD_COMMAND)
@@ -758,7 +758,7 @@ class StoreMachine(OwnedShards):
         return answer
 
     def _may_be_forgotten(self, held: HeldShard, session: SessionId, rows: Rows) -> bool:
-        """Whether the shard may have lost what it answered this session (`parts.py`, 6)."""
+        """Whether the shard may have lost what it answered this session (`two_phase_commit.py`, 6)."""
         return held.sessions.opened_since(rows, session) >= SESSIONS_SKIPPED
 
     def _transact_once(self, home: HeldShard, command: Commit, rows: Rows) -> Answer:

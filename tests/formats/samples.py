@@ -68,7 +68,7 @@ from shardkv.protocol.commands import ROWS_DONE, TOKEN_BYTES, IdempotencyKey, ch
 from shardkv.redis import list_segments
 from shardkv.redis import pubsub_messages as published
 from shardkv.redis.values import MARK, loaded, packed
-from shardkv.statemachine import parts, rows
+from shardkv.statemachine import rows, two_phase_commit
 from shardkv.statemachine.key_history import KeyHistory
 from shardkv.statemachine.phases import Phase
 from shardkv.types import CopyId, Row, SessionId, Version
@@ -206,16 +206,18 @@ MESSAGES: tuple[AnyMessage | SnapshotChunk | ChunkReply, ...] = (
 )
 OVER_GROUPS = get_args(store.Transaction)
 TRANSACTION = store.TransactionId(ShardId(3), SessionId(8), 5)
-PART = parts.KeptPart(
+PART = two_phase_commit.KeptPart(
     TRANSACTION,
     4,
     (b"checked",),
     (
-        parts.KeptWrite(store.Op.APPEND, b"key", b"value", 7),
-        parts.KeptWrite(store.Op.PUT, b"ends", b"1", 8, 60_000, 1_060_000),
+        two_phase_commit.KeptWrite(store.Op.APPEND, b"key", b"value", 7),
+        two_phase_commit.KeptWrite(store.Op.PUT, b"ends", b"1", 8, 60_000, 1_060_000),
     ),
 )
-KEEPING = PART._replace(writes=(parts.KeptWrite(store.Op.PUT, b"key", b"value", 7, parts.KEEPS),))
+KEEPING = PART._replace(
+    writes=(two_phase_commit.KeptWrite(store.Op.PUT, b"key", b"value", 7, two_phase_commit.KEEPS),)
+)
 STORE: tuple[store.Command, ...] = (
     store.Mutation(store.Op.PUT, ShardId(3), 7, 2, 1, b"key", b"value", 4),
     store.Mutation(store.Op.APPEND, ShardId(3), 7, 2, 1, b"key", b"value"),
@@ -533,14 +535,14 @@ def _on_disk() -> dict[str, Sample]:
             rows.encode_row(7, b"value"), lambda raw: rows.decode_row(b"", raw), Row(b"value", 7)
         ),
         "disk: part of a transaction": (
-            parts.encode_part(PART), lambda raw: parts.decode_part(b"", raw), PART
+            two_phase_commit.encode_part(PART), lambda raw: two_phase_commit.decode_part(b"", raw), PART
         ),
         "disk: part of a transaction that keeps an end": (
-            parts.encode_part(KEEPING), lambda raw: parts.decode_part(b"", raw), KEEPING
+            two_phase_commit.encode_part(KEEPING), lambda raw: two_phase_commit.decode_part(b"", raw), KEEPING
         ),
         "disk: outcome of a transaction": (
-            parts.encode_outcome(TRANSACTION, (ShardId(1), ShardId(4))),
-            lambda raw: parts.decode_outcome(b"", raw),
+            two_phase_commit.encode_outcome(TRANSACTION, (ShardId(1), ShardId(4))),
+            lambda raw: two_phase_commit.decode_outcome(b"", raw),
             (TRANSACTION, (ShardId(1), ShardId(4))),
         ),
         "disk: configuration of a group at level 2": (

@@ -46,9 +46,9 @@ from shardkv.server.abandoned_transactions import Settling
 from shardkv.server.group import GroupServer
 from shardkv.statemachine import store_machine
 from shardkv.statemachine.change_log import NotingRows
-from shardkv.statemachine.parts import KeptPart, KeptWrite, Unfinished
 from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.store_machine import StoreMachine
+from shardkv.statemachine.two_phase_commit import KeptPart, KeptWrite, Unfinished
 from shardkv.transactions import Done
 from shardkv.types import Answer, Code
 from shardkv.types import Row as Row_

@@ -32,7 +32,7 @@ from shardkv.protocol.commands import (
     Settle,
     TransactionId,
 )
-from shardkv.statemachine import parts
+from shardkv.statemachine import two_phase_commit
 from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, SessionId, Version
 from tests.shardkv.test_machine_recovery import NEW, OLD, given_up, renamed
 from tests.support.stores import (
@@ -208,8 +208,8 @@ def test_a_session_that_expired_decides_nothing_and_what_it_decided_stays() -> N
 
 
 def test_parts_and_outcomes_have_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(parts, "PARTS_MAX", 2)
-    monkeypatch.setattr(parts, "OUTCOMES_MAX", 1)
+    monkeypatch.setattr(two_phase_commit, "PARTS_MAX", 2)
+    monkeypatch.setattr(two_phase_commit, "OUTCOMES_MAX", 1)
     bank = Bank()
     for seq in (1, 2):
         assert bank.a.apply(bank.prepare(seq, b"%d" % seq)).code is Code.OK

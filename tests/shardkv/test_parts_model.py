@@ -35,10 +35,10 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 from shardkv.statemachine.change_log import NotingRows
-from shardkv.statemachine.parts import KeptPart, Unfinished
 from shardkv.statemachine.phases import SERVES
 from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.store_machine import StoreMachine
+from shardkv.statemachine.two_phase_commit import KeptPart, Unfinished
 from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, Row, SessionId
 from tests.shardkv.test_migration_model import (
     ELSEWHERE,

@@ -15,7 +15,7 @@ from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Finish, Forget, Op, Prepare, TransactionId
 from shardkv.protocol.kv import KV_3, Trouble, decode_reply, encode_frame
 from shardkv.routing import SlotRouting
-from shardkv.statemachine import parts
+from shardkv.statemachine import two_phase_commit
 from shardkv.types import DONE, SessionId
 from simulator import transaction_map
 from simulator.cluster import SimCluster
@@ -70,7 +70,7 @@ def test_a_home_that_has_its_fill_of_outcomes_is_told_what_it_may_forget(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """As a rule once a second. Many clients with one home would wait for that again and again."""
-    for module in (parts, transaction_map):
+    for module in (two_phase_commit, transaction_map):
         monkeypatch.setattr(module, "OUTCOMES_MAX", 8)
 
     async def main() -> None:

@@ -25,7 +25,7 @@ from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import ExpireSessions
 from shardkv.routing import SlotRouting
-from shardkv.statemachine import parts
+from shardkv.statemachine import two_phase_commit
 from shardkv.transactions import Add, AtLeast
 from shardkv.types import SessionId
 from simulator import transaction_map
@@ -410,7 +410,7 @@ def test_a_home_that_remembers_all_that_it_may_takes_more_once_its_leader_has_se
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Clients that never say what may be forgotten fill it up."""
-    for module in (parts, transaction_map):
+    for module in (two_phase_commit, transaction_map):
         monkeypatch.setattr(module, "OUTCOMES_MAX", 3)
     monkeypatch.setattr(Runner, "forgettable", lambda self, transaction: None)
 
