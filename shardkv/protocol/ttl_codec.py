@@ -7,7 +7,7 @@
 
 A Prolong that gives a ttl of less than a second is of format 4.
 
-Times are in milliseconds of the shard's clock (`statemachine/lifetimes.py`). Where a new ttl is
+Times are in milliseconds of the shard's clock (`statemachine/ttl.py`). Where a new ttl is
 given, version 0 stands for whichever the key has.
 """
 

@@ -1,6 +1,6 @@
 """Ends keys whose time is over, and tells the time of each shard: for one group, on its leader.
 
-How a key ends is in `statemachine/lifetimes.py`: by the log alone. Here is who says it, and when:
+How a key ends is in `statemachine/ttl.py`: by the log alone. Here is who says it, and when:
 
 - While shards here have keys that end, a timer looks four times a second. Without such keys there
   is no timer, and an idle group costs what it did.
@@ -58,8 +58,8 @@ from shardkv.protocol.commands import At, Command, Expire, Finish
 from shardkv.protocol.kv import Life, Proposal
 from shardkv.protocol.ttl_codec import timed_shards
 from shardkv.server.group_machine import GroupStateMachine
-from shardkv.statemachine.lifetimes import NEVER
 from shardkv.statemachine.store_machine import StoreMachine
+from shardkv.statemachine.ttl import NEVER
 from shardkv.types import Answer, Code
 
 LOOK_SECONDS: Final = 0.25

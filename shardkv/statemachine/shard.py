@@ -39,7 +39,6 @@ from shardkv.statemachine.change_log import ChangeLog, count_changes
 from shardkv.statemachine.epochs import config_of
 from shardkv.statemachine.idempotency import Forgotten
 from shardkv.statemachine.key_history import KeyHistory
-from shardkv.statemachine.lifetimes import Lifetimes
 from shardkv.statemachine.phases import SERVES, Phase
 from shardkv.statemachine.rows import (
     CHANGES,
@@ -56,6 +55,7 @@ from shardkv.statemachine.rows import (
     end_of_copy,
     prefix_of,
 )
+from shardkv.statemachine.ttl import Lifetimes
 from shardkv.statemachine.two_phase_commit import Unfinished
 from shardkv.types import NO_GENERATION, CopyId, Generation
 

@@ -7,7 +7,7 @@ a damaged row) raises, and the replica stops rather than guess.
 Which shards it answers for, and how they come and go, is for the `OwnedShards` below it. Why
 transactions are right is in `transactions.py` within one group, and in `two_phase_commit.py` over several.
 
-**Keys that end by themselves.** `lifetimes.py` has the rows, and why each key ends in time and none
+**Keys that end by themselves.** `ttl.py` has the rows, and why each key ends in time and none
 too early. Here is what the log says: the time (`At`, around a command that gives keys a ttl or
 renews them), that due keys end (`Expire`), and that some shall live on (`Prolong`).
 
@@ -75,7 +75,6 @@ from shardkv.protocol.transaction_codec import commit_format
 from shardkv.protocol.ttl_codec import FORMAT, oldest_format
 from shardkv.statemachine import transactions
 from shardkv.statemachine.idempotency import NAMES_MAX, Life, Names, life, old_names
-from shardkv.statemachine.lifetimes import Lifetime, Lifetimes
 from shardkv.statemachine.ownership import OwnedShards
 from shardkv.statemachine.rows import (
     DATA,
@@ -90,6 +89,7 @@ from shardkv.statemachine.rows import (
 )
 from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.transactions import number_in
+from shardkv.statemachine.ttl import Lifetime, Lifetimes
 from shardkv.statemachine.two_phase_commit import KEEPS, KeptPart, KeptWrite
 from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, Row, SessionId, Version
 

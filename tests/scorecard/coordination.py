@@ -21,10 +21,10 @@ from shardkv.server import key_expiry
 from shardkv.server.change_feed import News
 from shardkv.server.key_expiry import ShardClocks, SteadyClock
 from shardkv.statemachine import store_machine
-from shardkv.statemachine.lifetimes import Lifetime, Lifetimes
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.store_machine import StoreMachine
+from shardkv.statemachine.ttl import Lifetime, Lifetimes
 from shardkv.statemachine.two_phase_commit import KeptWrite
 from shardkv.transactions import Done
 from shardkv.types import Answer

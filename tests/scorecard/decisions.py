@@ -149,7 +149,7 @@ _ROWS = (
     (
         "W21", "what is due and was not read at once is looked at no more", LIFETIMES,
         Edit(
-            "shardkv.statemachine.lifetimes",
+            "shardkv.statemachine.ttl",
             "self.first, self._front = filed, self._place(filed, key)",
             "pass",
         ),

@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
-from shardkv.statemachine import lifetimes
-from shardkv.statemachine.lifetimes import CLOCK, LOCKED_MS, NEVER, Lifetime, Lifetimes
+from shardkv.statemachine import ttl as lifetimes
 from shardkv.statemachine.rows import encode_row
+from shardkv.statemachine.ttl import CLOCK, LOCKED_MS, NEVER, Lifetime, Lifetimes
 from tests.support.memory_rows import MemoryRows
 from tests.support.seeds import some
 

@@ -19,7 +19,7 @@ from shardkv.protocol.commands import At, Prolong
 from shardkv.protocol.kv import Proposal
 from shardkv.server import key_expiry
 from shardkv.server.key_expiry import Keeper, ShardClocks
-from shardkv.statemachine.lifetimes import Lifetime, Lifetimes
+from shardkv.statemachine.ttl import Lifetime, Lifetimes
 from shardkv.types import Put
 from simulator.lifetimes import Guests, TimedCluster
 from simulator.nemesis import Nemesis
