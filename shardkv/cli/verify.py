@@ -13,7 +13,7 @@ from shardkv.cli.connection import reach
 from shardkv.cli.request import Request, Whole, print_json, run, talking
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import leader_of
-from shardkv.verify.comparing import Comparison, Group, Odd, Verifier
+from shardkv.verify.comparison import Comparison, Group, Odd, Verifier
 
 VERIFY_SECONDS: Final = 600.0
 ATTEMPTS: Final = 3

@@ -1,7 +1,7 @@
 """Finds replicas that differ from the others, by itself and slowly, and has them made anew.
 
 The node that leads a group compares its replicas, one shard after the other, so that each is looked
-at about once a day (`comparing.py`). A shard takes one small log entry, and each replica reads its
+at about once a day (`comparison.py`). A shard takes one small log entry, and each replica reads its
 rows at `RATE_BYTES` a second. Nothing is remembered over a restart or a change of leaders: whoever
 comes next begins at a shard that chance picks, so none is left out for ever.
 
@@ -36,7 +36,7 @@ from raft.types import GroupId
 from shardctrler.types import CONTROLLER
 from shardkv.admin.replica_moves import title
 from shardkv.protocol.admin import BadAdmin
-from shardkv.verify.comparing import Comparison, Group, Odd, Verifier
+from shardkv.verify.comparison import Comparison, Group, Odd, Verifier
 
 log = logging.getLogger("shardkv.inspecting")
 

@@ -12,7 +12,7 @@ Another way would be to name an index a little ahead of the leader. But a quiet 
 there, and under load a slow call comes too late. A mark is there as soon as it is asked for, and
 costs one small entry. It has no number of its own: where two comparisons of one group meet, a
 replica may hold its state at the other one's mark. The answer says at which index it was, and
-whoever compares looks only at equal ones, and asks again (`comparing.py`).
+whoever compares looks only at equal ones, and asks again (`comparison.py`).
 
 What it costs: to hold a state copies nothing, but the database must keep old rows until it is read.
 Reading goes in slices of a millisecond, with pauses that keep to the rate that was asked for, and

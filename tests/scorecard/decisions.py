@@ -53,7 +53,7 @@ _ROWS = (
     (
         "W05", "half of the voters decide which replica is wrong", VERDICTS,
         Edit(
-            "shardkv.verify.comparing",
+            "shardkv.verify.comparison",
             "for node in camp) > len(voters)",
             "for node in camp) >= len(voters)",
         ),
@@ -65,7 +65,7 @@ _ROWS = (
     (
         "W07", "states at marks of two terms are compared", VERDICTS,
         Edit(
-            "shardkv.verify.comparing",
+            "shardkv.verify.comparison",
             "(told.index, told.term) != (marked.index, marked.term)",
             "told.index != marked.index",
         ),

@@ -12,7 +12,7 @@ import pytest
 
 from labrpc.errors import Unreachable
 from labrpc.sim.loop import run
-from shardkv.verify.comparing import Comparison, Group, Odd, Verifier
+from shardkv.verify.comparison import Comparison, Group, Odd, Verifier
 from shardkv.verify.inspector import AGAIN_SECONDS, ROUND_SECONDS, Inspector
 
 UUID = b"u" * 16

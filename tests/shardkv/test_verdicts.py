@@ -35,8 +35,8 @@ from shardkv.protocol.verify import (
     ShardDigest,
     Told,
 )
-from shardkv.verify import comparing, digests
-from shardkv.verify.comparing import Comparison, Group, Odd, Verdict, Verifier, judge
+from shardkv.verify import comparison, digests
+from shardkv.verify.comparison import Comparison, Group, Odd, Verdict, Verifier, judge
 from shardkv.verify.digests import Digest
 from shardkv.verify.inspector import Inspector
 from shardkv.verify.parting import goes_on
@@ -233,8 +233,8 @@ def told(state: str, index: int = 5, term: int = 2) -> Told:
 FINE = Node(tells=(told(WAITING, 0, 0), told(READING), told(DONE)))
 REPLICAS = (
     FINE,
-    Node(tells=(*[None] * (comparing.SILENT_MAX - 1), told(DONE))),
-    Node(tells=(None, told(READING), *[None] * (comparing.SILENT_MAX - 1), told(DONE))),
+    Node(tells=(*[None] * (comparison.SILENT_MAX - 1), told(DONE))),
+    Node(tells=(None, told(READING), *[None] * (comparison.SILENT_MAX - 1), told(DONE))),
     Node(tells=(None,), outcome="does not answer any more"),
     Node(tells=(told(WAITING, 0, 0),), outcome="lags behind"),
     Node(tells=(told(READING),), outcome="not read in time"),
@@ -243,7 +243,7 @@ REPLICAS = (
     Node(tells=(told(DONE, term=3),), outcome="another"),
     Node(tells=(told(READING, index=4), told(DONE)), outcome="another"),
     Node(None, outcome="it does not answer"),
-    Node(Refused("UNIMPLEMENTED", ""), outcome=comparing.OLDER),
+    Node(Refused("UNIMPLEMENTED", ""), outcome=comparison.OLDER),
     Node(Refused("FAILED_PRECONDITION", "it has stopped"), outcome="it has stopped"),
 )
 
@@ -259,7 +259,7 @@ class Replicas:
         node = self.nodes[to]
         answer: Any = Marked(5, 2)
         if method == BEGIN:
-            assert admin.decode(Begin, body) == Begin(1, UUID, (), comparing.RATE_BYTES)
+            assert admin.decode(Begin, body) == Begin(1, UUID, (), comparison.RATE_BYTES)
             answer = Begun(node.begins, 1) if type(node.begins) is int else node.begins
         elif method == ASK:
             assert admin.decode(Ask, body) == Ask(1)

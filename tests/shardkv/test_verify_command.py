@@ -8,7 +8,7 @@ from raft.types import GroupId
 from shardkv.cli.verify import compare, lines, status_of
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus
-from shardkv.verify.comparing import Comparison, Group
+from shardkv.verify.comparison import Comparison, Group
 
 VOTERS = tuple(MemberStatus(number, f"n{number}", f"n{number}:1") for number in (1, 2, 3))
 ALONE = NodeStatus(

@@ -20,7 +20,7 @@ from shardkv.healing.planner import HealPolicy
 from shardkv.node.assembly import Assembly
 from shardkv.protocol.verify import METHODS
 from shardkv.statemachine.rows import DATA, encode_row, prefix_of
-from shardkv.verify.comparing import OLDER, Odd
+from shardkv.verify.comparison import OLDER, Odd
 from shardkv.verify.inspector import AGAIN_SECONDS, Inspector
 from shardkv.verify.service import DIFFERS, DROP_SECONDS
 from simulator.cluster import SimCluster
