@@ -56,7 +56,7 @@ from shardkv.protocol.verify import (
     Told,
 )
 from shardkv.verify.digests import Digest, digests
-from shardkv.verify.parting import goes_on
+from shardkv.verify.replica_eviction import goes_on
 
 log = logging.getLogger("shardkv.verify_service")
 
@@ -68,7 +68,7 @@ SLICE_PAUSE_SECONDS: Final = 0.004
 """The least pause between two slices: whatever is asked for, clients get most of the node."""
 DROP_SECONDS: Final = 10.0
 """How long a condemned replica is silent before its data goes, if the others go on without it
-(`parting.py`). If they do not, they are asked again after so long."""
+(`replica_eviction.py`). If they do not, they are asked again after so long."""
 DIFFERS: Final = "its state differs from that of the other replicas"
 """How the reason begins why a condemned replica stopped."""
 

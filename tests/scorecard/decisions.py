@@ -72,7 +72,7 @@ _ROWS = (
     ),
     (
         "W08", "data goes though nobody knows that the others have it", VERDICTS,
-        Edit("shardkv.verify.parting", "now[1].term == mark.term and ", ""),
+        Edit("shardkv.verify.replica_eviction", "now[1].term == mark.term and ", ""),
     ),
     (
         "W09", "a difference is told for ever by who leads no more", INSPECTING,

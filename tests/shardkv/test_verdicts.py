@@ -39,7 +39,7 @@ from shardkv.verify import comparison, digests
 from shardkv.verify.comparison import Comparison, Group, Odd, Verdict, Verifier, judge
 from shardkv.verify.digests import Digest
 from shardkv.verify.inspector import Inspector
-from shardkv.verify.parting import goes_on
+from shardkv.verify.replica_eviction import goes_on
 from tests.support import stores
 from tests.support.memory_rows import MemoryRows
 
