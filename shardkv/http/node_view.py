@@ -20,7 +20,7 @@ from shardkv.node.audit import Door
 from shardkv.node.event_log import Noticing, owed
 from shardkv.protocol.admin import NodeLoad, NodeStatus, NodeStorage
 from shardkv.protocol.hinted_handoff import About
-from shardkv.verify.inspector import Inspector
+from shardkv.verify.scrubber import Inspector
 
 if TYPE_CHECKING:
     from shardkv.node.tracing import Tracing

@@ -10,7 +10,7 @@ TROUBLES: Final = "admin.troubles"
 
 
 class Troubles(NamedTuple):
-    """Replicas that differ (`verify/inspector.py`), and processes of the node's name
+    """Replicas that differ (`verify/scrubber.py`), and processes of the node's name
     (`duplicate_nodes.py`)."""
 
     found: tuple[str, ...]

@@ -60,7 +60,7 @@ _ROWS = (
     ),
     (
         "W06", "a replica is made anew while another one is silent", VERDICTS,
-        Edit("shardkv.verify.inspector", "and not again.skipped and", "and"),
+        Edit("shardkv.verify.scrubber", "and not again.skipped and", "and"),
     ),
     (
         "W07", "states at marks of two terms are compared", VERDICTS,
@@ -76,7 +76,7 @@ _ROWS = (
     ),
     (
         "W09", "a difference is told for ever by who leads no more", INSPECTING,
-        Edit("shardkv.verify.inspector", "if one[0] not in led]", "if not led]"),
+        Edit("shardkv.verify.scrubber", "if one[0] not in led]", "if not led]"),
     ),
     (
         "W10", "a cleaner does not look again at a file that has just appeared", CLEANER,

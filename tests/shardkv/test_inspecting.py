@@ -13,7 +13,7 @@ import pytest
 from labrpc.errors import Unreachable
 from labrpc.sim.loop import run
 from shardkv.verify.comparison import Comparison, Group, Odd, Verifier
-from shardkv.verify.inspector import AGAIN_SECONDS, ROUND_SECONDS, Inspector
+from shardkv.verify.scrubber import AGAIN_SECONDS, ROUND_SECONDS, Inspector
 
 UUID = b"u" * 16
 NODES = ("n1", "n2", "n3")

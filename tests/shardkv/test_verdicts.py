@@ -38,8 +38,8 @@ from shardkv.protocol.verify import (
 from shardkv.verify import comparison, digests
 from shardkv.verify.comparison import Comparison, Group, Odd, Verdict, Verifier, judge
 from shardkv.verify.digests import Digest
-from shardkv.verify.inspector import Inspector
 from shardkv.verify.replica_eviction import goes_on
+from shardkv.verify.scrubber import Inspector
 from tests.support import stores
 from tests.support.memory_rows import MemoryRows
 

@@ -21,7 +21,7 @@ from shardkv.node.assembly import Assembly
 from shardkv.protocol.verify import METHODS
 from shardkv.statemachine.rows import DATA, encode_row, prefix_of
 from shardkv.verify.comparison import OLDER, Odd
-from shardkv.verify.inspector import AGAIN_SECONDS, Inspector
+from shardkv.verify.scrubber import AGAIN_SECONDS, Inspector
 from shardkv.verify.service import DIFFERS, DROP_SECONDS
 from simulator.cluster import SimCluster
 from simulator.observer import InvariantBroken
