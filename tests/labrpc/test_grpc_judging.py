@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from labrpc.errors import Refused, Unknown
-from labrpc.grpc import answering
+from labrpc.grpc import servicers
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.handshake import Identity
 from labrpc.grpc.judging import Caller, Connected, Partner
@@ -187,7 +187,7 @@ def test_only_who_dials_shows_a_credential(monkeypatch: pytest.MonkeyPatch) -> N
         said.append(hello)
         return mismatch(self, hello)
 
-    monkeypatch.setattr(answering.Identity, "mismatch", noted)
+    monkeypatch.setattr(servicers.Identity, "mismatch", noted)
 
     async def scenario() -> None:
         async with judged(Judge(ops=None), (None, None), "ops") as (port, ops):

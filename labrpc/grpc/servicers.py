@@ -34,7 +34,7 @@ First = TypeVar("First", wire.Requests, wire.Frames)
 
 REFUSALS_KEPT_MAX: Final = 64
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("labrpc.grpc.answering")
 
 
 class _Met(NamedTuple):
