@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 
 from labrpc.errors import Unreachable
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.beside import done_beside
+from labrpc.grpc.companion_task import done_beside
 from labrpc.grpc.direct import LARGE_BYTES
 from labrpc.grpc.large_fields import FRAMES, large_field
 from labrpc.grpc.opening import Kind, Opener, Stream, StreamLost

@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.beside import done_beside
+from labrpc.grpc.companion_task import done_beside
 from labrpc.grpc.direct import LARGE_BYTES
 from labrpc.grpc.handshake import Violation
 from labrpc.grpc.large_fields import REQUEST_BODY, REQUESTS, large_head
