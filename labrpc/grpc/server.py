@@ -10,9 +10,9 @@ from grpc_reflection.v1alpha import reflection
 from labrpc.address_book import AddressBook
 from labrpc.errors import CannotListen
 from labrpc.grpc import addresses, options, wire_pb2
+from labrpc.grpc.authorization import Judge
 from labrpc.grpc.direct import DirectPort
 from labrpc.grpc.handshake import Identity
-from labrpc.grpc.judging import Judge
 from labrpc.grpc.kv import KV_SERVICE, KvDoor, kv_service
 from labrpc.grpc.servicers import WireServices
 from labrpc.grpc.tls import Tls, open_port

@@ -13,6 +13,7 @@ from google.protobuf.message import DecodeError, Message
 from labrpc.address_book import AddressBook, Peer
 from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
+from labrpc.grpc.authorization import Judge, Partner
 from labrpc.grpc.client_places import ClientPlaces, Place
 from labrpc.grpc.direct import LARGE_BYTES, DirectPort
 from labrpc.grpc.exchange import LOST, ByGrpc, Context, Exchange, Messages
@@ -22,7 +23,6 @@ from labrpc.grpc.handshake import (
     Identity,
     Violation,
 )
-from labrpc.grpc.judging import Judge, Partner
 from labrpc.grpc.large_fields import FRAMES, only_field
 from labrpc.grpc.tls import NOT_YET, Tls, names_of, refusal
 from labrpc.grpc.work import Work, internal_error

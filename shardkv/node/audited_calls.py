@@ -10,7 +10,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from labrpc.errors import Refused
-from labrpc.grpc.judging import Caller, Connected, Partner
+from labrpc.grpc.authorization import Caller, Connected, Partner
 from labrpc.transport import CallHandler
 from raft.errors import StopReplica
 from shardctrler import commands
@@ -46,7 +46,7 @@ _FIELDS_LEFT_OUT: Final = ("boot", "uuid")
 
 
 class AuditedCalls:
-    """A `labrpc.grpc.judging.Judge` that judges as `callers` does."""
+    """A `labrpc.grpc.authorization.Judge` that judges as `callers` does."""
 
     def __init__(self, callers: Callers, keeper: Doorkeeper, door: Door) -> None:
         self._callers, self._keeper, self._door = callers, keeper, door

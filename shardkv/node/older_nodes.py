@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from labrpc.errors import Refused
-from labrpc.grpc.judging import Caller, Connected, Judge, Partner
+from labrpc.grpc.authorization import Caller, Connected, Judge, Partner
 from labrpc.transport import CallHandler
 from shardkv.node.authenticator import Doorkeeper
 

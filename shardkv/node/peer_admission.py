@@ -199,13 +199,13 @@ class NodeGuard:
         self._sender, self._names, self._known = sender, names, known
 
     def handler(self, method: str, body: bytes, usual: CallHandler) -> CallHandler:
-        """See `labrpc.grpc.judging.Caller`."""
+        """See `labrpc.grpc.authorization.Caller`."""
         if reason := self(method, body):
             raise Refused("PERMISSION_DENIED", reason)
         return usual
 
     def still(self, method: str, body: bytes, answer: bytes) -> bytes:
-        """See `labrpc.grpc.judging.Caller`."""
+        """See `labrpc.grpc.authorization.Caller`."""
         return answer
 
     def __call__(self, method: str, body: bytes) -> str | None:

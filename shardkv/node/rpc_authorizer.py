@@ -16,8 +16,8 @@ import hmac
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from labrpc.grpc import judging
-from labrpc.grpc.judging import Caller, Partner
+from labrpc.grpc import authorization
+from labrpc.grpc.authorization import Caller, Partner
 from labrpc.transport import CallHandler
 from shardkv.access import tokens
 from shardkv.access.rules import METHODS, Rule, check, refused
@@ -98,7 +98,9 @@ class Callers:
         self.denied: Callable[[Partner, NotAllowed], None] = lambda *_: None
         """Is told of each single operation that is refused within a call."""
 
-    def own(self, partner: Partner, connected: judging.Connected) -> Mapping[str, CallHandler]:
+    def own(
+        self, partner: Partner, connected: authorization.Connected
+    ) -> Mapping[str, CallHandler]:
         """See `shardkv/access/who.py`."""
 
         async def who(_: Nothing) -> Who:

@@ -20,7 +20,7 @@ import pytest
 
 from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as typed
-from labrpc.grpc.judging import Partner
+from labrpc.grpc.authorization import Partner
 from shardkv.access.rules import METHODS, Rule
 from shardkv.access.table import User
 from shardkv.client.clerk import Clerk

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from labrpc.errors import Refused
-from labrpc.grpc.judging import Partner
+from labrpc.grpc.authorization import Partner
 from labrpc.sim.loop import run
 from shardctrler import protocol as ctrl
 from shardctrler.commands import Answer, Code, Request, SetAccess, encode_answer, encode_command

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from labrpc.errors import Refused
-from labrpc.grpc.judging import Partner
+from labrpc.grpc.authorization import Partner
 from shardkv.access.rules import METHODS, Rule
 from shardkv.access.table import ALL, ANYBODY, OPEN, StoredSecret, Table, User, Users
 from shardkv.access.table import SecretKind as Kind

@@ -12,7 +12,7 @@ from functools import partial
 from random import Random
 from typing import Any, TypeVar, cast
 
-from labrpc.grpc.judging import Partner
+from labrpc.grpc.authorization import Partner
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from labrpc.transport import Address, Transport
