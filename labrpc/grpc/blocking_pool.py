@@ -23,8 +23,8 @@ from google.protobuf.message import DecodeError
 
 from labrpc.grpc import green
 from labrpc.grpc.blocking import BlockingConnection
+from labrpc.grpc.dialer import END_SECONDS, Opener, Stream, StreamLost
 from labrpc.grpc.direct import NoDirectWay
-from labrpc.grpc.opening import END_SECONDS, Opener, Stream, StreamLost
 
 CONNECTIONS_MAX: Final = 8
 """Connections of one client to one node. Further threads share the event loop's connection."""

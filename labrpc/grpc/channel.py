@@ -11,9 +11,9 @@ from google.protobuf.message import DecodeError
 from labrpc.errors import Unreachable
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.companion_task import done_beside
+from labrpc.grpc.dialer import Kind, Opener, Stream, StreamLost
 from labrpc.grpc.direct import LARGE_BYTES
 from labrpc.grpc.large_fields import FRAMES, large_field
-from labrpc.grpc.opening import Kind, Opener, Stream, StreamLost
 from labrpc.limits import (
     BODY_BYTES_MAX,
     CHANNEL_QUEUED_BYTES_MAX,

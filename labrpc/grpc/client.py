@@ -18,10 +18,10 @@ from google.protobuf.message import DecodeError
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.companion_task import done_beside
+from labrpc.grpc.dialer import Kind, Opener, Stream, StreamLost
 from labrpc.grpc.direct import LARGE_BYTES
 from labrpc.grpc.handshake import Violation
 from labrpc.grpc.large_fields import REQUEST_BODY, REQUESTS, large_head
-from labrpc.grpc.opening import Kind, Opener, Stream, StreamLost
 from labrpc.limits import BODY_BYTES_MAX, METHOD_BYTES_MAX, PACK_BYTES_MAX, PACK_ITEMS_MAX
 
 EXCHANGE: Final = Kind(

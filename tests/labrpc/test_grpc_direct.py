@@ -12,7 +12,7 @@ import pytest
 import uvloop
 
 from labrpc.errors import Unknown, Unreachable
-from labrpc.grpc import diagnosis, direct, opening
+from labrpc.grpc import diagnosis, dialer, direct
 from labrpc.grpc.direct import KEY_BYTES, DirectConnection, DirectPort, NoDirectWay, connect
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import MESSAGE_BYTES_MAX, PortLimits
@@ -51,7 +51,7 @@ def taken(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         ports.append(port)
         return connection
 
-    monkeypatch.setattr(opening, "connect", counted)
+    monkeypatch.setattr(dialer, "connect", counted)
     return ports
 
 
@@ -293,7 +293,7 @@ def test_where_nobody_can_connect_all_goes_by_grpc(
         closed.append(port)
         raise NoDirectWay("Connection refused")
 
-    monkeypatch.setattr(opening, "connect", refused)
+    monkeypatch.setattr(dialer, "connect", refused)
 
     async def scenario() -> None:
         got: list[bytes] = []
@@ -331,8 +331,8 @@ def test_a_direct_way_that_was_missed_once_is_tried_again(
             raise NoDirectWay("a packet was lost")
         return await connect(*args)
 
-    monkeypatch.setattr(opening, "connect", lossy)
-    monkeypatch.setattr(opening, "BY_GRPC_SECONDS", 0.2)
+    monkeypatch.setattr(dialer, "connect", lossy)
+    monkeypatch.setattr(dialer, "BY_GRPC_SECONDS", 0.2)
     monkeypatch.setattr(diagnosis, "LOOK_SECONDS", 0.05)
 
     async def scenario() -> None:
@@ -364,14 +364,14 @@ def test_a_partner_that_ends_while_it_is_dialled_is_connected_to_directly_once_i
 
     async def scenario() -> None:
         peer = await stack.enter_async_context(server(echo=echo))
-        counted: Callable[..., Coroutine[Any, Any, DirectConnection]] = vars(opening)["connect"]
+        counted: Callable[..., Coroutine[Any, Any, DirectConnection]] = vars(dialer)["connect"]
 
         async def too_late(*values: Any) -> DirectConnection:
-            monkeypatch.setattr(opening, "connect", counted)
+            monkeypatch.setattr(dialer, "connect", counted)
             await stack.aclose()
             return await counted(*values)
 
-        monkeypatch.setattr(opening, "connect", too_late)
+        monkeypatch.setattr(dialer, "connect", too_late)
         async with client() as me:
             assert await outcome(me.call(peer.address, "echo", b"", timeout=5)) is Unreachable
             assert taken == []
@@ -414,7 +414,7 @@ def test_a_partner_that_says_no_hello_is_not_waited_for_for_ever(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its machine may have given the connection up while the network was down."""
-    monkeypatch.setattr(opening, "HELLO_SECONDS", 0.1)
+    monkeypatch.setattr(dialer, "HELLO_SECONDS", 0.1)
 
     async def silent(_requests: object, _context: object) -> None:
         await asyncio.Event().wait()
@@ -434,7 +434,7 @@ def test_a_busy_partner_is_waited_for(
     greet = DirectPort._greet
 
     async def late(self: DirectPort, connection: DirectConnection) -> None:
-        await asyncio.sleep(1.5 * opening.CONNECT_SECONDS)
+        await asyncio.sleep(1.5 * dialer.CONNECT_SECONDS)
         await greet(self, connection)
 
     monkeypatch.setattr(DirectPort, "_greet", late)
@@ -531,7 +531,7 @@ def made(monkeypatch: pytest.MonkeyPatch) -> list[DirectConnection]:
         connections.append(await connect(*values, **options))
         return connections[-1]
 
-    monkeypatch.setattr(opening, "connect", kept)
+    monkeypatch.setattr(dialer, "connect", kept)
     return connections
 
 

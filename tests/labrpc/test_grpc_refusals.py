@@ -9,7 +9,7 @@ import pytest
 from grpc._cython import cygrpc
 
 from labrpc.errors import AddressInUse, CannotListen, Refused, Unknown, Unreachable
-from labrpc.grpc import handshake, opening, options
+from labrpc.grpc import dialer, handshake, options
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.client import EXCHANGE
 from labrpc.grpc.transport import GrpcTransport
@@ -192,7 +192,7 @@ def test_one_client_too_many_is_told_so_and_nodes_still_get_in(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Web workers are soon a thousand. Then nodes and operators read `Socket closed`, too."""
-    monkeypatch.setattr(opening, "CROWDED_SECONDS", 0.05)
+    monkeypatch.setattr(dialer, "CROWDED_SECONDS", 0.05)
 
     async def scenario() -> None:
         limits = PortLimits(connections_max=2, reserved_connections=2)

@@ -14,7 +14,7 @@ import pytest
 import uvloop
 
 from labrpc.errors import Refused, RpcError, Unreachable
-from labrpc.grpc import diagnosis, opening, tls_port
+from labrpc.grpc import diagnosis, dialer, tls_port
 from labrpc.grpc.diagnosis import SPEAKS_PLAIN, SPEAKS_TLS, diagnose
 from labrpc.grpc.direct import DirectConnection, DirectPort, NoDirectWay, connect
 from labrpc.grpc.discovery import cluster_at
@@ -80,7 +80,7 @@ def test_a_direct_connection_speaks_tls_and_checks_the_port(
         made.append(await connect(*values, **options))
         return made[-1]
 
-    monkeypatch.setattr(opening, "connect", kept)
+    monkeypatch.setattr(dialer, "connect", kept)
 
     async def scenario() -> None:
         async with port(tls(pki.node)) as peer, dialling(tls(pki.client)) as me:

@@ -64,7 +64,7 @@ _REFUSALS: Final = frozenset(
     }
 )
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("labrpc.grpc.opening")
 
 
 class StreamLost(Exception):
