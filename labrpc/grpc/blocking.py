@@ -34,8 +34,8 @@ from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc import resolver
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.direct import NoDirectWay
+from labrpc.grpc.keepalive import keep_alive
 from labrpc.grpc.large_fields import ANSWER_BODY, ANSWERS, REQUEST_BODY, REQUESTS, large_head
-from labrpc.grpc.silence import keep_alive
 from labrpc.limits import MESSAGE_BYTES_MAX
 
 RECHECK_SECONDS: Final = 0.001

@@ -34,7 +34,7 @@ from httptools import (
     parse_url,
 )
 
-from labrpc.grpc.silence import ASKED_MIN, keep_alive, socket_of, under_way
+from labrpc.grpc.keepalive import ASKED_MIN, keep_alive, socket_of, under_way
 from labrpc.grpc.tls_port import TlsPort
 from shardkv.http.app import PROBES
 from shardkv.http.limits import (

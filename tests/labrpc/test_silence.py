@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from labrpc.grpc.silence import UnderWay, under_way
+from labrpc.grpc.keepalive import UnderWay, under_way
 from labrpc.transport import Address
 from tests.support.wire import client, run, server
 
