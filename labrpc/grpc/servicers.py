@@ -14,7 +14,6 @@ from labrpc.address_book import AddressBook, Peer
 from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.authorization import Judge, Partner
-from labrpc.grpc.client_places import ClientPlaces, Place
 from labrpc.grpc.direct import LARGE_BYTES, DirectPort
 from labrpc.grpc.exchange import LOST, ByGrpc, Context, Exchange, Messages
 from labrpc.grpc.handshake import (
@@ -24,6 +23,7 @@ from labrpc.grpc.handshake import (
     Violation,
 )
 from labrpc.grpc.large_fields import FRAMES, only_field
+from labrpc.grpc.stream_limits import ClientPlaces, Place
 from labrpc.grpc.tls import NOT_YET, Tls, names_of, refusal
 from labrpc.grpc.work import Work, internal_error
 from labrpc.limits import HANDSHAKE_SECONDS, PACK_ITEMS_MAX
