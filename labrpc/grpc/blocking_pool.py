@@ -21,7 +21,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from labrpc.grpc import green
+from labrpc.grpc import green_threads
 from labrpc.grpc.blocking import BlockingConnection
 from labrpc.grpc.dialer import END_SECONDS, Opener, Stream, StreamLost
 from labrpc.grpc.direct import NoDirectWay
@@ -112,7 +112,7 @@ class BlockingPool:
             and node.dialling is None
             and monotonic() >= node.paused_until
             and not self._closed
-            and not green.is_here()  # the program may have been patched since it connected
+            and not green_threads.is_here()  # the program may have been patched since it connected
         ):
             node.dialling = asyncio.get_running_loop().create_task(self._dial(node))
 
@@ -132,7 +132,7 @@ class BlockingPool:
         for node in self._nodes.values():
             node.misses = 0
             for connection in list(node.idle):
-                if monotonic() - connection.used_at > IDLE_SECONDS or green.is_here():
+                if monotonic() - connection.used_at > IDLE_SECONDS or green_threads.is_here():
                     node.retire(connection)
 
     async def close(self) -> None:

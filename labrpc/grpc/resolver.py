@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from ipaddress import ip_address
 from typing import Any, Final, TypeVar
 
-from labrpc.grpc import green
+from labrpc.grpc import green_threads
 
 T = TypeVar("T")
 
@@ -22,7 +22,7 @@ async def resolve(host: str) -> list[str]:
         return [str(ip_address(host))]
     except ValueError:
         pass  # It is a name.
-    if green.is_here():
+    if green_threads.is_here():
         found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
     else:
         found = await asyncio.wrap_future(_look_up(host))

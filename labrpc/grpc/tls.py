@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
-from labrpc.grpc import green, http2
+from labrpc.grpc import green_threads, http2
 from labrpc.grpc.addresses import UNIX
 from labrpc.grpc.options import Options
 from labrpc.transport import Address
@@ -111,7 +111,7 @@ def is_library_s() -> bool:
     threads would wait for each other.
     """
     global _process
-    if green.is_here():
+    if green_threads.is_here():
         return False
     if _process is None:
         _process = os.getpid()

@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, Final, Generic, ParamSpec, TypeVar
 from weakref import WeakSet
 
-from labrpc.grpc import green
+from labrpc.grpc import green_threads
 from raft.host.background import end_tasks
 from shardkv import forks
 from shardkv.errors import Closed, Forked, InvalidArgument
@@ -192,8 +192,8 @@ class LoopThread(threading.Thread):
 
     def begin(self) -> None:
         """Start the thread; returns once there is its loop, or raises why there is none."""
-        if green.is_here():
-            green.start_thread(self.run)
+        if green_threads.is_here():
+            green_threads.start_thread(self.run)
         else:
             self.start()
         self._told.acquire()
@@ -202,7 +202,9 @@ class LoopThread(threading.Thread):
 
     def run(self) -> None:
         try:
-            loop = green.SystemLoop() if green.is_here() else asyncio.new_event_loop()
+            loop = (
+                green_threads.SystemLoop() if green_threads.is_here() else asyncio.new_event_loop()
+            )
         except Exception as error:  # such as no more files
             self._failure = error
             self._told.release()
@@ -233,8 +235,8 @@ class LoopThread(threading.Thread):
 
 def _taken() -> "threading.Lock | green.Bell":
     """A lock that the loop's thread will release."""
-    if green.is_here():
-        return green.Bell()
+    if green_threads.is_here():
+        return green_threads.Bell()
     lock = threading.Lock()
     lock.acquire()
     return lock
@@ -295,7 +297,7 @@ class Running(Generic[Own]):
         self._entered = False
         self._tasks: Tasks = WeakSet()
         self._is_client = is_client
-        if not is_client and green.is_here():
+        if not is_client and green_threads.is_here():
             raise InvalidArgument(
                 "a store cannot be open inside a process with gevent or eventlet, which have "
                 "exchanged its threads: run it by `shardkv up`, and use shardkv.connect"
