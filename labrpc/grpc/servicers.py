@@ -15,7 +15,6 @@ from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.authorization import Judge, Partner
 from labrpc.grpc.direct import LARGE_BYTES, DirectPort
-from labrpc.grpc.exchange import LOST, ByGrpc, Context, Exchange, Messages
 from labrpc.grpc.handshake import (
     CREDENTIAL_BYTES_MAX,
     PROTOCOL_VERSION,
@@ -23,6 +22,7 @@ from labrpc.grpc.handshake import (
     Violation,
 )
 from labrpc.grpc.large_fields import FRAMES, only_field
+from labrpc.grpc.server_stream import LOST, ByGrpc, Context, Exchange, Messages
 from labrpc.grpc.stream_limits import ClientPlaces, Place
 from labrpc.grpc.tls import NOT_YET, Tls, names_of, refusal
 from labrpc.grpc.work import Work, internal_error

@@ -25,7 +25,7 @@ from labrpc.limits import (
 )
 from labrpc.transport import CallHandler
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("labrpc.grpc.exchange")
 
 Context = grpc.aio.ServicerContext[bytes, bytes]
 
