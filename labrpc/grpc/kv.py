@@ -14,8 +14,8 @@ from google.protobuf.message import DecodeError, Message
 
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc import kv_pb2 as kv
+from labrpc.grpc.in_flight import Share, Stopping, Work, internal_error
 from labrpc.grpc.tls import names_of
-from labrpc.grpc.work import Share, Stopping, Work, internal_error
 from labrpc.limits import BODY_BYTES_MAX, STREAM_PAUSE_SECONDS, STREAM_RATE_MIN, UNARY_SECONDS_MAX
 
 ANSWER_SECONDS: Final = 0.1

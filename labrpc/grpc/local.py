@@ -8,8 +8,8 @@ import asyncio
 from collections.abc import Collection
 
 from labrpc.errors import Refused, Unknown, Unreachable
+from labrpc.grpc.in_flight import Share, Stopping, internal_error
 from labrpc.grpc.server import GrpcServer
-from labrpc.grpc.work import Share, Stopping, internal_error
 from labrpc.transport import (
     Address,
     CallHandler,

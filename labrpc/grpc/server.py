@@ -13,10 +13,10 @@ from labrpc.grpc import addresses, options, wire_pb2
 from labrpc.grpc.authorization import Judge
 from labrpc.grpc.direct import DirectPort
 from labrpc.grpc.handshake import Identity
+from labrpc.grpc.in_flight import Work
 from labrpc.grpc.kv import KV_SERVICE, KvDoor, kv_service
 from labrpc.grpc.servicers import WireServices
 from labrpc.grpc.tls import Tls, open_port
-from labrpc.grpc.work import Work
 from labrpc.limits import STREAMS_A_CONNECTION_MAX, PortLimits
 from labrpc.transport import Address, CallHandler, FrameHandler, NamedFrameHandler
 

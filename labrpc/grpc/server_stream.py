@@ -14,8 +14,8 @@ from labrpc.grpc.authorization import Caller
 from labrpc.grpc.companion_task import done_beside
 from labrpc.grpc.direct import LARGE_BYTES, Take
 from labrpc.grpc.handshake import Violation
+from labrpc.grpc.in_flight import Share, Stopping, Work, internal_error
 from labrpc.grpc.large_fields import ANSWER_BODY, ANSWERS, large_head
-from labrpc.grpc.work import Share, Stopping, Work, internal_error
 from labrpc.limits import (
     ANSWER_SECONDS_MAX,
     BODY_BYTES_MAX,

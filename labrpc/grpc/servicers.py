@@ -21,11 +21,11 @@ from labrpc.grpc.handshake import (
     Identity,
     Violation,
 )
+from labrpc.grpc.in_flight import Work, internal_error
 from labrpc.grpc.large_fields import FRAMES, only_field
 from labrpc.grpc.server_stream import LOST, ByGrpc, Context, Exchange, Messages
 from labrpc.grpc.stream_limits import ClientPlaces, Place
 from labrpc.grpc.tls import NOT_YET, Tls, names_of, refusal
-from labrpc.grpc.work import Work, internal_error
 from labrpc.limits import HANDSHAKE_SECONDS, PACK_ITEMS_MAX
 from labrpc.transport import CallHandler, FrameHandler, NamedFrameHandler
 

@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from labrpc.errors import Refused
-from labrpc.grpc.work import Work
+from labrpc.grpc.in_flight import Work
 from labrpc.limits import CLIENT
 
 ADDITIONAL_SHARE_MAX: Final = 0.75

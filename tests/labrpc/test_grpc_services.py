@@ -14,9 +14,9 @@ from grpc_reflection.v1alpha import reflection_pb2
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc import kv as typed
 from labrpc.grpc import kv_pb2 as kv
+from labrpc.grpc.in_flight import Work
 from labrpc.grpc.kv import ANSWER_SECONDS, KV_SERVICE, KvHandler, kv_service
 from labrpc.grpc.transport import GrpcTransport
-from labrpc.grpc.work import Work
 from labrpc.limits import STREAMS_A_CONNECTION_MAX, UNARY_SECONDS_MAX, PortLimits
 from tests.support.wire import CLUSTER, LOOPBACK, SOON, run, server, until
 

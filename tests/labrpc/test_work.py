@@ -7,8 +7,8 @@ import pytest
 from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.direct import Take
+from labrpc.grpc.in_flight import UNREAD_ANSWERS, Share, Work
 from labrpc.grpc.server_stream import _ANSWERS_QUEUED_MAX, Exchange
-from labrpc.grpc.work import UNREAD_ANSWERS, Share, Work
 from labrpc.limits import ANSWER_SECONDS_MAX, PACK_ITEMS_MAX, PortLimits
 from labrpc.sim import loop as virtual
 

@@ -10,7 +10,7 @@ from typing import Final
 from labrpc.errors import Refused
 from labrpc.limits import CLIENT, PortLimits
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("labrpc.grpc.work")
 
 UNREAD_ANSWERS: Final = 4
 """Answers that wait to be read may take this many times `connection_bytes_max`, for a connection.
