@@ -24,7 +24,7 @@ from labrpc.address_book import AddressBook
 from labrpc.errors import AddressInUse, Refused, RpcError, Unknown, Unreachable
 from labrpc.limits import BODY_BYTES_MAX, CHANNEL_QUEUED_BYTES_MAX, CLOSE_GRACE_SECONDS
 from labrpc.sim.chance import Chance
-from labrpc.sim.names import Resolver
+from labrpc.sim.dns import Resolver
 from labrpc.transport import Address, CallHandler, FrameHandler, PeerDownHandler
 
 log = logging.getLogger(__name__)
@@ -151,7 +151,7 @@ class SimNetwork:
 
         TCP does this: the bytes wait in the send queue, even after the caller has given up."""
         self.stale_names: dict[Address, Address] = {}
-        """Names for which new connections lead to another process (`names.py`)."""
+        """Names for which new connections lead to another process (`dns.py`)."""
         self._chance = chance
         self._faults = faults
         self.archive: deque[tuple[Address, bytes]] | None = None
