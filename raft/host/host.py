@@ -15,7 +15,6 @@ from math import floor
 from random import Random
 from typing import Final
 
-from raft.compiling import mypyc_attr
 from raft.core.config import RaftConfig
 from raft.core.entry_cache import EntryCache
 from raft.core.log import Log
@@ -34,6 +33,7 @@ from raft.host.quiescence import QuiescentRaft
 from raft.host.replica import Replica
 from raft.host.sender import Sender
 from raft.host.tracing import EntryTracer
+from raft.mypyc_attributes import mypyc_attr
 from raft.ports import Disk, StateMachine
 from raft.types import (
     NOBODY,

@@ -37,7 +37,7 @@ from typing import Any, Final, TypeVar
 
 from labrpc.errors import Unknown, Unreachable
 from labrpc.transport import Address, Transport
-from raft.compiling import mypyc_attr
+from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId, View
 from shardkv import forks

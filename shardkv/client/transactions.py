@@ -16,7 +16,7 @@ whole; plain operations notice nothing, since their links, sessions and pauses a
 from collections.abc import Sequence
 from functools import partial
 
-from raft.compiling import mypyc_attr
+from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP
 from shardkv.client.coordinator import LINGER_SECONDS, Coordinator

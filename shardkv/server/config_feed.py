@@ -13,8 +13,8 @@ from random import Random
 from typing import Final, Protocol
 
 from labrpc.transport import Address
-from raft.compiling import mypyc_attr
 from raft.host.background import begin_chore, end_tasks, keep_up
+from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId, NodeId
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import ConfigNumber, ShardConfig, View

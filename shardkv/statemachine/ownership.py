@@ -39,9 +39,9 @@ versions. They follow from the rows alone (`reload`), and change as the rows do.
 
 from typing import Final, NamedTuple
 
-from raft.compiling import mypyc_attr
 from raft.errors import StopReplica
 from raft.host.sessions import SessionTable
+from raft.mypyc_attributes import mypyc_attr
 from raft.ports import Reader, Rows, Write
 from raft.types import GroupId, GroupUuid, Index
 from shardctrler.codec import BadConfig, decode_config

@@ -19,11 +19,11 @@ nothing, and is refused by its own rule.
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, TypeAlias, cast
 
-from raft.compiling import mypyc_attr
 from raft.disk.heads import Range
 from raft.disk.overlay import Overlay
 from raft.host.sessions import Command as KnownBy
 from raft.host.sessions import Recorded, Verdict
+from raft.mypyc_attributes import mypyc_attr
 from raft.ports import Reader, Rows
 from raft.types import GroupId, Index
 from shardctrler.machine import SESSIONS_SKIPPED

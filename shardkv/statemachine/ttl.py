@@ -35,7 +35,7 @@ from collections.abc import Callable, Sequence
 from struct import Struct
 from typing import Final, NamedTuple
 
-from raft.compiling import mypyc_attr
+from raft.mypyc_attributes import mypyc_attr
 from raft.ports import Reader, Rows
 from shardkv.limits import GARBAGE_BYTES_MAX, INTEGER_MAX
 from shardkv.protocol.locks import CLAIM
