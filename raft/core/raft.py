@@ -22,6 +22,7 @@ from typing import Final, assert_never
 from raft.core import election
 from raft.core.config import RaftConfig
 from raft.core.election import Candidacy
+from raft.core.election_timeout import Patience
 from raft.core.facts import Facts
 from raft.core.failover import Failover
 from raft.core.leader import Leader
@@ -39,7 +40,6 @@ from raft.core.messages import (
     TimeoutNow,
     VoteReply,
 )
-from raft.core.patience import Patience
 from raft.core.quorum import Verdict
 from raft.core.reads import ForwardedReads, Read, answer
 from raft.core.ready import NOTHING, Ready

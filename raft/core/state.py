@@ -5,10 +5,10 @@ from random import Random
 from typing import Final
 
 from raft.core.config import RaftConfig
+from raft.core.election_timeout import Patience
 from raft.core.failover import Failover
 from raft.core.log import Log, entry_bytes
 from raft.core.messages import AnyMessage, AppendEntries, Heartbeat
-from raft.core.patience import Patience
 from raft.core.quorum import Electorate
 from raft.core.ready import ReadState
 from raft.types import (
@@ -134,7 +134,7 @@ class State:
         return Electorate.of(before).includes(self.id)
 
     def wait_for_leader(self, now: float) -> None:
-        """It was just heard. All replicas of a node wait equally long (`patience.py`)."""
+        """It was just heard. All replicas of a node wait equally long (`election_timeout.py`)."""
         if self.patience is None:
             self.restart_election_timer(now)
             return

@@ -16,10 +16,10 @@ from random import Random
 from typing import Final
 
 from raft.core.config import RaftConfig
+from raft.core.election_timeout import Patience
 from raft.core.entry_cache import EntryCache
 from raft.core.log import Log
 from raft.core.membership import IDS_SKIPPED, members
-from raft.core.patience import Patience
 from raft.core.quorum import Electorate
 from raft.disk.data_store import OrphanSweep, ReplicaData, reconcile
 from raft.disk.leveldb_options import LARGE_BYTES

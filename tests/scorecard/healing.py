@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
+from raft.core.election_timeout import Patience
 from raft.core.facts import Facts
-from raft.core.patience import Patience
 from shardkv.admin import replication_factor
 from shardkv.healing import growth, leader_placement
 from shardkv.healing.growth import Begun
