@@ -23,7 +23,6 @@ from raft.core import election
 from raft.core.config import RaftConfig
 from raft.core.election import Candidacy
 from raft.core.election_timeout import Patience
-from raft.core.facts import Facts
 from raft.core.failover import Failover
 from raft.core.leader import Leader
 from raft.core.log import Log
@@ -46,6 +45,7 @@ from raft.core.ready import NOTHING, Ready
 from raft.core.replication import take_append
 from raft.core.snapshots import take_snapshot
 from raft.core.state import State
+from raft.core.status import Facts
 from raft.errors import NotLeader
 from raft.types import (
     NOBODY,

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from raft.core.election_timeout import Patience
-from raft.core.facts import Facts
+from raft.core.status import Facts
 from shardkv.admin import replication_factor
 from shardkv.healing import growth, leader_placement
 from shardkv.healing.growth import Begun
