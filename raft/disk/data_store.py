@@ -18,9 +18,9 @@ from itertools import islice
 from typing import Final, cast
 
 from raft.core.codec import encode_membership
-from raft.disk.heads import Head, Range, heads
 from raft.disk.log_store import LogStore
 from raft.disk.overlay import LateOverlay, Overlay
+from raft.disk.range_heads import Head, Range, heads
 from raft.disk.records import (
     FORMAT,
     damaged,
@@ -133,7 +133,7 @@ class ReplicaData:
     def heads(
         self, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0
     ) -> list[Head]:
-        """The first rows of many ranges; see `raft/disk/heads.py`."""
+        """The first rows of many ranges; see `raft/disk/range_heads.py`."""
         prefix = self._prefix
         placed = [(prefix + lo, prefix + hi) for lo, hi in ranges]
         return heads(self._disk, placed, rows_max, bytes_max, len(prefix) + skip)

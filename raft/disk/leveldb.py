@@ -43,7 +43,6 @@ from typing import Final, NoReturn
 import plyvel
 
 from raft.disk.delete_runs import is_clean_up
-from raft.disk.heads import Head, Range, first_rows
 from raft.disk.large_values import (
     DEAD_BYTES_MAX,
     DEAD_SECONDS,
@@ -83,6 +82,7 @@ from raft.disk.process import (
     sync_directory,
     yield_to_others,
 )
+from raft.disk.range_heads import Head, Range, first_rows
 from raft.disk.records import START_AGAIN
 from raft.disk.worker import Worker, settle
 from raft.disk.write_buffer import MISSING, Batch, WriteBuffer, merged
@@ -379,7 +379,7 @@ class LevelDB:
     def heads(
         self, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0
     ) -> list[Head]:
-        """The first rows of many ranges; see `raft/disk/heads.py`.
+        """The first rows of many ranges; see `raft/disk/range_heads.py`.
 
         One iterator of LevelDB goes from range to range. `range` would make two for each, which
         costs more than reading all the rows that a list shows.

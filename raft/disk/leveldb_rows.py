@@ -6,9 +6,9 @@ from typing import Final, NoReturn
 
 import plyvel
 
-from raft.disk.heads import Head
 from raft.disk.large_values import INDEX, LargeValues, ValueDamaged
 from raft.disk.process import said
+from raft.disk.range_heads import Head
 from raft.disk.records import START_AGAIN
 from raft.disk.write_buffer import MISSING, Batch, find, merged, written
 from raft.errors import DataUnusable

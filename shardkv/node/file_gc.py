@@ -25,7 +25,7 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from raft.disk.heads import first_rows
+from raft.disk.range_heads import first_rows
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.errors import ShardKVError, VersionMismatch

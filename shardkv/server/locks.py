@@ -24,7 +24,7 @@ from typing import Final
 
 from labrpc.errors import Refused
 from labrpc.transport import Transport
-from raft.disk.heads import heads
+from raft.disk.range_heads import heads
 from raft.ports import Reader
 from shardctrler.types import ShardId
 from shardkv.limits import MIB

@@ -25,7 +25,7 @@ from heapq import heapify, heappop, heapreplace
 from math import ceil, isfinite
 from typing import Final
 
-from raft.disk.heads import Head, Range, heads
+from raft.disk.range_heads import Head, Range, heads
 from raft.errors import RaftError
 from raft.ports import Reader
 from shardctrler.types import ShardId

@@ -19,8 +19,8 @@ nothing, and is refused by its own rule.
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, TypeAlias, cast
 
-from raft.disk.heads import Range
 from raft.disk.overlay import Overlay
+from raft.disk.range_heads import Range
 from raft.host.sessions import Command as KnownBy
 from raft.host.sessions import Recorded, Verdict
 from raft.mypyc_attributes import mypyc_attr

@@ -11,8 +11,8 @@ import pytest
 
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.loop import run
-from raft.disk.heads import Head, heads
 from raft.disk.leveldb import LevelDB
+from raft.disk.range_heads import Head, heads
 from raft.ports import Disk
 from shardkv.client.listing import rows_wanted
 from shardkv.limits import PAGE_BYTES_MAX, PAGE_ROWS_MAX, VALUE_BYTES_MAX
