@@ -20,7 +20,7 @@ import plyvel
 
 from raft.disk.delete_runs import RUN_PAUSE_SECONDS, DeleteRuns
 from raft.disk.leveldb_options import MIB
-from raft.disk.pieces import pieces
+from raft.disk.range_splitting import pieces
 from raft.disk.worker import Job, Worker
 from raft.ports import LateWrite
 

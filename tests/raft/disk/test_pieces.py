@@ -3,7 +3,7 @@
 from bisect import bisect_left
 from itertools import pairwise
 
-from raft.disk.pieces import pieces
+from raft.disk.range_splitting import pieces
 
 
 def test_pieces_are_small_in_order_and_leave_out_no_row() -> None:
