@@ -130,7 +130,7 @@ class SetAccess(NamedTuple):
 
     Refused unless `expected` is the version of the table that is there (0: none is). So two who
     change it at once do not undo each other's changes. The new version is that of the directory,
-    which the change raises: it never falls, not even after a recovery (`births.py`)."""
+    which the change raises: it never falls, not even after a recovery (`recovery_marker.py`)."""
 
     expected: int
     table: bytes

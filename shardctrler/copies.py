@@ -26,7 +26,7 @@ _EVERY: Final = GroupId(2**32)
 """The record that speaks of every group. That of group `gid` follows `gid` places behind it; the
 controller's is the first of those."""
 NOTE: Final = GroupId(2**34)
-"""Beyond them all: the record of `births.py`."""
+"""Beyond them all: the record of `recovery_marker.py`."""
 
 
 class Wishes(NamedTuple):

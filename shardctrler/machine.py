@@ -30,7 +30,6 @@ from raft.errors import StopReplica
 from raft.host.sessions import Recorded, SessionTable, Verdict
 from raft.ports import Reader, Rows, Write
 from raft.types import GroupId, Index, NodeId
-from shardctrler.births import VERSIONS_SKIPPED as VERSIONS_SKIPPED
 from shardctrler.codec import (
     BadConfig,
     decode_access,
@@ -68,6 +67,7 @@ from shardctrler.commands import (
 )
 from shardctrler.copies import NOTE, is_wish
 from shardctrler.rebalance import balance, move
+from shardctrler.recovery_marker import VERSIONS_SKIPPED as VERSIONS_SKIPPED
 from shardctrler.types import (
     NO_ACCESS,
     NO_GROUP,

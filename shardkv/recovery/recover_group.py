@@ -13,10 +13,10 @@ from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.core.membership import IDS_SKIPPED
 from raft.types import GroupId, GroupUuid, NodeId
-from shardctrler.births import noted, skips_lost, was_taught
 from shardctrler.client import ControllerClient
 from shardctrler.commands import Adopt, Recover
 from shardctrler.errors import ShardCtrlerError
+from shardctrler.recovery_marker import noted, skips_lost, was_taught
 from shardctrler.types import (
     CONTROLLER,
     RETIRED,

@@ -2,10 +2,10 @@
 
 import pytest
 
-from shardctrler.births import noted, skips_lost, was_taught
 from shardctrler.commands import Adopt
 from shardctrler.copies import Wishes, remembering, wishes_in
 from shardctrler.machine import rehome
+from shardctrler.recovery_marker import noted, skips_lost, was_taught
 from shardctrler.types import Directory, View
 from tests.shardctrler.test_machine import Controller, ok
 
