@@ -38,7 +38,6 @@ from shardctrler.commands import (
     decode_answer,
     encode_command,
 )
-from shardctrler.copies import Wishes, remembering, wishes_in
 from shardctrler.errors import (
     ChangeRefused,
     ConfigChanged,
@@ -70,6 +69,7 @@ from shardctrler.protocol import (
     encode_watch,
 )
 from shardctrler.rejections import Rejections
+from shardctrler.replication_factor import Wishes, remembering, wishes_in
 from shardctrler.types import (
     NO_ACCESS,
     Access,
@@ -329,7 +329,7 @@ class ControllerClient:
     async def wish_copies(
         self, decide: Callable[[Wishes], Wishes], *, timeout: float | None = None
     ) -> Wishes:
-        """Have the controller remember how many copies groups are to have; see `copies.py`.
+        """Have the controller remember how many copies groups are to have; see `replication_factor.py`.
 
         Args:
             decide: Makes the new wishes of those that are there. It may be called more than once.

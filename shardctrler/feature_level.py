@@ -1,6 +1,6 @@
 """The cluster's feature level: the newest command format that every node was seen to read.
 
-It is stored in a reserved directory record, as the replication factors are (`copies.py`), so that
+It is stored in a reserved directory record, as the replication factors are (`replication_factor.py`), so that
 controller replicas of every version can apply the change. `shardkv/server/cluster_level.py` decides
 when it rises.
 """
@@ -9,7 +9,7 @@ from typing import Final
 
 from raft.types import GroupId
 from shardctrler.commands import Adopt
-from shardctrler.copies import NOTE
+from shardctrler.replication_factor import NOTE
 from shardctrler.types import RETIRED, Directory, GroupRecord, View
 
 _LEVEL: Final = GroupId(NOTE + 64)

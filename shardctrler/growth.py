@@ -1,7 +1,7 @@
 """Whether nodes that join are given work by themselves: an operator's word, which the controller
 remembers.
 
-It stands in the directory like the wishes for copies, and for the same reasons (`copies.py`). A
+It stands in the directory like the wishes for copies, and for the same reasons (`replication_factor.py`). A
 cluster that nobody has told anything goes on as it is: an older version made it.
 """
 
@@ -9,7 +9,7 @@ from typing import Final
 
 from raft.types import GroupId
 from shardctrler.commands import Adopt
-from shardctrler.copies import NOTE
+from shardctrler.replication_factor import NOTE
 from shardctrler.types import RETIRED, Directory, GroupRecord, View
 
 _GROWTH: Final = GroupId(NOTE + 1)

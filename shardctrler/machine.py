@@ -65,9 +65,9 @@ from shardctrler.commands import (
     decode_command,
     encode_answer,
 )
-from shardctrler.copies import NOTE, is_wish
 from shardctrler.rebalance import balance, move
 from shardctrler.recovery_marker import VERSIONS_SKIPPED as VERSIONS_SKIPPED
+from shardctrler.replication_factor import NOTE, is_wish
 from shardctrler.types import (
     NO_ACCESS,
     NO_GROUP,

@@ -14,9 +14,9 @@ from labrpc.transport import Transport
 from raft.types import NodeId
 from shardctrler.client import ControllerClient
 from shardctrler.commands import Code
-from shardctrler.copies import Wishes, wishes_in
 from shardctrler.errors import ChangeRefused
 from shardctrler.errors import Unavailable as ControllerUnavailable
+from shardctrler.replication_factor import Wishes, wishes_in
 from shardctrler.types import CONTROLLER, RETIRED, Directory
 from shardkv.admin import replication_factor
 from shardkv.admin.bootstrap import Complete

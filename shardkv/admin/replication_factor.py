@@ -1,6 +1,6 @@
 """How many copies a cluster was told to have: where that is said, and what is missing. Mostly pure.
 
-The controller remembers the number (`shardctrler/copies.py`) and healing makes the copies
+The controller remembers the number (`shardctrler/replication_factor.py`) and healing makes the copies
 (`healing/planner.py`). The number comes from whoever decides about copies:
 
 - whoever founds the cluster, by `--replicas`. A cluster that an older version founded is told when
@@ -17,8 +17,8 @@ that grows by itself is to have three copies (`wished_in`).
 from collections.abc import Iterable, Mapping, Sequence
 
 from shardctrler.client import ControllerClient
-from shardctrler.copies import Wishes, is_wish, wishes_in
 from shardctrler.growth import grows
+from shardctrler.replication_factor import Wishes, is_wish, wishes_in
 from shardctrler.types import CONTROLLER, Directory, View
 from shardkv.admin.bootstrap import shortage
 from shardkv.admin.cordons import out_of_service

@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from shardctrler.copies import wishes_in
+from shardctrler.replication_factor import wishes_in
 from shardctrler.types import RETIRED, Directory
 from shardkv.admin.bootstrap import Complete, Wait
 from shardkv.admin.replica_moves import Refuse, groups_of, groups_on, next_wait, title

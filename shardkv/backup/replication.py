@@ -17,8 +17,8 @@ from typing import Final, NamedTuple
 
 from labrpc.transport import Transport
 from shardctrler.client import ControllerClient
-from shardctrler.copies import Wishes
 from shardctrler.errors import ShardCtrlerError
+from shardctrler.replication_factor import Wishes
 from shardkv.admin.bootstrap import Wish
 from shardkv.admin.operator import Operator
 from shardkv.admin.replica_moves import groups_of

@@ -59,9 +59,9 @@ from raft.types import (
     Term,
 )
 from shardctrler.codec import encode_config
-from shardctrler.copies import wishes_in
 from shardctrler.growth import grows
 from shardctrler.machine import SESSIONS_SKIPPED, rehome
+from shardctrler.replication_factor import wishes_in
 from shardctrler.types import (
     CONTROLLER,
     Access,

@@ -10,8 +10,8 @@ import click
 from raft.core.membership import VOTERS_MAX
 from raft.types import GroupId
 from shardctrler.commands import Change, Leave, Move
-from shardctrler.copies import Wishes, wishes_in
 from shardctrler.growth import grows
+from shardctrler.replication_factor import Wishes, wishes_in
 from shardctrler.types import CONTROLLER, ConfigNumber, ShardConfig, ShardId, View
 from shardkv.admin import configuration
 from shardkv.admin.bootstrap import Wish

@@ -32,10 +32,10 @@ from labrpc.transport import Transport
 from raft.host.background import end_tasks, keep_up
 from raft.host.host import Host
 from shardctrler.client import ControllerClient
-from shardctrler.copies import is_wish
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.growth import grows
 from shardctrler.node_states import NodeState, is_migrated, record_of, setting_states, states_in
+from shardctrler.replication_factor import is_wish
 from shardctrler.types import CONTROLLER, Directory, View
 from shardkv.admin.cordons import migrating, out_of_service
 from shardkv.admin.operator import is_mismatch

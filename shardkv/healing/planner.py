@@ -19,7 +19,7 @@
   group's leader does not hear the successor. A change that an operator began is taken back only if
   it can never end, because the newcomer is dead or was never filled. (Only whoever was given a
   replica's id fills it, and only once.)
-- A group that has fewer voters than the controller remembers a wish for (`shardctrler/copies.py`)
+- A group that has fewer voters than the controller remembers a wish for (`shardctrler/replication_factor.py`)
   gets more, as nodes come. If nobody has ever said how many, none is added. On the way there the
   number stays odd, so several may come in at once: a second voter alone would not save the group
   from standing still when a node is lost, but double the chance of that.

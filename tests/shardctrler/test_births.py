@@ -3,9 +3,9 @@
 import pytest
 
 from shardctrler.commands import Adopt
-from shardctrler.copies import Wishes, remembering, wishes_in
 from shardctrler.machine import rehome
 from shardctrler.recovery_marker import noted, skips_lost, was_taught
+from shardctrler.replication_factor import Wishes, remembering, wishes_in
 from shardctrler.types import Directory, View
 from tests.shardctrler.test_machine import Controller, ok
 

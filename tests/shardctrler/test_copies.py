@@ -8,8 +8,8 @@ from labrpc.sim.loop import run
 from raft.types import GroupId, NodeId
 from shardctrler.codec import decode_view, encode_view
 from shardctrler.commands import Abandon, Code, RegisterNode, UpdateMembers
-from shardctrler.copies import Wishes, remembering, wishes_in
 from shardctrler.machine import rehome
+from shardctrler.replication_factor import Wishes, remembering, wishes_in
 from shardctrler.types import RETIRED, NodeAddresses
 from shardkv.protocol.fields import GID_MAX
 from tests.shardctrler.test_machine import Controller, ok

@@ -20,7 +20,6 @@ from shardctrler.commands import (
     Request,
     encode_command,
 )
-from shardctrler.copies import Wishes, wishes_in
 from shardctrler.machine import rehome
 from shardctrler.node_states import (
     NodeState,
@@ -30,6 +29,7 @@ from shardctrler.node_states import (
     state_of,
     states_in,
 )
+from shardctrler.replication_factor import Wishes, wishes_in
 from shardctrler.types import Directory, NodeAddresses
 from shardkv.admin.cordons import migrating
 from tests.shardctrler.test_machine import NSHARDS, Controller, ok

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 import pytest
 
 from raft.types import GroupId, GroupUuid, NodeId
-from shardctrler.copies import Wishes, remembering
 from shardctrler.growth import letting_grow
+from shardctrler.replication_factor import Wishes, remembering
 from shardctrler.types import (
     ConfigNumber,
     Directory,

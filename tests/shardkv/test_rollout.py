@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping
 import pytest
 
 from raft.types import GroupId, GroupUuid, NodeId
-from shardctrler.copies import Wishes, remembering
+from shardctrler.replication_factor import Wishes, remembering
 from shardctrler.types import Directory, GroupMember, GroupRecord, NodeAddresses, View, first_config
 from shardkv.admin.bootstrap import Complete, Wait
 from shardkv.admin.rollout import Observation, StatefulSet, check_health, check_removal

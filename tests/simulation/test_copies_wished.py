@@ -6,7 +6,7 @@ import pytest
 
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
-from shardctrler.copies import Wishes, wishes_in
+from shardctrler.replication_factor import Wishes, wishes_in
 from shardkv.admin.replica_moves import Change
 from shardkv.client.clerk import Clerk
 from simulator.cluster import SimCluster

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from raft.types import GroupId
-from shardctrler.copies import Wishes, wishes_in
 from shardctrler.recovery_marker import VERSIONS_SKIPPED
+from shardctrler.replication_factor import Wishes, wishes_in
 from shardkv.recovery.recover_group import RecoveryRefused
 from tests.simulation.test_recover import G1, G2, World, play
 

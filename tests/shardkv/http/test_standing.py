@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from shardctrler.copies import Wishes
+from shardctrler.replication_factor import Wishes
 from shardkv.admin.bootstrap import Complete
 from shardkv.admin.replica_moves import next_wait
 from shardkv.diagnosis.readiness import OLD_MS, reasons_not_ready
