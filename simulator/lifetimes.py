@@ -38,10 +38,10 @@ from shardkv.statemachine.rows import end_of_copy, prefix_of
 from shardkv.statemachine.shard import HeldShard
 from shardkv.types import DONE, LOCKED, Answer, Code, Put, Version
 from simulator.cluster import SimCluster, SimNode
-from simulator.ended import version_in, with_lives
 from simulator.observer import InvariantBroken, Observer
 from simulator.store_invariants import WatchedMachine
 from simulator.transaction_map import versions_of
+from simulator.ttl_rows import version_in, with_lives
 
 DRIFT: Final = 0.1
 """Clocks of a run are off by so much at most."""

@@ -84,12 +84,12 @@ from shardkv.statemachine.rows import (
 )
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import LOCKED, NO_GENERATION, Answer, Code, Generation, Version
-from simulator.ended import with_lives
 from simulator.history import Kind, Operation
 from simulator.memory import Followed, Known, Memory, Recalled, State
 from simulator.observer import Observer
 from simulator.refusals import watching_doors
 from simulator.transaction_judge import TransactionJudge
+from simulator.ttl_rows import with_lives
 from simulator.wait_graph import Waits
 
 DAY_MS: Final = 24 * 3600 * 1000
