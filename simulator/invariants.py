@@ -206,7 +206,7 @@ INVARIANTS: Final[Mapping[str, str]] = {
         "who lives and goes on asking keeps its leases: over elections, moves, and ten minutes "
         "without a majority (in runs of their own) [end]"
     ),
-    # Hinted writes (`kept_judge.py`), in runs with the fault `kept`.
+    # Hinted writes (`hinted_checker.py`), in runs with the fault `kept`.
     "W1": (
         "every acknowledged put and delete reaches its key, becomes a sibling, is superseded by a "
         "later write of the same client or node, or is on a disk that never came back [end]"

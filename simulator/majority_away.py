@@ -9,7 +9,7 @@ client also has private keys that only it writes. Meanwhile:
 - a leader dies right after it has acknowledged a write, and the election stalls for seconds;
 - in some runs sessions expire within seconds, and in some a node never comes back.
 
-At the end all faults are healed, the nodes deliver their hinted writes, and `kept_judge.py`
+At the end all faults are healed, the nodes deliver their hinted writes, and `hinted_checker.py`
 accounts for every acknowledged put and delete.
 """
 
@@ -27,8 +27,8 @@ from shardkv.protocol.hinted_handoff import Act, End
 from shardkv.routing import SlotRouting
 from shardkv.server.session_expiry import SESSION_IDLE_SECONDS
 from simulator.cluster import SimCluster
+from simulator.hinted_checker import SOMEBODY, Asked, KeptJudge
 from simulator.history import History, Kind
-from simulator.kept_judge import SOMEBODY, Asked, KeptJudge
 from simulator.knobs import Knobs, turned
 from simulator.nemesis import Nemesis
 from simulator.node import KEPT, SimNode
