@@ -48,7 +48,7 @@ RARE_FAULTS: Final = ("ruin",)
 """Kinds after which nothing is promised but that no answer is wrong."""
 RARE: Final = 0.02
 TIMED_FAULTS: Final = ("jump",)
-"""Kinds of runs whose clients write keys that end, too (`simulator/lifetimes.py`)."""
+"""Kinds of runs whose clients write keys that end, too (`simulator/ttl_checker.py`)."""
 TIMED: Final = 0.25
 COSTLY_FAULTS: Final = ("overload",)
 """Kinds that make a run half as long again."""

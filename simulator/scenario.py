@@ -29,7 +29,6 @@ from simulator.fault_points import Points
 from simulator.healing import POLICY, SPARE_SECONDS, Administrators
 from simulator.history import History, Kind
 from simulator.knobs import Knobs, turned
-from simulator.lifetimes import TimedCluster, Visit
 from simulator.linearizability import judge_list, judge_register
 from simulator.majority_away import AWAY, MajorityAway, MajorityAwayConfig
 from simulator.majority_away import FAULTS as AWAY_FAULTS
@@ -56,6 +55,7 @@ from simulator.rest import Rest, answer_seconds, everything_ends
 from simulator.swaps import swaps
 from simulator.topology import Topology, custom, drawn, topology
 from simulator.transfers import Heirs, Transfers
+from simulator.ttl_checker import TimedCluster, Visit
 from simulator.weaker_reads import WeakerReads
 from simulator.workload import Workload, WorkloadConfig
 

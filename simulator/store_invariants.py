@@ -359,7 +359,7 @@ class StoreInvariants:
         rows: Rows,
         carry_out: Callable[[], Answer],
     ) -> Answer:
-        """Some keys may end. For whoever reads them that is as if they were deleted; `lifetimes.py`
+        """Some keys may end. For whoever reads them that is as if they were deleted; `ttl_checker.py`
         judges whether it was time."""
         prefix = prefix_of(command.shard, machine.record(command.shard).generation)
         before = with_lives(rows, prefix)

@@ -1,6 +1,6 @@
 """Safeguards of keys that end, watches and locks, each broken in turn.
 
-Their trials are short runs of the simulator (`simulator/lifetimes.py`, `locked.py`,
+Their trials are short runs of the simulator (`simulator/ttl_checker.py`, `locked.py`,
 `watched.py`), and stories where a run would come to it too seldom.
 """
 

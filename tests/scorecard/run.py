@@ -203,7 +203,7 @@ What was run, in the last column:
   several groups (`tests/shardkv/test_groups_model.py`).
 - *Cluster* is the whole product, simulated (`python -m labs simulate`).
 - *Guests* write keys that end, *turns* are taken by a lock, *watches* are told what changes, each
-  in a simulated cluster (`simulator/lifetimes.py`, `locked.py`, `watched.py`).
+  in a simulated cluster (`simulator/ttl_checker.py`, `locked.py`, `watched.py`).
 - *Script* is a story told in steps, with the same invariants watching
   (`tests/raft/test_safeguards.py`, `tests/scorecard/scripts.py`,
   `tests/raft/test_field_bugs_*.py`).

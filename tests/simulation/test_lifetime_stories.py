@@ -1,5 +1,5 @@
 """Keys that end, told in steps: each story is about a moment that chance comes to too seldom. The
-judge watches (`simulator/lifetimes.py`); `tests/scorecard/coordination.py` breaks the rule
+judge watches (`simulator/ttl_checker.py`); `tests/scorecard/coordination.py` breaks the rule
 that each is about."""
 
 import asyncio
@@ -16,9 +16,9 @@ from shardctrler.types import CONTROLLER
 from shardkv.client.clerk import Clerk
 from shardkv.transactions import Version
 from shardkv.types import KEEP, Put
-from simulator.lifetimes import TimedCluster
 from simulator.node import SimNode
 from simulator.observer import InvariantBroken
+from simulator.ttl_checker import TimedCluster
 from tests.simulation.test_lifetimes import ONE, TWO, lived
 from tests.support.seeds import some
 

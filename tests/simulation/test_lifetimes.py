@@ -21,9 +21,9 @@ from shardkv.server import key_expiry
 from shardkv.server.key_expiry import Keeper, ShardClocks
 from shardkv.statemachine.ttl import Lifetime, Lifetimes
 from shardkv.types import Put
-from simulator.lifetimes import Guests, TimedCluster
 from simulator.nemesis import Nemesis
 from simulator.node import SimNode
+from simulator.ttl_checker import Guests, TimedCluster
 from tests.simulation.test_transactions import move
 from tests.support.seeds import some
 
