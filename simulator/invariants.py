@@ -192,7 +192,7 @@ INVARIANTS: Final[Mapping[str, str]] = {
     ),
     "K4": (
         "a counter that clients read, and write plus one, under a lock loses nothing, whatever "
-        "shard it is in (`locked.py`, in runs of their own) [end]"
+        "shard it is in (`lock_runs.py`, in runs of their own) [end]"
     ),
     "K5": (
         "at no moment are two clients sure that they hold a lock; each holder's token is higher "

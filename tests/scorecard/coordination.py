@@ -28,7 +28,7 @@ from shardkv.statemachine.ttl import Lifetime, Lifetimes
 from shardkv.statemachine.two_phase_commit import KeptWrite
 from shardkv.transactions import Done
 from shardkv.types import Answer
-from simulator import locked, watched
+from simulator import lock_runs, watched
 from tests.scorecard.trials import Row, Trial, _quietly, tests
 from tests.simulation import test_lifetime_stories as stories
 from tests.simulation import test_lifetimes as lives
@@ -61,7 +61,7 @@ def held(*known: int, seconds: float = 15.0) -> Callable[[], Iterator[Trial]]:
 
     def trials() -> Iterator[Trial]:
         for seed in (*known, *range(40)):
-            yield Trial(f"turns, seed {seed}", lambda s=seed: _quietly(locked.play, s, seconds))
+            yield Trial(f"turns, seed {seed}", lambda s=seed: _quietly(lock_runs.play, s, seconds))
 
     return trials
 

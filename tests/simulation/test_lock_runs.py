@@ -14,7 +14,7 @@ from shardkv.server import locks
 from shardkv.server.group import GroupServer
 from shardkv.transactions import Done
 from shardkv.types import Version
-from simulator.locked import play
+from simulator.lock_runs import play
 from simulator.observer import InvariantBroken
 from tests.support.seeds import some
 
