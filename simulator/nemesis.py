@@ -58,7 +58,7 @@ NAMED_FAULTS: Final = ("death", "bereft", "extinct", "kept")
 with `death` the cluster mends itself (`simulator/healing.py`); with `bereft` and `extinct` a
 group loses its majority, or all of itself, and operators see to it
 (`simulator/majority_lost.py`); with `kept` nodes keep writes while a majority is away
-(`simulator/majority_away.py`)."""
+(`simulator/hinted_runs.py`)."""
 
 NOT_STRUCK: Final = frozenset(
     {

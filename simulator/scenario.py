@@ -27,11 +27,11 @@ from simulator.bugs import planted
 from simulator.cluster import SimCluster
 from simulator.fault_points import Points
 from simulator.healing import POLICY, SPARE_SECONDS, Administrators
+from simulator.hinted_runs import AWAY, MajorityAway, MajorityAwayConfig
+from simulator.hinted_runs import FAULTS as AWAY_FAULTS
 from simulator.history import History, Kind
 from simulator.knobs import Knobs, turned
 from simulator.linearizability import judge_list, judge_register
-from simulator.majority_away import AWAY, MajorityAway, MajorityAwayConfig
-from simulator.majority_away import FAULTS as AWAY_FAULTS
 from simulator.majority_lost import BEREFT, EXTINCT, MajorityLost, MajorityLostConfig
 from simulator.nemesis import (
     COSTLY,
