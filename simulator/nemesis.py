@@ -57,7 +57,7 @@ NAMED_FAULTS: Final = ("death", "bereft", "extinct", "kept")
 """Kinds that a run has when they are named, and no seed draws. Each makes it a run of another kind:
 with `death` the cluster mends itself (`simulator/healing.py`); with `bereft` and `extinct` a
 group loses its majority, or all of itself, and operators see to it
-(`simulator/majority_lost.py`); with `kept` nodes keep writes while a majority is away
+(`simulator/quorum_loss_runs.py`); with `kept` nodes keep writes while a majority is away
 (`simulator/hinted_runs.py`)."""
 
 NOT_STRUCK: Final = frozenset(

@@ -32,7 +32,6 @@ from simulator.hinted_runs import FAULTS as AWAY_FAULTS
 from simulator.history import History, Kind
 from simulator.knobs import Knobs, turned
 from simulator.linearizability import judge_list, judge_register
-from simulator.majority_lost import BEREFT, EXTINCT, MajorityLost, MajorityLostConfig
 from simulator.nemesis import (
     COSTLY,
     COSTLY_FAULTS,
@@ -51,6 +50,7 @@ from simulator.overload import Overload
 from simulator.page.record import RECORDER
 from simulator.pairs import judge_pair
 from simulator.picture import spans
+from simulator.quorum_loss_runs import BEREFT, EXTINCT, MajorityLost, MajorityLostConfig
 from simulator.rest import Rest, answer_seconds, everything_ends
 from simulator.swaps import swaps
 from simulator.topology import Topology, custom, drawn, topology
