@@ -12,8 +12,8 @@ from math import inf
 from typing import Final, NamedTuple
 
 from simulator.history import Operation
-from simulator.memory import State
 from simulator.observer import InvariantBroken
+from simulator.recovered_groups import State
 
 COPY: Final = b"/copy/"
 """Separates the key from the sibling's ID in a sibling's key."""

@@ -6,7 +6,7 @@ at the plan, and have the group go on from it (`ctl recover apply`); their comma
 and so does the survivor. Or nothing is left, and they give the group up (`ctl abandon`).
 
 All invariants of Raft, of shards and of clients are watched, before and after, as in any other run;
-what is lost is what the plan said (`simulator/memory.py`), and without that what clients saw
+what is lost is what the plan said (`simulator/recovered_groups.py`), and without that what clients saw
 is linearizable. The group that goes on grows again, and comes to rest like any other.
 """
 
@@ -33,13 +33,13 @@ from shardkv.statemachine.store_machine import StoreMachine
 from simulator.cluster import SimCluster
 from simulator.history import History, Kind
 from simulator.linearizability import judge_list, judge_register
-from simulator.memory import Memory
 from simulator.nemesis import Nemesis
 from simulator.node import SimNode
 from simulator.observer import InvariantBroken, Observer
 from simulator.operator import Operator
 from simulator.outcome import Outcome, c1, outcome_of
 from simulator.pairs import judge_pair
+from simulator.recovered_groups import Memory
 from simulator.rest import Rest, everything_ends
 from simulator.workload import Workload, WorkloadConfig
 

@@ -85,8 +85,8 @@ from shardkv.statemachine.rows import (
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import LOCKED, NO_GENERATION, Answer, Code, Generation, Version
 from simulator.history import Kind, Operation
-from simulator.memory import Followed, Known, Memory, Recalled, State
 from simulator.observer import Observer
+from simulator.recovered_groups import Followed, Known, Memory, Recalled, State
 from simulator.refusals import watching_doors
 from simulator.transaction_judge import TransactionJudge
 from simulator.ttl_rows import with_lives

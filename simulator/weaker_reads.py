@@ -31,7 +31,7 @@ from shardkv.routing import SlotRouting
 from shardkv.types import Row
 from simulator.checkers import RaftInvariants
 from simulator.history import History, Kind
-from simulator.memory import State
+from simulator.recovered_groups import State
 from simulator.store_invariants import StoreInvariants
 from simulator.workload import Workload, WorkloadConfig
 
