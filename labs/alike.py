@@ -1,6 +1,6 @@
 """Whether replicas hold the same while they run: the comparison of production as a judge (R6).
 
-At rest `simulator/rest.py` compares whole states directly. This one needs no rest: it asks
+At rest `simulator/convergence.py` compares whole states directly. This one needs no rest: it asks
 over the network, as `shardkv ctl verify` does, while clients write, shards move and nodes fail. It
 takes nodes that serve operators' calls (`SimCluster(heal=...)`).
 """

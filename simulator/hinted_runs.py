@@ -27,6 +27,7 @@ from shardkv.protocol.hinted_handoff import Act, End
 from shardkv.routing import SlotRouting
 from shardkv.server.session_expiry import SESSION_IDLE_SECONDS
 from simulator.cluster import SimCluster
+from simulator.convergence import answer_seconds, everything_ends
 from simulator.hinted_checker import SOMEBODY, Asked, KeptJudge
 from simulator.history import History, Kind
 from simulator.knobs import Knobs, turned
@@ -34,7 +35,6 @@ from simulator.nemesis import Nemesis
 from simulator.node import KEPT, SimNode
 from simulator.observer import InvariantBroken, Observer
 from simulator.outcome import Outcome, outcome_of
-from simulator.rest import answer_seconds, everything_ends
 
 AWAY: Final = "kept"
 """The kind of fault that makes a run one of these."""

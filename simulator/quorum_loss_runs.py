@@ -31,6 +31,7 @@ from shardkv.recovery.recover_group import Recoverer
 from shardkv.statemachine.phases import SERVES
 from shardkv.statemachine.store_machine import StoreMachine
 from simulator.cluster import SimCluster
+from simulator.convergence import Rest, everything_ends
 from simulator.history import History, Kind
 from simulator.linearizability import judge_list, judge_register
 from simulator.nemesis import Nemesis
@@ -40,7 +41,6 @@ from simulator.operator import Operator
 from simulator.outcome import Outcome, c1, outcome_of
 from simulator.pairs import judge_pair
 from simulator.recovered_groups import Memory
-from simulator.rest import Rest, everything_ends
 from simulator.workload import Workload, WorkloadConfig
 
 NSHARDS: Final = 12

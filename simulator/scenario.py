@@ -3,7 +3,7 @@
 First things break (`nemesis.py`) while clients ask (`workload.py`, `weaker_reads.py`) and an
 administrator changes things (`operator.py`). Safety is watched throughout, of Raft (`checkers.py`),
 of shards (`store_invariants.py`) and of what nodes keep (`bounds.py`). Then a core of nodes is
-healed, and must come to rest within a bounded time (`rest.py`); in half of the runs a minority
+healed, and must come to rest within a bounded time (`convergence.py`); in half of the runs a minority
 stays down until it has. At the end the clients' history is judged (`linearizability.py`,
 `pairs.py`, `cycles.py`). `invariants.py` defines all that is asked for.
 
@@ -25,6 +25,7 @@ from raft.types import GroupId
 from simulator.bounds import Bounds
 from simulator.bugs import planted
 from simulator.cluster import SimCluster
+from simulator.convergence import Rest, answer_seconds, everything_ends
 from simulator.fault_points import Points
 from simulator.healing import POLICY, SPARE_SECONDS, Administrators
 from simulator.hinted_runs import AWAY, MajorityAway, MajorityAwayConfig
@@ -51,7 +52,6 @@ from simulator.page.record import RECORDER
 from simulator.pairs import judge_pair
 from simulator.picture import spans
 from simulator.quorum_loss_runs import BEREFT, EXTINCT, MajorityLost, MajorityLostConfig
-from simulator.rest import Rest, answer_seconds, everything_ends
 from simulator.swaps import swaps
 from simulator.topology import Topology, custom, drawn, topology
 from simulator.transfers import Heirs, Transfers

@@ -16,9 +16,9 @@ from shardkv.coordination import Change
 from shardkv.errors import Closed
 from shardkv.types import Version
 from simulator.cluster import SimCluster
+from simulator.convergence import Rest
 from simulator.observer import InvariantBroken, Observer
 from simulator.outcome import Outcome
-from simulator.rest import Rest
 from simulator.scenario import Scenario, ScenarioConfig
 from simulator.workload import Workload
 

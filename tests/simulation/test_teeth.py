@@ -23,10 +23,10 @@ from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer, Append, Code, Put, Version
 from simulator import weaker_reads
 from simulator.cluster import SimCluster
+from simulator.convergence import everything_ends
 from simulator.history import History, Kind, Operation
 from simulator.knobs import Knobs
 from simulator.observer import InvariantBroken
-from simulator.rest import everything_ends
 from simulator.scenario import Played, ScenarioConfig, play
 from simulator.weaker_reads import WeakerReads
 from simulator.workload import Workload, WorkloadConfig

@@ -24,10 +24,10 @@ from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.transactions import Add, Version
 from shardkv.types import Answer, Code, Put
 from simulator.cluster import SimCluster
+from simulator.convergence import everything_ends
 from simulator.cycles import Step, judge
 from simulator.nemesis import Nemesis
 from simulator.observer import InvariantBroken
-from simulator.rest import everything_ends
 from simulator.transfers import Heirs, Transfers
 from tests.support.older_nodes import run_as_older
 from tests.support.seeds import some
