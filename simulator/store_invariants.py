@@ -24,7 +24,7 @@ it, and costs O(1), but for the freeze and the install of a shard, which are has
       is told of all.
 - C11 a version of a key is never another value's.
 - C12 a conditional write is done at the version that it names, and refused at any other.
-- X4  no read shows a state that was replaced before the call. (`transaction_judge.py` has the rest
+- X4  no read shows a state that was replaced before the call. (`transaction_checker.py` has the rest
       of what must hold of transactions.)
 """
 
@@ -88,7 +88,7 @@ from simulator.history import Kind, Operation
 from simulator.observer import Observer
 from simulator.recovered_groups import Followed, Known, Memory, Recalled, State
 from simulator.refusals import watching_doors
-from simulator.transaction_judge import TransactionJudge
+from simulator.transaction_checker import TransactionJudge
 from simulator.ttl_rows import with_lives
 from simulator.wait_graph import Waits
 
@@ -249,7 +249,7 @@ class StoreInvariants:
         rows: Rows,
         carry_out: Callable[[], Answer],
     ) -> Answer:
-        """Of a transaction, which `transaction_judge.py` judges."""
+        """Of a transaction, which `transaction_checker.py` judges."""
         row_keys = {
             key: prefix_of(shard, machine.record(shard).generation) + DATA + key
             for shard, keys in self.transactions.keys(command).items()

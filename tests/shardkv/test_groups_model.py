@@ -62,7 +62,7 @@ from shardkv.transactions import Done
 from shardkv.types import LOCKED, Answer, Code, SessionId
 from simulator.commits import State, Write
 from simulator.cycles import Step, judge
-from simulator.transaction_judge import Request, TransactionJudge
+from simulator.transaction_checker import Request, TransactionJudge
 from tests.shardkv.test_migration_model import ELSEWHERE, GIDS, SHARDS, Proposal, World, seen_in
 from tests.shardkv.test_parts import Bank
 from tests.support.seeds import some
