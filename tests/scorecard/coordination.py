@@ -28,7 +28,7 @@ from shardkv.statemachine.ttl import Lifetime, Lifetimes
 from shardkv.statemachine.two_phase_commit import KeptWrite
 from shardkv.transactions import Done
 from shardkv.types import Answer
-from simulator import lock_runs, watched
+from simulator import lock_runs, watch_runs
 from tests.scorecard.trials import Row, Trial, _quietly, tests
 from tests.simulation import test_lifetime_stories as stories
 from tests.simulation import test_lifetimes as lives
@@ -74,7 +74,7 @@ def told(*known: int) -> Callable[[], Iterator[Trial]]:
             config = watches.config(seed)
             yield Trial(
                 f"watches, seed {seed}",
-                lambda s=seed, c=config: _quietly(watched.play_watched, s, c),
+                lambda s=seed, c=config: _quietly(watch_runs.play_watched, s, c),
             )
 
     return trials

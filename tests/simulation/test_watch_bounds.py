@@ -15,7 +15,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.server import change_feed
 from shardkv.types import Version
 from simulator.cluster import SimCluster
-from simulator.watched import Follower
+from simulator.watch_runs import Follower
 from tests.support.seeds import some
 
 KEYS = (*[b"a%d" % number for number in range(8)], b"b", b"c")

@@ -13,7 +13,7 @@ from shardkv.server.change_feed import Changed, Memory, News
 from simulator.nemesis import COSTLY_FAULTS, RARE_FAULTS
 from simulator.observer import InvariantBroken
 from simulator.scenario import ScenarioConfig, drawn_faults
-from simulator.watched import play_watched
+from simulator.watch_runs import play_watched
 from tests.support.seeds import some
 
 
