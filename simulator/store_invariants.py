@@ -87,7 +87,7 @@ from shardkv.types import LOCKED, NO_GENERATION, Answer, Code, Generation, Versi
 from simulator.history import Kind, Operation
 from simulator.observer import Observer
 from simulator.recovered_groups import Followed, Known, Memory, Recalled, State
-from simulator.refusals import watching_doors
+from simulator.rejection_checker import watching_doors
 from simulator.transaction_checker import TransactionJudge
 from simulator.ttl_rows import with_lives
 from simulator.wait_graph import Waits
