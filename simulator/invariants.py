@@ -99,7 +99,7 @@ INVARIANTS: Final[Mapping[str, str]] = {
     "C1": (
         "what clients saw of a key is linearizable: a legal order exists (black box; a search "
         "that gives up fails too) [end]; so is what they saw of two keys that only batches write, "
-        "together (`pairs.py`) [end]"
+        "together (`pair_linearizability.py`) [end]"
     ),
     "C2": (
         "a read shows a canonical state that is no older than what any client had been told "

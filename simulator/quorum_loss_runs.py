@@ -39,7 +39,7 @@ from simulator.node import SimNode
 from simulator.observer import InvariantBroken, Observer
 from simulator.operator import Operator
 from simulator.outcome import Outcome, c1, outcome_of
-from simulator.pairs import judge_pair
+from simulator.pair_linearizability import judge_pair
 from simulator.recovered_groups import Memory
 from simulator.workload import Workload, WorkloadConfig
 

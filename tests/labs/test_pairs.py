@@ -7,7 +7,7 @@ import pytest
 
 from simulator.history import History, Kind, Operation
 from simulator.linearizability import NotLinearizable, judge_register
-from simulator.pairs import judge_pair
+from simulator.pair_linearizability import judge_pair
 
 L, R = b"left", b"right"
 
