@@ -1,7 +1,7 @@
 """Transactions, judged in the canonical order of what groups apply.
 
 `StoreInvariants` shows each command of a transaction to a `TransactionJudge`, with the rows of
-its keys before and after it. What they must be say `commits.py`, of one entry, and
+its keys before and after it. What they must be say `commit_checker.py`, of one entry, and
 `transaction_map.py`, of several groups.
 
 - X1  a refusal leaves no trace.  C3  what comes again is not done again.
@@ -27,8 +27,8 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 from shardkv.types import LOCKED, Answer, Code
-from simulator import commits
-from simulator.commits import State, Write
+from simulator import commit_checker
+from simulator.commit_checker import State, Write
 from simulator.observer import Observer
 from simulator.transaction_map import TransactionMap
 
@@ -38,7 +38,7 @@ NOT_HERE: Final = (
 FORGOTTEN: Final = (
     Code.SEQUENCE_STALE, Code.SESSION_EXPIRED, Code.SEQUENCE_OVER_WINDOW, Code.SEQUENCE_REUSED
 )  # fmt: skip
-FINAL: Final = (Code.OK, Code.TAKEN, Code.SETTLED, *commits.REFUSALS)
+FINAL: Final = (Code.OK, Code.TAKEN, Code.SETTLED, *commit_checker.REFUSALS)
 SETTLED: Final = Answer(Code.SETTLED)
 
 Request = tuple[int, int, int]
@@ -189,7 +189,7 @@ class TransactionJudge:
             for key, state in before.items():
                 if state != self._canonical.state_of(key):
                     self._observer.broke("X2", f"{what}: {key!r} is not as the map has it")
-        if trouble := commits.wrong(command, answer, before, after):
+        if trouble := commit_checker.wrong(command, answer, before, after):
             self._observer.broke("X1", f"{what}: {trouble}")
         made = self.map.committed(command.id, command.others, answer)
         if answer.code is Code.OK:

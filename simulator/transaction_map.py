@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 from shardkv.protocol.commands import Addition, Check, TransactionId
 from shardkv.types import Answer, Code
-from simulator.commits import REFUSALS, State, Write, expected, holds
+from simulator.commit_checker import REFUSALS, State, Write, expected, holds
 
 PARTS_MAX: Final = 1024
 """How many parts a shard may have."""

@@ -60,7 +60,7 @@ from shardkv.statemachine.phases import SERVES
 from shardkv.statemachine.rows import DATA, decode_row, prefix_of
 from shardkv.transactions import Done
 from shardkv.types import LOCKED, Answer, Code, SessionId
-from simulator.commits import State, Write
+from simulator.commit_checker import State, Write
 from simulator.cycles import Step, judge
 from simulator.transaction_checker import Request, TransactionJudge
 from tests.shardkv.test_migration_model import ELSEWHERE, GIDS, SHARDS, Proposal, World, seen_in
