@@ -5,7 +5,7 @@ administrator changes things (`operator.py`). Safety is watched throughout, of R
 of shards (`store_invariants.py`) and of what nodes keep (`bounds.py`). Then a core of nodes is
 healed, and must come to rest within a bounded time (`convergence.py`); in half of the runs a minority
 stays down until it has. At the end the clients' history is judged (`linearizability.py`,
-`pair_linearizability.py`, `cycles.py`). `invariants.py` defines all that is asked for.
+`pair_linearizability.py`, `serializability.py`). `invariants.py` defines all that is asked for.
 
 Each seed draws which kinds of fault it has at all, so that runs differ in kind and not only in
 order (swarm testing, Groce et al., ISSTA 2012).

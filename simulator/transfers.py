@@ -3,7 +3,7 @@
 Each account has a balance and a list. A transfer checks the balance, moves an amount, and appends
 its name to both lists, all in one transaction; others append to several lists at once, or to one by
 a plain write, or look at them. Accounts may lie in any shards of any groups. `judge` then looks at
-the whole: the sum, and the order in which the lists say that it all came (`cycles.py`).
+the whole: the sum, and the order in which the lists say that it all came (`serializability.py`).
 
 Now and then a client dies in the middle, and another one takes its place.
 """
@@ -19,10 +19,10 @@ from shardkv.errors import CheckFailed, NotOneShard, OutcomeUnknown, Unavailable
 from shardkv.transactions import Add, AtLeast, Version
 from shardkv.types import Append
 from simulator.cluster import SimCluster
-from simulator.cycles import Step
-from simulator.cycles import judge as judge_order
 from simulator.elle import Asked
 from simulator.observer import InvariantBroken
+from simulator.serializability import Step
+from simulator.serializability import judge as judge_order
 
 OPENING: Final = 100
 TIMEOUT_SECONDS: Final = 3.0

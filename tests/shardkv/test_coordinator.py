@@ -49,8 +49,8 @@ from shardkv.protocol.commands import (
 )
 from shardkv.transactions import Done
 from shardkv.types import Answer, Code, Row, SessionId, Version
-from simulator.cycles import Step as Done_
-from simulator.cycles import judge
+from simulator.serializability import Step as Done_
+from simulator.serializability import judge
 from tests.support.seeds import some
 
 SHARDS = 4

@@ -6,7 +6,7 @@ lose patience and die at any step; sessions expire; and whoever settles comes at
 all clocks were wrong. No network, no Raft: a run takes a tenth of a second.
 
 Judged by the map (`simulator/transaction_map.py`), and at the end by the order that the lists
-show (`simulator/cycles.py`).
+show (`simulator/serializability.py`).
 """
 
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
@@ -61,7 +61,7 @@ from shardkv.statemachine.rows import DATA, decode_row, prefix_of
 from shardkv.transactions import Done
 from shardkv.types import LOCKED, Answer, Code, SessionId
 from simulator.commit_checker import State, Write
-from simulator.cycles import Step, judge
+from simulator.serializability import Step, judge
 from simulator.transaction_checker import Request, TransactionJudge
 from tests.shardkv.test_migration_model import ELSEWHERE, GIDS, SHARDS, Proposal, World, seen_in
 from tests.shardkv.test_parts import Bank

@@ -9,8 +9,8 @@ import pytest
 
 from labs.__main__ import parser
 from labs.cli import simulate
-from simulator.cycles import Step, judge
 from simulator.elle import Asked, lines
+from simulator.serializability import Step, judge
 from tests.support.seeds import some
 
 EVENT = re.compile(

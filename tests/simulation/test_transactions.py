@@ -25,9 +25,9 @@ from shardkv.transactions import Add, Version
 from shardkv.types import Answer, Code, Put
 from simulator.cluster import SimCluster
 from simulator.convergence import everything_ends
-from simulator.cycles import Step, judge
 from simulator.nemesis import Nemesis
 from simulator.observer import InvariantBroken
+from simulator.serializability import Step, judge
 from simulator.transfers import Heirs, Transfers
 from tests.support.older_nodes import run_as_older
 from tests.support.seeds import some
