@@ -13,9 +13,9 @@ from simulator.cluster import SimCluster
 from simulator.faults.addresses import AddressStrikes
 from simulator.faults.arena import Arena, Strike
 from simulator.faults.clocks import ClockStrikes
-from simulator.faults.deaths import DeathStrikes
 from simulator.faults.disks import DiskStrikes
 from simulator.faults.network import NetworkStrikes
+from simulator.faults.node_loss import DeathStrikes
 from simulator.faults.nodes import NodeStrikes
 from simulator.faults.stories import StoryStrikes
 
