@@ -17,7 +17,7 @@ from simulator.faults.disks import DiskStrikes
 from simulator.faults.network import NetworkStrikes
 from simulator.faults.node_loss import DeathStrikes
 from simulator.faults.nodes import NodeStrikes
-from simulator.faults.stories import StoryStrikes
+from simulator.faults.sequences import StoryStrikes
 
 FAULTS: Final = (
     # network
