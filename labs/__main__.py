@@ -11,7 +11,7 @@ from typing import Final
 
 from labs.cli import simulate
 from shardkv.cli import output
-from shardkv.output_files import open_file
+from shardkv.util.output_files import open_file
 
 Verb = Callable[[argparse.Namespace], int]
 

@@ -15,7 +15,7 @@
 import sys as _sys
 from typing import TYPE_CHECKING
 
-from shardkv.import_check import see_that_none_is_hidden, see_that_the_server_is_named
+from shardkv.util.import_check import see_that_none_is_hidden, see_that_the_server_is_named
 
 see_that_none_is_hidden()
 see_that_the_server_is_named()
@@ -23,7 +23,7 @@ see_that_the_server_is_named()
 import labrpc.grpc  # noqa: F401 - a setting of gRPC, before anybody imports that
 import raft  # noqa: F401 - found now, so that a later change of sys.path cannot hide it
 import shardctrler  # noqa: F401
-from shardkv.lazy_import import load as _load
+from shardkv.util.lazy_import import load as _load
 from shardkv.version import __version__
 
 if TYPE_CHECKING:

@@ -20,10 +20,10 @@ from labrpc.transport import Address
 from shardctrler.client import ControllerClient
 from shardkv.client.arguments import no_time, seconds_of
 from shardkv.client.clerk import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Clerk
-from shardkv.closing import to_the_end
 from shardkv.errors import InvalidArgument
-from shardkv.lazy_import import fork_safe
-from shardkv.text import quoted
+from shardkv.util.closing import to_the_end
+from shardkv.util.lazy_import import fork_safe
+from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider

@@ -4,7 +4,7 @@ Those that Python knows by other names have these as well: `except FileNotFoundE
 """
 
 from shardkv.errors import ShardKVError
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 
 class FileError(ShardKVError):

@@ -36,9 +36,9 @@ from shardkv.client.loop_thread import LoopThread
 from shardkv.errors import Closed, KeyTooLong, NotAllowed, VersionMismatch
 from shardkv.file_errors import NoSuchFile, NotAFile
 from shardkv.limits import KEY_BYTES_MAX, MIB
-from shardkv.output_files import writing
 from shardkv.settings.sources import environment, variable
 from shardkv.settings.tls import TlsFiles, of_texts
+from shardkv.util.output_files import writing
 
 VARIABLE: Final = "SHARDKV_ENDPOINTS"
 ENDPOINTS: Final = "127.0.0.1:7400"

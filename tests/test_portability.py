@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from shardkv import output_files, portable
 from shardkv.datadir import node_directory
 from shardkv.datadir.cluster_file import NodePlace
 from shardkv.process.up import FoundProcess
 from shardkv.settings.table import ConfigError
+from shardkv.util import output_files, portable
 from tests.support.certs import Authority, variables
 from tests.support.processes import Cluster, environment
 
@@ -66,8 +66,8 @@ LINUX_PATHS = {
     "raft/disk/process.py": "a lock's holder is not named; compaction keeps its priority",
     "shardkv/cli/supervisor.py": "processes are listed with ps",
     "shardkv/healing/load_meter.py": "load is measured as CPU time",
-    "shardkv/output_files.py": "/dev/fd is recognized too",
-    "shardkv/portable.py": "a private temporary directory is used",
+    "shardkv/util/output_files.py": "/dev/fd is recognized too",
+    "shardkv/util/portable.py": "a private temporary directory is used",
     "shardkv/process/standard_streams.py": "the shared descriptor is used",
 }
 """The modules that name a path of Linux, and what each does where that path is missing."""
@@ -117,7 +117,9 @@ def test_every_optional_call_is_guarded() -> None:
         if any(line in source for line in imports) and (names := unguarded(source))
     }
 
-    assert found == {}, "add a fallback (see shardkv/portable.py), or list the name in PORTABLE"
+    assert found == {}, (
+        "add a fallback (see shardkv/util/portable.py), or list the name in PORTABLE"
+    )
 
 
 @pytest.mark.parametrize(

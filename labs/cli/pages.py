@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from shardkv.output_files import writing
+from shardkv.util.output_files import writing
 from simulator.page.page import page
 from simulator.page.record import Finding, Recorder
 

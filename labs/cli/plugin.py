@@ -29,7 +29,7 @@ from labs.harness.edition import (
 from labs.harness.figures import Figures
 from labs.harness.habits import habits
 from labs.loading import load
-from shardkv.output_files import is_stream
+from shardkv.util.output_files import is_stream
 from simulator.page.record import RECORDER, Finding, Recorder
 
 TEST, FIGURES, FOUND, PAGE = "lab_test", "lab_figures", "lab_found", "lab_page"

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Final, TextIO
 
 from labs.cli import pages
-from shardkv.output_files import STANDARD_OUTPUT
+from shardkv.util.output_files import STANDARD_OUTPUT
 from simulator import elle
 from simulator.bugs import BUGS, NAMES, SECONDS, SEEDS_MAX, TOPOLOGY, Bug
 from simulator.corpus import BadCorpus, read_corpus

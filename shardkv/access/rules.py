@@ -12,7 +12,7 @@ from labrpc.errors import Refused
 from shardkv.access.permissions import Need, Reach
 from shardkv.access.table import ANYBODY, User
 from shardkv.errors import NotAllowed, NotLoggedIn, ShardKVError, Unavailable, WrongLogin
-from shardkv.text import shown
+from shardkv.util.text import shown
 
 KEY_CHARACTERS_MAX: Final = 64
 """Of a key that a refusal shows."""

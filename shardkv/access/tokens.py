@@ -15,10 +15,10 @@ import re
 import unicodedata
 from typing import Final, NamedTuple
 
-from shardkv import text_files
 from shardkv.errors import InvalidArgument
-from shardkv.pem import without_tokens
-from shardkv.text_files import BOM
+from shardkv.util import text_files
+from shardkv.util.pem import without_tokens
+from shardkv.util.text_files import BOM
 
 SECRET_BYTES: Final = 32
 SALT_BYTES: Final = 16

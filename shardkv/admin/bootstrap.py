@@ -16,7 +16,7 @@ from typing import NamedTuple, TypeAlias
 
 from shardkv.limits import COPIES
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen, leader_of
-from shardkv.text import name_of, named
+from shardkv.util.text import name_of, named
 
 
 def too_few(voters: int, nodes: int) -> str:

@@ -25,7 +25,7 @@ from shardkv.datadir import cluster_file, node_directory, node_secret
 from shardkv.datadir.cluster_file import ClusterFile, NodePlace
 from shardkv.settings import sources, values
 from shardkv.settings.table import ConfigError
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 FOUNDING: Final = "founding.yaml"
 FOUNDED: Final = "founded"

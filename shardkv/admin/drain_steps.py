@@ -23,7 +23,7 @@ from shardkv.admin.replica_moves import (
 )
 from shardkv.admin.replica_placement import Place, nearness
 from shardkv.protocol.admin import ReplicaStatus, Seen, leader_of
-from shardkv.text import named
+from shardkv.util.text import named
 
 
 class Observation(NamedTuple):

@@ -45,7 +45,7 @@ from shardkv.protocol.admin import (
     Transfer,
     leader_of,
 )
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 log = logging.getLogger("shardkv.operating")
 

@@ -23,7 +23,7 @@ from shardctrler.types import CONTROLLER
 from shardkv.admin.bootstrap import Complete, Strike, Wait, too_few
 from shardkv.limits import COPIES
 from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus, Seen, leader_of
-from shardkv.text import named
+from shardkv.util.text import named
 
 LAG_ENTRIES_MAX: Final = 1_000
 """A replica that lacks no more than so many committed entries counts as caught up. It gets there in

@@ -26,7 +26,7 @@ from shardkv.admin.operator import Operator
 from shardkv.admin.replica_moves import Change
 from shardkv.limits import COPIES
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen, leader_of
-from shardkv.text import named
+from shardkv.util.text import named
 
 
 def wished_in(directory: Directory) -> Wishes:

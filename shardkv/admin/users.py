@@ -43,7 +43,7 @@ from shardkv.datadir.access_file import users_of
 from shardkv.datadir.node_secret import FILE as SECRET_FILE
 from shardkv.diagnosis.survey import ask_all
 from shardkv.errors import InvalidArgument, Unavailable, Unfinished
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 NODES_SECONDS: Final = 5.0
 """How long a change waits for all nodes: to answer before it, and to have it afterwards."""

@@ -36,7 +36,6 @@ from raft.types import EntryId, GroupId, Index, Term
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER, View
 from shardkv.admin.operator import Operator
-from shardkv.backoff import RateLimit
 from shardkv.backup.protocol import (
     CLOSE,
     NEXT,
@@ -54,6 +53,7 @@ from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.errors import ShardKVError
 from shardkv.protocol import admin
 from shardkv.protocol.admin import BadAdmin, ReplicaStatus, Seen
+from shardkv.util.backoff import RateLimit
 
 CALL_SECONDS: Final = 5.0
 CLOSE_SECONDS: Final = 1.0

@@ -33,7 +33,7 @@ from shardkv.backup.rows import BackupDamaged, Contents, RowReader, check_cut
 from shardkv.datadir.cluster_file import sync_directory
 from shardkv.settings.backup_settings import Carried
 from shardkv.settings.table import ConfigError
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 from shardkv.version import __version__
 
 PARTIAL: Final = ".partial"

@@ -107,7 +107,7 @@ from shardkv.statemachine.rows import (
     prefix_of,
     record_shard,
 )
-from shardkv.text import quoted, shown
+from shardkv.util.text import quoted, shown
 
 RESTORING: Final = "restoring.lock"
 FOUNDER: Final = ReplicaId(1)

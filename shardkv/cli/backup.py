@@ -13,7 +13,6 @@ import click
 from raft.host.background import end_tasks
 from raft.types import GroupId
 from shardkv.admin.cluster_init import BASE_PORT_DEFAULT, NODES_MAX, REPLICAS_MAX
-from shardkv.backoff import RateLimit
 from shardkv.backup import files
 from shardkv.backup.create import CALL_SECONDS, Taker
 from shardkv.backup.manifest import Manifest
@@ -24,6 +23,7 @@ from shardkv.cli.request import Place, Request, Seconds, Whole, print_json, run,
 from shardkv.diagnosis.ask_nodes import ask
 from shardkv.protocol.hinted_handoff import ABOUT, About
 from shardkv.settings.backup_settings import Carried, merged
+from shardkv.util.backoff import RateLimit
 
 MIB: Final = 1024 * 1024
 RATE_DEFAULT: Final = 24

@@ -28,7 +28,7 @@ from shardkv.cli.request import (
     talks,
 )
 from shardkv.protocol.admin import leader_of
-from shardkv.text import name_of, quoted
+from shardkv.util.text import name_of, quoted
 
 
 class _Group(click.ParamType[Wish]):

@@ -34,7 +34,7 @@ from shardkv.protocol.admin import (
     leader_of,
 )
 from shardkv.routing import SlotRouting
-from shardkv.text import name_of, named, quoted
+from shardkv.util.text import name_of, named, quoted
 
 LAG_ENTRIES: Final = 100
 """An explanation mentions members that lag behind by more entries."""

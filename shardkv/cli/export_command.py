@@ -42,7 +42,6 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
 import click
 
-from shardkv import text_files
 from shardkv.cli import output
 from shardkv.cli.failures import misused, refused
 from shardkv.cli.file_transfer import PIECE_BYTES
@@ -50,9 +49,10 @@ from shardkv.cli.options import Reading, reads
 from shardkv.cli.request import Place, Request, print_json, run, talks, text_fields
 from shardkv.cli.siblings import with_siblings
 from shardkv.limits import KEY_BYTES_MAX, KEY_BYTES_MIN, MIB, VALUE_BYTES_MAX
-from shardkv.output_files import STANDARD_OUTPUT, Output, is_stream, open_file, writing
 from shardkv.protocol.lists import Listed
-from shardkv.text import shown
+from shardkv.util import text_files
+from shardkv.util.output_files import STANDARD_OUTPUT, Output, is_stream, open_file, writing
+from shardkv.util.text import shown
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk

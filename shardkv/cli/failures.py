@@ -25,7 +25,7 @@ from shardkv.errors import (
     Unfinished,
 )
 from shardkv.settings.values import ConfigError
-from shardkv.text import one_line, quoted, shown
+from shardkv.util.text import one_line, quoted, shown
 
 MESSAGE_CHARACTERS_MAX: Final = 2000
 

@@ -14,9 +14,9 @@ from shardkv.client.siblings import merge
 from shardkv.errors import InvalidArgument, VersionMismatch
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.hinted_handoff import Taken
-from shardkv.text import quoted, shown, unescaped
 from shardkv.transactions import Checked, Done, Written
 from shardkv.types import BatchOperation, Keep, Version
+from shardkv.util.text import quoted, shown, unescaped
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from shardkv.errors import ValueTooLong
 from shardkv.limits import KEY_BYTES_MAX, KIB, VALUE_BYTES_MAX
-from shardkv.output_files import LOOK_SECONDS, writing
-from shardkv.text import shown
+from shardkv.util.output_files import LOOK_SECONDS, writing
+from shardkv.util.text import shown
 
 if TYPE_CHECKING:
     from shardkv.client.files import FileReader, Files

@@ -27,8 +27,8 @@ from shardkv.cli.options import escaped_option, key_bytes
 from shardkv.cli.request import Request, print_json, run, say_done, talking, text_fields
 from shardkv.errors import KeyTooLong
 from shardkv.limits import KIB, MIB
-from shardkv.output_files import STANDARD_OUTPUT, is_stream, open_file
-from shardkv.text import shown
+from shardkv.util.output_files import STANDARD_OUTPUT, is_stream, open_file
+from shardkv.util.text import shown
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk

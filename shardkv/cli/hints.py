@@ -11,7 +11,7 @@ from typing import Final
 
 import click
 
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 COMMANDS_MEANT: Final = {
     **dict.fromkeys(("set", "write", "store", "update"), "put"),

@@ -30,8 +30,8 @@ from shardkv.cli.options import single_option
 from shardkv.cli.request import Request, print_json, run, talks
 from shardkv.errors import KeyTooLong, NotAllowed, ShardKVError, ValueTooLong
 from shardkv.limits import MIB, VALUE_BYTES_MAX
-from shardkv.text import shown
 from shardkv.types import Version
+from shardkv.util.text import shown
 
 if TYPE_CHECKING:
     from shardkv.cli.export_command import FilePart

@@ -39,7 +39,7 @@ from shardkv.limits import (
     VALUE_BYTES_MAX,
 )
 from shardkv.protocol.lists import Listed
-from shardkv.text import quoted, shown
+from shardkv.util.text import quoted, shown
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk

@@ -14,7 +14,7 @@ from shardkv.cli.options import RunsCommand, escaped_option, key_bytes
 from shardkv.cli.request import LOCK, Request, Seconds, Whole, print_json, run, talks, text_fields
 from shardkv.cli.run_command import Signals, end_as, for_ever, run_while
 from shardkv.limits import KEY_BYTES_MAX, LEASE_SECONDS
-from shardkv.text import quoted, shown
+from shardkv.util.text import quoted, shown
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk

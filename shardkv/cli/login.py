@@ -24,8 +24,8 @@ from shardkv.datadir.cluster_file import replace_file
 from shardkv.errors import Unavailable, WrongLogin
 from shardkv.settings import sources
 from shardkv.settings.secret_files import Typed, path_of, read_stream
-from shardkv.text import shown
-from shardkv.text_files import BOM
+from shardkv.util.text import shown
+from shardkv.util.text_files import BOM
 
 NO_USERS: Final = "this cluster has no users: `shardkv user add NAME --operate --password`"
 

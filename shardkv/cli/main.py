@@ -350,7 +350,7 @@ def _tell_lost(message: str, arguments: Sequence[str]) -> None:
 
 def _tell(failure: "Told", command: str, arguments: Sequence[str]) -> None:
     from shardkv.cli.failures import MESSAGE_CHARACTERS_MAX, line
-    from shardkv.text import one_line
+    from shardkv.util.text import one_line
 
     if spellings.wants_json(arguments):
         text = json.dumps(

@@ -16,7 +16,7 @@ from labrpc.errors import AddressInUse
 from shardkv.cli.request import Seconds
 from shardkv.consistency import ONE, STALE_SECONDS_MAX
 from shardkv.settings.values import boolean
-from shardkv.text import quoted, unescaped
+from shardkv.util.text import quoted, unescaped
 
 C = TypeVar("C", bound=Callable[..., Any] | click.Command)
 

@@ -19,7 +19,7 @@ import sys
 from io import BufferedWriter, FileIO, TextIOWrapper
 from typing import Any, Final, NamedTuple, TextIO
 
-from shardkv.text import escaped
+from shardkv.util.text import escaped
 
 NOBODY_READS: Final = 128 + signal.SIGPIPE
 """The exit status of a command whose output nobody reads."""

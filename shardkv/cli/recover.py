@@ -28,7 +28,7 @@ from shardkv.recovery.assessment import Assessment, RecoveryRefused, choice_of, 
 from shardkv.recovery.controller_history import Missed
 from shardkv.recovery.lost_shards import Fates, Forgotten
 from shardkv.recovery.recover_group import Recoverer, check_history
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
     from shardkv.datadir.offline import Leftovers

@@ -9,7 +9,7 @@ from shardkv.cli.options import ports_chosen
 from shardkv.cli.request import Request, talks
 from shardkv.settings import sources, values
 from shardkv.settings.table import ConfigError
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 LISTEN: Final = "127.0.0.1:6379"
 

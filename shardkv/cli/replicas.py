@@ -27,7 +27,7 @@ from shardkv.cli.request import (
 )
 from shardkv.diagnosis.shard_availability import not_served
 from shardkv.errors import Unavailable, Unfinished
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 MOVE_SECONDS: Final = 600.0
 """How long commands that move replicas may take: a new one has to copy all that its group holds."""

@@ -25,7 +25,7 @@ from shardkv.datadir import CLUSTER_FILE
 from shardkv.errors import Unavailable, unavailable
 from shardkv.settings import env, secret_files, values
 from shardkv.settings.values import ConfigError
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk

@@ -39,7 +39,7 @@ from shardkv.errors import Unavailable, Unfinished
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.hinted_handoff import ABOUT, About
 from shardkv.settings import sources
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 PRE_SECONDS: Final = 240.0
 """Less than the five minutes that Helm waits for a hook by default."""

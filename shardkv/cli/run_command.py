@@ -21,7 +21,7 @@ import click
 
 from shardkv.cli import supervisor
 from shardkv.settings.sources import environment
-from shardkv.text import shown
+from shardkv.util.text import shown
 
 LOOK_SECONDS: Final = 0.25
 """How often it is looked how long the program may go on."""

@@ -19,7 +19,7 @@ from shardkv.datadir import node_directory, offline
 from shardkv.errors import Unfinished
 from shardkv.hinted_handoff.queue import Keeper
 from shardkv.hinted_handoff.replicas import Replicas
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 SALVAGE_SECONDS: Final = 600.0
 LOOK_SECONDS: Final = 0.05

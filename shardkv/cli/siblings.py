@@ -14,7 +14,7 @@ from shardkv.errors import NotAllowed
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.hinted_handoff import original_of, place_of
 from shardkv.protocol.lists import Listed
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk

@@ -59,7 +59,7 @@ from shardkv.protocol.admin import (
 )
 from shardkv.protocol.hinted_handoff import About
 from shardkv.protocol.locks import LOCKS, Locks
-from shardkv.text import shown
+from shardkv.util.text import shown
 
 _BETWEEN: Final = re.compile(r"(?<=[,;:]) ")
 

@@ -17,9 +17,9 @@ from shardkv.cli.keys import ttl_option, value_bytes
 from shardkv.cli.options import escaped_option, key_bytes, writes
 from shardkv.cli.request import Request, Whole, print_json, run, say_done, talks, text_fields
 from shardkv.limits import INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
-from shardkv.text import quoted, shown
 from shardkv.transactions import Add, AtLeast, Checked, Done, Value, Version, Written
 from shardkv.types import Append, BatchOperation, Delete, Put, Row
+from shardkv.util.text import quoted, shown
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk

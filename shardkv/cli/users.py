@@ -34,10 +34,10 @@ from shardkv.cli.options import escaped_option, key_bytes, single_option
 from shardkv.cli.request import Place, Request, print_json, run, say_done, talks
 from shardkv.client.credentials import read_file
 from shardkv.errors import InvalidArgument, ShardKVError
-from shardkv.pem import has_token
 from shardkv.settings.secret_files import invisible_part
 from shardkv.settings.values import ConfigError
-from shardkv.text import quoted, shown
+from shardkv.util.pem import has_token
+from shardkv.util.text import quoted, shown
 
 SENDER: Final = "shardkv-user"
 """What these commands call themselves, so that they do not count themselves among the programs."""

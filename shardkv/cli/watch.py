@@ -13,7 +13,7 @@ from shardkv.cli.options import RunsCommand, escaped_option, key_bytes
 from shardkv.cli.request import Request, Whole, print_json, run, talks, text_fields
 from shardkv.cli.run_command import Signals, end_as, for_ever, run_while
 from shardkv.limits import INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
-from shardkv.text import shown
+from shardkv.util.text import shown
 
 if TYPE_CHECKING:
     from shardkv.coordination import Change

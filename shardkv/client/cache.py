@@ -26,8 +26,8 @@ from shardkv.client.blocking import Ask, StandsFor, blocking
 from shardkv.client.watches import CHANGES_AT_ONCE, Watch
 from shardkv.errors import Closed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.limits import MIB
-from shardkv.text import shown
 from shardkv.types import Keep, Row, Version
+from shardkv.util.text import shown
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk

@@ -17,11 +17,11 @@ from shardctrler.errors import NotAllowed as ControllerRefused
 from shardctrler.errors import Rejected, ShardCtrlerError
 from shardctrler.types import CONTROLLER, ShardConfig, View
 from shardkv.access.rules import denial_of
-from shardkv.backoff import Backoff
 from shardkv.diagnosis.ask_nodes import GRACE_SECONDS, ask_around
 from shardkv.diagnosis.missing_nodes import Diagnosis
 from shardkv.errors import Closed, IncompatibleCluster, ShardKVError, Unavailable, unavailable
 from shardkv.routing import Routing, SlotRouting
+from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.operations")
 

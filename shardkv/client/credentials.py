@@ -35,10 +35,10 @@ from shardkv.access.tokens import (
 from shardkv.access.who import WHO, Who
 from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.errors import InvalidArgument, NotLoggedIn
-from shardkv.lazy_import import fork_safe
-from shardkv.pem import has_token
 from shardkv.settings import secret_files
 from shardkv.settings.values import ConfigError, boolean, host_of, is_loopback
+from shardkv.util.lazy_import import fork_safe
+from shardkv.util.pem import has_token
 
 log = logging.getLogger("shardkv.access")
 TOKEN_FILE: Final = "SHARDKV_TOKEN_FILE"  # noqa: S105 - names of variables

@@ -16,10 +16,10 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
-from shardkv.backoff import Backoff
 from shardkv.client.operation import Pending
 from shardkv.errors import NotAllowed, ShardKVError
 from shardkv.protocol.kv import Result
+from shardkv.util.backoff import Backoff
 
 EAGER_OPERATIONS: Final = 64
 """With this many waiting, and as many as are away, a frame leaves beside others ..."""

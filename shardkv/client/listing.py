@@ -30,7 +30,6 @@ from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ShardId, View
 from shardkv.access.rules import refusal_of as denial_of
-from shardkv.backoff import Backoff
 from shardkv.client.arguments import no_time, seconds_of
 from shardkv.client.group_calls import Network, Route
 from shardkv.client.read_session import ReadSession, seal, unseal
@@ -60,6 +59,7 @@ from shardkv.protocol.lists import (
 )
 from shardkv.protocol.reads import UNKNOWN_AGE_MS, Refusal, Trouble
 from shardkv.routing import Routing, SlotRouting
+from shardkv.util.backoff import Backoff
 
 HELD_BYTES_MAX: Final = 4 * MIB
 """For the rows that one list holds; but each group may give `FRAME_BYTES_MIN`."""

@@ -26,7 +26,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 from raft.host.background import Work, begin_chore
-from shardkv.backoff import Backoff
 from shardkv.client.arguments import no_time, octets, seconds_of
 from shardkv.client.blocking import Ask, Transaction, blocking, blocking_on_several, transact
 from shardkv.client.fenced import Fenced
@@ -50,6 +49,7 @@ from shardkv.errors import (
 from shardkv.protocol.lists import Listed
 from shardkv.protocol.locks import Standing
 from shardkv.types import Version as Token
+from shardkv.util.backoff import Backoff
 
 if TYPE_CHECKING:
     from shardkv.client.blocking_files import Files

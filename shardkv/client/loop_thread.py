@@ -19,8 +19,8 @@ from weakref import WeakSet
 
 from labrpc.grpc import green_threads
 from raft.host.background import end_tasks
-from shardkv import forks
 from shardkv.errors import Closed, Forked, InvalidArgument
+from shardkv.util import forks
 
 P = ParamSpec("P")
 T = TypeVar("T")

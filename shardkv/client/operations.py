@@ -40,9 +40,7 @@ from labrpc.transport import Address, Transport
 from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId, View
-from shardkv import forks
 from shardkv.access.rules import denial_of
-from shardkv.backoff import Backoff
 from shardkv.client.arguments import no_time, seconds_of
 from shardkv.client.cluster_view import ClusterView, Controller, Subscriber, members_of
 from shardkv.client.group_calls import Network
@@ -69,6 +67,8 @@ from shardkv.errors import (
 from shardkv.protocol.kv import Denied, Result, Trouble
 from shardkv.routing import Routing
 from shardkv.types import LOCKED, Answer, Code, Row, SessionId
+from shardkv.util import forks
+from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.operations")
 _OK: Final = Code.OK  # to look it up in the enum takes 60 ns, and every answer is asked

@@ -16,10 +16,10 @@ from shardkv.limits import TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.kv import Life
 from shardkv.protocol.lists import Listed
-from shardkv.text import quoted
 from shardkv.transactions import Checked, Done, Written
 from shardkv.transactions import Version as At
 from shardkv.types import KEEP, Delete, Put, Row, Version
+from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk

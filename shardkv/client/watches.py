@@ -36,7 +36,6 @@ from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.types import ShardId, View
 from shardkv.access.rules import refusal_of
-from shardkv.backoff import Backoff
 from shardkv.client.arguments import key_of, no_time, octets, seconds_of
 from shardkv.client.blocking import Ask
 from shardkv.client.change_feed import Heard, Questions
@@ -59,6 +58,7 @@ from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import Listed
 from shardkv.routing import Routing, SlotRouting
 from shardkv.types import Answer, Row, Version
+from shardkv.util.backoff import Backoff
 
 WAIT_SECONDS: Final = 15.0
 """How long a leader keeps a question when there is nothing to tell."""

@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from raft.host.background import end_tasks, keep_up
-from shardkv import portable
 from shardkv.limits import MIB
+from shardkv.util import portable
 
 log = logging.getLogger("shardkv.disk_space")
 

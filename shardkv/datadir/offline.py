@@ -19,7 +19,7 @@ from shardkv.datadir import node_directory
 from shardkv.errors import ShardKVError
 from shardkv.limits import MIB
 from shardkv.protocol.recovery import Left, voters_of
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 SPARE_BYTES: Final = 16 * MIB
 """Room beyond the copy: for the promise, and for tables that LevelDB merges meanwhile."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from labrpc.transport import Address, Transport
-from shardkv.lazy_import import fork_safe
+from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:
     from shardkv.diagnosis.survey import Survey

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from shardctrler.types import CONTROLLER
 from shardkv.protocol.admin import MemberStatus, ReplicaStatus, Seen, leader_of
-from shardkv.text import name_of, shown
+from shardkv.util.text import name_of, shown
 
 NAMED_MAX: Final = 5
 """So many nodes, or groups, are named in a sentence; more are counted."""

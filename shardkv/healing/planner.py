@@ -67,7 +67,7 @@ from shardkv.healing.growth import FULL_DISK, Begun, Fill, is_crowded, next_grou
 from shardkv.healing.leader_placement import Led, Loop, next_hand_over
 from shardkv.limits import COPIES
 from shardkv.protocol.admin import IT_WILL, STOPS_IF, MemberStatus
-from shardkv.text import name_of, named
+from shardkv.util.text import name_of, named
 
 
 class Health(Enum):

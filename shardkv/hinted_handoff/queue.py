@@ -23,7 +23,6 @@ from raft.disk.records import KEPT
 from raft.host.background import begin_chore, end_tasks, keep_up
 from raft.ports import Disk, Write
 from shardctrler.types import ShardId
-from shardkv.backoff import Backoff
 from shardkv.client.clerk import Clerk
 from shardkv.client.deliveries import (
     Deliveries,
@@ -51,6 +50,7 @@ from shardkv.protocol.hinted_handoff import (
 )
 from shardkv.routing import Routing
 from shardkv.types import SessionId
+from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.kept")
 

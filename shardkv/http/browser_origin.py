@@ -31,7 +31,7 @@ from shardkv.http.message import Headers
 from shardkv.http.problems import Bad, Problem
 from shardkv.http.replies import Reply
 from shardkv.http.requests import header, listed, qualities
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 PAGE: Final = b"shardkv-page"
 """The node's own web page sends it with each request. No other page may, to another origin."""

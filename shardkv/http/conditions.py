@@ -25,7 +25,7 @@ from shardkv.http.message import Headers
 from shardkv.http.problems import Bad, Problem
 from shardkv.http.requests import header, listed
 from shardkv.limits import INTEGER_MAX
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 _TAG: Final = re.compile(rb'(W/)?"([!#-~\x80-\xff]*)"')
 """An entity tag (section 8.8.3)."""

@@ -32,8 +32,8 @@ from shardkv.http.problems import ANY_SIZE, Bad, Problem, problem_of, retry_afte
 from shardkv.limits import INTEGER_MAX
 from shardkv.node.principal import Visitor
 from shardkv.protocol.commands import check_key
-from shardkv.text import quoted
 from shardkv.types import KEEP, Keep
+from shardkv.util.text import quoted
 
 JSON: Final = "application/json"
 OCTETS: Final = "application/octet-stream"

@@ -43,9 +43,9 @@ from shardkv.http.requests import (
 from shardkv.limits import BATCH_OPERATIONS_MAX, INTEGER_MAX, TRANSACTION_OPERATIONS_MAX
 from shardkv.node.principal import ClerkOf
 from shardkv.protocol.lists import Listed
-from shardkv.text import quoted
 from shardkv.transactions import Add, AtLeast, Checked, Value, Version, Written
 from shardkv.types import Append, BatchOperation, Delete, Put
+from shardkv.util.text import quoted
 
 
 def operations_of(body: bytes) -> tuple[BatchOperation, ...]:

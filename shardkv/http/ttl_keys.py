@@ -32,8 +32,8 @@ from shardkv.http.requests import (
 from shardkv.http.transactions import KEY_FIELDS, either
 from shardkv.node.principal import ClerkOf
 from shardkv.protocol.commands import check_key
-from shardkv.text import quoted
 from shardkv.types import Version
+from shardkv.util.text import quoted
 
 ABSENT: Final = "the key is absent"
 

@@ -28,7 +28,6 @@ from raft.host.background import end_tasks
 from raft.types import GroupId
 from shardctrler.codec import encode_config
 from shardctrler.types import NO_GROUP, ConfigNumber, ShardId
-from shardkv.backoff import REST_SECONDS_MAX, Backoff, CopyPace
 from shardkv.limits import (
     CHANGE_ROWS_MAX,
     CHUNK_BYTES_MAX,
@@ -65,6 +64,7 @@ from shardkv.server.config_feed import ConfigFeed
 from shardkv.server.group import GroupServer
 from shardkv.statemachine.rows import ShardRecord
 from shardkv.types import Answer, Code, CopyId
+from shardkv.util.backoff import REST_SECONDS_MAX, Backoff, CopyPace
 
 log = logging.getLogger("shardkv.handover")
 

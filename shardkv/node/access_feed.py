@@ -27,11 +27,11 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import NotAllowed, ShardCtrlerError
 from shardctrler.types import NO_ACCESS, Access
 from shardkv.admin.auth_setup import NO_NODE
-from shardkv.backoff import Backoff
 from shardkv.datadir import access_file, node_directory
 from shardkv.errors import InvalidArgument
 from shardkv.node.authenticator import Doorkeeper
 from shardkv.server.config_feed import ConfigFeed
+from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.access")
 

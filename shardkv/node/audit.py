@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
 from shardkv.errors import ShardKVError, TooManyLogins, WrongLogin
-from shardkv.text import one_line
+from shardkv.util.text import one_line
 
 FOLD_SECONDS: Final = 60.0
 KINDS_MAX: Final = 1024

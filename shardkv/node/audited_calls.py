@@ -26,7 +26,7 @@ from shardkv.node.audit import OK, Deed, Door
 from shardkv.node.authenticator import Doorkeeper
 from shardkv.node.rpc_authorizer import Callers
 from shardkv.protocol import admin, recovery, verify
-from shardkv.text import quoted, shown
+from shardkv.util.text import quoted, shown
 
 NODE: Final = "node "
 """Before the name of who has proved to be a node. No user's name has a space."""

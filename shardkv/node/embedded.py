@@ -36,7 +36,6 @@ from shardctrler.commands import JoiningGroup
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, GroupMember, NodeAddresses
 from shardkv.client.clerk import TIMEOUT_SECONDS, Clerk
-from shardkv.closing import to_the_end
 from shardkv.datadir import node_directory, shard_count
 from shardkv.datadir.disk_space import space_of
 from shardkv.datadir.reopen_reserve import RoomToOpen
@@ -48,6 +47,7 @@ from shardkv.server.group import GroupServer
 from shardkv.server.node_services import NodeServices, always
 from shardkv.settings import sources, table
 from shardkv.settings.sources import Settings
+from shardkv.util.closing import to_the_end
 
 log = logging.getLogger("shardkv.embedded")
 

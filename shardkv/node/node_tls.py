@@ -19,7 +19,7 @@ from shardkv.settings import tls_contexts
 from shardkv.settings.table import NodeConfig
 from shardkv.settings.tls import TlsFiles, Watched
 from shardkv.settings.values import OFF, host_of
-from shardkv.text import shown
+from shardkv.util.text import shown
 
 log = logging.getLogger("shardkv.node_tls")
 

@@ -59,7 +59,7 @@ from shardkv.node.peer_directories import NODES_FILE as NODES_FILE
 from shardkv.protocol import migration
 from shardkv.settings.tls_contexts import covers
 from shardkv.settings.values import host_of
-from shardkv.text import shown
+from shardkv.util.text import shown
 
 log = logging.getLogger("shardkv.admission")
 

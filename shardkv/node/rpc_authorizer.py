@@ -29,7 +29,7 @@ from shardkv.node.authenticator import Doorkeeper
 from shardkv.node.peer_admission import KnownNodes, NodeGuard, is_node
 from shardkv.protocol.admin import Nothing, answering
 from shardkv.server.authorization import Asker, LimitedService, what_is_left
-from shardkv.text import shown
+from shardkv.util.text import shown
 
 Keys = Callable[[], LimitedService | None]
 """What serves calls with keys to limited users; None: the node is starting."""

@@ -3,7 +3,7 @@
 A line is `2026-01-31T12:00:00.123Z INFO shardkv.node event text key=value ...`, or one JSON object
 with the same facts. Whatever a message holds, it stays one line: control characters are escaped,
 so no key, value or name of a user can forge a line or talk to a terminal. User bytes go into a
-message through `shardkv.text.shown`, which also cuts them.
+message through `shardkv.util.text.shown`, which also cuts them.
 
 Whoever logs never waits until the line is written (`log_writer.py`). So `flush` must be called
 before the process is ended without Python's own end, as by `os._exit`.
@@ -28,7 +28,7 @@ from shardkv.process.log_writer import (
     Sink,
     StreamSink,
 )
-from shardkv.text import shown
+from shardkv.util.text import shown
 
 LINE_CHARACTERS_MAX: Final = 8192
 TRACE_CHARACTERS_MAX: Final = 16384

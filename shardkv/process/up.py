@@ -41,7 +41,6 @@ from raft.errors import DataInUse
 from raft.host.background import end_tasks
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
-from shardkv import portable
 from shardkv.admin.auth_setup import admin_password, protect_new
 from shardkv.admin.bootstrap import Wish
 from shardkv.admin.cluster_init import (
@@ -63,6 +62,7 @@ from shardkv.datadir.cluster_file import ClusterFile, NodePlace
 from shardkv.errors import ShardKVError, Unavailable
 from shardkv.settings import sources, tls
 from shardkv.settings.table import NodeConfig
+from shardkv.util import portable
 
 log = logging.getLogger("shardkv.launcher")
 START_SECONDS: Final = 180.0

@@ -42,7 +42,7 @@ from shardkv.protocol.recovery import (
 from shardkv.recovery.assessment import RecoveryRefused, choice_of, decided_survivor, sole_leader
 from shardkv.recovery.controller_history import Missed, lacking, newest_users
 from shardkv.recovery.survivors import ASK_SECONDS, PAUSE_SECONDS, STEP_SECONDS, Survivors
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 UUID_BYTES: Final = 16
 

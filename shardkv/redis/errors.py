@@ -22,7 +22,7 @@ from shardkv.errors import (
     WrongLogin,
 )
 from shardkv.redis.replies import Refused
-from shardkv.text import one_line
+from shardkv.util.text import one_line
 
 NO_AUTH: Final = "NOAUTH Authentication required."
 

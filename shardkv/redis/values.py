@@ -16,9 +16,9 @@ from shardkv.redis.long_list import List
 from shardkv.redis.replies import Refused
 from shardkv.redis.stream import Stream
 from shardkv.redis.structures import CHANGED, ROOM_BYTES, Effect, Hash, Set, SortedSet, Value, Verb
-from shardkv.text import shown
 from shardkv.transactions import Written
 from shardkv.types import Append, Keep, Put
+from shardkv.util.text import shown
 
 MARK: Final = b"\xc1redis1"
 """No text begins like this, and nothing packed by msgpack."""

@@ -24,8 +24,8 @@ from shardkv.errors import ShardKVError
 from shardkv.protocol.commands import Finish, Forget, Settle, TransactionId
 from shardkv.server.group import GroupServer
 from shardkv.server.leader_task import LeaderTask
-from shardkv.text import quoted
 from shardkv.types import Answer, Code
+from shardkv.util.text import quoted
 
 log = logging.getLogger("shardkv.settling")
 

@@ -64,10 +64,10 @@ from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import Listed
 from shardkv.server.group import GroupServer
 from shardkv.server.service import INVALID, StoreService
-from shardkv.singleflight import Alike
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import COPIES, DATA, DATA_KEY_BYTES, copy_of, decode_row
 from shardkv.types import Answer, Version
+from shardkv.util.singleflight import Alike
 
 KEYS_BYTES_MAX: Final = 2 * MIB
 KEY_OVERHEAD_BYTES: Final = 150

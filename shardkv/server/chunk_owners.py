@@ -14,7 +14,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.errors import ShardKVError
 from shardkv.file_errors import FileDamaged
 from shardkv.protocol.files import decode_record, record_key_of
-from shardkv.singleflight import Alike
+from shardkv.util.singleflight import Alike
 
 ASK_SECONDS: Final = 0.5
 """A frame waits for the answer, and its client counts on one within a second."""

@@ -26,7 +26,6 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import ConfigChanged, ShardCtrlerError
 from shardctrler.feature_level import cluster_level, raising
 from shardctrler.types import View
-from shardkv.backoff import Backoff
 from shardkv.diagnosis.ask_nodes import ask
 from shardkv.protocol.admin import STATUS, NodeStatus
 from shardkv.protocol.command_codec import NEWEST_FORMAT
@@ -34,6 +33,7 @@ from shardkv.protocol.fields import whole
 from shardkv.protocol.kv import BadFrame, message, pack
 from shardkv.server.config_feed import ConfigFeed
 from shardkv.statemachine.rows import LEVEL_MIN
+from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.levels")
 

@@ -18,7 +18,7 @@ from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId, NodeId
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import ConfigNumber, ShardConfig, View
-from shardkv.backoff import Backoff
+from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.feed")
 

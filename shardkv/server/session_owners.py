@@ -32,8 +32,8 @@ from shardkv.protocol.fields import as_tuple, name, optional, session_id, shard_
 from shardkv.protocol.kv import FORMAT, BadFrame, message, pack
 from shardkv.server.group import GroupServer
 from shardkv.server.service import INVALID
-from shardkv.singleflight import Alike
 from shardkv.types import SessionId
+from shardkv.util.singleflight import Alike
 
 OWNER: Final = "session.owner"
 """The method."""

@@ -11,10 +11,10 @@ import unicodedata
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
-from shardkv import pem, text_files
 from shardkv.settings import values
 from shardkv.settings.values import PATH_CHARACTERS_MAX, ConfigError
-from shardkv.text import one_line
+from shardkv.util import pem, text_files
+from shardkv.util.text import one_line
 
 FILE_BYTES_MAX: Final = 1024 * 1024
 HIDDEN_NAME: Final = "(name hidden because it may be the secret itself)"

@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from shardkv.output_files import is_stream
 from shardkv.settings import sources
 from shardkv.settings.sources import Given, variable
 from shardkv.settings.table import ConfigError
+from shardkv.util.output_files import is_stream
 
 OWN: Final = ("client", "peer", "http", "seeds", "shards")
 """What each node has for itself, beside its name."""

@@ -19,7 +19,7 @@ from shardkv.settings.env import variable as variable
 from shardkv.settings.table import SECRET_FILE, TABLE, Key, NodeConfig, quotation
 from shardkv.settings.values import OFF, did_you_mean
 from shardkv.settings.values import ConfigError as ConfigError
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 SETTINGS_FILE: Final = "node.yaml"
 """In a node's directory."""

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from shardkv.limits import SHARDS_DEFAULT, SHARDS_MAX
-from shardkv.pem import HIDDEN, Pem, is_text, source_of
 from shardkv.settings.values import (
     ADDRESS,
     ADDRESS_OR_OFF,
@@ -39,7 +38,8 @@ from shardkv.settings.values import (
     path_or_off,
 )
 from shardkv.settings.values import ConfigError as ConfigError
-from shardkv.text import quoted
+from shardkv.util.pem import HIDDEN, Pem, is_text, source_of
+from shardkv.util.text import quoted
 
 PROTECT: Final = (
     "rules the store until it is protected: `shardkv user add ops --operate --password`, `shardkv "

@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from labrpc.grpc.tls import Material, Tls
-from shardkv import pem
-from shardkv.pem import Source
 from shardkv.settings import tls_contexts, tls_reading
 from shardkv.settings.sources import variable
 from shardkv.settings.table import ConfigError, pem_or_off, quotation
 from shardkv.settings.values import host_of
-from shardkv.text import shown
+from shardkv.util import pem
+from shardkv.util.pem import Source
+from shardkv.util.text import shown
 
 log = logging.getLogger("shardkv.tls")
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from labrpc.grpc.diagnosis import fault
 from labrpc.grpc.tls import Material
-from shardkv.portable import private_file
+from shardkv.util.portable import private_file
 
 X509_V_FLAG_NO_CHECK_TIME: Final = 0x200000
 """OpenSSL's; Python has no name for it."""

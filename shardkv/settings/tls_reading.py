@@ -12,12 +12,12 @@ from stat import S_IMODE, S_IRWXO
 from typing import Final
 
 from labrpc.grpc.tls import Material
-from shardkv import pem, text_files
-from shardkv.pem import Source
 from shardkv.settings import secret_files
 from shardkv.settings.table import ConfigError
 from shardkv.settings.tls_contexts import add_own
-from shardkv.text import one_line
+from shardkv.util import pem, text_files
+from shardkv.util.pem import Source
+from shardkv.util.text import one_line
 
 PATH_CHARACTERS_MAX: Final = 4096
 OTHERS: Final = S_IRWXO

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from shardkv.errors import InvalidArgument
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 PATH_CHARACTERS_MAX: Final = 4096
 HOST_CHARACTERS_MAX: Final = 253

@@ -15,9 +15,9 @@ from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 from ruamel.yaml.reader import ReaderError
 
-from shardkv import text_files
 from shardkv.settings.values import ConfigError as ConfigError
-from shardkv.text import quoted, shown
+from shardkv.util import text_files
+from shardkv.util.text import quoted, shown
 
 T = TypeVar("T")
 

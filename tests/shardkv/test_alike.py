@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from labrpc.sim.loop import run
-from shardkv.singleflight import Alike
+from shardkv.util.singleflight import Alike
 
 
 class Calls:

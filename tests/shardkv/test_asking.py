@@ -18,13 +18,13 @@ from shardctrler.types import (
     ShardConfig,
     View,
 )
-from shardkv.backoff import CopyPace
 from shardkv.migration.driver import MigrationDriver
 from shardkv.protocol.commands import Freeze
 from shardkv.protocol.migration import SETTLED, SettledReply, decode_settled, encode_settled_reply
 from shardkv.server.config_feed import CONFIGS_MAX, ConfigFeed
 from shardkv.server.group import Holds
 from shardkv.statemachine.phases import Phase
+from shardkv.util.backoff import CopyPace
 from tests.support.stores import S0, A, B, C, Group, History, configure, group_info
 
 N2 = ConfigNumber(2)

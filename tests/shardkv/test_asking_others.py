@@ -13,13 +13,13 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
-from shardkv.backoff import CopyPace
 from shardkv.migration.driver import MigrationDriver
 from shardkv.protocol import migration
 from shardkv.protocol.commands import Freeze, Restart
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import ShardRecord
 from shardkv.types import CopyId, Generation
+from shardkv.util.backoff import CopyPace
 
 DEAD, ALIVE, LEADS = (Address(name) for name in ("dead", "alive", "leads"))
 NUMBER = ConfigNumber(5)

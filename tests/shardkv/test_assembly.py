@@ -16,7 +16,6 @@ from raft.disk.log_store import ReplicaRecord
 from raft.types import GroupId, ReplicaId
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER, ConfigNumber, ShardId
-from shardkv.backoff import RateLimit
 from shardkv.client.clerk import Clerk
 from shardkv.limits import VALUE_BYTES_MAX
 from shardkv.protocol import commands, migration
@@ -27,6 +26,7 @@ from shardkv.routing import SlotRouting
 from shardkv.server.session_expiry import SESSION_IDLE_SECONDS, SURVEY_SECONDS, idle_sessions
 from shardkv.statemachine import idempotency
 from shardkv.types import NO_COPY, Answer, Code, Row, SessionId, Version
+from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
 
 T = TypeVar("T")

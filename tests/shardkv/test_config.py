@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 
 from shardkv.healing.planner import HealPolicy
-from shardkv.pem import HIDDEN, Pem
 from shardkv.process.node import heal_policy
 from shardkv.settings import sources, table
 from shardkv.settings import values as settings_values
 from shardkv.settings.sources import load
 from shardkv.settings.table import ConfigError
 from shardkv.settings.yaml_file import FILE_BYTES_MAX
+from shardkv.util.pem import HIDDEN, Pem
 
 ROOT = Path(__file__).parents[2]
 

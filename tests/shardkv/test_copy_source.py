@@ -11,7 +11,6 @@ from raft.disk.overlay import Overlay
 from raft.errors import NotLeader, OutcomeUnknown
 from raft.types import GroupId, Index, Member, NodeId, ReplicaId
 from shardctrler.types import ConfigNumber
-from shardkv.backoff import CopyPace
 from shardkv.limits import (
     HOLD_SECONDS,
     ROUNDS_IN_VAIN_MAX,
@@ -28,6 +27,7 @@ from shardkv.server.group import Holds
 from shardkv.server.transfer_source import CopySource, Pace
 from shardkv.statemachine.phases import Phase
 from shardkv.types import NO_COPY, CopyId
+from shardkv.util.backoff import CopyPace
 from tests.support.stores import S0, S1, A, B, Group, configures, put
 
 T = TypeVar("T")

@@ -17,7 +17,7 @@ from shardkv.protocol.admin import (
     ShardStatus,
 )
 from shardkv.routing import SlotRouting
-from shardkv.text import quoted
+from shardkv.util.text import quoted
 
 UUID = b"u" * 16
 

@@ -24,8 +24,8 @@ def test_importing_the_package_loads_no_client() -> None:
     modules = set(output_of("import shardkv, sys; print(*sys.modules)").split())
 
     assert {name for name in modules if name.startswith("shardkv.")} == {
-        "shardkv.import_check",
-        "shardkv.lazy_import",
+        "shardkv.util.import_check",
+        "shardkv.util.lazy_import",
         "shardkv.version",
     }
     assert not modules & {"asyncio", "msgpack", "dataclasses", "importlib.resources"}

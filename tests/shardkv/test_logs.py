@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.process import logs
-from shardkv.text import shown
+from shardkv.util.text import shown
 
 HOSTILE = 'x\n{"level":"info"} \x1b[31m \u202e %s%n'
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.output_files import is_stream, open_file, writing
+from shardkv.util.output_files import is_stream, open_file, writing
 
 NEW = b"new" * 30_000
 

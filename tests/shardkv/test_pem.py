@@ -2,9 +2,9 @@
 
 import pytest
 
-from shardkv.pem import HIDDEN, Pem, blocks, is_text, without_texts
 from shardkv.settings.table import ConfigError
 from shardkv.settings.tls import TlsFiles, of_environment
+from shardkv.util.pem import HIDDEN, Pem, blocks, is_text, without_texts
 
 SECRET = "MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQgQ6Vw1oF5e9c8mW3n" * 2
 KEY = f"-----BEGIN PRIVATE KEY-----\n{SECRET[:64]}\n{SECRET[64:]}\n-----END PRIVATE KEY-----\n"

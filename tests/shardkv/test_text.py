@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from shardkv.pem import HIDDEN
-from shardkv.text import one_line, shown, unescaped
+from shardkv.util.pem import HIDDEN
+from shardkv.util.text import one_line, shown, unescaped
 
 ODD = ("\\", "\n", "\x1b", "\x85", "\u00a0", "\u202e", "\U000e0001", "é", "я", "n", "x", "4", "'")
 

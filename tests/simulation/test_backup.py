@@ -15,7 +15,6 @@ from raft.ports import Rows as DiskRows
 from raft.types import EntryId, GroupId, Index, Term
 from shardctrler.errors import ChangeRefused, ShardCtrlerError
 from shardctrler.types import ShardId
-from shardkv.backoff import RateLimit
 from shardkv.backup.create import BackupFailed, Cut, Taker
 from shardkv.backup.manifest import GroupFile, Manifest, decode, encode
 from shardkv.backup.protocol import NEXT, OPEN, Next, Open, Opened
@@ -24,6 +23,7 @@ from shardkv.backup.rows import BackupDamaged, RowReader, check_cut
 from shardkv.healing.planner import HealPolicy
 from shardkv.protocol import admin as messages
 from shardkv.statemachine.rows import DATA, copy_of, decode_row, prefix_of
+from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
 from simulator.history import History
 from simulator.node import CLUSTER

@@ -9,11 +9,11 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import EntryId, GroupId, Index, Term
 from shardctrler.types import ShardId
-from shardkv.backoff import RateLimit
 from shardkv.backup.create import Cut, Taker
 from shardkv.client.files import Files
 from shardkv.protocol.files import chunk_key, decode_head, is_head, unseal
 from shardkv.statemachine.rows import prefix_of
+from shardkv.util.backoff import RateLimit
 from tests.simulation.test_backup import Memory, Rows, scene
 from tests.support.seeds import some
 

@@ -9,8 +9,8 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from shardctrler.errors import ShardCtrlerError
-from shardkv.backoff import RateLimit
 from shardkv.backup.create import BackupFailed, Taker
+from shardkv.util.backoff import RateLimit
 from simulator.nemesis import Nemesis
 from simulator.transfers import OPENING, Heirs, Transfers, list_of
 from tests.simulation.test_backup import Memory, keys_in, scene

@@ -9,11 +9,11 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import ShardConfig, ShardId
-from shardkv.backoff import RateLimit
 from shardkv.client.clerk import Clerk
 from shardkv.limits import RESTARTS_MAX
 from shardkv.routing import SlotRouting
 from shardkv.statemachine.phases import Phase
+from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
 
 CONTROLLER, ONE, TWO, THREE = (GroupId(gid) for gid in range(4))
@@ -73,7 +73,7 @@ def test_a_shard_is_served_where_it_is_while_its_next_owner_has_no_room(
     monkeypatch.setattr("shardkv.migration.driver.CHANGE_ROWS_MAX", 50)
     monkeypatch.setattr("shardkv.server.transfer_source.CHANGE_ROWS_MAX", 50)
     # In one batch the whole shard would arrive at once.
-    monkeypatch.setattr("shardkv.backoff.IDLE_BATCH_CHUNKS", 1)
+    monkeypatch.setattr("shardkv.util.backoff.IDLE_BATCH_CHUNKS", 1)
     monkeypatch.setattr(RateLimit.__init__, "__defaults__", (100_000.0,))
 
     async def main() -> None:

@@ -15,13 +15,13 @@ from raft.host.rsm import ENTRY_BYTES_MAX
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
-from shardkv.backoff import IDLE_BATCH_CHUNKS
 from shardkv.client.clerk import Clerk
 from shardkv.migration.driver import MigrationDriver
 from shardkv.protocol import command_codec, migration
 from shardkv.routing import SlotRouting
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.store_machine import StoreMachine
+from shardkv.util.backoff import IDLE_BATCH_CHUNKS
 from simulator.cluster import SimCluster
 from simulator.store_invariants import WatchedMachine
 from tests.simulation.test_cost import Calls
@@ -93,7 +93,7 @@ def batches(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         return await stage(driver, pull, batch)
 
     monkeypatch.setattr("shardkv.migration.driver.CHUNK_BYTES_MAX", SMALL_CHUNK_BYTES)
-    monkeypatch.setattr("shardkv.backoff.LOOK_SECONDS", 0.02)
+    monkeypatch.setattr("shardkv.util.backoff.LOOK_SECONDS", 0.02)
     monkeypatch.setattr(MigrationDriver, "_stage", recorded)
     return lengths
 

@@ -24,8 +24,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Final, Self
 
-from shardkv import portable
 from shardkv.limits import KIB
+from shardkv.util import portable
 
 STANDARD_OUTPUT: Final = "-"
 PARTIAL: Final = ".partial-"

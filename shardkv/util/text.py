@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from shardctrler.types import CONTROLLER
-from shardkv.pem import without_texts
+from shardkv.util.pem import without_texts
 
 SHOWN_CHARACTERS_MAX: Final = 64
 

@@ -15,7 +15,7 @@ from os import PathLike
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from shardkv import text_files
+from shardkv.util import text_files
 
 HIDDEN: Final = "(a text that is not shown)"
 CERTIFICATE: Final = "CERTIFICATE"
