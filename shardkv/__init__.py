@@ -29,8 +29,8 @@ from shardkv.version import __version__
 if TYPE_CHECKING:
     from shardkv import aio
     from shardkv.client.blocking import Transaction
+    from shardkv.client.engine.read_session import ReadSession
     from shardkv.client.files import FileInfo
-    from shardkv.client.read_session import ReadSession
     from shardkv.coordination import Change, Holder
     from shardkv.errors import (
         CheckFailed,
@@ -115,7 +115,7 @@ __all__ = [
 _EXPORTS = {
     "shardkv.client.blocking": "Transaction",
     "shardkv.client.files": "FileInfo",
-    "shardkv.client.read_session": "ReadSession",
+    "shardkv.client.engine.read_session": "ReadSession",
     "shardkv.coordination": "Change Holder",
     "shardkv.errors": "CheckFailed Closed DataUnusable DiskFull IncompatibleCluster "
     "InvalidArgument LockLost LockTimeout NamesFull NotAllowed NotANumber NotLoggedIn NotOneShard "

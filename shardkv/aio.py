@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from labrpc.limits import CLIENT
 from labrpc.transport import Address
 from shardctrler.client import ControllerClient
-from shardkv.client.arguments import no_time, seconds_of
 from shardkv.client.clerk import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Clerk
+from shardkv.client.engine.arguments import no_time, seconds_of
 from shardkv.errors import InvalidArgument
 from shardkv.util.closing import to_the_end
 from shardkv.util.lazy_import import fork_safe
@@ -82,7 +82,7 @@ def clerk_maker(tracer_provider: "TracerProvider | None") -> Callable[..., Clerk
     """What makes a clerk: `Clerk`, or if there is a provider one whose operations are traced."""
     if tracer_provider is None:
         return Clerk
-    from shardkv.client.tracing import SpanTracer  # OpenTelemetry: only where it is wanted
+    from shardkv.client.engine.tracing import SpanTracer  # OpenTelemetry: only where it is wanted
 
     return partial(Clerk, tracer=SpanTracer(tracer_provider))
 

@@ -24,7 +24,7 @@ from labrpc.sim.loop import true_clock
 from raft.errors import NotLeader
 from raft.host.replica import Replica
 from shardkv.client.clerk import Clerk
-from shardkv.client.read_session import ReadSession
+from shardkv.client.engine.read_session import ReadSession
 from shardkv.errors import OutcomeUnknown, TooStale, Unavailable
 from shardkv.protocol.lists import Listed
 from shardkv.routing import SlotRouting

@@ -17,7 +17,7 @@ from random import Random
 from typing import Final, NamedTuple, TypeVar
 
 from shardkv.client.clerk import Clerk
-from shardkv.client.read_session import ReadSession
+from shardkv.client.engine.read_session import ReadSession
 from shardkv.errors import (
     NotOneShard,
     OutcomeUnknown,

@@ -40,7 +40,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
     "ruamel": ("shardkv/settings/yaml_file.py", "shardkv/datadir/cluster_file.py"),
     "opentelemetry": (
         "shardkv/node/tracing.py",
-        "shardkv/client/tracing.py",
+        "shardkv/client/engine/tracing.py",
         "shardkv/process/span_export.py",
         "shardkv/aio.py",
         "shardkv/sync.py",
@@ -86,7 +86,7 @@ EDGE: Final = (
     "shardkv/client/calling_thread.py",
     "shardkv/client/discovery.py",
     "shardkv/client/loop_thread.py",
-    "shardkv/client/tracing.py",
+    "shardkv/client/engine/tracing.py",
     "shardkv/client/wall_clock.py",
     "shardkv/http/server.py",
     "shardkv/redis/gateway.py",

@@ -15,7 +15,8 @@ from bench import report
 from shardctrler.machine import GROUPS_MAX
 from shardkv import limits
 from shardkv.cli import demo
-from shardkv.client import shared_state, watch_state
+from shardkv.client import watch_state
+from shardkv.client.engine import shared_state
 from shardkv.http import limits as http
 from shardkv.node import grpc_kv
 from shardkv.protocol import commands

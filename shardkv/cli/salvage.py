@@ -13,7 +13,7 @@ from shardkv.cli.connection import controller
 from shardkv.cli.failures import refused
 from shardkv.cli.request import Place, Request, run, say_done, talking
 from shardkv.client.clerk import Clerk
-from shardkv.client.deliveries import Deliveries
+from shardkv.client.engine.deliveries import Deliveries
 from shardkv.client.wall_clock import wall_ms
 from shardkv.datadir import node_directory, offline
 from shardkv.errors import Unfinished

@@ -21,8 +21,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from shardkv.client.arguments import key_of, octets, seconds_of
 from shardkv.client.blocking import Ask, StandsFor, blocking
+from shardkv.client.engine.arguments import key_of, octets, seconds_of
 from shardkv.client.watches import CHANGES_AT_ONCE, Watch
 from shardkv.errors import Closed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.limits import MIB

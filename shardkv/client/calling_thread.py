@@ -33,14 +33,14 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from labrpc.errors import RpcError, Unknown, Unreachable
-from shardkv.client.arguments import key_of, seen, write, write_with_ttl
 from shardkv.client.blocking import Ask
 from shardkv.client.clerk import Clerk, no_file
-from shardkv.client.leader_link import Attempt, LeaderLink
+from shardkv.client.engine.arguments import key_of, seen, write, write_with_ttl
+from shardkv.client.engine.leader_link import Attempt, LeaderLink
+from shardkv.client.engine.operation import TICK_SECONDS, Pending
+from shardkv.client.engine.operations import Operations
+from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.loop_thread import Inbox
-from shardkv.client.operation import TICK_SECONDS, Pending
-from shardkv.client.operations import Operations
-from shardkv.client.read_session import ReadSession
 from shardkv.client.transaction import TransactionPending, Write, written
 from shardkv.consistency import Consistency, may_be_kept, reading
 from shardkv.errors import ShardKVError, error_of

@@ -19,7 +19,7 @@ from typing import Final, TypeAlias
 
 from labrpc.transport import Address, Transport
 from shardctrler.types import ShardId
-from shardkv.client.leader_monitor import LeaderMonitor, Target
+from shardkv.client.engine.leader_monitor import LeaderMonitor, Target
 from shardkv.coordination import Change
 from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import (

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, TypeVar, overload
 
 from labrpc.transport import Address, Transport
 from shardctrler.types import ShardConfig, ShardId
-from shardkv.client.arguments import (
+from shardkv.client.engine.arguments import (
     key_of,
     life_ms,
     mapping,
@@ -35,15 +35,15 @@ from shardkv.client.arguments import (
     write,
     write_with_ttl,
 )
-from shardkv.client.cluster_view import Controller
+from shardkv.client.engine.cluster_view import Controller
+from shardkv.client.engine.operation import BatchPending, Pending
+from shardkv.client.engine.operations import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Operations
+from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.engine.replica_link import ReadPending
+from shardkv.client.engine.shared_state import Tracer
 from shardkv.client.key_queues import Turns
 from shardkv.client.listing import ListPage, Lists
-from shardkv.client.operation import BatchPending, Pending
-from shardkv.client.operations import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Operations
 from shardkv.client.optimistic import Transaction, Trials, transact
-from shardkv.client.read_session import ReadSession
-from shardkv.client.replica_link import ReadPending
-from shardkv.client.shared_state import Tracer
 from shardkv.client.siblings import merge, with_copies
 from shardkv.client.snapshots import snapshot
 from shardkv.client.transaction import HomedPending, Write, checked, listed, transaction, written

@@ -67,8 +67,8 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeVar, overload
 
 from raft.host.background import begin_chore
-from shardkv.client.arguments import key_of, octets
-from shardkv.client.arguments import version as version_of
+from shardkv.client.engine.arguments import key_of, octets
+from shardkv.client.engine.arguments import version as version_of
 from shardkv.errors import (
     CheckFailed,
     InvalidArgument,

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Final
 
 from raft.host.background import begin_chore, end_tasks
 from shardctrler.types import ShardId
-from shardkv.client.arguments import ttl_ms
 from shardkv.client.blocking import Ask, blocking
+from shardkv.client.engine.arguments import ttl_ms
 from shardkv.errors import (
     Closed,
     Forked,

@@ -30,10 +30,10 @@ from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ShardId, View
 from shardkv.access.rules import refusal_of as denial_of
-from shardkv.client.arguments import no_time, seconds_of
-from shardkv.client.group_calls import Network, Route
-from shardkv.client.read_session import ReadSession, seal, unseal
-from shardkv.client.redirects import Next
+from shardkv.client.engine.arguments import no_time, seconds_of
+from shardkv.client.engine.group_calls import Network, Route
+from shardkv.client.engine.read_session import ReadSession, seal, unseal
+from shardkv.client.engine.redirects import Next
 from shardkv.consistency import Consistency, Reading, reading
 from shardkv.errors import InvalidArgument, ShardKVError, TooStale, Unavailable
 from shardkv.limits import (

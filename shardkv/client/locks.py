@@ -26,8 +26,8 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 from raft.host.background import Work, begin_chore
-from shardkv.client.arguments import no_time, octets, seconds_of
 from shardkv.client.blocking import Ask, Transaction, blocking, blocking_on_several, transact
+from shardkv.client.engine.arguments import no_time, octets, seconds_of
 from shardkv.client.fenced import Fenced
 from shardkv.client.leases import LEAVE_SECONDS, lease_seconds
 from shardkv.client.lock_queue import VALUE_BYTES_MAX, Tenure, place_of, queue

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-from shardkv.client.arguments import key_of, octets, ttl_ms
+from shardkv.client.engine.arguments import key_of, octets, ttl_ms
 from shardkv.errors import CheckFailed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.protocol.commands import check_value
 from shardkv.transactions import Checked, Version, Written

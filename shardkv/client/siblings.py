@@ -10,7 +10,7 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from shardkv.client.arguments import several
+from shardkv.client.engine.arguments import several
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable, VersionMismatch
 from shardkv.limits import TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.hinted_handoff import original_of

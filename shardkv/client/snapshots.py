@@ -45,8 +45,8 @@ from shardkv.client.coordinator import (
     Release,
     Step,
 )
-from shardkv.client.group_calls import Network
-from shardkv.client.operations import LOCKED_SECONDS_MAX, LOCKED_SECONDS_MIN, Operations
+from shardkv.client.engine.group_calls import Network
+from shardkv.client.engine.operations import LOCKED_SECONDS_MAX, LOCKED_SECONDS_MIN, Operations
 from shardkv.client.optimistic import Trials
 from shardkv.client.transaction import Share, Tally, sort
 from shardkv.errors import CheckFailed, InvalidArgument, OutcomeUnknown, SessionError, ShardKVError

@@ -14,9 +14,9 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from raft.types import GroupId
 from shardctrler.types import ShardConfig, ShardId
-from shardkv.client.arguments import no_value, octets, several, ttl_ms, version
-from shardkv.client.operation import NO_SHARD, Pending
-from shardkv.client.read_session import ReadSession
+from shardkv.client.engine.arguments import no_value, octets, several, ttl_ms, version
+from shardkv.client.engine.operation import NO_SHARD, Pending
+from shardkv.client.engine.read_session import ReadSession
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.limits import INTEGER_MAX
 from shardkv.protocol.command_codec import encode

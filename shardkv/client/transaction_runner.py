@@ -34,12 +34,12 @@ from shardkv.client.coordinator import (
     Take,
     Tell,
 )
+from shardkv.client.engine.leader_link import LeaderLink
+from shardkv.client.engine.operation import Pending
+from shardkv.client.engine.operations import TIMEOUT_SECONDS_MAX, Operations
+from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.engine.shared_state import Budget
 from shardkv.client.key_queues import Turns
-from shardkv.client.leader_link import LeaderLink
-from shardkv.client.operation import Pending
-from shardkv.client.operations import TIMEOUT_SECONDS_MAX, Operations
-from shardkv.client.read_session import ReadSession
-from shardkv.client.shared_state import Budget
 from shardkv.client.transaction import (
     CommitPending,
     Errand,

@@ -20,9 +20,9 @@ from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP
 from shardkv.client.coordinator import LINGER_SECONDS, Coordinator
-from shardkv.client.leader_link import LeaderLink
-from shardkv.client.operation import NO_SHARD, Pending
-from shardkv.client.operations import Operations
+from shardkv.client.engine.leader_link import LeaderLink
+from shardkv.client.engine.operation import NO_SHARD, Pending
+from shardkv.client.engine.operations import Operations
 from shardkv.client.snapshots import STILL_SECONDS, LockedSnapshot, Read
 from shardkv.client.transaction import Errand, TransactionPending, refusal
 from shardkv.client.transaction_link import TransactionLink

@@ -15,9 +15,9 @@ from labrpc.errors import Refused, RpcError, Unknown
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.client.leader_monitor import LeaderMonitor, LeaderMoved, Target
-from shardkv.client.operation import Pending
-from shardkv.client.read_session import ReadSession
+from shardkv.client.engine.leader_monitor import LeaderMonitor, LeaderMoved, Target
+from shardkv.client.engine.operation import Pending
+from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.transaction import TransactionPending
 from shardkv.client.transaction_link import TransactionLink
 from shardkv.client.transactions import Transactions

@@ -36,13 +36,13 @@ from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.types import ShardId, View
 from shardkv.access.rules import refusal_of
-from shardkv.client.arguments import key_of, no_time, octets, seconds_of
 from shardkv.client.blocking import Ask
 from shardkv.client.change_feed import Heard, Questions
-from shardkv.client.group_calls import Network, Route
-from shardkv.client.leader_monitor import LeaderMoved
+from shardkv.client.engine.arguments import key_of, no_time, octets, seconds_of
+from shardkv.client.engine.group_calls import Network, Route
+from shardkv.client.engine.leader_monitor import LeaderMoved
+from shardkv.client.engine.redirects import Next
 from shardkv.client.listing import Pages, Way, _check_prefix, pinned_shard, visible
-from shardkv.client.redirects import Next
 from shardkv.client.watch_state import Following, Stage
 from shardkv.consistency import Consistency, reading
 from shardkv.coordination import Change

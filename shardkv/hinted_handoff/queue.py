@@ -24,7 +24,7 @@ from raft.host.background import begin_chore, end_tasks, keep_up
 from raft.ports import Disk, Write
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
-from shardkv.client.deliveries import (
+from shardkv.client.engine.deliveries import (
     Deliveries,
     Delivery,
     Forgotten,

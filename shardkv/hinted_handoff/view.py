@@ -14,7 +14,7 @@ from labrpc.errors import RpcError
 from labrpc.transport import Address
 from raft.host.background import end_tasks
 from shardkv.client.clerk import Clerk
-from shardkv.client.group_calls import Network
+from shardkv.client.engine.group_calls import Network
 from shardkv.errors import ShardKVError, Unavailable
 from shardkv.hinted_handoff.replicas import Replicas, Seen
 from shardkv.hinted_handoff.writes import Hint

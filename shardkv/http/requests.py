@@ -14,7 +14,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, NoReturn
 
-from shardkv.client.arguments import life_ms
+from shardkv.client.engine.arguments import life_ms
 from shardkv.consistency import ONE, Consistency, reading
 from shardkv.errors import InvalidArgument
 from shardkv.http.limits import (

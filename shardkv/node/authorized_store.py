@@ -11,11 +11,11 @@ from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
 from shardkv.access.permissions import ALL, KEEP, LIST, READ, WRITE, Need, Reach
 from shardkv.access.rules import expect, refusal
-from shardkv.client.arguments import octets
 from shardkv.client.clerk import Clerk
+from shardkv.client.engine.arguments import octets
+from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.files import FileInfo, FileReader, Files, FileWriter, Opening
 from shardkv.client.listing import ListPage
-from shardkv.client.read_session import ReadSession
 from shardkv.client.watches import Watch
 from shardkv.protocol.commands import IdempotencyKey
 from shardkv.protocol.files import Note

@@ -24,7 +24,7 @@ from labrpc.grpc.kv import Asking
 from shardkv.access.rules import Rule
 from shardkv.access.table import User
 from shardkv.client.clerk import Clerk
-from shardkv.client.read_session import ReadSession
+from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.siblings import merge_seen, siblings
 from shardkv.client.watches import Watch, in_parts
 from shardkv.consistency import ONE, Consistency, may_be_kept

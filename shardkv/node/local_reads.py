@@ -20,10 +20,10 @@ from typing import Any, Final
 
 from raft.types import GroupId
 from shardctrler.types import View
-from shardkv.client.arguments import key_of
 from shardkv.client.clerk import Clerk, no_file
-from shardkv.client.leader_link import FRAME_OPERATIONS
-from shardkv.client.read_session import ReadSession
+from shardkv.client.engine.arguments import key_of
+from shardkv.client.engine.leader_link import FRAME_OPERATIONS
+from shardkv.client.engine.read_session import ReadSession
 from shardkv.consistency import Consistency
 from shardkv.protocol.kv import Frame, Get, Result
 from shardkv.routing import Routing

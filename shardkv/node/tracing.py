@@ -37,7 +37,7 @@ from raft.core.messages import AnyMessage, AppendEntries, AppendReply
 from raft.host.snapshot_stream import ChunkReply, SnapshotChunk
 from raft.host.tracing import CONTEXT_CHARACTERS_MAX, TRACES_MAX, Traces
 from raft.types import Entry, EntryId, GroupId, Index, ReplicaId
-from shardkv.client.tracing import NAME, PARENT, PROPAGATOR, traceparent
+from shardkv.client.engine.tracing import NAME, PARENT, PROPAGATOR, traceparent
 from shardkv.protocol.kv import Frame, Proposal
 from shardkv.protocol.ttl_codec import without_time
 

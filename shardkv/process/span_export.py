@@ -11,7 +11,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.sdk.trace.sampling import ParentBased, TraceIdRatioBased
 
-from shardkv.client.tracing import NAME
+from shardkv.client.engine.tracing import NAME
 from shardkv.node.tracing import Tracing
 
 EXPORT_SECONDS: Final = 1

@@ -27,7 +27,7 @@ from raft.errors import RaftError
 from raft.host.background import end_tasks
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardId, View
-from shardkv.client.cluster_view import members_of
+from shardkv.client.engine.cluster_view import members_of
 from shardkv.protocol.fields import as_tuple, name, optional, session_id, shard_id
 from shardkv.protocol.kv import FORMAT, BadFrame, message, pack
 from shardkv.server.group import GroupServer

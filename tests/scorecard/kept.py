@@ -31,7 +31,7 @@ def rows() -> list[Row]:
             Edit(KEEPER, "elif held.number is not None:", "elif False:"), ("test",),
             tests(STORIES + "a_write_that_is_handed_over_again_is_not_done_again")),
         Row("M06", "the first attempt of a write is unconditional",
-            Edit("shardkv.client.deliveries", "value, self.base, self.stamp))",
+            Edit("shardkv.client.engine.deliveries", "value, self.base, self.stamp))",
                  "value, self.note and self.base, self.stamp))"), ("test",),
             tests(CONFLICTS + "a_stalled_first_attempt_does_not_replace_a_newer_write")),
         Row("M07", "a write that is queued behind a sent one is dropped",

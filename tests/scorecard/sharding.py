@@ -13,7 +13,7 @@ from raft.disk.overlay import LateOverlay
 from raft.host.sessions import SessionTable, _Session
 from shardctrler.machine import ControllerMachine
 from shardkv.client.clerk import Clerk
-from shardkv.client.operation import Pending
+from shardkv.client.engine.operation import Pending
 from shardkv.errors import VersionMismatch
 from shardkv.migration.peers import Peers
 from shardkv.protocol.commands import Chunk, counter_at

@@ -30,10 +30,11 @@ from labrpc.limits import CLIENT, PortLimits
 from raft.types import GroupId
 from shardctrler.types import Directory, View
 from shardkv import Closed, OutcomeUnknown, Put, Store, Unavailable, VersionMismatch
-from shardkv.client import calling_thread, leader_link
+from shardkv.client import calling_thread
 from shardkv.client.calling_thread import CallingThread
 from shardkv.client.clerk import Clerk
-from shardkv.client.tracing import SpanTracer
+from shardkv.client.engine import leader_link
+from shardkv.client.engine.tracing import SpanTracer
 from shardkv.limits import VALUE_BYTES_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import ExpireSessions, Mutation, OpenSession
@@ -373,7 +374,7 @@ def test_an_interrupt_at_any_line_leaves_the_client_correct_and_fast(
         return False
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("shardkv.client.operation.LOAN_SECONDS_MAX", 0)
+        patch.setattr("shardkv.client.engine.operation.LOAN_SECONDS_MAX", 0)
         patch.setattr(blocking_pool, "MISSES_PER_DIAL", 1)
         if path == "engine":
             patch.setattr(calling_thread, "THREADS_MAX", 0)

@@ -11,10 +11,10 @@ import pytest
 
 from raft.types import GroupId, NodeId
 from shardctrler.types import ConfigNumber, Directory, View
-from shardkv.client import operation as client_sessions
 from shardkv.client.clerk import Clerk
-from shardkv.client.operation import IDLE_SECONDS_MAX
-from shardkv.client.operations import PARKED_MIN
+from shardkv.client.engine import operation as client_sessions
+from shardkv.client.engine.operation import IDLE_SECONDS_MAX
+from shardkv.client.engine.operations import PARKED_MIN
 from shardkv.errors import (
     BatchCount,
     BatchTooLong,
@@ -492,7 +492,7 @@ def test_one_slow_frame_holds_up_nobody() -> None:
 def test_past_its_bound_the_next_operation_is_refused_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("shardkv.client.shared_state.OPERATIONS_MAX", 3)
+    monkeypatch.setattr("shardkv.client.engine.shared_state.OPERATIONS_MAX", 3)
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         three = [asyncio.ensure_future(clerk.get(KEY)) for _ in range(3)]

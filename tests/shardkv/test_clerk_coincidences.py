@@ -20,9 +20,9 @@ from shardctrler.errors import OutcomeUnknown
 from shardctrler.protocol import Reply, Status, encode_reply
 from shardctrler.types import Directory, View, first_config
 from shardkv.client.clerk import Clerk
-from shardkv.client.leader_link import NO_ROOM_SECONDS, ROOM_MAX
-from shardkv.client.link import LINGER_SECONDS
-from shardkv.client.tracing import SpanTracer
+from shardkv.client.engine.leader_link import NO_ROOM_SECONDS, ROOM_MAX
+from shardkv.client.engine.link import LINGER_SECONDS
+from shardkv.client.engine.tracing import SpanTracer
 from shardkv.protocol.kv import OPERATION_OVERHEAD_BYTES, Frame, Proposal, Trouble
 from shardkv.protocol.kv import Reply as GroupReply
 from shardkv.protocol.kv import Status as GroupStatus

@@ -19,10 +19,10 @@ from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardctrler.types import ConfigNumber, Directory, GroupMember, GroupRecord, View
 from shardkv.client.clerk import PARTS_AT_ONCE, Clerk
-from shardkv.client.leader_link import CALL_SECONDS, NO_ROOM_SECONDS
-from shardkv.client.link import EAGER_OPERATIONS, LINGER_SECONDS
-from shardkv.client.operation import IDLE_SECONDS_MAX, SESSIONS_A_SHARD_MAX, ShardSessions
-from shardkv.client.read_session import ReadSession
+from shardkv.client.engine.leader_link import CALL_SECONDS, NO_ROOM_SECONDS
+from shardkv.client.engine.link import EAGER_OPERATIONS, LINGER_SECONDS
+from shardkv.client.engine.operation import IDLE_SECONDS_MAX, SESSIONS_A_SHARD_MAX, ShardSessions
+from shardkv.client.engine.read_session import ReadSession
 from shardkv.errors import (
     DiskFull,
     InvalidArgument,
@@ -454,7 +454,7 @@ def test_a_shard_of_nobody_is_looked_for_with_growing_pauses() -> None:
 def test_past_its_bytes_the_next_operation_is_refused_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("shardkv.client.shared_state.OPERATIONS_BYTES_MAX", 1000)
+    monkeypatch.setattr("shardkv.client.engine.shared_state.OPERATIONS_BYTES_MAX", 1000)
 
     async def story(store: FakeStore, clerk: Clerk) -> None:
         large = asyncio.ensure_future(clerk.put(KEY, bytes(900)))

@@ -3,7 +3,7 @@
 import pytest
 
 from shardctrler.types import ShardId
-from shardkv.client.read_session import ReadSession, seal, unseal
+from shardkv.client.engine.read_session import ReadSession, seal, unseal
 from shardkv.errors import InvalidArgument
 from shardkv.limits import SLOTS
 from shardkv.protocol.causal_tokens import NOTHING, Mark

@@ -3,7 +3,7 @@
 import pytest
 
 from shardctrler.types import ShardConfig
-from shardkv.client.redirects import HOPS_MAX, Next, Redirects
+from shardkv.client.engine.redirects import HOPS_MAX, Next, Redirects
 from tests.support.stores import S0, S1, A, B, C, History
 
 

@@ -12,9 +12,9 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.client.link import LINGER_SECONDS, Router
-from shardkv.client.read_session import ReadSession
-from shardkv.client.replica_link import PASSED_OVER_SECONDS, ReadPending, ReplicaLink
+from shardkv.client.engine.link import LINGER_SECONDS, Router
+from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.engine.replica_link import PASSED_OVER_SECONDS, ReadPending, ReplicaLink
 from shardkv.consistency import reading
 from shardkv.errors import ShardKVError, TooStale
 from shardkv.protocol.causal_tokens import Mark

@@ -20,7 +20,7 @@ from shardctrler.types import (
     ShardId,
     View,
 )
-from shardkv.client.group_calls import Network
+from shardkv.client.engine.group_calls import Network
 from shardkv.client.listing import Lists, Pages, Scan, Way
 from shardkv.consistency import reading
 from shardkv.errors import TooStale, Unavailable

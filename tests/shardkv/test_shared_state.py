@@ -11,7 +11,7 @@ from labrpc.sim.loop import run
 from shardctrler.types import View
 from shardkv import KEEP, Overloaded, Put
 from shardkv.aio import clerk_maker
-from shardkv.client.shared_state import OPERATIONS_BYTES_MAX
+from shardkv.client.engine.shared_state import OPERATIONS_BYTES_MAX
 from shardkv.limits import MIB
 from tests.support.fake_store import FakeStore
 

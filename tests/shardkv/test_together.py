@@ -12,7 +12,7 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.types import ConfigNumber, Directory, GroupInfo, ShardConfig, ShardId, View
-from shardkv.client.group_calls import Network
+from shardkv.client.engine.group_calls import Network
 from shardkv.client.optimistic import Transaction
 from shardkv.client.snapshots import Why, read_together
 from shardkv.protocol.kv import Leader, Reply, Status, Trouble, decode_frame, encode_reply

@@ -19,7 +19,7 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from raft.ports import Rows
 from raft.types import GroupId
-from shardkv.client.operation import Pending
+from shardkv.client.engine.operation import Pending
 from shardkv.migration.peers import Peers
 from shardkv.protocol.commands import COPY_END, Install, Mutation
 from shardkv.protocol.migration import SettledReply

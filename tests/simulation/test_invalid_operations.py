@@ -8,8 +8,8 @@ import pytest
 from labrpc.errors import Refused
 from raft.types import GroupId
 from shardkv.access.table import User
-from shardkv.client.operation import Pending
-from shardkv.client.replica_link import ReadPending
+from shardkv.client.engine.operation import Pending
+from shardkv.client.engine.replica_link import ReadPending
 from shardkv.consistency import reading
 from shardkv.errors import InvalidArgument, Unavailable
 from shardkv.protocol import kv, reads

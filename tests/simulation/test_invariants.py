@@ -17,7 +17,7 @@ from labs.__main__ import main
 from raft.core.config import RaftConfig
 from raft.host.replica import Replica
 from raft.types import Member, Membership, NodeId, ReplicaId
-from shardkv.client.operation import Pending
+from shardkv.client.engine.operation import Pending
 from simulator.canonical import live_bytes, live_rows
 from simulator.checkers import quorums_meet
 from simulator.cluster import SimCluster

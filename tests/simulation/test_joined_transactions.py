@@ -9,7 +9,7 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardkv import Overloaded, Put
-from shardkv.client import shared_state
+from shardkv.client.engine import shared_state
 from shardkv.limits import NODE_OPERATIONS_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Finish, Forget, Op, Prepare, TransactionId

@@ -12,8 +12,8 @@ from typing import Final
 import pytest
 
 from labrpc.sim.network import HEALTHY
-from shardkv.client import shared_state
 from shardkv.client.clerk import Clerk
+from shardkv.client.engine import shared_state
 from shardkv.client.lock_queue import _LOST, _SURE
 from shardkv.client.locks import RENEWALS, TRIES, Held, Lock
 from shardkv.errors import LockLost, LockTimeout

@@ -17,7 +17,7 @@ from labrpc.sim.loop import run
 from raft.core.config import RaftConfig
 from raft.host.rsm import ReplicatedStateMachine
 from shardkv.client.clerk import Clerk
-from shardkv.client.operation import ShardSessions
+from shardkv.client.engine.operation import ShardSessions
 from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.server.group import GroupServer
 from simulator.cluster import SimCluster

@@ -8,8 +8,8 @@ import pytest
 
 from labrpc.errors import Refused
 from labrpc.grpc.handshake import Identity
-from shardkv.client import shared_state
 from shardkv.client.clerk import Clerk
+from shardkv.client.engine import shared_state
 from shardkv.errors import IncompatibleCluster, NotAllowed, Unavailable
 from shardkv.limits import MIB
 from simulator.node import SimNode

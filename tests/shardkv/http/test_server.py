@@ -19,7 +19,7 @@ import pytest
 
 from shardctrler.types import ShardId
 from shardkv.cli.nodes import SHARDS_MAX
-from shardkv.client.read_session import ReadSession
+from shardkv.client.engine.read_session import ReadSession
 from shardkv.http.limits import PIPELINE_MAX, URL_BYTES_MAX
 from shardkv.http.message import BUFFER_BYTES_MAX, CLOSE, ClientGone, Headers, Request
 from shardkv.http.server import HttpServer, LingeringTransport, _State

@@ -8,7 +8,7 @@ from opentelemetry import trace
 from opentelemetry.trace import Span, SpanKind, StatusCode, TracerProvider
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from shardkv.client.operation import Pending
+from shardkv.client.engine.operation import Pending
 from shardkv.client.transaction import TransactionPending
 from shardkv.client.ttl_client import ProlongPending
 from shardkv.protocol.commands import BatchWrite, Op

@@ -16,9 +16,9 @@ from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardkv.access.rules import refusal_of
-from shardkv.client.link import EAGER_OPERATIONS, FRAME_HEAD_BYTES, Link, Router
-from shardkv.client.operation import Pending
-from shardkv.client.read_session import ReadSession
+from shardkv.client.engine.link import EAGER_OPERATIONS, FRAME_HEAD_BYTES, Link, Router
+from shardkv.client.engine.operation import Pending
+from shardkv.client.engine.read_session import ReadSession
 from shardkv.consistency import Reading
 from shardkv.errors import TooStale
 from shardkv.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX, RETRY_SECONDS

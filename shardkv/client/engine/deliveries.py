@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Any
 
 from raft.types import GroupId
-from shardkv.client.operation import Pending, Session, ShardSessions
-from shardkv.client.operations import Operations
+from shardkv.client.engine.operation import Pending, Session, ShardSessions
+from shardkv.client.engine.operations import Operations
 from shardkv.errors import ShardKVError
 from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol.command_codec import encode

@@ -5,8 +5,8 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, TypeVar
 
-from shardkv.client.operation import Pending
-from shardkv.client.read_session import ReadSession
+from shardkv.client.engine.operation import Pending
+from shardkv.client.engine.read_session import ReadSession
 from shardkv.errors import InvalidArgument, ShardKVError, TtlOutOfRange, Unavailable
 from shardkv.limits import (
     INTEGER_MAX,

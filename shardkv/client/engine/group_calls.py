@@ -11,7 +11,7 @@ from typing import NamedTuple
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardId, View
-from shardkv.client.redirects import Next, Redirects
+from shardkv.client.engine.redirects import Next, Redirects
 from shardkv.types import Answer, Code
 
 

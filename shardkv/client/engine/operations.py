@@ -41,15 +41,15 @@ from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId, View
 from shardkv.access.rules import denial_of
-from shardkv.client.arguments import no_time, seconds_of
-from shardkv.client.cluster_view import ClusterView, Controller, Subscriber, members_of
-from shardkv.client.group_calls import Network
-from shardkv.client.leader_link import Attempt, LeaderLink
-from shardkv.client.link import Router
-from shardkv.client.operation import NO_SHARD, Deadlines, Pending, ShardSessions
-from shardkv.client.redirects import Next, Redirects
-from shardkv.client.replica_link import ReadPending, ReplicaLink, ReplicaLinks
-from shardkv.client.shared_state import SharedState, Tracer
+from shardkv.client.engine.arguments import no_time, seconds_of
+from shardkv.client.engine.cluster_view import ClusterView, Controller, Subscriber, members_of
+from shardkv.client.engine.group_calls import Network
+from shardkv.client.engine.leader_link import Attempt, LeaderLink
+from shardkv.client.engine.link import Router
+from shardkv.client.engine.operation import NO_SHARD, Deadlines, Pending, ShardSessions
+from shardkv.client.engine.redirects import Next, Redirects
+from shardkv.client.engine.replica_link import ReadPending, ReplicaLink, ReplicaLinks
+from shardkv.client.engine.shared_state import SharedState, Tracer
 from shardkv.errors import (
     Closed,
     DiskFull,

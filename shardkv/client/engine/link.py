@@ -16,7 +16,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
-from shardkv.client.operation import Pending
+from shardkv.client.engine.operation import Pending
 from shardkv.errors import NotAllowed, ShardKVError
 from shardkv.protocol.kv import Result
 from shardkv.util.backoff import Backoff

@@ -13,8 +13,8 @@ from labrpc.transport import Address, Transport
 from raft.host.tracing import TRACES_MAX
 from raft.types import GroupId
 from shardkv.access.rules import refusal_of
-from shardkv.client.link import FRAME_HEAD_BYTES, Link, Router
-from shardkv.client.operation import Pending
+from shardkv.client.engine.link import FRAME_HEAD_BYTES, Link, Router
+from shardkv.client.engine.operation import Pending
 from shardkv.errors import OF_A_TRANSACTION, OF_AN_OPERATION, InvalidArgument
 from shardkv.limits import FRAME_BYTES_MAX, KIB, RETRY_SECONDS
 from shardkv.protocol.kv import (

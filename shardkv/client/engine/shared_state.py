@@ -8,8 +8,8 @@ node that needs upgrading. What describes the client as a whole exists only once
 from contextlib import AbstractContextManager
 from typing import Final, Protocol
 
-from shardkv.client.cluster_view import ClusterView
-from shardkv.client.operation import Pending
+from shardkv.client.engine.cluster_view import ClusterView
+from shardkv.client.engine.operation import Pending
 from shardkv.errors import Overloaded
 
 OPERATIONS_MAX: Final = 16_384

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from shardctrler.types import ShardId
-from shardkv.client.read_session import ReadSession
+from shardkv.client.engine.read_session import ReadSession
 from shardkv.errors import NotOneShard
 from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol.command_codec import encode, encode_mutation

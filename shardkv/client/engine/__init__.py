@@ -1,0 +1,1 @@
+"""The client's request engine: routing, batching, retries and deduplication IDs."""
