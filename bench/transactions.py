@@ -27,7 +27,7 @@ from raft.types import GroupId
 from shardkv import aio
 from shardkv.cli.bench import Load, Values, fill
 from shardkv.client.clerk import Clerk
-from shardkv.client.optimistic import Transaction
+from shardkv.client.txn.optimistic import Transaction
 from shardkv.errors import CheckFailed
 from shardkv.routing import SlotRouting
 from shardkv.transactions import Add, AtLeast, Done, Version

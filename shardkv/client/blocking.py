@@ -28,7 +28,7 @@ from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, get_args
 
 from shardkv.client.engine.arguments import key_of
-from shardkv.client.optimistic import Notes, Trials, leave_turn, next_turn, stood, to_ask
+from shardkv.client.txn.optimistic import Notes, Trials, leave_turn, next_turn, stood, to_ask
 from shardkv.errors import Closed, InvalidArgument, ShardKVError
 from shardkv.types import Keep, Put, Row
 

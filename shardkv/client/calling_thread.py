@@ -41,7 +41,7 @@ from shardkv.client.engine.operation import TICK_SECONDS, Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.loop_thread import Inbox
-from shardkv.client.transaction import TransactionPending, Write, written
+from shardkv.client.txn.transaction import TransactionPending, Write, written
 from shardkv.consistency import Consistency, may_be_kept, reading
 from shardkv.errors import ShardKVError, error_of
 from shardkv.protocol.commands import IdempotencyKey, Op, is_fine

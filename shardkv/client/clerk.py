@@ -41,13 +41,20 @@ from shardkv.client.engine.operations import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MA
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.replica_link import ReadPending
 from shardkv.client.engine.shared_state import Tracer
-from shardkv.client.key_queues import Turns
 from shardkv.client.listing import ListPage, Lists
-from shardkv.client.optimistic import Transaction, Trials, transact
 from shardkv.client.siblings import merge, with_copies
-from shardkv.client.snapshots import snapshot
-from shardkv.client.transaction import HomedPending, Write, checked, listed, transaction, written
-from shardkv.client.transactions import Transactions
+from shardkv.client.txn.key_queues import Turns
+from shardkv.client.txn.optimistic import Transaction, Trials, transact
+from shardkv.client.txn.snapshots import snapshot
+from shardkv.client.txn.transaction import (
+    HomedPending,
+    Write,
+    checked,
+    listed,
+    transaction,
+    written,
+)
+from shardkv.client.txn.transactions import Transactions
 from shardkv.consistency import (
     ONE,
     STALE_SECONDS_MAX,
@@ -92,7 +99,7 @@ if TYPE_CHECKING:
     from shardkv.client.leases import Lease
     from shardkv.client.locks import Lock
     from shardkv.client.own_writes import Acknowledged
-    from shardkv.client.ttl_client import FineTtlClient, TtlClient
+    from shardkv.client.txn.ttl_client import FineTtlClient, TtlClient
     from shardkv.client.watches import Watch, Watches
     from shardkv.protocol.locks import Standing
 
@@ -1121,7 +1128,7 @@ class Clerk:
         """What does all that has to do with keys that end."""
         self._operations.expect_open()
         if self._ttl is None:
-            from shardkv.client.ttl_client import TtlClient  # few need it
+            from shardkv.client.txn.ttl_client import TtlClient  # few need it
 
             self._ttl = self._operations.beside(TtlClient)
         return self._ttl
@@ -1130,7 +1137,7 @@ class Clerk:
         """The same for what only the newest nodes know."""
         self._operations.expect_open()
         if self._fine_ttl is None:
-            from shardkv.client.ttl_client import FineTtlClient
+            from shardkv.client.txn.ttl_client import FineTtlClient
 
             self._fine_ttl = self._operations.beside(FineTtlClient)
         return self._fine_ttl

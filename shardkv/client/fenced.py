@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from shardkv.client.files import Files, PutHead
-from shardkv.client.optimistic import Transaction, transact
-from shardkv.client.transaction import listed
+from shardkv.client.txn.optimistic import Transaction, transact
+from shardkv.client.txn.transaction import listed
 from shardkv.errors import CheckFailed, LockLost, ShardKVError
 from shardkv.transactions import Add, Checked, Done, Version, Written
 from shardkv.types import Append, BatchOperation, Delete, Keep, Put

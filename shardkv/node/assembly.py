@@ -32,7 +32,7 @@ from shardkv.backup.service import BackupService
 from shardkv.backup.transaction_pause import stand_still
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.deliveries import Deliveries
-from shardkv.client.transaction_runner import Errands
+from shardkv.client.txn.transaction_runner import Errands
 from shardkv.hinted_handoff.queue import Keeper
 from shardkv.hinted_handoff.replicas import Replicas
 from shardkv.hinted_handoff.service import KeepService

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from raft.host.background import end_tasks
 from shardkv.client.clerk import Clerk
-from shardkv.client.optimistic import Trials, next_turn
+from shardkv.client.txn.optimistic import Trials, next_turn
 from shardkv.errors import CheckFailed, ShardKVError, VersionMismatch
 from shardkv.file_errors import IsAFile
 from shardkv.limits import MIB, TRANSACTION_OPERATIONS_MAX

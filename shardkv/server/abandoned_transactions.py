@@ -18,8 +18,8 @@ from typing import Final, TypeAlias
 
 from raft.host.background import Work, begin_chore, end_tasks
 from shardctrler.types import ShardId
-from shardkv.client.transaction import Errand, Unnumbered
-from shardkv.client.transaction_runner import Errands
+from shardkv.client.txn.transaction import Errand, Unnumbered
+from shardkv.client.txn.transaction_runner import Errands
 from shardkv.errors import ShardKVError
 from shardkv.protocol.commands import Finish, Forget, Settle, TransactionId
 from shardkv.server.group import GroupServer

@@ -129,7 +129,7 @@ _ROWS = (
     (
         "W18", "a snapshot has rows of two answers", TOGETHER,
         Edit(
-            "shardkv.client.snapshots",
+            "shardkv.client.txn.snapshots",
             "if LOCKED not in reply.results:",
             "if LOCKED not in reply.results[:1]:",
         ),
@@ -137,7 +137,7 @@ _ROWS = (
     (
         "W19", "of two reads of a key one is told and the other checked", TOGETHER,
         Edit(
-            "shardkv.client.optimistic",
+            "shardkv.client.txn.optimistic",
             "notes.rows.setdefault(name, row)",
             "notes.rows[name] = row",
         ),

@@ -16,8 +16,8 @@ from shardctrler.types import ShardId
 from shardkv.backup import create
 from shardkv.backup.create import Taker
 from shardkv.backup.protocol import Stood
-from shardkv.client import coordinator, snapshots
-from shardkv.client.coordinator import (
+from shardkv.client.txn import coordinator, snapshots
+from shardkv.client.txn.coordinator import (
     AskHome,
     Coordinator,
     Decide,
@@ -26,10 +26,10 @@ from shardkv.client.coordinator import (
     Number,
     PrepareAll,
 )
-from shardkv.client.snapshots import Why
-from shardkv.client.transaction import Share, Tally, TransactionPending
-from shardkv.client.transaction_runner import Errands
-from shardkv.client.transactions import Transactions, _PlanAnew
+from shardkv.client.txn.snapshots import Why
+from shardkv.client.txn.transaction import Share, Tally, TransactionPending
+from shardkv.client.txn.transaction_runner import Errands
+from shardkv.client.txn.transactions import Transactions, _PlanAnew
 from shardkv.node import assembly
 from shardkv.protocol.commands import (
     Commit,

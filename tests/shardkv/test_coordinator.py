@@ -17,8 +17,8 @@ import pytest
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.client import coordinator
-from shardkv.client.coordinator import (
+from shardkv.client.txn import coordinator
+from shardkv.client.txn.coordinator import (
     AskHome,
     Await,
     Beside,
@@ -35,8 +35,8 @@ from shardkv.client.coordinator import (
     Take,
     Tell,
 )
-from shardkv.client.snapshots import LockedSnapshot
-from shardkv.client.transaction import sort
+from shardkv.client.txn.snapshots import LockedSnapshot
+from shardkv.client.txn.transaction import sort
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.commands import (
     Addition,

@@ -18,7 +18,7 @@ import pytest
 from raft.disk.overlay import Overlay
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
-from shardkv.client.coordinator import (
+from shardkv.client.txn.coordinator import (
     AskHome,
     Beside,
     Coordinator,
@@ -34,7 +34,7 @@ from shardkv.client.coordinator import (
     Take,
     Tell,
 )
-from shardkv.client.transaction import sort
+from shardkv.client.txn.transaction import sort
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol.command_codec import encode
@@ -529,7 +529,7 @@ class Client:
     def carry_out(
         self, steps: Generator[Any, Any, None], told: list[Done | ShardKVError]
     ) -> Asking:
-        """What `client/transaction_runner.py` does, in small."""
+        """What `client/txn/transaction_runner.py` does, in small."""
         world = self.world
         answer: Any = None
         while True:

@@ -13,8 +13,8 @@ from labrpc.transport import Address
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.types import ConfigNumber, Directory, GroupInfo, ShardConfig, ShardId, View
 from shardkv.client.engine.group_calls import Network
-from shardkv.client.optimistic import Transaction
-from shardkv.client.snapshots import Why, read_together
+from shardkv.client.txn.optimistic import Transaction
+from shardkv.client.txn.snapshots import Why, read_together
 from shardkv.protocol.kv import Leader, Reply, Status, Trouble, decode_frame, encode_reply
 from shardkv.types import LOCKED, Answer, Code, Row, Version
 

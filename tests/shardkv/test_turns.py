@@ -8,8 +8,8 @@ from random import Random
 import pytest
 
 from labrpc.sim.loop import run
-from shardkv.client.key_queues import PASSED_MAX, Turns
-from shardkv.client.optimistic import Transaction, Trials, transact
+from shardkv.client.txn.key_queues import PASSED_MAX, Turns
+from shardkv.client.txn.optimistic import Transaction, Trials, transact
 from shardkv.errors import CheckFailed, Unavailable
 from shardkv.transactions import Checked, Done, Written
 from shardkv.transactions import Version as checked_version

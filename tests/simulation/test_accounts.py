@@ -11,7 +11,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
-from shardkv.client.optimistic import Transaction
+from shardkv.client.txn.optimistic import Transaction
 from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.types import Put
 from simulator.cluster import SimCluster

@@ -8,10 +8,10 @@ import pytest
 
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
-from shardkv.client import snapshots
 from shardkv.client.clerk import Clerk
-from shardkv.client.snapshots import Why
-from shardkv.client.transactions import Transactions
+from shardkv.client.txn import snapshots
+from shardkv.client.txn.snapshots import Why
+from shardkv.client.txn.transactions import Transactions
 from shardkv.errors import OutcomeUnknown
 from shardkv.routing import SlotRouting
 from shardkv.types import Put, Version

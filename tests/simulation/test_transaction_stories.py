@@ -20,7 +20,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.cluster_view import ClusterView
-from shardkv.client.transaction_runner import Runner
+from shardkv.client.txn.transaction_runner import Runner
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import ExpireSessions

@@ -9,8 +9,8 @@ from opentelemetry.trace import Span, SpanKind, StatusCode, TracerProvider
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from shardkv.client.engine.operation import Pending
-from shardkv.client.transaction import TransactionPending
-from shardkv.client.ttl_client import ProlongPending
+from shardkv.client.txn.transaction import TransactionPending
+from shardkv.client.txn.ttl_client import ProlongPending
 from shardkv.protocol.commands import BatchWrite, Op
 
 NAME: Final = "shardkv"

@@ -24,7 +24,7 @@ from shardctrler.rejections import is_rejection
 from shardkv.client.engine.leader_link import FRAME_OPERATIONS, LeaderLink, tells_of_keys
 from shardkv.client.engine.link import TROUBLE_SECONDS
 from shardkv.client.engine.operation import Pending
-from shardkv.client.transaction import CommitPending, FinishPending, shards_of
+from shardkv.client.txn.transaction import CommitPending, FinishPending, shards_of
 from shardkv.limits import RETRY_SECONDS
 from shardkv.protocol.kv import KV_2, TOO_EARLY, Reply
 

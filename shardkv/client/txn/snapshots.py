@@ -32,7 +32,9 @@ from typing import TYPE_CHECKING, Any, Final
 from labrpc.errors import RpcError
 from labrpc.transport import Address
 from shardctrler.types import NO_GROUP, ShardId
-from shardkv.client.coordinator import (
+from shardkv.client.engine.group_calls import Network
+from shardkv.client.engine.operations import LOCKED_SECONDS_MAX, LOCKED_SECONDS_MIN, Operations
+from shardkv.client.txn.coordinator import (
     FINISH_SECONDS,
     PREPARE_SECONDS,
     Await,
@@ -45,10 +47,8 @@ from shardkv.client.coordinator import (
     Release,
     Step,
 )
-from shardkv.client.engine.group_calls import Network
-from shardkv.client.engine.operations import LOCKED_SECONDS_MAX, LOCKED_SECONDS_MIN, Operations
-from shardkv.client.optimistic import Trials
-from shardkv.client.transaction import Share, Tally, sort
+from shardkv.client.txn.optimistic import Trials
+from shardkv.client.txn.transaction import Share, Tally, sort
 from shardkv.errors import CheckFailed, InvalidArgument, OutcomeUnknown, SessionError, ShardKVError
 from shardkv.file_errors import IsAFile
 from shardkv.limits import SNAPSHOT_BYTES_MAX
@@ -69,7 +69,7 @@ from shardkv.types import LOCKED, Answer, Code, Row
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
-    from shardkv.client.transactions import Transactions
+    from shardkv.client.txn.transactions import Transactions
 
 CALL_SECONDS: Final = 1.0
 

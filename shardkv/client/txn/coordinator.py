@@ -29,7 +29,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardId
-from shardkv.client.transaction import Share, Tally, Write, refusal
+from shardkv.client.txn.transaction import Share, Tally, Write, refusal
 from shardkv.errors import (
     NotAllowed,
     NotOneShard,

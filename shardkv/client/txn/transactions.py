@@ -19,14 +19,14 @@ from functools import partial
 from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP
-from shardkv.client.coordinator import LINGER_SECONDS, Coordinator
 from shardkv.client.engine.leader_link import LeaderLink
 from shardkv.client.engine.operation import NO_SHARD, Pending
 from shardkv.client.engine.operations import Operations
-from shardkv.client.snapshots import STILL_SECONDS, LockedSnapshot, Read
-from shardkv.client.transaction import Errand, TransactionPending, refusal
-from shardkv.client.transaction_link import TransactionLink
-from shardkv.client.transaction_runner import Errands, Runner
+from shardkv.client.txn.coordinator import LINGER_SECONDS, Coordinator
+from shardkv.client.txn.snapshots import STILL_SECONDS, LockedSnapshot, Read
+from shardkv.client.txn.transaction import Errand, TransactionPending, refusal
+from shardkv.client.txn.transaction_link import TransactionLink
+from shardkv.client.txn.transaction_runner import Errands, Runner
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError
 from shardkv.protocol.commands import Settle
 from shardkv.protocol.kv import KV_2, KV_3, Result

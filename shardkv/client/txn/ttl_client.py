@@ -18,9 +18,9 @@ from shardctrler.types import ShardId
 from shardkv.client.engine.leader_monitor import LeaderMonitor, LeaderMoved, Target
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.client.transaction import TransactionPending
-from shardkv.client.transaction_link import TransactionLink
-from shardkv.client.transactions import Transactions
+from shardkv.client.txn.transaction import TransactionPending
+from shardkv.client.txn.transaction_link import TransactionLink
+from shardkv.client.txn.transactions import Transactions
 from shardkv.errors import NotOneShard
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, IdempotencyKey, Op, Prolong

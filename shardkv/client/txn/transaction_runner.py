@@ -16,7 +16,12 @@ from typing import Any, Final
 
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardId
-from shardkv.client.coordinator import (
+from shardkv.client.engine.leader_link import LeaderLink
+from shardkv.client.engine.operation import Pending
+from shardkv.client.engine.operations import TIMEOUT_SECONDS_MAX, Operations
+from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.engine.shared_state import Budget
+from shardkv.client.txn.coordinator import (
     AskHome,
     Await,
     Beside,
@@ -34,20 +39,15 @@ from shardkv.client.coordinator import (
     Take,
     Tell,
 )
-from shardkv.client.engine.leader_link import LeaderLink
-from shardkv.client.engine.operation import Pending
-from shardkv.client.engine.operations import TIMEOUT_SECONDS_MAX, Operations
-from shardkv.client.engine.read_session import ReadSession
-from shardkv.client.engine.shared_state import Budget
-from shardkv.client.key_queues import Turns
-from shardkv.client.transaction import (
+from shardkv.client.txn.key_queues import Turns
+from shardkv.client.txn.transaction import (
     CommitPending,
     Errand,
     FinishPending,
     NumberPending,
     PreparePending,
 )
-from shardkv.client.transaction_link import ErrandLink, TransactionLink
+from shardkv.client.txn.transaction_link import ErrandLink, TransactionLink
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.commands import Commit, Finish, Forget, Settle, TransactionId
 from shardkv.protocol.kv import KV_3, Result

@@ -1,0 +1,1 @@
+"""Client-side transactions: the two-phase commit coordinator, snapshots and TTL writes."""
