@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from shardkv import aio
     from shardkv.client.blocking import Transaction
     from shardkv.client.engine.read_session import ReadSession
-    from shardkv.client.files import FileInfo
+    from shardkv.client.recipes.files import FileInfo
     from shardkv.coordination import Change, Holder
     from shardkv.errors import (
         CheckFailed,
@@ -114,7 +114,7 @@ __all__ = [
 
 _EXPORTS = {
     "shardkv.client.blocking": "Transaction",
-    "shardkv.client.files": "FileInfo",
+    "shardkv.client.recipes.files": "FileInfo",
     "shardkv.client.engine.read_session": "ReadSession",
     "shardkv.coordination": "Change Holder",
     "shardkv.errors": "CheckFailed Closed DataUnusable DiskFull IncompatibleCluster "

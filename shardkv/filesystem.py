@@ -31,8 +31,8 @@ import shardkv
 from shardkv import sync
 from shardkv.client import credentials
 from shardkv.client.clerk import TIMEOUT_SECONDS
-from shardkv.client.files import FileInfo
 from shardkv.client.loop_thread import LoopThread
+from shardkv.client.recipes.files import FileInfo
 from shardkv.errors import Closed, KeyTooLong, NotAllowed, VersionMismatch
 from shardkv.file_errors import NoSuchFile, NotAFile
 from shardkv.limits import KEY_BYTES_MAX, MIB

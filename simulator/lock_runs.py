@@ -19,7 +19,7 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.loop import VirtualLoop, run
 from shardctrler.client import ControllerClient
 from shardkv.client.clerk import Clerk
-from shardkv.client.locks import Held
+from shardkv.client.recipes.locks import Held
 from shardkv.errors import LockLost, LockTimeout, OutcomeUnknown, Unavailable
 from simulator.cluster import SimCluster
 from simulator.nemesis import Nemesis

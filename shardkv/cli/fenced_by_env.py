@@ -9,7 +9,7 @@ import os
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from shardkv.client.fenced import Fenced
+from shardkv.client.recipes.fenced import Fenced
 from shardkv.client.siblings import merge
 from shardkv.errors import InvalidArgument, VersionMismatch
 from shardkv.limits import KEY_BYTES_MAX
@@ -20,8 +20,8 @@ from shardkv.util.text import quoted, shown, unescaped
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
-    from shardkv.client.files import Files
-    from shardkv.client.leases import Lease
+    from shardkv.client.recipes.files import Files
+    from shardkv.client.recipes.leases import Lease
 
 
 ESCAPED: Final = "/escaped"
@@ -136,7 +136,7 @@ class ThroughLock:
             return True
 
     def lease(self, ttl: float) -> "Lease":
-        from shardkv.client.leases import Lease, lease_seconds
+        from shardkv.client.recipes.leases import Lease, lease_seconds
 
         return Lease(cast("Clerk", self), lease_seconds(ttl))
 

@@ -20,7 +20,7 @@ from shardkv.util.output_files import LOOK_SECONDS, writing
 from shardkv.util.text import shown
 
 if TYPE_CHECKING:
-    from shardkv.client.files import FileReader, Files
+    from shardkv.client.recipes.files import FileReader, Files
 
 PIECE_BYTES: Final = 512 * KIB
 NAME_SHOWN_CHARACTERS_MAX: Final = 512

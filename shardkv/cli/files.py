@@ -32,7 +32,7 @@ from shardkv.util.text import shown
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
-    from shardkv.client.files import FileInfo
+    from shardkv.client.recipes.files import FileInfo
 
 AT_ONCE: Final = 6
 """Files on their way at a time; of a large one some MiB are."""

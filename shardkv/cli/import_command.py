@@ -35,7 +35,7 @@ from shardkv.util.text import shown
 
 if TYPE_CHECKING:
     from shardkv.cli.export_command import FilePart
-    from shardkv.client.files import Files
+    from shardkv.client.recipes.files import Files
 
 FILES_IN_FLIGHT_MAX: Final = 128
 BYTES_IN_FLIGHT_MAX: Final = 16 * MIB

@@ -18,14 +18,14 @@ from shardkv.util.text import quoted, shown
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
-    from shardkv.client.leases import Lease
+    from shardkv.client.recipes.leases import Lease
 
 
 WAIT_SECONDS_MAX: Final = 365 * 24 * 3600.0
 DAY_SECONDS: Final = 24 * 3600.0
 END: Final = 0.15
 """Of a ttl, from SIGTERM to SIGKILL. By then nobody else can have the lock
-(`shardkv/client/lock_queue.py`)."""
+(`shardkv/client/recipes/lock_queue.py`)."""
 
 
 @click.command(
@@ -135,7 +135,7 @@ async def _list(request: Request) -> None:
 
 async def _show(request: Request, name: bytes) -> int:
     """Print the queue, the holder first; returns how long it is."""
-    from shardkv.client.lock_queue import place_of, queue
+    from shardkv.client.recipes.lock_queue import place_of, queue
 
     async with request.store() as store:
         claims = queue([row async for row in store.list(place_of(name), values=True)])

@@ -93,12 +93,12 @@ from shardkv.transactions import Add, Checked, Done, Written
 from shardkv.types import Append, BatchOperation, Delete, Keep, Living, Put, Row, Version
 
 if TYPE_CHECKING:
-    from shardkv.client.cache import Cache
-    from shardkv.client.files import Files
     from shardkv.client.hint_nodes import Keepers
-    from shardkv.client.leases import Lease
-    from shardkv.client.locks import Lock
     from shardkv.client.own_writes import Acknowledged
+    from shardkv.client.recipes.cache import Cache
+    from shardkv.client.recipes.files import Files
+    from shardkv.client.recipes.leases import Lease
+    from shardkv.client.recipes.locks import Lock
     from shardkv.client.txn.ttl_client import FineTtlClient, TtlClient
     from shardkv.client.watches import Watch, Watches
     from shardkv.protocol.locks import Standing
@@ -905,7 +905,7 @@ class Clerk:
         Raises:
             What `watch` raises.
         """
-        from shardkv.client.cache import Cache  # few need it
+        from shardkv.client.recipes.cache import Cache  # few need it
 
         return Cache(self, prefix, mib, max_age)
 
@@ -918,7 +918,7 @@ class Clerk:
         The library renews them, and deletes them at the end of the block. If the process dies they
         end after `ttl` seconds: 5 seconds to a day.
         """
-        from shardkv.client.leases import Lease, lease_seconds  # few need it
+        from shardkv.client.recipes.leases import Lease, lease_seconds  # few need it
 
         return Lease(self, lease_seconds(ttl))
 
@@ -940,20 +940,20 @@ class Clerk:
             ttl: Seconds that it stays locked if this process dies: 5 to a day.
             value: What `holder` tells others of whoever holds it.
         """
-        from shardkv.client.locks import Lock  # few need it
+        from shardkv.client.recipes.locks import Lock  # few need it
 
         return Lock(self, name, wait, ttl, value)
 
     async def holder(self, name: bytes | str, *, timeout: float | None = None) -> Holder | None:
         """Who holds a lock: its value and token; None: nobody. Raises what `list` raises."""
-        from shardkv.client.locks import holder
+        from shardkv.client.recipes.locks import holder
 
         return await holder(self, name, timeout)
 
     @property
     def files(self) -> "Files":
         """Files of any size: `async with kv.files.open("video/a.mp4", "wb") as f: ...`."""
-        from shardkv.client.files import Files  # few need it
+        from shardkv.client.recipes.files import Files  # few need it
         from shardkv.client.wall_clock import wall_ms
 
         return Files(self, wall_ms, self.rng)

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable
 from email.utils import formatdate
 from typing import Final, NamedTuple
 
-from shardkv.client.files import STEP_SECONDS, FileInfo, FileReader
+from shardkv.client.recipes.files import STEP_SECONDS, FileInfo, FileReader
 from shardkv.errors import RequestNameReused, ShardKVError, VersionMismatch
 from shardkv.file_errors import NoSuchFile, NotAFile
 from shardkv.http.conditions import (

@@ -14,8 +14,8 @@ from shardkv.access.rules import expect, refusal
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.arguments import octets
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.client.files import FileInfo, FileReader, Files, FileWriter, Opening
 from shardkv.client.listing import ListPage
+from shardkv.client.recipes.files import FileInfo, FileReader, Files, FileWriter, Opening
 from shardkv.client.watches import Watch
 from shardkv.protocol.commands import IdempotencyKey
 from shardkv.protocol.files import Note

@@ -1,6 +1,6 @@
 """The leader of a group ends what nobody can read any more of files of any size.
 
-`shardkv/client/files.py` has the order of all steps, and why each may be the last one. Here are c1
+`shardkv/client/recipes/files.py` has the order of all steps, and why each may be the last one. Here are c1
 to c5, for the records that lie in this group's shards. While there are none this is a look at its
 own rows now and then, and nobody is asked.
 

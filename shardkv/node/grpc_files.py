@@ -5,7 +5,7 @@ from typing import Final
 
 from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as kv
-from shardkv.client.files import FileInfo
+from shardkv.client.recipes.files import FileInfo
 from shardkv.errors import InvalidArgument
 from shardkv.limits import KIB, MIB
 from shardkv.node.authorized_store import Store

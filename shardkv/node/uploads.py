@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
-from shardkv.client.files import FileWriter, Opening
+from shardkv.client.recipes.files import FileWriter, Opening
 
 UPLOADS_MAX: Final = 64
 """Files that a node takes at a time; others wait for their turn."""

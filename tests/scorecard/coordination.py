@@ -12,9 +12,9 @@ import pytest
 
 from raft.ports import Reader, Rows
 from shardctrler.types import ShardId
-from shardkv.client import leases, lock_queue, locks, self_deadlock
 from shardkv.client.clerk import Clerk
-from shardkv.client.locks import Claim
+from shardkv.client.recipes import leases, lock_queue, locks, self_deadlock
+from shardkv.client.recipes.locks import Claim
 from shardkv.client.txn import ttl_client
 from shardkv.client.watch_state import Following, Stage
 from shardkv.protocol.commands import Expire

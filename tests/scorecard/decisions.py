@@ -88,12 +88,12 @@ _ROWS = (
     ),
     (
         "W11", "a slow writer does not show that it lives", SLOW,
-        Edit("shardkv.client.files", "if ms == 0:", "if ms is None:"),
+        Edit("shardkv.client.recipes.files", "if ms == 0:", "if ms is None:"),
     ),
     (
         "W12", "a file appears though it was given up", CLEANER,
         Edit(
-            "shardkv.client.files",
+            "shardkv.client.recipes.files",
             "checks = [Version(record_key(self._id), self._record[0])]",
             "checks = [Version(record_key(self._id))]",
         ),
@@ -101,30 +101,30 @@ _ROWS = (
     (
         "W13", "a backup may have a head without its chunks", FILES,
         Edit(
-            "shardkv.client.files",
+            "shardkv.client.recipes.files",
             "checks += [Version(key) for key in await self._one_a_group()]",
             "await self._one_a_group()",
         ),
     ),
     (
         "W14", "an old content ends while it is read", FILES,
-        Edit("shardkv.client.files", "loop.time() - self._looked > LOOK_SECONDS", "False"),
+        Edit("shardkv.client.recipes.files", "loop.time() - self._looked > LOOK_SECONDS", "False"),
     ),
     (
         "W15", "a lease takes its own write for another's", LEASES,
-        Edit("shardkv.client.leases", " and key not in self._writing", ""),
+        Edit("shardkv.client.recipes.leases", " and key not in self._writing", ""),
     ),
     (
         "W16", "a silent shard keeps a lease's other keys from being renewed", LEASES,
         Edit(
-            "shardkv.client.leases",
+            "shardkv.client.recipes.leases",
             "if under_way is None or under_way.done():",
             "if all(one.done() for one in self._under_way.values()):",
         ),
     ),
     (
         "W17", "a holder counts from when it heard of its renewal", "tests/shardkv/test_claims.py",
-        Edit("shardkv.client.lock_queue", "max(self.sent, sent)", "max(self.sent, now)"),
+        Edit("shardkv.client.recipes.lock_queue", "max(self.sent, sent)", "max(self.sent, now)"),
     ),
     (
         "W18", "a snapshot has rows of two answers", TOGETHER,
@@ -156,15 +156,15 @@ _ROWS = (
     ),
     (
         "W22", "a cache keeps a value that its watch does not know", CACHE,
-        Edit("shardkv.client.cache", " and self._watch.knows(name, row.version)", ""),
+        Edit("shardkv.client.recipes.cache", " and self._watch.knows(name, row.version)", ""),
     ),
     (
         "W23", "a cache keeps what it read before its own write", CACHE,
-        Edit("shardkv.client.cache", "if not read.is_spoiled and self", "if self"),
+        Edit("shardkv.client.recipes.cache", "if not read.is_spoiled and self", "if self"),
     ),
     (
         "W24", "who asks a cache after its write shares a read from before", CACHE,
-        Edit("shardkv.client.cache", "is_good = not read.is_spoiled and ", "is_good = "),
+        Edit("shardkv.client.recipes.cache", "is_good = not read.is_spoiled and ", "is_good = "),
     ),
 )  # fmt: skip
 

@@ -11,8 +11,8 @@ import pytest
 
 import shardkv
 from shardkv import LockLost, LockTimeout
-from shardkv.client import self_deadlock
 from shardkv.client.blocking import Transaction
+from shardkv.client.recipes import self_deadlock
 
 
 @pytest.fixture(scope="module")

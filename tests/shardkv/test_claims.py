@@ -5,7 +5,7 @@ from itertools import permutations, product
 import pytest
 
 from shardkv.client.listing import pinned_shard
-from shardkv.client.lock_queue import NAME_BYTES_MAX, Tenure, place_of, queue
+from shardkv.client.recipes.lock_queue import NAME_BYTES_MAX, Tenure, place_of, queue
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.lists import Listed
 from shardkv.routing import SlotRouting

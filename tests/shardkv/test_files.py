@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 import shardkv
-from shardkv.client import files as client
 from shardkv.client.clerk import Clerk
-from shardkv.client.files import IN_FLIGHT_MIN, FileWriter, Pace
+from shardkv.client.recipes import files as client
+from shardkv.client.recipes.files import IN_FLIGHT_MIN, FileWriter, Pace
 from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.file_errors import (
     FileDamaged,

@@ -1,7 +1,7 @@
 """Writers, readers and cleaners of files against a store that is slow, loses answers, and lets keys
 end: a model, by seeds.
 
-The real halves meet here, `client/files.py` and `node/file_gc.py`, over a map in memory, for
+The real halves meet here, `client/recipes/files.py` and `node/file_gc.py`, over a map in memory, for
 hours of virtual time. Chunks are of ten bytes and every bound is small. What must hold: a file is
 what was written last, whole; who has opened one reads that content on; and at the end
 nothing is left but what can be read.
@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from labrpc.sim.loop import run
-from shardkv.client import files as client
-from shardkv.client.files import FileReader, Files
+from shardkv.client.recipes import files as client
+from shardkv.client.recipes.files import FileReader, Files
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError, Unavailable, VersionMismatch
 from shardkv.file_errors import FileIsThere, FileNotWritten, NoSuchFile
 from shardkv.node import file_gc

@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.access.permissions import Reach
 from shardkv.client.clerk import Clerk
-from shardkv.client.files import Files
+from shardkv.client.recipes.files import Files
 from shardkv.errors import NotAllowed
 from shardkv.node.authorized_store import Guarded, GuardedFiles
 from shardkv.transactions import AtLeast

@@ -9,8 +9,8 @@ import pytest
 
 from labrpc.sim.loop import run
 from shardctrler.types import ShardId
-from shardkv.client import leases
-from shardkv.client.leases import HeldKeys, Lease
+from shardkv.client.recipes import leases
+from shardkv.client.recipes.leases import HeldKeys, Lease
 from shardkv.errors import Unavailable
 from shardkv.types import Version
 from tests.shardkv.test_files_model import Keys

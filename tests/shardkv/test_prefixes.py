@@ -12,11 +12,11 @@ from labrpc.errors import Refused
 from shardkv import NotAllowed, NotLoggedIn
 from shardkv.access.permissions import CHANNELS, Reach, plain
 from shardkv.access.table import ALL, ANYBODY, User
-from shardkv.client import files
 from shardkv.client.clerk import Clerk
 from shardkv.client.hint_nodes import Keepers
-from shardkv.client.lock_queue import place_of as claims_of
 from shardkv.client.own_writes import OwnWrites
+from shardkv.client.recipes import files
+from shardkv.client.recipes.lock_queue import place_of as claims_of
 from shardkv.errors import OutcomeUnknown
 from shardkv.node.authorized_store import Guarded
 from shardkv.protocol import change_feed, kv, lists, locks, reads

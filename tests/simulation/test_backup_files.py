@@ -10,7 +10,7 @@ from labrpc.transport import Address
 from raft.types import EntryId, GroupId, Index, Term
 from shardctrler.types import ShardId
 from shardkv.backup.create import Cut, Taker
-from shardkv.client.files import Files
+from shardkv.client.recipes.files import Files
 from shardkv.protocol.files import chunk_key, decode_head, is_head, unseal
 from shardkv.statemachine.rows import prefix_of
 from shardkv.util.backoff import RateLimit

@@ -13,8 +13,8 @@ from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
 from labrpc.transport import Address
 from shardctrler.client import ControllerClient
-from shardkv.client.cache import ENTRY_BYTES, Cache
 from shardkv.client.clerk import Clerk
+from shardkv.client.recipes.cache import ENTRY_BYTES, Cache
 from shardkv.errors import Closed, InvalidArgument, Unavailable
 from shardkv.limits import MIB
 from shardkv.types import Row

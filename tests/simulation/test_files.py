@@ -7,9 +7,9 @@ import pytest
 
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
-from shardkv.client import files as client
 from shardkv.client.clerk import Clerk
-from shardkv.client.files import Files
+from shardkv.client.recipes import files as client
+from shardkv.client.recipes.files import Files
 from shardkv.errors import ShardKVError, TooStale
 from shardkv.file_errors import FileReplaced
 from shardkv.node import file_gc

@@ -12,8 +12,8 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.client import files as client
-from shardkv.client.files import Files
+from shardkv.client.recipes import files as client
+from shardkv.client.recipes.files import Files
 from shardkv.node import file_gc
 from shardkv.protocol.files import RECORDS
 from shardkv.server import key_expiry, session_expiry

@@ -14,7 +14,7 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
-from shardkv.client.leases import Lease
+from shardkv.client.recipes.leases import Lease
 from shardkv.protocol.commands import At, Prolong
 from shardkv.protocol.kv import Proposal
 from shardkv.server import key_expiry

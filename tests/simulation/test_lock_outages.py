@@ -14,8 +14,8 @@ import pytest
 from labrpc.sim.network import HEALTHY
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine import shared_state
-from shardkv.client.lock_queue import _LOST, _SURE
-from shardkv.client.locks import RENEWALS, TRIES, Held, Lock
+from shardkv.client.recipes.lock_queue import _LOST, _SURE
+from shardkv.client.recipes.locks import RENEWALS, TRIES, Held, Lock
 from shardkv.errors import LockLost, LockTimeout
 from simulator.cluster import SimCluster
 from tests.simulation.test_locks import on_a_cluster

@@ -7,7 +7,7 @@ import pytest
 
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
-from shardkv.client.locks import Claim, Lock
+from shardkv.client.recipes.locks import Claim, Lock
 from shardkv.errors import LockTimeout
 from shardkv.protocol.locks import QueueQuestion, Standing
 from shardkv.server import locks

@@ -10,7 +10,7 @@ import pytest
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from shardkv.client.clerk import Clerk
-from shardkv.client.locks import RENEWALS, Held
+from shardkv.client.recipes.locks import RENEWALS, Held
 from shardkv.errors import CheckFailed, InvalidArgument, LockLost, LockTimeout
 from shardkv.protocol.locks import LockSeen, Standing
 from shardkv.server.group import GroupServer
@@ -486,7 +486,7 @@ def cut_off(kv_sure: float | None, monkeypatch: pytest.MonkeyPatch) -> float:
     that it does? Negative: it was sure for too long."""
     if kv_sure is not None:
         for bound in ("_SURE", "_LOST"):
-            monkeypatch.setattr(f"shardkv.client.lock_queue.{bound}", kv_sure)
+            monkeypatch.setattr(f"shardkv.client.recipes.lock_queue.{bound}", kv_sure)
     found: list[float] = []
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:

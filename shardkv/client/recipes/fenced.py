@@ -7,7 +7,7 @@ at its version. So a holder that slept, and whose lock has passed on, changes no
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from shardkv.client.files import Files, PutHead
+from shardkv.client.recipes.files import Files, PutHead
 from shardkv.client.txn.optimistic import Transaction, transact
 from shardkv.client.txn.transaction import listed
 from shardkv.errors import CheckFailed, LockLost, ShardKVError
@@ -145,7 +145,7 @@ class _FencedClerk:
     """A clerk for who holds a lock. All that is not here is the clerk's own.
 
     The chunks of a file are nothing that anybody sees, so they are put as ever. What lets the file
-    be seen, w4 of `shardkv/client/files.py`, names the lock: so do a file that is short, and a
+    be seen, w4 of `shardkv/client/recipes/files.py`, names the lock: so do a file that is short, and a
     deletion. A holder that slept, and whose lock has passed on, changes no file any more. What it
     had put is a cleaner's.
     """

@@ -28,10 +28,10 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 from raft.host.background import Work, begin_chore
 from shardkv.client.blocking import Ask, Transaction, blocking, blocking_on_several, transact
 from shardkv.client.engine.arguments import no_time, octets, seconds_of
-from shardkv.client.fenced import Fenced
-from shardkv.client.leases import LEAVE_SECONDS, lease_seconds
-from shardkv.client.lock_queue import VALUE_BYTES_MAX, Tenure, place_of, queue
-from shardkv.client.self_deadlock import Block
+from shardkv.client.recipes.fenced import Fenced
+from shardkv.client.recipes.leases import LEAVE_SECONDS, lease_seconds
+from shardkv.client.recipes.lock_queue import VALUE_BYTES_MAX, Tenure, place_of, queue
+from shardkv.client.recipes.self_deadlock import Block
 from shardkv.coordination import Holder
 from shardkv.errors import (
     Closed,
@@ -52,8 +52,8 @@ from shardkv.types import Version as Token
 from shardkv.util.backoff import Backoff
 
 if TYPE_CHECKING:
-    from shardkv.client.blocking_files import Files
     from shardkv.client.clerk import Clerk
+    from shardkv.client.recipes.blocking_files import Files
 
 log = logging.getLogger("shardkv.locks")
 
@@ -598,7 +598,7 @@ class BlockingHeld:
     def files(self) -> "Files":
         """As `files` of the store. A file is written, and seen, only if the lock is still held when
         it is closed. Else that raises LockLost."""
-        from shardkv.client.blocking_files import Files  # few need it
+        from shardkv.client.recipes.blocking_files import Files  # few need it
 
         return Files(self)
 

@@ -11,9 +11,9 @@ import warnings
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, overload
 
-from shardkv.client import files
 from shardkv.client.blocking import Ask, StandsFor, blocking, iterating
-from shardkv.client.files import FileReader, FileWriter
+from shardkv.client.recipes import files
+from shardkv.client.recipes.files import FileReader, FileWriter
 from shardkv.protocol.files import CHUNK_BYTES
 
 if TYPE_CHECKING:

@@ -1,0 +1,1 @@
+"""Features built on keys, transactions and watches: locks, leases, caches and files."""
