@@ -46,7 +46,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
         "shardkv/sync.py",
     ),
     "httptools": ("shardkv/http/server.py",),
-    "lupa": ("shardkv/redis/lua.py",),
+    "lupa": ("shardkv/redis/commands/lua.py",),
     "fsspec": ("shardkv/filesystem.py",),
     "prometheus_client": ("shardkv/http/metrics.py", "shardkv/process/gateway.py"),
     "uvloop": ("shardkv/process/run.py",),

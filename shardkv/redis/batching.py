@@ -17,12 +17,12 @@ from typing import Any, Final
 from raft.host.background import end_tasks
 from shardkv.errors import InvalidArgument, NotAllowed
 from shardkv.limits import KIB
-from shardkv.redis.blocking import keys_of
+from shardkv.redis.commands.blocking import keys_of
+from shardkv.redis.commands.table import Call
 from shardkv.redis.executor import Runner
 from shardkv.redis.replies import Refused, Reply
 from shardkv.redis.rows import name_of
 from shardkv.redis.scripts import SCRIPTS
-from shardkv.redis.table import Call
 
 ROUND_COMMANDS_MAX: Final = 512
 ROUND_KEYS_MAX: Final = 256

@@ -31,7 +31,8 @@ from shardkv.file_errors import IsAFile
 from shardkv.limits import KIB, MIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.node.node_tls import has_certificate
 from shardkv.redis import fast_path
-from shardkv.redis.blocking import KINDS, may_wait
+from shardkv.redis.commands.blocking import KINDS, may_wait
+from shardkv.redis.commands.table import COMMANDS, Call, check_arity
 from shardkv.redis.errors import NO_AUTH, loading, refusal
 from shardkv.redis.keyspace_commands import WHOLE, check_rights
 from shardkv.redis.parsing import Malformed, Parser
@@ -47,7 +48,6 @@ from shardkv.redis.server_commands import (
     WHILE_LOADING,
     user_name,
 )
-from shardkv.redis.table import COMMANDS, Call, check_arity
 
 if TYPE_CHECKING:
     from shardkv.redis.accounts import Account

@@ -26,14 +26,14 @@ from shardkv.errors import CheckFailed, ShardKVError, VersionMismatch
 from shardkv.file_errors import IsAFile
 from shardkv.limits import MIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.redis import segment_gc
-from shardkv.redis.blocking import Wait
+from shardkv.redis.commands.blocking import Wait
+from shardkv.redis.commands.table import Call
 from shardkv.redis.contention_backoff import Pace
 from shardkv.redis.list_segments import is_piece
 from shardkv.redis.pubsub_messages import MESSAGES, Stamps, channel_of, prefix_of
 from shardkv.redis.replies import REPLY_BYTES_MAX, Refused, Reply, weight
 from shardkv.redis.rows import A_FILE, LISTINGS, UNREAD, Look, Missing, Ran, Rows, Seen, name_of
 from shardkv.redis.scripts import SCRIPTS, Scripts
-from shardkv.redis.table import Call
 from shardkv.redis.value_cache import FRESH_SECONDS, Remembered
 from shardkv.transactions import Done, Version, Written
 from shardkv.types import KEEP, Append, Delete, Put

@@ -13,12 +13,12 @@ from shardkv.errors import CheckFailed
 from shardkv.limits import TTL_SECONDS_MIN
 from shardkv.protocol.files import HEAD, is_head
 from shardkv.protocol.kv import Life, LivingRow
+from shardkv.redis.commands.strings import end_of, integer, sized
+from shardkv.redis.commands.table import Call
 from shardkv.redis.executor import carried_out, ends_at, overwrites
 from shardkv.redis.list_segments import is_long
 from shardkv.redis.replies import OK, Reply
 from shardkv.redis.rows import A_FILE, Rows, Seen, name_of
-from shardkv.redis.strings import end_of, integer, sized
-from shardkv.redis.table import Call
 from shardkv.redis.value_cache import Remembered
 from shardkv.redis.values import MARK
 from shardkv.transactions import Version

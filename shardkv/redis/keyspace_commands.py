@@ -17,14 +17,14 @@ from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown, Overloaded, Unavailable
 from shardkv.limits import KEY_BYTES_MAX, MIB, PAGE_ROWS_MAX
 from shardkv.protocol.lists import Listed
-from shardkv.redis.arguments import cursor_of
+from shardkv.redis.commands.arguments import cursor_of
+from shardkv.redis.commands.strings import SYNTAX, integer
+from shardkv.redis.commands.table import check_arity
 from shardkv.redis.list_segments import is_piece
 from shardkv.redis.matching import matcher
 from shardkv.redis.replies import OK, REPLY_BYTES_MAX, Refused, Reply
 from shardkv.redis.rows import DATABASES, LISTINGS, Seen, name_of
 from shardkv.redis.segment_gc import sweep
-from shardkv.redis.strings import SYNTAX, integer
-from shardkv.redis.table import check_arity
 from shardkv.redis.values import type_of_data
 
 CURSORS_MAX: Final = 65_536

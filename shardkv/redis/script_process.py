@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Final
 
 from shardkv.limits import MIB
-from shardkv.redis import lua  # or it is told at once that there is no Lua
+from shardkv.redis.commands import lua  # or it is told at once that there is no Lua
 from shardkv.redis.executor import carried_out
 from shardkv.redis.replies import Refused
 from shardkv.redis.rows import Rows

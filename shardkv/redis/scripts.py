@@ -18,10 +18,10 @@ from importlib.util import find_spec
 from typing import Final
 
 from shardkv.limits import MIB
+from shardkv.redis.commands.table import Call
 from shardkv.redis.replies import Refused
 from shardkv.redis.rows import Ran, Seen
 from shardkv.redis.script_frames import HEAD, decode_ran, encode_calls
-from shardkv.redis.table import Call
 from shardkv.settings import sources
 
 SECONDS_MAX: Final = 5.0

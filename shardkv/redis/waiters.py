@@ -25,14 +25,14 @@ from typing import Any, Final
 from raft.host.background import end_tasks
 from shardkv.client.clerk import Clerk
 from shardkv.errors import Closed, Overloaded, ShardKVError, Unavailable
-from shardkv.redis.arguments import Args, integer
 from shardkv.redis.batching import Request, Rounds, names_of
-from shardkv.redis.blocking import KINDS, Wait, undoing
+from shardkv.redis.commands.arguments import Args, integer
+from shardkv.redis.commands.blocking import KINDS, Wait, undoing
+from shardkv.redis.commands.table import Call
 from shardkv.redis.errors import refusal
 from shardkv.redis.replies import Refused, Reply
 from shardkv.redis.rows import Look, name_of
 from shardkv.redis.stream import Stream
-from shardkv.redis.table import Call
 
 log = logging.getLogger("shardkv.redis")
 WOKEN_AT_ONCE: Final = 8

@@ -10,12 +10,12 @@ SCAN = GATEWAY + "test_a_scan_that_goes_on_at_another_gateway_misses_no_key"
 _ROWS = (
     (
         "Q10", "a script sees `python`",
-        Edit("shardkv.redis.lua", "xpcall]])", "xpcall python]])"),
+        Edit("shardkv.redis.commands.lua", "xpcall]])", "xpcall python]])"),
         "tests/shardkv/redis/test_scripts.py::test_scripts_see_nothing_by_which_they_could_get_out",
     ),
     (
         "Q12", "an offset into a string has no bound",
-        Edit("shardkv.redis.strings", "    check_size(offset + len(part))\n", ""),
+        Edit("shardkv.redis.commands.strings", "    check_size(offset + len(part))\n", ""),
         BOUNDS + "test_any_argument_may_be_huge_negative_absent_or_no_number",
     ),
     (

@@ -3,13 +3,13 @@
 from collections.abc import Iterator
 from typing import Any
 
+from shardkv.redis.commands.table import Call, call
 from shardkv.redis.executor import carried_out, to_read
 from shardkv.redis.list_segments import is_piece
 from shardkv.redis.pubsub_messages import MESSAGES
 from shardkv.redis.replies import encode
 from shardkv.redis.rows import Rows, Seen
 from shardkv.redis.structures import Value
-from shardkv.redis.table import Call, call
 from shardkv.redis.values import Broken, loaded
 from shardkv.types import Append, Delete, Put
 

@@ -13,10 +13,10 @@ import pytest
 
 from shardkv import aio
 from shardkv.redis import replies
+from shardkv.redis.commands.table import COMMANDS, call
 from shardkv.redis.gateway import serving
 from shardkv.redis.replies import Refused, encode
 from shardkv.redis.server_commands import SERVED
-from shardkv.redis.table import COMMANDS, call
 from tests.support.redis_keys import Keys, session
 from tests.support.redis_wire import is_error, wired
 

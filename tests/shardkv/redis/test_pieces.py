@@ -9,10 +9,10 @@ import pytest
 
 from shardkv.limits import KIB, VALUE_BYTES_MAX
 from shardkv.redis import executor, long_list, segment_gc
+from shardkv.redis.commands.table import Call
 from shardkv.redis.list_segments import is_piece, piece_name
 from shardkv.redis.long_list import List
 from shardkv.redis.rows import Rows, Seen
-from shardkv.redis.table import Call
 from shardkv.redis.values import loaded
 from shardkv.types import Put
 from tests.support.redis_cluster import Client, World, played, story

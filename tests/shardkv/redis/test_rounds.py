@@ -9,9 +9,9 @@ import pytest
 from shardkv import aio
 from shardkv.client.clerk import Clerk
 from shardkv.redis.batching import Rounds
+from shardkv.redis.commands.table import Call, call
 from shardkv.redis.executor import Runner
 from shardkv.redis.replies import Refused
-from shardkv.redis.table import Call, call
 
 
 def asked(line: str) -> Call:

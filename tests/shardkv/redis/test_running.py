@@ -13,9 +13,9 @@ import pytest
 from shardkv import aio
 from shardkv.client.clerk import Clerk
 from shardkv.limits import KIB
+from shardkv.redis.commands.table import Call, call
 from shardkv.redis.executor import Runner
 from shardkv.redis.replies import Refused, Reply, Simple
-from shardkv.redis.table import Call, call
 
 
 def in_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:

@@ -6,10 +6,10 @@ from random import Random
 
 import pytest
 
-from shardkv.redis import bits, keys, strings
+from shardkv.redis.commands import bits, keys, strings
+from shardkv.redis.commands.table import COMMANDS, Call
 from shardkv.redis.replies import Refused
 from shardkv.redis.scripts import SCRIPTS
-from shardkv.redis.table import COMMANDS, Call
 from shardkv.redis.values import MARK, lines
 from tests.support.redis_keys import Keys, session, told
 

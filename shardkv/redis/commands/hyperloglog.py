@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from itertools import groupby
 from typing import Final
 
-from shardkv.redis.arguments import Args, check_steps
+from shardkv.redis.commands.arguments import Args, check_steps
 from shardkv.redis.replies import OK, Refused, Reply
 from shardkv.redis.rows import WRONG_TYPE, Rows
 from shardkv.types import KEEP

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from itertools import islice
 
-from shardkv.redis.arguments import SYNTAX, Args, integer, number_of_keys, span
+from shardkv.redis.commands.arguments import SYNTAX, Args, integer, number_of_keys, span
 from shardkv.redis.long_list import List
 from shardkv.redis.replies import NULL_ARRAY, OK, Refused, Reply
 from shardkv.redis.rows import Rows

@@ -3,10 +3,10 @@
 from decimal import Decimal
 
 from shardkv.limits import INTEGER_MAX
-from shardkv.redis.arguments import Args, integer, scanned, some_of
+from shardkv.redis.commands.arguments import Args, integer, scanned, some_of
+from shardkv.redis.commands.strings import added, decimal
 from shardkv.redis.replies import OK, Pairs, Refused, Reply
 from shardkv.redis.rows import Rows
-from shardkv.redis.strings import added, decimal
 from shardkv.redis.structures import Hash
 
 

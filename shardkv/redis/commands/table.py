@@ -9,7 +9,7 @@ stand elsewhere says 0: its run tells what it lacks.
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from shardkv.redis import (
+from shardkv.redis.commands import (
     bits,
     blocking,
     geo,
@@ -72,19 +72,19 @@ def _counted(args: Sequence[bytes], at: int) -> Sequence[bytes]:
 
 
 def _eval(rows: Rows, args: Sequence[bytes]) -> Reply:
-    from shardkv.redis import lua
+    from shardkv.redis.commands import lua
 
     return lua.evaluated(rows, args, _in_script, may_write=True)
 
 
 def _eval_ro(rows: Rows, args: Sequence[bytes]) -> Reply:
-    from shardkv.redis import lua
+    from shardkv.redis.commands import lua
 
     return lua.evaluated(rows, args, _in_script, may_write=False)
 
 
 def _script(rows: Rows, args: Sequence[bytes]) -> Reply:
-    from shardkv.redis import lua
+    from shardkv.redis.commands import lua
 
     return lua.script(rows, args)
 

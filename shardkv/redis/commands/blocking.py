@@ -7,8 +7,8 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from shardkv.redis import lists, sorted_sets, streams
-from shardkv.redis.arguments import Args, number, number_of_keys
+from shardkv.redis.commands import lists, sorted_sets, streams
+from shardkv.redis.commands.arguments import Args, number, number_of_keys
 from shardkv.redis.long_list import List
 from shardkv.redis.replies import NULL_ARRAY, NullArray, Refused, Reply
 from shardkv.redis.rows import Look, Rows

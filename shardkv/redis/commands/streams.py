@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from shardkv.redis.arguments import SYNTAX, Args, check_steps, integer
+from shardkv.redis.commands.arguments import SYNTAX, Args, check_steps, integer
 from shardkv.redis.replies import NULL_ARRAY, OK, Named, Refused, Reply, Simple
 from shardkv.redis.rows import Rows
 from shardkv.redis.stream import (

@@ -2,9 +2,9 @@
 
 from copy import deepcopy
 
+from shardkv.redis.commands.strings import SYNTAX, Args, integer, moment
 from shardkv.redis.replies import OK, Refused, Reply, Simple
 from shardkv.redis.rows import DATABASES, Kept, Rows
-from shardkv.redis.strings import SYNTAX, Args, integer, moment
 from shardkv.redis.structures import Hash, Set, SortedSet, Value
 from shardkv.redis.values import packed, type_of
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from shardkv.redis.arguments import SYNTAX, Args, check_steps, integer, number
+from shardkv.redis.commands.arguments import SYNTAX, Args, check_steps, integer, number
 from shardkv.redis.long_list import List
 from shardkv.redis.replies import Refused, Reply
 from shardkv.redis.rows import WRONG_TYPE, Rows

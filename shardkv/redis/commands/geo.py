@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from shardkv.redis.arguments import SYNTAX, Args, integer, number
+from shardkv.redis.commands.arguments import SYNTAX, Args, integer, number
+from shardkv.redis.commands.sorted_sets import leading, zadd
 from shardkv.redis.replies import NULL_ARRAY, Refused, Reply
 from shardkv.redis.rows import Rows
-from shardkv.redis.sorted_sets import leading, zadd
 from shardkv.redis.structures import SortedSet
 
 BITS: Final = 26

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import Final, NamedTuple, TypeAlias
 
-from shardkv.redis.arguments import (
+from shardkv.redis.commands.arguments import (
     SYNTAX,
     Args,
     check_steps,
@@ -18,7 +18,7 @@ from shardkv.redis.arguments import (
     some_of,
     span,
 )
-from shardkv.redis.lists import POSITIVE, several
+from shardkv.redis.commands.lists import POSITIVE, several
 from shardkv.redis.replies import NULL_ARRAY, Pairs, Refused, Reply
 from shardkv.redis.replies import number as shown
 from shardkv.redis.rows import WRONG_TYPE, Rows

@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from shardkv.redis.arguments import SYNTAX, Args, integer, number_of_keys, scanned, some_of
-from shardkv.redis.lists import POSITIVE
+from shardkv.redis.commands.arguments import SYNTAX, Args, integer, number_of_keys, scanned, some_of
+from shardkv.redis.commands.lists import POSITIVE
 from shardkv.redis.replies import Members, Refused, Reply
 from shardkv.redis.rows import Rows
 from shardkv.redis.structures import Set

@@ -5,10 +5,10 @@ from functools import reduce
 from operator import and_, or_, xor
 from typing import Final
 
-from shardkv.redis.arguments import check_steps
+from shardkv.redis.commands.arguments import check_steps
+from shardkv.redis.commands.strings import SYNTAX, Args, check_size, integer
 from shardkv.redis.replies import Refused, Reply
 from shardkv.redis.rows import Rows
-from shardkv.redis.strings import SYNTAX, Args, check_size, integer
 from shardkv.types import KEEP
 
 BAD_OFFSET: Final = "ERR bit offset is not an integer or out of range"

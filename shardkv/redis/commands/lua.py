@@ -13,10 +13,10 @@ from lupa.lua51 import LuaError, LuaRuntime, lua_type
 from msgpack import UnpackException
 
 from shardkv.limits import MIB
-from shardkv.redis.arguments import Args, integer
-from shardkv.redis.blocking import Wait
-from shardkv.redis.keys import database
-from shardkv.redis.lua_libraries import LIBRARIES, NULL
+from shardkv.redis.commands.arguments import Args, integer
+from shardkv.redis.commands.blocking import Wait
+from shardkv.redis.commands.keys import database
+from shardkv.redis.commands.lua_libraries import LIBRARIES, NULL
 from shardkv.redis.replies import (
     OK,
     Encoded,

@@ -1,0 +1,1 @@
+"""Implementations of Redis commands, one module per data type, and the command table."""
