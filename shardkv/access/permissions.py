@@ -102,7 +102,9 @@ def _covers(prefixes: tuple[bytes, ...], key: bytes, *, whole: bool) -> bool:
 
 
 def _channel_and_stamp(key: bytes) -> bytes:
-    return key[len(CHANNELS) :].removeprefix(b"\0")  # as `shardkv/redis/pubsub_messages.py` has it
+    return key[len(CHANNELS) :].removeprefix(
+        b"\0"
+    )  # as `shardkv/redis/data/pubsub_messages.py` has it
 
 
 def _begins_channels(prefixes: tuple[bytes, ...], key: bytes) -> bool:

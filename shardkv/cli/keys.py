@@ -275,7 +275,7 @@ def get(
 
 def _redis_commands(value: bytes) -> list[str] | None:
     """Return the commands that build a Redis structure, or None for any other value."""
-    from shardkv.redis.values import lines  # Only binary values on a terminal need this.
+    from shardkv.redis.data.values import lines  # Only binary values on a terminal need this.
 
     return lines(value)
 

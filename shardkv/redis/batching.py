@@ -19,9 +19,9 @@ from shardkv.errors import InvalidArgument, NotAllowed
 from shardkv.limits import KIB
 from shardkv.redis.commands.blocking import keys_of
 from shardkv.redis.commands.table import Call
+from shardkv.redis.data.replies import Refused, Reply
+from shardkv.redis.data.rows import name_of
 from shardkv.redis.executor import Runner
-from shardkv.redis.replies import Refused, Reply
-from shardkv.redis.rows import name_of
 from shardkv.redis.scripts import SCRIPTS
 
 ROUND_COMMANDS_MAX: Final = 512

@@ -33,12 +33,20 @@ from shardkv.node.node_tls import has_certificate
 from shardkv.redis import fast_path
 from shardkv.redis.commands.blocking import KINDS, may_wait
 from shardkv.redis.commands.table import COMMANDS, Call, check_arity
+from shardkv.redis.data.replies import (
+    NULL_ARRAY,
+    OK,
+    QUEUED,
+    REPLY_BYTES_MAX,
+    Refused,
+    Reply,
+    encode,
+)
+from shardkv.redis.data.rows import name_of
 from shardkv.redis.errors import NO_AUTH, loading, refusal
 from shardkv.redis.keyspace_commands import WHOLE, check_rights
 from shardkv.redis.parsing import Malformed, Parser
 from shardkv.redis.pubsub import SUBSCRIPTIONS, UNSENT_BYTES_MAX, Subscriber, check_subscribed
-from shardkv.redis.replies import NULL_ARRAY, OK, QUEUED, REPLY_BYTES_MAX, Refused, Reply, encode
-from shardkv.redis.rows import name_of
 from shardkv.redis.server_commands import (
     ABOUT,
     FOR_STRANGERS,

@@ -21,7 +21,7 @@ from shardkv.errors import (
     ValueTooLong,
     WrongLogin,
 )
-from shardkv.redis.replies import Refused
+from shardkv.redis.data.replies import Refused
 from shardkv.util.text import one_line
 
 NO_AUTH: Final = "NOAUTH Authentication required."

@@ -29,10 +29,20 @@ from shardkv.redis import segment_gc
 from shardkv.redis.commands.blocking import Wait
 from shardkv.redis.commands.table import Call
 from shardkv.redis.contention_backoff import Pace
-from shardkv.redis.list_segments import is_piece
-from shardkv.redis.pubsub_messages import MESSAGES, Stamps, channel_of, prefix_of
-from shardkv.redis.replies import REPLY_BYTES_MAX, Refused, Reply, weight
-from shardkv.redis.rows import A_FILE, LISTINGS, UNREAD, Look, Missing, Ran, Rows, Seen, name_of
+from shardkv.redis.data.list_segments import is_piece
+from shardkv.redis.data.pubsub_messages import MESSAGES, Stamps, channel_of, prefix_of
+from shardkv.redis.data.replies import REPLY_BYTES_MAX, Refused, Reply, weight
+from shardkv.redis.data.rows import (
+    A_FILE,
+    LISTINGS,
+    UNREAD,
+    Look,
+    Missing,
+    Ran,
+    Rows,
+    Seen,
+    name_of,
+)
 from shardkv.redis.scripts import SCRIPTS, Scripts
 from shardkv.redis.value_cache import FRESH_SECONDS, Remembered
 from shardkv.transactions import Done, Version, Written

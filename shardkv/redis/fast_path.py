@@ -15,12 +15,12 @@ from shardkv.protocol.files import HEAD, is_head
 from shardkv.protocol.kv import Life, LivingRow
 from shardkv.redis.commands.strings import end_of, integer, sized
 from shardkv.redis.commands.table import Call
+from shardkv.redis.data.list_segments import is_long
+from shardkv.redis.data.replies import OK, Reply
+from shardkv.redis.data.rows import A_FILE, Rows, Seen, name_of
+from shardkv.redis.data.values import MARK
 from shardkv.redis.executor import carried_out, ends_at, overwrites
-from shardkv.redis.list_segments import is_long
-from shardkv.redis.replies import OK, Reply
-from shardkv.redis.rows import A_FILE, Rows, Seen, name_of
 from shardkv.redis.value_cache import Remembered
-from shardkv.redis.values import MARK
 from shardkv.transactions import Version
 from shardkv.types import KEEP, Delete
 

@@ -20,12 +20,12 @@ from shardkv.protocol.lists import Listed
 from shardkv.redis.commands.arguments import cursor_of
 from shardkv.redis.commands.strings import SYNTAX, integer
 from shardkv.redis.commands.table import check_arity
-from shardkv.redis.list_segments import is_piece
-from shardkv.redis.matching import matcher
-from shardkv.redis.replies import OK, REPLY_BYTES_MAX, Refused, Reply
-from shardkv.redis.rows import DATABASES, LISTINGS, Seen, name_of
+from shardkv.redis.data.list_segments import is_piece
+from shardkv.redis.data.matching import matcher
+from shardkv.redis.data.replies import OK, REPLY_BYTES_MAX, Refused, Reply
+from shardkv.redis.data.rows import DATABASES, LISTINGS, Seen, name_of
+from shardkv.redis.data.values import type_of_data
 from shardkv.redis.segment_gc import sweep
-from shardkv.redis.values import type_of_data
 
 CURSORS_MAX: Final = 65_536
 CURSORS_BYTES_MAX: Final = 4 * MIB

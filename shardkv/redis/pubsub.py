@@ -19,11 +19,11 @@ from raft.host.background import end_tasks
 from shardkv.client.clerk import Clerk
 from shardkv.errors import Closed, NotAllowed, ShardKVError
 from shardkv.limits import MIB
+from shardkv.redis.data.matching import matcher
+from shardkv.redis.data.pubsub_messages import beginning, channel_of, prefix_of, text_of
+from shardkv.redis.data.replies import Encoded, Push, Refused, Reply, encode
 from shardkv.redis.errors import refusal
 from shardkv.redis.keyspace_commands import literal
-from shardkv.redis.matching import matcher
-from shardkv.redis.pubsub_messages import beginning, channel_of, prefix_of, text_of
-from shardkv.redis.replies import Encoded, Push, Refused, Reply, encode
 
 UNSENT_BYTES_MAX: Final = 32 * MIB
 """A subscriber that has not read so much is closed."""

@@ -7,8 +7,8 @@ from typing import Any, Final
 import msgpack
 
 from shardkv.redis.commands.table import Call
-from shardkv.redis.replies import Encoded, Refused, encode
-from shardkv.redis.rows import A_FILE, Ran, Seen
+from shardkv.redis.data.replies import Encoded, Refused, encode
+from shardkv.redis.data.rows import A_FILE, Ran, Seen
 from shardkv.transactions import Version
 from shardkv.types import KEEP, Append, Delete, Keep, Put
 

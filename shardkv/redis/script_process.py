@@ -7,9 +7,9 @@ from typing import Final
 
 from shardkv.limits import MIB
 from shardkv.redis.commands import lua  # or it is told at once that there is no Lua
+from shardkv.redis.data.replies import Refused
+from shardkv.redis.data.rows import Rows
 from shardkv.redis.executor import carried_out
-from shardkv.redis.replies import Refused
-from shardkv.redis.rows import Rows
 from shardkv.redis.script_frames import HEAD, decode_calls, encode_ran, encode_refusal
 
 MEMORY_BYTES_MAX: Final = 1024 * MIB

@@ -19,8 +19,8 @@ from typing import Final
 
 from shardkv.limits import MIB
 from shardkv.redis.commands.table import Call
-from shardkv.redis.replies import Refused
-from shardkv.redis.rows import Ran, Seen
+from shardkv.redis.data.replies import Refused
+from shardkv.redis.data.rows import Ran, Seen
 from shardkv.redis.script_frames import HEAD, decode_ran, encode_calls
 from shardkv.settings import sources
 

@@ -17,9 +17,9 @@ from typing import Final
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotAllowed, ShardKVError, VersionMismatch
 from shardkv.file_errors import IsAFile
-from shardkv.redis.list_segments import parsed, piece_name
-from shardkv.redis.long_list import List
-from shardkv.redis.values import Broken, loaded
+from shardkv.redis.data.list_segments import parsed, piece_name
+from shardkv.redis.data.long_list import List
+from shardkv.redis.data.values import Broken, loaded
 
 log = logging.getLogger("shardkv.redis")
 SWEEP_SECONDS: Final = 3600.0

@@ -9,11 +9,11 @@ from shardkv.limits import INTEGER_MAX, VALUE_BYTES_MAX
 from shardkv.redis.commands.keys import database
 from shardkv.redis.commands.strings import SYNTAX, integer
 from shardkv.redis.commands.table import COMMANDS, Call, check_arity
+from shardkv.redis.data.matching import matcher
+from shardkv.redis.data.replies import OK, Refused, Reply, Simple
 from shardkv.redis.errors import NO_AUTH
 from shardkv.redis.keyspace_commands import WHOLE
-from shardkv.redis.matching import matcher
 from shardkv.redis.pubsub import SUBSCRIPTIONS
-from shardkv.redis.replies import OK, Refused, Reply, Simple
 from shardkv.version import __version__
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from shardkv.limits import MIB
-from shardkv.redis.rows import Seen
+from shardkv.redis.data.rows import Seen
 
 REMEMBERED_BYTES_MAX: Final = 64 * MIB
 OBJECT_BYTES: Final = 500

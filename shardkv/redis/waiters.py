@@ -29,10 +29,10 @@ from shardkv.redis.batching import Request, Rounds, names_of
 from shardkv.redis.commands.arguments import Args, integer
 from shardkv.redis.commands.blocking import KINDS, Wait, undoing
 from shardkv.redis.commands.table import Call
+from shardkv.redis.data.replies import Refused, Reply
+from shardkv.redis.data.rows import Look, name_of
+from shardkv.redis.data.stream import Stream
 from shardkv.redis.errors import refusal
-from shardkv.redis.replies import Refused, Reply
-from shardkv.redis.rows import Look, name_of
-from shardkv.redis.stream import Stream
 
 log = logging.getLogger("shardkv.redis")
 WOKEN_AT_ONCE: Final = 8

@@ -65,9 +65,9 @@ from shardkv.protocol import admin, hinted_handoff, kv, views
 from shardkv.protocol import commands as store
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import ROWS_DONE, TOKEN_BYTES, IdempotencyKey, changes_cursor
-from shardkv.redis import list_segments
-from shardkv.redis import pubsub_messages as published
-from shardkv.redis.values import MARK, loaded, packed
+from shardkv.redis.data import list_segments
+from shardkv.redis.data import pubsub_messages as published
+from shardkv.redis.data.values import MARK, loaded, packed
 from shardkv.statemachine import rows, two_phase_commit
 from shardkv.statemachine.key_history import KeyHistory
 from shardkv.statemachine.phases import Phase

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.redis.values import MARK, packed
+from shardkv.redis.data.values import MARK, packed
 from tests.support.processes import PROGRAM, Cluster, environment, running
 from tests.support.seeds import some
 from tests.support.terminal import Terminal

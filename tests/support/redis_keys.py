@@ -4,13 +4,13 @@ from collections.abc import Iterator
 from typing import Any
 
 from shardkv.redis.commands.table import Call, call
+from shardkv.redis.data.list_segments import is_piece
+from shardkv.redis.data.pubsub_messages import MESSAGES
+from shardkv.redis.data.replies import encode
+from shardkv.redis.data.rows import Rows, Seen
+from shardkv.redis.data.structures import Value
+from shardkv.redis.data.values import Broken, loaded
 from shardkv.redis.executor import carried_out, to_read
-from shardkv.redis.list_segments import is_piece
-from shardkv.redis.pubsub_messages import MESSAGES
-from shardkv.redis.replies import encode
-from shardkv.redis.rows import Rows, Seen
-from shardkv.redis.structures import Value
-from shardkv.redis.values import Broken, loaded
 from shardkv.types import Append, Delete, Put
 
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from shardkv.redis.replies import encode
+from shardkv.redis.data.replies import encode
 from tests.support.ports import free_port
 from tests.support.processes import wait_for
 

@@ -7,8 +7,8 @@ from typing import Final
 
 from shardkv.limits import INTEGER_MAX, MIB
 from shardkv.redis.commands.strings import SYNTAX, Args, integer
-from shardkv.redis.matching import matcher
-from shardkv.redis.replies import Refused
+from shardkv.redis.data.matching import matcher
+from shardkv.redis.data.replies import Refused
 
 NOT_A_FLOAT: Final = "ERR value is not a valid float"
 PICKED_MAX: Final = 100_000

@@ -7,8 +7,8 @@ from typing import Final
 
 from shardkv.redis.commands.arguments import check_steps
 from shardkv.redis.commands.strings import SYNTAX, Args, check_size, integer
-from shardkv.redis.replies import Refused, Reply
-from shardkv.redis.rows import Rows
+from shardkv.redis.data.replies import Refused, Reply
+from shardkv.redis.data.rows import Rows
 from shardkv.types import KEEP
 
 BAD_OFFSET: Final = "ERR bit offset is not an integer or out of range"

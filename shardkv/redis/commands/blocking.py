@@ -9,11 +9,11 @@ from typing import Final
 
 from shardkv.redis.commands import lists, sorted_sets, streams
 from shardkv.redis.commands.arguments import Args, number, number_of_keys
-from shardkv.redis.long_list import List
-from shardkv.redis.replies import NULL_ARRAY, NullArray, Refused, Reply
-from shardkv.redis.rows import Look, Rows
-from shardkv.redis.stream import Stream
-from shardkv.redis.structures import SortedSet, Value
+from shardkv.redis.data.long_list import List
+from shardkv.redis.data.replies import NULL_ARRAY, NullArray, Refused, Reply
+from shardkv.redis.data.rows import Look, Rows
+from shardkv.redis.data.stream import Stream
+from shardkv.redis.data.structures import SortedSet, Value
 
 KINDS: Final[Mapping[str, type[Value]]] = {
     **dict.fromkeys(("blmove", "blmpop", "blpop", "brpop", "brpoplpush"), List),

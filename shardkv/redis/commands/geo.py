@@ -7,9 +7,9 @@ from typing import Final, NamedTuple
 
 from shardkv.redis.commands.arguments import SYNTAX, Args, integer, number
 from shardkv.redis.commands.sorted_sets import leading, zadd
-from shardkv.redis.replies import NULL_ARRAY, Refused, Reply
-from shardkv.redis.rows import Rows
-from shardkv.redis.structures import SortedSet
+from shardkv.redis.data.replies import NULL_ARRAY, Refused, Reply
+from shardkv.redis.data.rows import Rows
+from shardkv.redis.data.structures import SortedSet
 
 BITS: Final = 26
 """Of each coordinate in a score."""

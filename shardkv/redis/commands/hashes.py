@@ -5,9 +5,9 @@ from decimal import Decimal
 from shardkv.limits import INTEGER_MAX
 from shardkv.redis.commands.arguments import Args, integer, scanned, some_of
 from shardkv.redis.commands.strings import added, decimal
-from shardkv.redis.replies import OK, Pairs, Refused, Reply
-from shardkv.redis.rows import Rows
-from shardkv.redis.structures import Hash
+from shardkv.redis.data.replies import OK, Pairs, Refused, Reply
+from shardkv.redis.data.rows import Rows
+from shardkv.redis.data.structures import Hash
 
 
 def hset(rows: Rows, args: Args) -> Reply:

@@ -10,8 +10,8 @@ from itertools import groupby
 from typing import Final
 
 from shardkv.redis.commands.arguments import Args, check_steps
-from shardkv.redis.replies import OK, Refused, Reply
-from shardkv.redis.rows import WRONG_TYPE, Rows
+from shardkv.redis.data.replies import OK, Refused, Reply
+from shardkv.redis.data.rows import WRONG_TYPE, Rows
 from shardkv.types import KEEP
 
 REGISTERS: Final = 1 << 14

@@ -3,10 +3,10 @@
 from copy import deepcopy
 
 from shardkv.redis.commands.strings import SYNTAX, Args, integer, moment
-from shardkv.redis.replies import OK, Refused, Reply, Simple
-from shardkv.redis.rows import DATABASES, Kept, Rows
-from shardkv.redis.structures import Hash, Set, SortedSet, Value
-from shardkv.redis.values import packed, type_of
+from shardkv.redis.data.replies import OK, Refused, Reply, Simple
+from shardkv.redis.data.rows import DATABASES, Kept, Rows
+from shardkv.redis.data.structures import Hash, Set, SortedSet, Value
+from shardkv.redis.data.values import packed, type_of
 
 BAD_DATABASE = "ERR DB index is out of range"
 SAME = "ERR source and destination objects are the same"

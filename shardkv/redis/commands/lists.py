@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from itertools import islice
 
 from shardkv.redis.commands.arguments import SYNTAX, Args, integer, number_of_keys, span
-from shardkv.redis.long_list import List
-from shardkv.redis.replies import NULL_ARRAY, OK, Refused, Reply
-from shardkv.redis.rows import Rows
+from shardkv.redis.data.long_list import List
+from shardkv.redis.data.replies import NULL_ARRAY, OK, Refused, Reply
+from shardkv.redis.data.rows import Rows
 
 POSITIVE = "ERR value is out of range, must be positive"
 NEAR = 8

@@ -17,7 +17,7 @@ from shardkv.redis.commands.arguments import Args, integer
 from shardkv.redis.commands.blocking import Wait
 from shardkv.redis.commands.keys import database
 from shardkv.redis.commands.lua_libraries import LIBRARIES, NULL
-from shardkv.redis.replies import (
+from shardkv.redis.data.replies import (
     OK,
     Encoded,
     Map,
@@ -31,7 +31,7 @@ from shardkv.redis.replies import (
     encode,
     number,
 )
-from shardkv.redis.rows import Missing, Rows
+from shardkv.redis.data.rows import Missing, Rows
 
 MEMORY_BYTES_MAX: Final = 64 * MIB
 DEPTH_MAX: Final = 100

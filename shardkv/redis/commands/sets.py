@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 from shardkv.redis.commands.arguments import SYNTAX, Args, integer, number_of_keys, scanned, some_of
 from shardkv.redis.commands.lists import POSITIVE
-from shardkv.redis.replies import Members, Refused, Reply
-from shardkv.redis.rows import Rows
-from shardkv.redis.structures import Set
+from shardkv.redis.data.replies import Members, Refused, Reply
+from shardkv.redis.data.rows import Rows
+from shardkv.redis.data.structures import Set
 
 
 def sadd(rows: Rows, args: Args) -> Reply:

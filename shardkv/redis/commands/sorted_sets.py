@@ -19,10 +19,10 @@ from shardkv.redis.commands.arguments import (
     span,
 )
 from shardkv.redis.commands.lists import POSITIVE, several
-from shardkv.redis.replies import NULL_ARRAY, Pairs, Refused, Reply
-from shardkv.redis.replies import number as shown
-from shardkv.redis.rows import WRONG_TYPE, Rows
-from shardkv.redis.structures import Set, SortedSet
+from shardkv.redis.data.replies import NULL_ARRAY, Pairs, Refused, Reply
+from shardkv.redis.data.replies import number as shown
+from shardkv.redis.data.rows import WRONG_TYPE, Rows
+from shardkv.redis.data.structures import Set, SortedSet
 
 Found: TypeAlias = list[tuple[bytes, float]]
 """Members with their scores, in the order in which they are told."""

@@ -5,10 +5,10 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from shardkv.redis.commands.arguments import SYNTAX, Args, check_steps, integer, number
-from shardkv.redis.long_list import List
-from shardkv.redis.replies import Refused, Reply
-from shardkv.redis.rows import WRONG_TYPE, Rows
-from shardkv.redis.structures import Hash, Set, SortedSet
+from shardkv.redis.data.long_list import List
+from shardkv.redis.data.replies import Refused, Reply
+from shardkv.redis.data.rows import WRONG_TYPE, Rows
+from shardkv.redis.data.structures import Hash, Set, SortedSet
 
 LOOKUPS_MAX: Final = 100_000
 """So many values one command may look up by `BY` and `GET`."""

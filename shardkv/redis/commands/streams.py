@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from shardkv.redis.commands.arguments import SYNTAX, Args, check_steps, integer
-from shardkv.redis.replies import NULL_ARRAY, OK, Named, Refused, Reply, Simple
-from shardkv.redis.rows import Rows
-from shardkv.redis.stream import (
+from shardkv.redis.data.replies import NULL_ARRAY, OK, Named, Refused, Reply, Simple
+from shardkv.redis.data.rows import Rows
+from shardkv.redis.data.stream import (
     FIRST,
     LAST,
     PART_MAX,

@@ -23,8 +23,8 @@ from shardkv.redis.commands import (
     streams,
     strings,
 )
-from shardkv.redis.replies import Refused, Reply
-from shardkv.redis.rows import Look, Rows
+from shardkv.redis.data.replies import Refused, Reply
+from shardkv.redis.data.rows import Look, Rows
 
 
 class Command(NamedTuple):

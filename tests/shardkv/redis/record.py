@@ -8,7 +8,7 @@ import socket
 import sys
 from pathlib import Path
 
-from shardkv.redis.replies import encode
+from shardkv.redis.data.replies import encode
 from tests.support.redis_keys import read
 
 ANSWERS = Path(__file__).with_name("answers.txt")

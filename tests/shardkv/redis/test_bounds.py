@@ -12,10 +12,10 @@ from typing import Final
 import pytest
 
 from shardkv import aio
-from shardkv.redis import replies
 from shardkv.redis.commands.table import COMMANDS, call
+from shardkv.redis.data import replies
+from shardkv.redis.data.replies import Refused, encode
 from shardkv.redis.gateway import serving
-from shardkv.redis.replies import Refused, encode
 from shardkv.redis.server_commands import SERVED
 from tests.support.redis_keys import Keys, session
 from tests.support.redis_wire import is_error, wired

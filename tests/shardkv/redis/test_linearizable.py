@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from shardkv.redis import long_list
+from shardkv.redis.data import long_list
 from simulator.linearizability import ILLEGAL, judge
 from tests.support.redis_cluster import Error, World, played, story
 from tests.support.seeds import some

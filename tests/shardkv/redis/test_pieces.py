@@ -8,12 +8,13 @@ from typing import Any
 import pytest
 
 from shardkv.limits import KIB, VALUE_BYTES_MAX
-from shardkv.redis import executor, long_list, segment_gc
+from shardkv.redis import executor, segment_gc
 from shardkv.redis.commands.table import Call
-from shardkv.redis.list_segments import is_piece, piece_name
-from shardkv.redis.long_list import List
-from shardkv.redis.rows import Rows, Seen
-from shardkv.redis.values import loaded
+from shardkv.redis.data import long_list
+from shardkv.redis.data.list_segments import is_piece, piece_name
+from shardkv.redis.data.long_list import List
+from shardkv.redis.data.rows import Rows, Seen
+from shardkv.redis.data.values import loaded
 from shardkv.types import Put
 from tests.support.redis_cluster import Client, World, played, story
 from tests.support.redis_keys import Keys, told
@@ -54,7 +55,7 @@ def test_a_list_in_pieces_answers_as_a_whole_one(
     }
     most = 0
     if seed % 2:  # as if each were too long to be written anew
-        monkeypatch.setattr("shardkv.redis.rows.MOVED_BYTES_MAX", 0)
+        monkeypatch.setattr("shardkv.redis.data.rows.MOVED_BYTES_MAX", 0)
     for _ in range(200):
         calls = []
         for _ in range(rng.choice((1, 1, 4))):
@@ -235,7 +236,9 @@ def test_pieces_of_a_list_that_has_ended_are_swept(monkeypatch: pytest.MonkeyPat
         assert needed(left) == left.keys() - {b"a"}
         assert await world.client(1).ask("LRANGE a 0 -1") == ITEMS[:9]
 
-    monkeypatch.setattr("shardkv.redis.rows.MOVED_BYTES_MAX", 0)  # its pieces stay where they are
+    monkeypatch.setattr(
+        "shardkv.redis.data.rows.MOVED_BYTES_MAX", 0
+    )  # its pieces stay where they are
     monkeypatch.setattr(segment_gc, "SWEEP_SECONDS", 2)
     monkeypatch.setattr(segment_gc, "SECOND_LOOK_SECONDS", 1)
     played(tell)

@@ -7,8 +7,8 @@ import pytest
 
 from shardkv import aio
 from shardkv.redis import connection, executor
+from shardkv.redis.data.replies import encode
 from shardkv.redis.gateway import Gateway, serving
-from shardkv.redis.replies import encode
 from tests.support.redis_cluster import Client, World, played, story
 from tests.support.redis_wire import Marked, wired
 

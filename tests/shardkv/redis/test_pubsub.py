@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from shardkv.redis import pubsub
-from shardkv.redis.pubsub_messages import (
+from shardkv.redis.data.pubsub_messages import (
     MESSAGE_SECONDS,
     MESSAGES,
     beginning,

@@ -10,8 +10,8 @@ from shardkv import aio
 from shardkv.client.clerk import Clerk
 from shardkv.redis.batching import Rounds
 from shardkv.redis.commands.table import Call, call
+from shardkv.redis.data.replies import Refused
 from shardkv.redis.executor import Runner
-from shardkv.redis.replies import Refused
 
 
 def asked(line: str) -> Call:

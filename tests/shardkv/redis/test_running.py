@@ -14,8 +14,8 @@ from shardkv import aio
 from shardkv.client.clerk import Clerk
 from shardkv.limits import KIB
 from shardkv.redis.commands.table import Call, call
+from shardkv.redis.data.replies import Refused, Reply, Simple
 from shardkv.redis.executor import Runner
-from shardkv.redis.replies import Refused, Reply, Simple
 
 
 def in_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:

@@ -14,8 +14,8 @@ from redis.exceptions import LockNotOwnedError, NoScriptError, ResponseError
 from shardkv import aio
 from shardkv.redis import executor, scripts
 from shardkv.redis.commands.table import Call
+from shardkv.redis.data.replies import Refused
 from shardkv.redis.gateway import serving
-from shardkv.redis.replies import Refused
 from tests.support.ports import free_port
 from tests.support.processes import PROGRAM, Cluster, environment
 from tests.support.redis_keys import Keys, told

@@ -8,9 +8,9 @@ import pytest
 
 from shardkv.redis.commands import bits, keys, strings
 from shardkv.redis.commands.table import COMMANDS, Call
-from shardkv.redis.replies import Refused
+from shardkv.redis.data.replies import Refused
+from shardkv.redis.data.values import MARK, lines
 from shardkv.redis.scripts import SCRIPTS
-from shardkv.redis.values import MARK, lines
 from tests.support.redis_keys import Keys, session, told
 
 ANSWERS = [*session(Path(__file__).with_name("answers.txt").read_text())]

@@ -16,8 +16,8 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
-from shardkv.redis.long_list import List
-from shardkv.redis.values import MARK, packed
+from shardkv.redis.data.long_list import List
+from shardkv.redis.data.values import MARK, packed
 from shardkv.transactions import Written
 from shardkv.types import Delete, Put
 

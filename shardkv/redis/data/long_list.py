@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
 from shardkv.limits import KIB
-from shardkv.redis.replies import Refused
-from shardkv.redis.structures import CHANGED, Effect, Value, Verb, expect_texts
+from shardkv.redis.data.replies import Refused
+from shardkv.redis.data.structures import CHANGED, Effect, Value, Verb, expect_texts
 
 PIECE_BYTES: Final = 16 * KIB
 """A piece has about so much, up to twice that. An end with more than that is cut into pieces."""

@@ -10,7 +10,7 @@ from random import Random
 from typing import Final
 
 from shardkv.limits import KEY_BYTES_MAX
-from shardkv.redis.replies import Refused
+from shardkv.redis.data.replies import Refused
 
 MESSAGES: Final = b"\0\xffpub{"
 MESSAGE_SECONDS: Final = 30.0

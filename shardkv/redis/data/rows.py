@@ -15,12 +15,12 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgpack
 
 from shardkv.limits import KIB, TTL_SECONDS_MIN
-from shardkv.redis.list_segments import is_long, is_piece, piece_name, piece_writes
-from shardkv.redis.long_list import ITEM_BYTES, List, Span
-from shardkv.redis.pubsub_messages import MESSAGE_SECONDS, prefix_of, stored
-from shardkv.redis.replies import Refused, Reply
-from shardkv.redis.structures import CHANGED, Value
-from shardkv.redis.values import Broken, loaded, written
+from shardkv.redis.data.list_segments import is_long, is_piece, piece_name, piece_writes
+from shardkv.redis.data.long_list import ITEM_BYTES, List, Span
+from shardkv.redis.data.pubsub_messages import MESSAGE_SECONDS, prefix_of, stored
+from shardkv.redis.data.replies import Refused, Reply
+from shardkv.redis.data.structures import CHANGED, Value
+from shardkv.redis.data.values import Broken, loaded, written
 from shardkv.transactions import Version, Written
 from shardkv.types import KEEP, Append, Delete, Keep, Put
 

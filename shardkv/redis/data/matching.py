@@ -5,7 +5,7 @@ from functools import lru_cache
 from itertools import groupby
 from typing import Final
 
-from shardkv.redis.replies import Refused
+from shardkv.redis.data.replies import Refused
 
 PATTERN_BYTES_MAX: Final = 1024
 

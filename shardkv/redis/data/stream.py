@@ -4,7 +4,7 @@ from bisect import bisect_left, insort
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
-from shardkv.redis.structures import Effect, Value, Verb, expect_texts
+from shardkv.redis.data.structures import Effect, Value, Verb, expect_texts
 
 Id: TypeAlias = tuple[int, int]
 """Of an entry: milliseconds since 1970, and a number within them."""

@@ -12,10 +12,19 @@ from typing import Any, ClassVar, Final
 import msgpack
 
 from shardkv.limits import KIB, TRANSACTION_BYTES_MAX, VALUE_BYTES_MAX
-from shardkv.redis.long_list import List
-from shardkv.redis.replies import Refused
-from shardkv.redis.stream import Stream
-from shardkv.redis.structures import CHANGED, ROOM_BYTES, Effect, Hash, Set, SortedSet, Value, Verb
+from shardkv.redis.data.long_list import List
+from shardkv.redis.data.replies import Refused
+from shardkv.redis.data.stream import Stream
+from shardkv.redis.data.structures import (
+    CHANGED,
+    ROOM_BYTES,
+    Effect,
+    Hash,
+    Set,
+    SortedSet,
+    Value,
+    Verb,
+)
 from shardkv.transactions import Written
 from shardkv.types import Append, Keep, Put
 from shardkv.util.text import shown

@@ -1,0 +1,1 @@
+"""How Redis values are represented in memory, in the store and in replies."""
