@@ -51,7 +51,7 @@ METHODS: Final[Mapping[str, Rule]] = {
     **dict.fromkeys(_OF_OPERATORS, Rule.OPERATE),
 }
 """What the calls of our own protocol need. What only nodes do is kept for them besides, by
-`shardkv/node/peer_admission.py`."""
+`shardkv/node/auth/peer_admission.py`."""
 
 
 def check(rule: Rule | None, user: User) -> None:

@@ -2,7 +2,7 @@
 
 *A cluster with `admin_password_file` is never open.* Its founder gives the controller a table with
 the operator `admin` before the first configuration. Until then its nodes let nobody but nodes in
-(`node/access_feed.py`), so no stranger can put a table there first.
+(`node/auth/access_feed.py`), so no stranger can put a table there first.
 """
 
 import asyncio

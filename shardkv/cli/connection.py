@@ -92,7 +92,7 @@ def _as_node(request: Request, directory: Path) -> _Asker:
     Raises ConfigError, DataUnusable.
     """
     from shardkv.datadir import node_directory  # with LevelDB, which other commands do without
-    from shardkv.node.node_tls import files_of
+    from shardkv.node.auth.node_tls import files_of
 
     if not node_directory.exists(directory):
         raise ConfigError(f"--as-node: {directory} is not a node's directory, such as data/n1")

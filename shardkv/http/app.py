@@ -41,8 +41,8 @@ from shardkv.http.replies import (
     problem_reply,
 )
 from shardkv.http.requests import Asked, Body, Budget, staying
-from shardkv.node.audit import OK
-from shardkv.node.principal import Visitor
+from shardkv.node.auth.audit import OK
+from shardkv.node.auth.principal import Visitor
 
 if TYPE_CHECKING:
     from shardkv.http.routes import Route

@@ -9,9 +9,9 @@ from shardkv.errors import NotLoggedIn, Unavailable
 from shardkv.http.browser_origin import is_forwarded
 from shardkv.http.login import PageLogins
 from shardkv.http.message import Request
-from shardkv.node.audit import Deed
-from shardkv.node.logins import Logins
-from shardkv.node.principal import Visitor
+from shardkv.node.auth.audit import Deed
+from shardkv.node.auth.logins import Logins
+from shardkv.node.auth.principal import Visitor
 
 AUTHORIZATION: Final = b"authorization"
 

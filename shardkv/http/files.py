@@ -39,8 +39,8 @@ from shardkv.http.requests import (
     timeout_of,
 )
 from shardkv.limits import INTEGER_MAX, KIB, PAGE_ROWS_MAX
-from shardkv.node.authorized_store import Store
-from shardkv.node.principal import ClerkOf
+from shardkv.node.auth.authorized_store import Store
+from shardkv.node.auth.principal import ClerkOf
 from shardkv.node.uploads import CHUNKS_EACH, Uploads
 from shardkv.protocol.files import (
     CHUNK_BYTES,

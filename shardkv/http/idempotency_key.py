@@ -25,7 +25,7 @@ from shardkv.http.message import Headers
 from shardkv.http.problems import Bad, not_ready
 from shardkv.http.requests import header
 from shardkv.limits import INTEGER_MAX
-from shardkv.node.authorized_store import Store
+from shardkv.node.auth.authorized_store import Store
 from shardkv.protocol.commands import NAME_BYTES_MAX, IdempotencyKey
 from shardkv.types import BatchOperation, Delete
 

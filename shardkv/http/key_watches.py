@@ -21,8 +21,8 @@ from shardkv.http.problems import Bad, Problem, problem_of, retry_after
 from shardkv.http.replies import EVENT_STREAM, RETRY_MS, Streamed
 from shardkv.http.requests import Asked, query_of, timeout_of
 from shardkv.limits import KIB
-from shardkv.node.authorized_store import Store
-from shardkv.node.principal import ClerkOf
+from shardkv.node.auth.authorized_store import Store
+from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.lists import Listed
 from shardkv.types import Row
 

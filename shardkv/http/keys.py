@@ -59,8 +59,8 @@ from shardkv.http.requests import (
     ttl_of,
     wanted,
 )
-from shardkv.node.authorized_store import Store
-from shardkv.node.principal import ClerkOf
+from shardkv.node.auth.authorized_store import Store
+from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.commands import IdempotencyKey, check_key
 from shardkv.types import Row
 

@@ -27,7 +27,7 @@ from shardkv.http.requests import (
     wanted,
 )
 from shardkv.limits import INTEGER_MAX, PAGE_ROWS_MAX
-from shardkv.node.principal import ClerkOf
+from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.lists import Listed
 
 _PIECE_BYTES: Final = 16 * 1024

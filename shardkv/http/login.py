@@ -21,7 +21,7 @@ from shardkv.http.message import Headers
 from shardkv.http.problems import Bad
 from shardkv.http.replies import Reply, json_reply
 from shardkv.http.requests import Asked, expect_json, json_of, json_text, query_of
-from shardkv.node.logins import Logins
+from shardkv.node.auth.logins import Logins
 
 LOGIN_SECONDS: Final = 12 * 3600
 LOGINS_MAX: Final = 1024

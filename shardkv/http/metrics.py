@@ -28,7 +28,7 @@ from shardkv.hinted_handoff.queue import Keeper
 from shardkv.http.cluster import placement_of
 from shardkv.http.node_view import AccessFigures, RunningNode, StartingNode
 from shardkv.node.assembly import Assembly
-from shardkv.node.audit import DOORS
+from shardkv.node.auth.audit import DOORS
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus
 
 

@@ -16,7 +16,7 @@ from shardkv.diagnosis.events import EventLog, Local
 from shardkv.diagnosis.shard_availability import missing_here
 from shardkv.http.cluster_events import Surroundings
 from shardkv.node.assembly import Assembly
-from shardkv.node.audit import Door
+from shardkv.node.auth.audit import Door
 from shardkv.node.event_log import Noticing, owed
 from shardkv.protocol.admin import NodeLoad, NodeStatus, NodeStorage
 from shardkv.protocol.hinted_handoff import About

@@ -30,7 +30,7 @@ from shardkv.http.limits import (
 from shardkv.http.message import CLOSE, ClientGone, Headers, Request
 from shardkv.http.problems import ANY_SIZE, Bad, Problem, problem_of, retry_after
 from shardkv.limits import INTEGER_MAX
-from shardkv.node.principal import Visitor
+from shardkv.node.auth.principal import Visitor
 from shardkv.protocol.commands import check_key
 from shardkv.types import KEEP, Keep
 from shardkv.util.text import quoted

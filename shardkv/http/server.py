@@ -53,7 +53,7 @@ from shardkv.http.limits import (
 )
 from shardkv.http.message import CLOSE, Application, Header, Headers, Peer, Request
 from shardkv.http.problems import MEDIA_TYPE, Problem, internal, retry_after
-from shardkv.node.node_tls import has_certificate, names_shown
+from shardkv.node.auth.node_tls import has_certificate, names_shown
 from shardkv.node.open_files import allowed, shares
 
 log = logging.getLogger("shardkv.http.wire")

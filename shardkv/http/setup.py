@@ -30,9 +30,9 @@ from shardkv.http.siblings import Copies
 from shardkv.http.status import StatusPages, Warnings, no_warnings
 from shardkv.http.transactions import Transactions
 from shardkv.http.ttl_keys import TtlKeys
-from shardkv.node.authorized_store import Store
-from shardkv.node.logins import Logins
-from shardkv.node.principal import Visitor
+from shardkv.node.auth.authorized_store import Store
+from shardkv.node.auth.logins import Logins
+from shardkv.node.auth.principal import Visitor
 from shardkv.settings.table import NodeConfig
 from shardkv.settings.values import host_of, is_loopback
 

@@ -10,7 +10,7 @@ from shardkv.http.problems import Bad
 from shardkv.http.replies import Reply, json_reply
 from shardkv.http.requests import JSON, Asked, key_of, query_of, text_of, timeout_of, wanted
 from shardkv.limits import PAGE_ROWS_MAX
-from shardkv.node.principal import ClerkOf
+from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.lists import Listed
 
 _NOT_SEEN: Final = "the query parameter seen is missing: GET /copies/KEY tells it"

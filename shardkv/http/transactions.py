@@ -41,7 +41,7 @@ from shardkv.http.requests import (
     wanted,
 )
 from shardkv.limits import BATCH_OPERATIONS_MAX, INTEGER_MAX, TRANSACTION_OPERATIONS_MAX
-from shardkv.node.principal import ClerkOf
+from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.lists import Listed
 from shardkv.transactions import Add, AtLeast, Checked, Value, Version, Written
 from shardkv.types import Append, BatchOperation, Delete, Put

@@ -30,7 +30,7 @@ from shardkv.http.requests import (
     wanted,
 )
 from shardkv.http.transactions import KEY_FIELDS, either
-from shardkv.node.principal import ClerkOf
+from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.commands import check_key
 from shardkv.types import Version
 from shardkv.util.text import quoted

@@ -8,7 +8,7 @@ from labrpc.grpc import kv_pb2 as kv
 from shardkv.client.recipes.files import FileInfo
 from shardkv.errors import InvalidArgument
 from shardkv.limits import KIB, MIB
-from shardkv.node.authorized_store import Store
+from shardkv.node.auth.authorized_store import Store
 from shardkv.node.uploads import CHUNKS_EACH, Uploads
 
 DOWNLOADS_MAX: Final = 64

@@ -46,11 +46,11 @@ from shardkv.errors import (
 )
 from shardkv.file_errors import NoSuchFile
 from shardkv.limits import MIB, PAGE_ROWS_MAX
-from shardkv.node.audit import Deed
-from shardkv.node.authorized_store import Store
+from shardkv.node.auth.audit import Deed
+from shardkv.node.auth.authorized_store import Store
+from shardkv.node.auth.logins import Logins
+from shardkv.node.auth.principal import Visitor
 from shardkv.node.grpc_files import TypedFiles
-from shardkv.node.logins import Logins
-from shardkv.node.principal import Visitor
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.commands import NAME_BYTES_MAX, IdempotencyKey, check_key
 from shardkv.transactions import Add, AtLeast, Checked, Value, Version, Written

@@ -41,10 +41,10 @@ from shardkv.datadir import location_check, node_directory, node_secret
 from shardkv.datadir.shard_count import agreed
 from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.errors import ShardKVError
-from shardkv.node.authenticator import Doorkeeper
+from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.logins import Logins
+from shardkv.node.auth.node_tls import NodeTls, addresses_of, files_of
 from shardkv.node.grpc_kv import TypedDoor
-from shardkv.node.logins import Logins
-from shardkv.node.node_tls import NodeTls, addresses_of, files_of
 from shardkv.process import logs
 from shardkv.process.cluster_formation import (
     Adopt,

@@ -28,7 +28,7 @@ from shardkv.http.message import Request
 from shardkv.http.metrics import MEDIA_TYPE, Family, buckets_of
 from shardkv.http.server import HttpServer
 from shardkv.node import open_files
-from shardkv.node.node_tls import following
+from shardkv.node.auth.node_tls import following
 from shardkv.process.run import loop_factory, watch_lifeline
 from shardkv.redis.accounts import Access
 from shardkv.redis.gateway import Gateway, cannot_listen, serving

@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, Final
 
-from shardkv.node.audit import line_of
+from shardkv.node.auth.audit import line_of
 from shardkv.process.event_file import time_text
 from shardkv.process.log_writer import (
     FLUSH_SECONDS,

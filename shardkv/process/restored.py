@@ -10,7 +10,7 @@ from shardctrler.client import ControllerClient
 from shardkv.admin.configuration import endpoints_of
 from shardkv.backup.replication import complete_restore, pending_plan
 from shardkv.datadir import cluster_file, node_directory, node_secret
-from shardkv.node.node_tls import files_of
+from shardkv.node.auth.node_tls import files_of
 from shardkv.settings import sources
 from shardkv.settings.backup_settings import CARRIED
 from shardkv.settings.table import NodeConfig

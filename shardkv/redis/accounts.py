@@ -7,7 +7,7 @@ that one user has read is shown to another, and no write is committed under anot
 Who shows nothing is `anybody`, and that clerk says so. If it showed nothing the nodes would go by
 the gateway's certificate, and every client would have the rights of that.
 
-Passwords are checked and throttled as on the nodes (`node/passwords.py`). Tokens are never
+Passwords are checked and throttled as on the nodes (`node/auth/passwords.py`). Tokens are never
 throttled.
 """
 
@@ -34,8 +34,8 @@ from shardkv.errors import (
     Unavailable,
     WrongLogin,
 )
-from shardkv.node.authenticator import REMEMBERED_SECONDS
-from shardkv.node.passwords import Aside, PasswordChecker, is_possible
+from shardkv.node.auth.authenticator import REMEMBERED_SECONDS
+from shardkv.node.auth.passwords import Aside, PasswordChecker, is_possible
 from shardkv.redis.batching import Rounds
 from shardkv.redis.executor import Runner
 from shardkv.redis.keyspace_commands import Listing

@@ -29,7 +29,7 @@ from shardkv.errors import (
 )
 from shardkv.file_errors import IsAFile
 from shardkv.limits import KIB, MIB, TRANSACTION_OPERATIONS_MAX
-from shardkv.node.node_tls import has_certificate
+from shardkv.node.auth.node_tls import has_certificate
 from shardkv.redis import fast_path
 from shardkv.redis.commands.blocking import KINDS, may_wait
 from shardkv.redis.commands.table import COMMANDS, Call, check_arity

@@ -15,7 +15,7 @@ OPERATIONS = "shardkv.access.operations"
 _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     (
         "P01", "a method without a rule counts as one for users",
-        Edit("shardkv.node.rpc_authorizer", "rule = METHODS.get(method)",
+        Edit("shardkv.node.auth.rpc_authorizer", "rule = METHODS.get(method)",
              "rule = METHODS.get(method, Rule.USER)"),
         DOORS + "test_each_method_is_for_those_who_have_its_right",
     ),
@@ -76,7 +76,7 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "P11", "an unknown token is refused without asking the controller",
-        Edit("shardkv.node.authenticator", "of it\n            await self._ask()\n", "of it\n"),
+        Edit("shardkv.node.auth.authenticator", "of it\n            await self._ask()\n", "of it\n"),
         "tests/shardkv/test_access_feed.py::"
         "test_a_user_is_known_before_the_node_has_heard_of_the_change",
     ),

@@ -14,7 +14,7 @@ from shardkv.access.table import ANYBODY, SecretKind, StoredSecret, Table, User,
 from shardkv.access.tokens import Credential, digest_of
 from shardkv.datadir import access_file, node_directory
 from shardkv.errors import Unavailable, WrongLogin
-from shardkv.node.access_feed import AccessFeed
+from shardkv.node.auth.access_feed import AccessFeed
 from shardkv.server.config_feed import WATCH_SECONDS, ConfigFeed
 from tests.support.controllers import ControllerWorld, group
 

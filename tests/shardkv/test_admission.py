@@ -18,7 +18,7 @@ from shardctrler.commands import (
     encode_command,
 )
 from shardctrler.types import NodeAddresses
-from shardkv.node.peer_admission import (
+from shardkv.node.auth.peer_admission import (
     NEW_SECONDS,
     REGISTERING_SECONDS,
     KnownNodes,

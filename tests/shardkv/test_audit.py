@@ -16,10 +16,10 @@ from shardctrler import protocol as ctrl
 from shardctrler.commands import Answer, Code, Request, SetAccess, encode_answer, encode_command
 from shardkv.access.table import Users, encode_table
 from shardkv.access.tokens import Credential
-from shardkv.node.audit import FOLD_SECONDS, KINDS_MAX, Audit, Deed
-from shardkv.node.audited_calls import AuditedCalls
-from shardkv.node.authenticator import Doorkeeper
-from shardkv.node.rpc_authorizer import Callers
+from shardkv.node.auth.audit import FOLD_SECONDS, KINDS_MAX, Audit, Deed
+from shardkv.node.auth.audited_calls import AuditedCalls
+from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.rpc_authorizer import Callers
 from shardkv.process import logs
 from shardkv.process.log_writer import WAITING_BYTES_MAX
 from tests.support.http import JSON, World, silent, with_world

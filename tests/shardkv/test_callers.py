@@ -12,9 +12,9 @@ from shardkv.access.rules import METHODS, Rule
 from shardkv.access.table import ALL, ANYBODY, OPEN, StoredSecret, Table, User, Users
 from shardkv.access.table import SecretKind as Kind
 from shardkv.access.tokens import Credential, digest_of, node_shown
-from shardkv.node.authenticator import Doorkeeper
-from shardkv.node.peer_admission import KnownNodes, NodeGuard
-from shardkv.node.rpc_authorizer import Callers
+from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.peer_admission import KnownNodes, NodeGuard
+from shardkv.node.auth.rpc_authorizer import Callers
 from tests.support.wire import CLUSTER, echo
 
 SECRET = b"what the nodes share"

@@ -8,8 +8,8 @@ from shardkv.access.table import ANYBODY, OPEN, SecretKind, StoredSecret, Table,
 from shardkv.access.tokens import Credential, digest_of
 from shardkv.access.who import CALLERS_MAX
 from shardkv.errors import Unavailable, WrongLogin
-from shardkv.node.audit import Deed
-from shardkv.node.authenticator import REMEMBERED_SECONDS, Doorkeeper, Nameless
+from shardkv.node.auth.audit import Deed
+from shardkv.node.auth.authenticator import REMEMBERED_SECONDS, Doorkeeper, Nameless
 
 WEB = User("web", secrets=(StoredSecret(SecretKind.TOKEN, digest_of(bytes(32))),))
 OPS = User("ops", operates=True, certificates=("ops.example",))

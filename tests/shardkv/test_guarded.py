@@ -10,7 +10,7 @@ from shardkv.access.permissions import Reach
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes.files import Files
 from shardkv.errors import NotAllowed
-from shardkv.node.authorized_store import Guarded, GuardedFiles
+from shardkv.node.auth.authorized_store import Guarded, GuardedFiles
 from shardkv.transactions import AtLeast
 from shardkv.types import Put
 

@@ -10,9 +10,9 @@ from labrpc.sim.loop import run
 from shardkv.access.table import OPEN, Users
 from shardkv.access.tokens import Credential, of_password
 from shardkv.errors import InvalidArgument, NotLoggedIn, Overloaded, TooManyLogins, WrongLogin
-from shardkv.node.authenticator import Doorkeeper
-from shardkv.node.logins import Logins
-from shardkv.node.passwords import GUESS_SECONDS, GUESSES_MAX, WAITING_MAX
+from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.logins import Logins
+from shardkv.node.auth.passwords import GUESS_SECONDS, GUESSES_MAX, WAITING_MAX
 from tests.support.people import OPS, PASSWORD, SALT, TABLE, secret, with_password
 
 HERE, THERE = "10.0.0.7", "10.0.0.8"

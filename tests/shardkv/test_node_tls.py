@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.node.node_tls import NodeTls
+from shardkv.node.auth.node_tls import NodeTls
 from shardkv.settings.table import ConfigError
 from shardkv.settings.tls import LOOK_SECONDS, TlsFiles, Watched, of_environment
 from tests.support.certs import Authority

@@ -14,10 +14,10 @@ from shardkv.access.tokens import Credential
 from shardkv.access.who import Who
 from shardkv.client.clerk import Clerk
 from shardkv.errors import Overloaded, WrongLogin
-from shardkv.node import passwords
-from shardkv.node.authenticator import Doorkeeper
-from shardkv.node.logins import Logins
-from shardkv.node.passwords import GUESSES_MAX, WAITING_MAX, PasswordChecker
+from shardkv.node.auth import passwords
+from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.logins import Logins
+from shardkv.node.auth.passwords import GUESSES_MAX, WAITING_MAX, PasswordChecker
 from shardkv.redis.accounts import Access, Accounts
 from tests.support.fake_store import FakeStore
 from tests.support.people import OPS, SALT, TABLE, with_password

@@ -18,7 +18,7 @@ from shardkv.client.own_writes import OwnWrites
 from shardkv.client.recipes import files
 from shardkv.client.recipes.lock_queue import place_of as claims_of
 from shardkv.errors import OutcomeUnknown
-from shardkv.node.authorized_store import Guarded
+from shardkv.node.auth.authorized_store import Guarded
 from shardkv.protocol import change_feed, kv, lists, locks, reads
 from shardkv.protocol.causal_tokens import NOTHING
 from shardkv.protocol.command_codec import encode

@@ -21,9 +21,9 @@ from shardkv.http.node_view import RunningNode, StartingNode
 from shardkv.http.setup import HttpConfig, NodeHttp
 from shardkv.http.status import Warnings, no_warnings
 from shardkv.node.admin_service import AdminService
-from shardkv.node.authenticator import Doorkeeper
+from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.logins import Logins
 from shardkv.node.local_reads import NodeClerk
-from shardkv.node.logins import Logins
 from shardkv.protocol import admin
 from shardkv.protocol.admin import LOAD, STORAGE, NodeStatus, NodeStorage
 from shardkv.server.request_metrics import node_load

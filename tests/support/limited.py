@@ -19,8 +19,8 @@ from labrpc.transport import Address, Transport
 from shardctrler.client import ControllerClient
 from shardkv.access.table import ANYBODY, Table, User, Users
 from shardkv.client.clerk import Clerk
-from shardkv.node.authenticator import Doorkeeper
-from shardkv.node.rpc_authorizer import Callers
+from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.rpc_authorizer import Callers
 from shardkv.protocol import kv
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Asked

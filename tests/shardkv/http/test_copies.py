@@ -13,7 +13,7 @@ from shardkv.access.permissions import Reach
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotAllowed
 from shardkv.hinted_handoff.service import KeepService
-from shardkv.node.authorized_store import Guarded
+from shardkv.node.auth.authorized_store import Guarded
 from shardkv.node.grpc_kv import TypedService
 from simulator.node import KEPT
 from tests.support.http import World, series, with_world

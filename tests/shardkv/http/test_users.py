@@ -8,7 +8,7 @@ from typing import Any
 from shardkv.access.rules import Rule
 from shardkv.access.table import OPEN, Users
 from shardkv.http.routes import ROUTES
-from shardkv.node.authenticator import Doorkeeper
+from shardkv.node.auth.authenticator import Doorkeeper
 from tests.support.http import JSON, Answer, World, silent, with_world
 from tests.support.people import (
     NOBODY,

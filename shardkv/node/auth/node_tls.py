@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from labrpc.grpc.diagnosis import EXPIRED
 from labrpc.grpc.tls import Tls
-from shardkv.node.peer_admission import KnownNodes, refusal
+from shardkv.node.auth.peer_admission import KnownNodes, refusal
 from shardkv.settings import tls_contexts
 from shardkv.settings.table import NodeConfig
 from shardkv.settings.tls import TlsFiles, Watched

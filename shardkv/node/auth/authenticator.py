@@ -7,7 +7,7 @@ from shardkv.access.table import ANYBODY, User, Users
 from shardkv.access.tokens import NOBODY, Credential
 from shardkv.access.who import CALLERS_MAX, Connected
 from shardkv.errors import Unavailable, WrongLogin
-from shardkv.node.audit import Audit, Deed, Door
+from shardkv.node.auth.audit import Audit, Deed, Door
 
 REMEMBERED_SECONDS: Final = 120.0
 """Longer than most monitors pause between two requests."""

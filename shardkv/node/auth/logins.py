@@ -22,8 +22,8 @@ from typing import Final
 from shardkv.access import tokens
 from shardkv.access.table import ANYBODY, User, Users
 from shardkv.errors import InvalidArgument, NotLoggedIn, TooManyLogins, WrongLogin
-from shardkv.node.authenticator import Doorkeeper
-from shardkv.node.passwords import Aside, PasswordChecker, Source
+from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.passwords import Aside, PasswordChecker, Source
 
 CACHED_MAX: Final = 4096
 """Maximum number of (credential, address) pairs whose login is cached."""

@@ -9,9 +9,9 @@ from shardkv.access.rules import Rule, check
 from shardkv.access.table import ANYBODY, OPEN, User, Users
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotAllowed, ShardKVError, TooManyLogins, Unavailable
-from shardkv.node.audit import Audit, Deed
-from shardkv.node.authenticator import Doorkeeper
-from shardkv.node.authorized_store import Guarded, Store
+from shardkv.node.auth.audit import Audit, Deed
+from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.authorized_store import Guarded, Store
 
 NOBODY: Final = User(ANYBODY)
 _OPEN: Final = Rule.OPEN  # Looking up an enum member is slow, and every request needs it.

@@ -29,7 +29,7 @@ from shardctrler.types import NO_ACCESS, Access
 from shardkv.admin.auth_setup import NO_NODE
 from shardkv.datadir import access_file, node_directory
 from shardkv.errors import InvalidArgument
-from shardkv.node.authenticator import Doorkeeper
+from shardkv.node.auth.authenticator import Doorkeeper
 from shardkv.server.config_feed import ConfigFeed
 from shardkv.util.backoff import Backoff
 

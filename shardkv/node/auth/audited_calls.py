@@ -22,9 +22,9 @@ from shardkv.access.table import ANYBODY, OPEN, Table, User, decode_table
 from shardkv.access.tokens import TOKEN_SHOWN, read_token
 from shardkv.backup import protocol as backups
 from shardkv.errors import InvalidArgument, NotAllowed
-from shardkv.node.audit import OK, Deed, Door
-from shardkv.node.authenticator import Doorkeeper
-from shardkv.node.rpc_authorizer import Callers
+from shardkv.node.auth.audit import OK, Deed, Door
+from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.rpc_authorizer import Callers
 from shardkv.protocol import admin, recovery, verify
 from shardkv.util.text import quoted, shown
 

@@ -25,8 +25,8 @@ from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.access.tokens import Credential, read_token
 from shardkv.access.who import CALLERS, CALLERS_MAX, WHO, AllConnected, Connected, Who
 from shardkv.errors import NotAllowed, Unavailable, WrongLogin
-from shardkv.node.authenticator import Doorkeeper
-from shardkv.node.peer_admission import KnownNodes, NodeGuard, is_node
+from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.peer_admission import KnownNodes, NodeGuard, is_node
 from shardkv.protocol.admin import Nothing, answering
 from shardkv.server.authorization import Asker, LimitedService, what_is_left
 from shardkv.util.text import shown

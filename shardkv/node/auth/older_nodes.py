@@ -14,7 +14,7 @@ from typing import Final
 from labrpc.errors import Refused
 from labrpc.grpc.authorization import Caller, Connected, Judge, Partner
 from labrpc.transport import CallHandler
-from shardkv.node.authenticator import Doorkeeper
+from shardkv.node.auth.authenticator import Doorkeeper
 
 USERS_SINCE: Final = 2
 OLDER_CLIENTS: Final = frozenset(("clerk", "backup", "ctl", "lock", "recover", "status", "top"))
