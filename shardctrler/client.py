@@ -329,7 +329,8 @@ class ControllerClient:
     async def wish_copies(
         self, decide: Callable[[Wishes], Wishes], *, timeout: float | None = None
     ) -> Wishes:
-        """Have the controller remember how many copies groups are to have; see `replication_factor.py`.
+        """Have the controller remember how many copies groups are to have; see
+        `replication_factor.py`.
 
         Args:
             decide: Makes the new wishes of those that are there. It may be called more than once.

@@ -1,8 +1,8 @@
 """The cluster's feature level: the newest command format that every node was seen to read.
 
-It is stored in a reserved directory record, as the replication factors are (`replication_factor.py`), so that
-controller replicas of every version can apply the change. `shardkv/server/cluster_level.py` decides
-when it rises.
+It is stored in a reserved directory record, as the replication factors are
+(`replication_factor.py`), so that controller replicas of every version can apply the change.
+`shardkv/server/cluster_level.py` decides when it rises.
 """
 
 from typing import Final

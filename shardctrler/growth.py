@@ -1,8 +1,9 @@
 """Whether nodes that join are given work by themselves: an operator's word, which the controller
 remembers.
 
-It stands in the directory like the wishes for copies, and for the same reasons (`replication_factor.py`). A
-cluster that nobody has told anything goes on as it is: an older version made it.
+It stands in the directory like the wishes for copies, and for the same reasons
+(`replication_factor.py`). A cluster that nobody has told anything goes on as it is: an older
+version made it.
 """
 
 from typing import Final

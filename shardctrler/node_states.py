@@ -1,9 +1,9 @@
 """The placement state of each node, as the controller replicates it (pure).
 
 Format. The states are stored in the directory, in records of retired groups, like the replication
-factor (`replication_factor.py`). Every released version applies, snapshots and recovers such records without
-interpreting them, so controller replicas of different versions stay identical and a cluster can
-be rolled back. A new kind of command would stop the older replicas instead.
+factor (`replication_factor.py`). Every released version applies, snapshots and recovers such
+records without interpreting them, so controller replicas of different versions stay identical and a
+cluster can be rolled back. A new kind of command would stop the older replicas instead.
 
 ====================================  =========================================================
 gid                                   version

@@ -5,10 +5,10 @@ each birth `Adopt` is applied, which skips more of both than can have been given
 was cut off between the two, the next `ctl recover apply` must know that.
 
 The directory's version does not tell. It is skipped by a telling, but also by each wish for copies
-(`replication_factor.py`), which `Adopt` writes too. So a telling leaves a note, in a record of the same kind as
-the wishes, with the number of births up to then. Where there is no note, either nobody has wished
-anything, and the version does tell; or it is not known, and the group is told once more. That skips
-a few more numbers, of which there are enough.
+(`replication_factor.py`), which `Adopt` writes too. So a telling leaves a note, in a record of the
+same kind as the wishes, with the number of births up to then. Where there is no note, either nobody
+has wished anything, and the version does tell; or it is not known, and the group is told once more.
+That skips a few more numbers, of which there are enough.
 """
 
 from typing import Final

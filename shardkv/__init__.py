@@ -129,8 +129,8 @@ _EXPORTS = {
 }
 """The names that each module provides. This repeats the imports above for use at run time."""
 _MODULES = (
-    *("aio", "closing", "consistency", "coordination", "errors", "file_errors", "forks", "limits"),
-    *("pacing", "pem", "routing", "sync", "text", "text_files", "transactions", "types"),
+    *("aio", "consistency", "coordination", "errors", "file_errors", "limits", "routing", "sync"),
+    *("transactions", "types"),
 )
 _PACKAGES = ("access", "client", "diagnosis", "protocol")
 """Submodules and subpackages that programs may use as attributes after a bare `import shardkv`."""

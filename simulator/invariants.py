@@ -89,7 +89,7 @@ INVARIANTS: Final[Mapping[str, str]] = {
     ),
     "S11": (
         "a shard that stays with its group is served there throughout: no step and no refusal "
-        "comes between [configure, each write, each answer at a group's door (`rejection_checker.py`)]"
+        "comes between [configure, each write, each rejection (`rejection_checker.py`)]"
     ),
     "S12": (
         "at rest no group holds data, sessions or a frozen copy of a shard that is not its own "

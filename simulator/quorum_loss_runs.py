@@ -6,8 +6,8 @@ at the plan, and have the group go on from it (`ctl recover apply`); their comma
 and so does the survivor. Or nothing is left, and they give the group up (`ctl abandon`).
 
 All invariants of Raft, of shards and of clients are watched, before and after, as in any other run;
-what is lost is what the plan said (`simulator/recovered_groups.py`), and without that what clients saw
-is linearizable. The group that goes on grows again, and comes to rest like any other.
+what is lost is what the plan said (`simulator/recovered_groups.py`), and without that what clients
+saw is linearizable. The group that goes on grows again, and comes to rest like any other.
 """
 
 import asyncio

@@ -3,8 +3,8 @@
 First things break (`nemesis.py`) while clients ask (`workload.py`, `weaker_reads.py`) and an
 administrator changes things (`operator.py`). Safety is watched throughout, of Raft (`checkers.py`),
 of shards (`store_invariants.py`) and of what nodes keep (`bounds.py`). Then a core of nodes is
-healed, and must come to rest within a bounded time (`convergence.py`); in half of the runs a minority
-stays down until it has. At the end the clients' history is judged (`linearizability.py`,
+healed, and must come to rest within a bounded time (`convergence.py`); in half of the runs a
+minority stays down until it has. At the end the clients' history is judged (`linearizability.py`,
 `pair_linearizability.py`, `serializability.py`). `invariants.py` defines all that is asked for.
 
 Each seed draws which kinds of fault it has at all, so that runs differ in kind and not only in

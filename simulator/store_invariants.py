@@ -24,7 +24,8 @@ it, and costs O(1), but for the freeze and the install of a shard, which are has
       is told of all.
 - C11 a version of a key is never another value's.
 - C12 a conditional write is done at the version that it names, and refused at any other.
-- X4  no read shows a state that was replaced before the call. (`transaction_checker.py` has the rest
+- X4  no read shows a state that was replaced before the call. (`transaction_checker.py` has the
+  rest
       of what must hold of transactions.)
 """
 
@@ -359,8 +360,8 @@ class StoreInvariants:
         rows: Rows,
         carry_out: Callable[[], Answer],
     ) -> Answer:
-        """Some keys may end. For whoever reads them that is as if they were deleted; `ttl_checker.py`
-        judges whether it was time."""
+        """Some keys may end. For whoever reads them that is as if they were deleted;
+        `ttl_checker.py` judges whether it was time."""
         prefix = prefix_of(command.shard, machine.record(command.shard).generation)
         before = with_lives(rows, prefix)
         answer = carry_out()

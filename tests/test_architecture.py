@@ -114,7 +114,7 @@ FORBIDDEN_BUILTINS: Final = frozenset({"eval", "exec", "id", "hash", "print", "i
 
 
 FLOORS: Final = (
-    ("errors", "types", "limits", "routing", "text"),  # and the other single modules
+    ("errors", "types", "limits", "routing", "util"),  # and the other single modules
     ("protocol", "settings"),
     ("access", "diagnosis"),
     ("client", "statemachine"),
@@ -465,7 +465,7 @@ def test_a_breach_of_the_walls_is_found(path: str, source: str) -> None:
     [
         ("shardkv/client/clerk.py", "import shardkv.statemachine.store_machine"),
         ("shardkv/client/clerk.py", "from shardkv.server.service import Service"),
-        ("shardkv/healing/healer.py", "def f():\n from shardkv.recovery import recoverer"),
+        ("shardkv/healing/healer.py", "def f():\n from shardkv.recovery import recover_group"),
         ("shardkv/limits.py", "from shardkv.settings import table"),
     ],
 )

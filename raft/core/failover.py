@@ -18,8 +18,8 @@ log entries; and CheckQuorum counts only the replies that the leader receives.
 
 All followers get the report at almost the same time, so random timeouts would have to be long to
 avoid split votes. Instead the voters take turns, in the order of their node names. All groups use
-the same order, which keeps their leaders together (see `election_timeout.py`). If a voter's log is behind,
-its pre-vote fails and the next voter follows one turn later.
+the same order, which keeps their leaders together (see `election_timeout.py`). If a voter's log is
+behind, its pre-vote fails and the next voter follows one turn later.
 """
 
 from typing import Final

@@ -1,7 +1,7 @@
 """How many copies a cluster was told to have: where that is said, and what is missing. Mostly pure.
 
-The controller remembers the number (`shardctrler/replication_factor.py`) and healing makes the copies
-(`healing/planner.py`). The number comes from whoever decides about copies:
+The controller remembers the number (`shardctrler/replication_factor.py`) and healing makes the
+copies (`healing/planner.py`). The number comes from whoever decides about copies:
 
 - whoever founds the cluster, by `--replicas`. A cluster that an older version founded is told when
   it is started again, by the same settings;

@@ -233,7 +233,7 @@ class LoopThread(threading.Thread):
             self.join(seconds)
 
 
-def _taken() -> "threading.Lock | green.Bell":
+def _taken() -> "threading.Lock | green_threads.Bell":
     """A lock that the loop's thread will release."""
     if green_threads.is_here():
         return green_threads.Bell()

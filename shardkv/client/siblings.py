@@ -1,4 +1,5 @@
-"""Copies of a key: values that one node kept while others wrote the key, too (`shardkv/hinted_handoff/`).
+"""Copies of a key: values that one node kept while others wrote the key, too
+(`shardkv/hinted_handoff/`).
 
 A merge deletes copies, so it has to name what its caller has seen. A program names the copies
 themselves. Who asks by HTTP, gRPC or a shell is given one word for all of it, `Siblings.seen`.

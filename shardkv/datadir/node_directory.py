@@ -92,7 +92,8 @@ def exists(directory: Path) -> bool:
 
 
 def drew(directory: Path) -> bool:
-    """Whether the cluster's id was drawn for this very directory (`process/cluster_formation.py`)."""
+    """Whether the cluster's id was drawn for this very directory
+    (`process/cluster_formation.py`)."""
     return (directory / FOUNDER_FILE).exists()
 
 

@@ -5,7 +5,8 @@ is opened, and tables as others when it merges them. So a disk that is full to t
 store and keeps it closed: not even a delete could make room. Therefore writes are refused while
 less is free than that takes. A small store takes little, so it may live on a small volume.
 
-A node of a cluster has a watermark in percent instead (`disk_space.py`): there the other nodes go on.
+A node of a cluster has a watermark in percent instead (`disk_space.py`): there the other nodes go
+on.
 """
 
 import contextlib

@@ -1,6 +1,7 @@
 """Where the nodes of a cluster keep their data, and so what starts them again.
 
-When nodes are down, the others are asked for that. `shardkv/node/peer_directories.py` says how they know.
+When nodes are down, the others are asked for that. `shardkv/node/peer_directories.py` says how they
+know.
 
 Method `admin.homes`: an empty question, answered by `Homes`. Older nodes refuse it, and whoever
 asks does without.

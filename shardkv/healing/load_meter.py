@@ -1,7 +1,8 @@
 """Measures how busy a node's loop is, and with which groups.
 
 Raft, the store and the connections of a node all run on one loop, so one core is what a node can
-use at most. How much of it is in use decides whether one node can lead several groups (`leader_placement.py`).
+use at most. How much of it is in use decides whether one node can lead several groups
+(`leader_placement.py`).
 """
 
 from collections import deque

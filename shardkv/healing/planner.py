@@ -19,20 +19,21 @@
   group's leader does not hear the successor. A change that an operator began is taken back only if
   it can never end, because the newcomer is dead or was never filled. (Only whoever was given a
   replica's id fills it, and only once.)
-- A group that has fewer voters than the controller remembers a wish for (`shardctrler/replication_factor.py`)
-  gets more, as nodes come. If nobody has ever said how many, none is added. On the way there the
-  number stays odd, so several may come in at once: a second voter alone would not save the group
-  from standing still when a node is lost, but double the chance of that.
+- A group that has fewer voters than the controller remembers a wish for
+  (`shardctrler/replication_factor.py`) gets more, as nodes come. If nobody has ever said how many,
+  none is added. On the way there the number stays odd, so several may come in at once: a second
+  voter alone would not save the group from standing still when a node is lost, but double the
+  chance of that.
 - Leaderships: a group that is led by a node without room on its disk goes to a node with room, at
-  once. Otherwise `leader_placement.py` says who should lead what. That is done when it has stood for a while,
-  one step at a time, with a pause after it.
-- Copies of a group are kept as far apart as the nodes allow (`shardkv/admin/replica_placement.py`). Whatever
-  makes a replica chooses its node so. A living replica is moved for that only if the controller
-  remembers that somebody wants growth, while all nodes of the group live and none lags, one in the
-  whole cluster at a time. The newcomer has caught up before the joint change that takes the other
-  one out. Each move brings its group's copies further apart and no others closer, so there is an
-  end to them. A node gets more than others have only if the group would not survive the loss of
-  one place else. None goes back where it was just taken from.
+  once. Otherwise `leader_placement.py` says who should lead what. That is done when it has stood
+  for a while, one step at a time, with a pause after it.
+- Copies of a group are kept as far apart as the nodes allow (`shardkv/admin/replica_placement.py`).
+  Whatever makes a replica chooses its node so. A living replica is moved for that only if the
+  controller remembers that somebody wants growth, while all nodes of the group live and none lags,
+  one in the whole cluster at a time. The newcomer has caught up before the joint change that takes
+  the other one out. Each move brings its group's copies further apart and no others closer, so
+  there is an end to them. A node gets more than others have only if the group would not survive the
+  loss of one place else. None goes back where it was just taken from.
 - Only active nodes are given replicas and leaderships (`shardctrler/node_states.py`). There are two
   exceptions, both to keep data safe and writable: an implicitly drained node takes a missing
   replica that no active node can take, and a cordoned voter takes over from a leader whose disk is

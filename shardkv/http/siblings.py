@@ -1,4 +1,5 @@
-"""Serves the copies that kept writes leave beside a key: `/copies` (`shardkv/client/siblings.py`)."""
+"""Serves the copies that kept writes leave beside a key: `/copies`
+(`shardkv/client/siblings.py`)."""
 
 from typing import Final
 

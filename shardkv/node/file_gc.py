@@ -1,8 +1,8 @@
 """The leader of a group ends what nobody can read any more of files of any size.
 
-`shardkv/client/recipes/files.py` has the order of all steps, and why each may be the last one. Here are c1
-to c5, for the records that lie in this group's shards. While there are none this is a look at its
-own rows now and then, and nobody is asked.
+`shardkv/client/recipes/files.py` has the order of all steps, and why each may be the last one. Here
+are c1 to c5, for the records that lie in this group's shards. While there are none this is a look
+at its own rows now and then, and nobody is asked.
 
 **A leader keeps nothing in mind**, since it may fall before a file is old enough. How far a file
 has come, and since when, is the *life* of its record, so it is told by the shard's clock

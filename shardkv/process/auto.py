@@ -1,9 +1,9 @@
 """`shardkv auto`: one process for each node, which founds its cluster with the others or joins it.
 
 This is what a container runs. It needs a name, an address, the seeds and one directory that it may
-write. All else is as for `shardkv node`, which the process becomes. `cluster_formation.py` decides what is
-done and says why that is safe; this module does it. While a node is blank it holds its ports: over
-gRPC it says that it is of no cluster, over HTTP that it is alive and not ready.
+write. All else is as for `shardkv node`, which the process becomes. `cluster_formation.py` decides
+what is done and says why that is safe; this module does it. While a node is blank it holds its
+ports: over gRPC it says that it is of no cluster, over HTTP that it is alive and not ready.
 """
 
 import asyncio

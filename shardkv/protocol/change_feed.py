@@ -12,7 +12,8 @@ shards     bytes: shard s is one of them if bit s % 8 of byte s // 8 is set
 The answer has each key that begins with `prefix` (or, with `whole`, is that very key) and changed
 behind its shard's place, *as the key is now*. It comes when there is something to tell, or after
 `wait_ms`. With 0 it comes at once, and holds everything that was acknowledged before the question.
-Who goes on asks behind `applied`, under the epoch of the part (`causal_tokens.py` says what an epoch is).
+Who goes on asks behind `applied`, under the epoch of the part (`causal_tokens.py` says what an
+epoch is).
 
 A place without an epoch means *from now on*: the answer comes at once, and says where that is.
 `109`, FORGOTTEN, says that the leader does not remember what changed behind the place: the keys

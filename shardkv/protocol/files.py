@@ -6,8 +6,8 @@
     HIDDEN n/NAME          a *note*: which content a request with an idempotency key has written
 
 `ID` are 128 random bits, new for each time that a file is written, in hexadecimal digits. So chunks
-are written once, spread over all shards by their keys, and never changed. `shardkv/client/recipes/files.py`
-has the order in which these keys come and go.
+are written once, spread over all shards by their keys, and never changed.
+`shardkv/client/recipes/files.py` has the order in which these keys come and go.
 """
 
 import re

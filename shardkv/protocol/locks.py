@@ -1,9 +1,9 @@
 """Locks, as the leaders of groups tell of them: which there are, and whose turn it is.
 
 A lock is a queue of keys below `{name}/lock/`, one for each client that wants it; the one with the
-lowest version holds it (`shardkv/client/recipes/lock_queue.py`). An operator asks by method `admin.locks`,
-with an empty question, and is answered by `Locks`. A client asks by method `queue` about its own
-place:
+lowest version holds it (`shardkv/client/recipes/lock_queue.py`). An operator asks by method
+`admin.locks`, with an empty question, and is answered by `Locks`. A client asks by method `queue`
+about its own place:
 
 =========  ============================================================================
 question   [format, gid, config number, wait_ms, prefix, key]

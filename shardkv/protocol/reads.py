@@ -7,9 +7,9 @@ result     [200, version, value or nil, epoch] | [code, fact, ...] | [105 to 108
            | [110, why]: not allowed
 =========  ===========================================================================
 
-`epoch` and `index` in a question are a session's mark of the key's shard (`causal_tokens.py`), 0 and 0
-without a session. The answer's `applied` and a result's `epoch` are the mark of what was shown.
-When a replica may answer, and why its answer is right, is in `shardkv/server/reads.py`.
+`epoch` and `index` in a question are a session's mark of the key's shard (`causal_tokens.py`), 0
+and 0 without a session. The answer's `applied` and a result's `epoch` are the mark of what was
+shown. When a replica may answer, and why its answer is right, is in `shardkv/server/reads.py`.
 """
 
 from enum import IntEnum

@@ -6,10 +6,10 @@
     write   [1 put | 2 append | 3 delete, key, value, if_version or nil, nil]
             [5 add, key, whole number, if_version or nil, nil]
 
-What is empty or nil here has a meaning in format 3 (`two_phase_codec.py`). A command is written in the
-older format where that says it all, so a group takes it as soon as it can. Where something is not
-known, a later version has written it, and others may have carried it out: `StopReplica`, as for a
-newer format.
+What is empty or nil here has a meaning in format 3 (`two_phase_codec.py`). A command is written in
+the older format where that says it all, so a group takes it as soon as it can. Where something is
+not known, a later version has written it, and others may have carried it out: `StopReplica`, as for
+a newer format.
 """
 
 from collections.abc import Callable, Sequence

@@ -9,8 +9,8 @@
 The store sees only versions and new values, and does everything or nothing. So a run may stop
 anywhere, and what it did to its rows is thrown away.
 
-Values that are at hand (`value_cache.py`) are not read again: the commit says whether they are still
-so. Where nothing is written the leader is asked for their versions.
+Values that are at hand (`value_cache.py`) are not read again: the commit says whether they are
+still so. Where nothing is written the leader is asked for their versions.
 """
 
 import asyncio

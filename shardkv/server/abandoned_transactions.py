@@ -7,7 +7,8 @@ yet, and then finishes the part. A home remembers an *outcome* until all shards 
 one is still there after five seconds, its leader finishes them all, and forgets it.
 
 These times are patience, not safety: who settles too early makes a client try again. Two leaders,
-or a leader and a client that lives after all, may do the same twice (`statemachine/two_phase_commit.py`).
+or a leader and a client that lives after all, may do the same twice
+(`statemachine/two_phase_commit.py`).
 """
 
 import asyncio

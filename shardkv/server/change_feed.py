@@ -11,8 +11,8 @@ look at a flag for each batch that it applies.
   one go, and then `since` is that one's entry. So if `since <= i` it has all that changed behind i.
 - It is filled after a batch is applied, with the index of the batch's last entry. That may be more
   than the entry that made the change, never less: a key may be told once more, and none is missed.
-- Under one epoch a shard has one log (`protocol/causal_tokens.py`). If the epoch is another one the shard
-  was elsewhere meanwhile, or acknowledged writes were lost: FORGOTTEN.
+- Under one epoch a shard has one log (`protocol/causal_tokens.py`). If the epoch is another one the
+  shard was elsewhere meanwhile, or acknowledged writes were lost: FORGOTTEN.
 - A leader that steps down forgets everything: before it leads again a snapshot may bring it changes
   without their entries.
 

@@ -1,8 +1,8 @@
 """The leader of a group tells whoever waits in a queue of keys when its turn comes.
 
-A lock is such a queue (`shardkv/client/recipes/lock_queue.py`). Its clients could list the keys and watch
-the one before theirs. Here one message does for both: it is sent beside the put of the client's own
-key, and is answered by the very entry that made this key the first.
+A lock is such a queue (`shardkv/client/recipes/lock_queue.py`). Its clients could list the keys and
+watch the one before theirs. Here one message does for both: it is sent beside the put of the
+client's own key, and is answered by the very entry that made this key the first.
 
 **Why FIRST is true.** It is read from what is applied here, without a read barrier, so the state
 may be an old one; but it is one that the group was in. In that state the key is there, and none

@@ -15,7 +15,8 @@ key (below group and install)             value
 `s` u16 shard, u64 generation, `i` ...    names that clients gave their requests; their order and
                                           their number are in `j` ... and `k` (`idempotency.py`)
 `s` u16 shard, u64 generation, `p` ...    parts of transactions that other shards decide; those that
-                                          this one has decided are in `o` ... (`two_phase_commit.py`)
+                                          this one has decided are in `o` ...
+                                          (`two_phase_commit.py`)
 `s` u16 shard, u64 generation, `l` ...    when keys end; the order in which they do is in `x` ...,
                                           the shard's clock in `e` (`ttl.py`)
 `s` u16 shard, u64 generation, `g`        the prefixes whose keys are tracked for hinted writes;

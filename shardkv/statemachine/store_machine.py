@@ -5,7 +5,8 @@ rows. A refusal is a value, never an exception; what cannot be judged (a command
 a damaged row) raises, and the replica stops rather than guess.
 
 Which shards it answers for, and how they come and go, is for the `OwnedShards` below it. Why
-transactions are right is in `transactions.py` within one group, and in `two_phase_commit.py` over several.
+transactions are right is in `transactions.py` within one group, and in `two_phase_commit.py` over
+several.
 
 **Keys that end by themselves.** `ttl.py` has the rows, and why each key ends in time and none
 too early. Here is what the log says: the time (`At`, around a command that gives keys a ttl or
@@ -758,7 +759,8 @@ class StoreMachine(OwnedShards):
         return answer
 
     def _may_be_forgotten(self, held: HeldShard, session: SessionId, rows: Rows) -> bool:
-        """Whether the shard may have lost what it answered this session (`two_phase_commit.py`, 6)."""
+        """Whether the shard may have lost what it answered this session (`two_phase_commit.py`,
+        6)."""
         return held.sessions.opened_since(rows, session) >= SESSIONS_SKIPPED
 
     def _transact_once(self, home: HeldShard, command: Commit, rows: Rows) -> Answer:

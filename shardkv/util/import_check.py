@@ -20,7 +20,7 @@ SERVER: Final = "node"
 
 def see_that_none_is_hidden(packages: tuple[str, ...] = PACKAGES) -> None:
     """Raises ImportError, with the file that hides one, and what to do."""
-    here = Path(__file__).resolve().parents[1]
+    here = Path(__file__).resolve().parents[2]
     for name in packages:
         try:
             spec = find_spec(name)
@@ -59,5 +59,5 @@ def _refuse(name: str) -> NoReturn:
 
 def see_that_the_server_is_named() -> None:
     """Where only the client is installed, have errors say so."""
-    if not (Path(__file__).parent / SERVER).is_dir():
+    if not (Path(__file__).parents[1] / SERVER).is_dir():
         sys.meta_path.append(Elsewhere())

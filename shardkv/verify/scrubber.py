@@ -15,10 +15,10 @@ nothing that is right may be lost:
 - no member comes or goes, and `heal` is on.
 
 Then that replica is told to stop. It checks that it differs, by what it has hashed itself, and
-deletes its data once the others go on without it (`replica_eviction.py`). From then on it is to its group
-as a voter whose disk was lost: its id never votes again, and healing puts a new one in its place,
-which the others fill (`healing/planner.py`). If it led the group, another one does from the moment
-it stopped, so it fills nobody.
+deletes its data once the others go on without it (`replica_eviction.py`). From then on it is to its
+group as a voter whose disk was lost: its id never votes again, and healing puts a new one in its
+place, which the others fill (`healing/planner.py`). If it led the group, another one does from the
+moment it stopped, so it fills nobody.
 """
 
 import asyncio

@@ -535,10 +535,12 @@ def _on_disk() -> dict[str, Sample]:
             rows.encode_row(7, b"value"), lambda raw: rows.decode_row(b"", raw), Row(b"value", 7)
         ),
         "disk: part of a transaction": (
-            two_phase_commit.encode_part(PART), lambda raw: two_phase_commit.decode_part(b"", raw), PART
+            two_phase_commit.encode_part(PART),
+            lambda raw: two_phase_commit.decode_part(b"", raw), PART
         ),
         "disk: part of a transaction that keeps an end": (
-            two_phase_commit.encode_part(KEEPING), lambda raw: two_phase_commit.decode_part(b"", raw), KEEPING
+            two_phase_commit.encode_part(KEEPING),
+            lambda raw: two_phase_commit.decode_part(b"", raw), KEEPING
         ),
         "disk: outcome of a transaction": (
             two_phase_commit.encode_outcome(TRANSACTION, (ShardId(1), ShardId(4))),
@@ -564,7 +566,8 @@ def _on_disk() -> dict[str, Sample]:
             for kind, (effects, _) in EFFECTS.items()
         },
         "name of a piece of a long list": (
-            list_segments.piece_name(list_segments.homes_of(b"q") + b"00000000000000ff", 7), list_segments.parsed,
+            list_segments.piece_name(list_segments.homes_of(b"q") + b"00000000000000ff", 7),
+            list_segments.parsed,
             (b"{q}/list/00000000000000ff", 7),
         ),
         "key of a published message": (
@@ -582,18 +585,21 @@ def _on_disk() -> dict[str, Sample]:
         "disk: key of a copy of a key with a tag": (
             sibling_key(b"{7}cart", bytes(range(8))), hinted_handoff.original_of, b"{7}cart"
         ),
-        "wire: keep": (hinted_handoff.encode_question(TO_KEEP), hinted_handoff.decode_question, TO_KEEP),
+        "wire: keep": (hinted_handoff.encode_question(TO_KEEP), hinted_handoff.decode_question,
+            TO_KEEP),
         "disk: key of a sibling that stands for a delete": (
             sibling_key(b"cart/7", hinted_handoff.sibling_id(bytes(range(8)), is_deletion=True)),
             lambda raw: hinted_handoff.is_deletion(raw, b""), True,
         ),
         "wire: keep.2": (
-            hinted_handoff.encode_question(TO_KEEP._replace(own=BASE, stamp=STAMP), hinted_handoff.KEEP_2),
+            hinted_handoff.encode_question(TO_KEEP._replace(own=BASE, stamp=STAMP),
+                hinted_handoff.KEEP_2),
             lambda raw: hinted_handoff.decode_question(raw, hinted_handoff.KEEP_2),
             TO_KEEP._replace(own=BASE, stamp=STAMP),
         ),
         "wire: answer to keep.2": (
-            hinted_handoff.encode_told(TOLD._replace(base=BASE, changed_at=7), hinted_handoff.KEEP_2),
+            hinted_handoff.encode_told(TOLD._replace(base=BASE, changed_at=7),
+                hinted_handoff.KEEP_2),
             lambda raw: hinted_handoff.decode_told(raw, hinted_handoff.KEEP_2),
             TOLD._replace(base=BASE, changed_at=7),
         ),
@@ -605,7 +611,8 @@ def _on_disk() -> dict[str, Sample]:
             lambda raw: (records.decode_identity(raw), records.sign_of(raw)),
             (identity, records.SIGN),
         ),
-        "wire: answer to keep": (hinted_handoff.encode_told(TOLD), hinted_handoff.decode_told, TOLD),
+        "wire: answer to keep": (hinted_handoff.encode_told(TOLD), hinted_handoff.decode_told,
+            TOLD),
         "wire: what a node keeps": (
             admin.encode(ABOUT), lambda raw: admin.decode(hinted_handoff.About, raw), ABOUT
         ),

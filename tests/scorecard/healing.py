@@ -37,7 +37,8 @@ def rows() -> list[Row]:
             lambda p: p.setattr(leader_placement, "CALM", 9.0), ("test",),
             tests("tests/shardkv/test_planner.py::"
                   "test_groups_of_the_same_nodes_gather_at_one")),
-        Row("V02", "a group goes to a loop that it fills", lambda p: p.setattr(leader_placement, "GAIN", -1.0),
+        Row("V02", "a group goes to a loop that it fills",
+            lambda p: p.setattr(leader_placement, "GAIN", -1.0),
             ("test",), tests("tests/shardkv/test_planner.py::"
                              "test_leaderships_come_to_rest_whatever_the_load")),
         Row("V03", "after a crash each group waits as long as it likes",

@@ -30,7 +30,8 @@ _ROWS = (
     ),
     (
         "Q30", "all gateways count their cursors from 1",
-        Edit("shardkv.redis.keyspace_commands", "self._last = rng.randrange(2**52)", "self._last = 0"),
+        Edit("shardkv.redis.keyspace_commands", "self._last = rng.randrange(2**52)",
+            "self._last = 0"),
         SCAN,
     ),
     (

@@ -76,7 +76,8 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "P11", "an unknown token is refused without asking the controller",
-        Edit("shardkv.node.auth.authenticator", "of it\n            await self._ask()\n", "of it\n"),
+        Edit("shardkv.node.auth.authenticator", "of it\n            await self._ask()\n",
+            "of it\n"),
         "tests/shardkv/test_access_feed.py::"
         "test_a_user_is_known_before_the_node_has_heard_of_the_change",
     ),

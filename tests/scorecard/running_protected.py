@@ -17,7 +17,8 @@ def rows() -> list[Row]:
                   "test_who_was_removed_stays_out_when_the_controller_goes_on_without_that"
                   "[at once]")),
         Row("P15", "a cluster with `admin_password_file` is open until it has its table",
-            Edit("shardkv.node.auth.access_feed", "if self._born_protected and self._access is None",
+            Edit("shardkv.node.auth.access_feed",
+                "if self._born_protected and self._access is None",
                  "if False and self._access is None"), ("test",),
             tests("tests/shardkv/test_access_feed.py::"
                   "test_a_cluster_that_is_to_be_born_protected_is_never_open")),

@@ -1,9 +1,9 @@
 """Writers, readers and cleaners of files against a store that is slow, loses answers, and lets keys
 end: a model, by seeds.
 
-The real halves meet here, `client/recipes/files.py` and `node/file_gc.py`, over a map in memory, for
-hours of virtual time. Chunks are of ten bytes and every bound is small. What must hold: a file is
-what was written last, whole; who has opened one reads that content on; and at the end
+The real halves meet here, `client/recipes/files.py` and `node/file_gc.py`, over a map in memory,
+for hours of virtual time. Chunks are of ten bytes and every bound is small. What must hold: a file
+is what was written last, whole; who has opened one reads that content on; and at the end
 nothing is left but what can be read.
 """
 

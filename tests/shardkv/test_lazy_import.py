@@ -24,6 +24,7 @@ def test_importing_the_package_loads_no_client() -> None:
     modules = set(output_of("import shardkv, sys; print(*sys.modules)").split())
 
     assert {name for name in modules if name.startswith("shardkv.")} == {
+        "shardkv.util",
         "shardkv.util.import_check",
         "shardkv.util.lazy_import",
         "shardkv.version",

@@ -1,4 +1,5 @@
-"""What a hinted write may supersede: the rule in `shardkv/hinted_handoff/writes.py`, case by case."""
+"""What a hinted write may supersede: the rule in `shardkv/hinted_handoff/writes.py`, case by
+case."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

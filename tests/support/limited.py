@@ -1,7 +1,7 @@
 """Users on our own protocol in a simulated cluster, whose network knows nobody.
 
-Each call of such a client passes the judge of a real node's port, as `labrpc/grpc/server_stream.py` has
-it pass: before it is answered, and once more if the users have changed meanwhile. A node that
+Each call of such a client passes the judge of a real node's port, as `labrpc/grpc/server_stream.py`
+has it pass: before it is answered, and once more if the users have changed meanwhile. A node that
 serves `stands for METHOD` answers by that in the place of the method's own handler.
 """
 

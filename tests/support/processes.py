@@ -139,7 +139,7 @@ _WARM = """
 import gc, json, os, sys
 from shardkv.cli.main import COMMANDS, run
 import shardkv.aio, shardkv.process.node, shardkv.process.up, shardkv.admin.configuration
-from shardkv.cli import importing, keys, nodes, status
+from shardkv.cli import import_command, keys, nodes, status
 gc.collect(); gc.freeze()
 for line in sys.stdin:
     order = json.loads(line)

@@ -1,5 +1,5 @@
-"""What one client has seen, to be handed on as text; `shardkv/protocol/causal_tokens.py` says what it
-promises."""
+"""What one client has seen, to be handed on as text; `shardkv/protocol/causal_tokens.py` says what
+it promises."""
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from binascii import Error as NotBase64

@@ -145,9 +145,9 @@ class _FencedClerk:
     """A clerk for who holds a lock. All that is not here is the clerk's own.
 
     The chunks of a file are nothing that anybody sees, so they are put as ever. What lets the file
-    be seen, w4 of `shardkv/client/recipes/files.py`, names the lock: so do a file that is short, and a
-    deletion. A holder that slept, and whose lock has passed on, changes no file any more. What it
-    had put is a cleaner's.
+    be seen, w4 of `shardkv/client/recipes/files.py`, names the lock: so do a file that is short,
+    and a deletion. A holder that slept, and whose lock has passed on, changes no file any more.
+    What it had put is a cleaner's.
     """
 
     def __init__(self, clerk: "Clerk", held: Fenced) -> None:

@@ -1,6 +1,7 @@
 """TLS of a node: one set of certificates for its three ports, and who may speak at each.
 
-- *peers*: both ends always show certificates, and whoever connects must be a node (`peer_admission.py`).
+- *peers*: both ends always show certificates, and whoever connects must be a node
+  (`peer_admission.py`).
 - *clients*: with `tls_client_auth` both ends show certificates here as well, and any certificate of
   the CA will do, but for what only nodes ask for.
 - *HTTP*: as clients; but what probes ask is answered without a certificate (`http/app.py`), and so

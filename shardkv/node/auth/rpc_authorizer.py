@@ -1,9 +1,9 @@
 """Judges who calls this node by our own protocol: at the clients' port, and at the peers'.
 
-- *A node* may do everything. Its certificate says that it is one (`peer_admission.py`), or its hello
-  proves that it has the secret that the nodes share.
-- *A user* is known by a token or a certificate (`authenticator.py`). Operators may do everything, too,
-  but for what only nodes do.
+- *A node* may do everything. Its certificate says that it is one (`peer_admission.py`), or its
+  hello proves that it has the secret that the nodes share.
+- *A user* is known by a token or a certificate (`authenticator.py`). Operators may do everything,
+  too, but for what only nodes do.
 - *Everybody* may do everything while the cluster is open.
 
 For all of these no call is looked at, but for what certificates keep for nodes (`NodeGuard`). All

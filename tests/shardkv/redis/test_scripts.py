@@ -257,16 +257,16 @@ def test_a_process_serves_one_user_and_idle_processes_are_bounded(
         try:
             for user in (first, second, first):
                 await run_script(user)
-            assert executor() == [True, True]
+            assert running() == [True, True]
             await run_script(third)
-            assert executor() == [True, False, True]
+            assert running() == [True, False, True]
             await first.close()
-            assert executor() == [False, False, True]
+            assert running() == [False, False, True]
             in_flight = asyncio.ensure_future(run_script(third))
             await asyncio.sleep(0)
             await third.close()
             await in_flight
-            assert executor() == [False, False, False]
+            assert running() == [False, False, False]
         finally:
             await pool.close()
 
