@@ -31,7 +31,7 @@ from shardkv.datadir.disk_space import PLENTY, DiskSpace, Space
 from shardkv.healing.healer import Healer
 from shardkv.healing.heartbeats import Own
 from shardkv.healing.planner import HealPolicy
-from shardkv.hinted_handoff.queue import Keeper
+from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.node.admin_service import AdminService
 from shardkv.node.assembly import Assembly
 from shardkv.node.replica_removal import ReplicaRemoval
@@ -163,7 +163,7 @@ class SimNode:
         return self._starting is not None or self.host is not None
 
     @property
-    def keeper(self) -> Keeper | None:
+    def keeper(self) -> HintedWriteQueue | None:
         """What keeps writes while a majority is away; None: it is down, or nothing does."""
         return self.assembly.keeper if self.assembly is not None else None
 

@@ -33,7 +33,7 @@ from shardkv.protocol.commands import (
     Prolong,
     TransactionId,
 )
-from shardkv.server.key_expiry import STEP_SECONDS_MAX, Keeper
+from shardkv.server.key_expiry import STEP_SECONDS_MAX, KeyExpirer
 from shardkv.statemachine.rows import end_of_copy, prefix_of
 from shardkv.statemachine.shard import HeldShard
 from shardkv.types import DONE, LOCKED, Answer, Code, Put, Version
@@ -85,25 +85,25 @@ class LifeJudge:
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Note when leaders propose: what follows may take long to be applied."""
-        timed, expire = Keeper.timed, Keeper._expire
+        timed, expire = KeyExpirer.timed, KeyExpirer._expire
 
-        def noted(keeper: Keeper, proposal: Any) -> Command:
+        def noted(keeper: KeyExpirer, proposal: Any) -> Command:
             said = timed(keeper, proposal)
             if isinstance(said, At):
                 self._said.setdefault(said, self._now())
             return said
 
-        async def noted_too(keeper: Keeper, shards: Any, most: int) -> bool:
+        async def noted_too(keeper: KeyExpirer, shards: Any, most: int) -> bool:
             for shard in shards:
                 at = (keeper._machine.gid, shard, keeper._over(shard))
                 self._asked.setdefault(at, self._now())
             return await expire(keeper, shards, most)
 
-        Keeper.timed, Keeper._expire = noted, noted_too  # type: ignore[assignment,method-assign]
+        KeyExpirer.timed, KeyExpirer._expire = noted, noted_too  # type: ignore[assignment,method-assign]
         try:
             yield
         finally:
-            Keeper.timed, Keeper._expire = timed, expire  # type: ignore[method-assign]
+            KeyExpirer.timed, KeyExpirer._expire = timed, expire  # type: ignore[method-assign]
 
     def jumped(self) -> None:
         """The clock of some node has jumped."""

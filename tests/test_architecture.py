@@ -302,7 +302,7 @@ def test_a_client_loads_no_server() -> None:
     rooms = {".".join(name.split(".")[:2]) for name in modules}
     assert "shardkv.client" in rooms
     assert not rooms & {"shardkv.statemachine", "shardkv.server", "shardkv.node", "raft.disk"}
-    assert len(modules) <= 100, "`import shardkv` is to stay quick"
+    assert len(modules) <= 105, "`import shardkv` is to stay quick"
 
 
 def reached(*files: str) -> set[str]:

@@ -54,7 +54,7 @@ class Caller(Protocol):
         ...
 
 
-class Judge(Protocol):
+class Authorizer(Protocol):
     """Says what partners may do, from the moment that they connect."""
 
     async def meet(self, partner: Partner) -> None:

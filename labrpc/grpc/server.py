@@ -10,7 +10,7 @@ from grpc_reflection.v1alpha import reflection
 from labrpc.address_book import AddressBook
 from labrpc.errors import CannotListen
 from labrpc.grpc import addresses, options, wire_pb2
-from labrpc.grpc.authorization import Judge
+from labrpc.grpc.authorization import Authorizer
 from labrpc.grpc.direct import DirectPort
 from labrpc.grpc.handshake import Identity
 from labrpc.grpc.in_flight import Work
@@ -41,7 +41,7 @@ class GrpcServer:
         bind: Address | None = None,
         tls: Tls | None = None,
         direct: bool = True,
-        judge: Judge | None = None,
+        judge: Authorizer | None = None,
         book: AddressBook | None = None,
         close_idle: bool = False,
     ) -> None:

@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError, Message
 from labrpc.address_book import AddressBook, Peer
 from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.authorization import Judge, Partner
+from labrpc.grpc.authorization import Authorizer, Partner
 from labrpc.grpc.direct import LARGE_BYTES, DirectPort
 from labrpc.grpc.handshake import (
     CREDENTIAL_BYTES_MAX,
@@ -58,7 +58,7 @@ class WireServices:
         identity: Identity,
         work: Work,
         tls: Tls | None = None,
-        judge: Judge | None = None,
+        judge: Authorizer | None = None,
         book: AddressBook | None = None,
     ) -> None:
         self._book = book or AddressBook()

@@ -18,7 +18,7 @@ SECONDS: Final = 10.0
 """After so long the common wait is another one."""
 
 
-class Patience:
+class SharedElectionTimeout:
     """One for each node.
 
     Args:

@@ -22,7 +22,7 @@ from typing import Final, assert_never
 from raft.core import election
 from raft.core.config import RaftConfig
 from raft.core.election import Candidacy
-from raft.core.election_timeout import Patience
+from raft.core.election_timeout import SharedElectionTimeout
 from raft.core.failover import Failover
 from raft.core.leader import Leader
 from raft.core.log import Log
@@ -43,7 +43,7 @@ from raft.core.quorum import Verdict
 from raft.core.reads import ForwardedReads, Read, answer
 from raft.core.ready import NOTHING, Ready
 from raft.core.replication import take_append
-from raft.core.snapshots import take_snapshot
+from raft.core.snapshots import handle_install_snapshot
 from raft.core.state import State
 from raft.core.status import Facts
 from raft.errors import NotLeader
@@ -92,7 +92,7 @@ class Raft(Facts):
         applied: Index,
         rng: Random,
         now: float,
-        patience: Patience | None = None,
+        patience: SharedElectionTimeout | None = None,
     ) -> None:
         super().__init__(
             State(
@@ -294,7 +294,7 @@ class Raft(Facts):
 
     def _on_install_snapshot(self, install: InstallSnapshot, now: float) -> None:
         self._hear(install.source, now)
-        if self._state.installing is None and take_snapshot(self._state, install):
+        if self._state.installing is None and handle_install_snapshot(self._state, install):
             self._install = install.snapshot
 
     def _on_read_request(self, request: ReadRequest) -> None:

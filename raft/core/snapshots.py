@@ -12,7 +12,7 @@ from raft.core.state import State
 from raft.types import Index
 
 
-def take_snapshot(state: State, install: InstallSnapshot) -> bool:
+def handle_install_snapshot(state: State, install: InstallSnapshot) -> bool:
     """Judge a snapshot that lies staged here; whether it is to be installed.
 
     The acknowledgement leaves through `messages`, so after the installation is durable.

@@ -5,7 +5,7 @@ from random import Random
 from typing import Final
 
 from raft.core.config import RaftConfig
-from raft.core.election_timeout import Patience
+from raft.core.election_timeout import SharedElectionTimeout
 from raft.core.failover import Failover
 from raft.core.log import Log, entry_bytes
 from raft.core.messages import AnyMessage, AppendEntries, Heartbeat
@@ -67,7 +67,7 @@ class State:
         hard_state: HardState,
         applied: Index,
         rng: Random,
-        patience: Patience | None = None,
+        patience: SharedElectionTimeout | None = None,
     ) -> None:
         assert log.start.last.index <= applied <= log.last.index, (
             f"applied {applied} lies outside the log [{log.start.last.index}, {log.last.index}]"

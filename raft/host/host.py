@@ -16,7 +16,7 @@ from random import Random
 from typing import Final
 
 from raft.core.config import RaftConfig
-from raft.core.election_timeout import Patience
+from raft.core.election_timeout import SharedElectionTimeout
 from raft.core.entry_cache import EntryCache
 from raft.core.log import Log
 from raft.core.membership import IDS_SKIPPED, members
@@ -134,7 +134,7 @@ class Host:
         self._config = config
         self._compaction = compaction or CompactionConfig()
         self._rng = rng
-        self._patience = Patience(Random(rng.random()))
+        self._patience = SharedElectionTimeout(Random(rng.random()))
         self._boot = boot
         self._loop = asyncio.get_running_loop()
         self._due: dict[Replica, None] = {}  # an ordered set: who gets a turn

@@ -22,7 +22,7 @@ which file a chunk is of, needs a look at a row: `shardkv/server/authorization.p
 from collections.abc import Sequence
 from typing import assert_never
 
-from shardkv.access.permissions import READ, WRITE, Reach
+from shardkv.access.permissions import READ, WRITE, KeyPermissions
 from shardkv.access.rules import expect, refusal
 from shardkv.file_errors import FileDamaged
 from shardkv.protocol.commands import (
@@ -48,7 +48,7 @@ from shardkv.protocol.files import decode_record, is_chunk_key, is_record_key
 from shardkv.protocol.kv import Get, Operation, Proposal
 
 
-def expect_operation(reach: Reach, operation: Operation) -> None:
+def expect_operation(reach: KeyPermissions, operation: Operation) -> None:
     """Raise NotAllowed if a user lacks a right to one of its keys."""
     if isinstance(operation, Proposal):
         _expect_command(reach, operation.command)
@@ -58,7 +58,7 @@ def expect_operation(reach: Reach, operation: Operation) -> None:
         expect(reach, READ, operation.key)
 
 
-def expect_read(reach: Reach, key: bytes) -> None:
+def expect_read(reach: KeyPermissions, key: bytes) -> None:
     """Raise NotAllowed if a user may not read a key, as far as can be said without a record."""
     if not (reach.reads and is_chunk_key(key)):
         expect(reach, READ, key)
@@ -71,7 +71,7 @@ def replaced_record(command: Asked) -> Mutation | None:
     return None
 
 
-def may_write_file(reach: Reach, record: bytes) -> bool:
+def may_write_file(reach: KeyPermissions, record: bytes) -> bool:
     """Whether a value is the record of a file that the user may write."""
     try:
         return reach.may_write(decode_record(record).key)
@@ -79,7 +79,7 @@ def may_write_file(reach: Reach, record: bytes) -> bool:
         return False
 
 
-def _expect_command(reach: Reach, command: Asked) -> None:
+def _expect_command(reach: KeyPermissions, command: Asked) -> None:
     match command:
         case Mutation():
             if not _puts_record(reach, command):
@@ -108,7 +108,7 @@ def _expect_command(reach: Reach, command: Asked) -> None:
 
 
 def _expect_part(
-    reach: Reach, checks: Sequence[Check], writes: Sequence[BatchWrite | Addition]
+    reach: KeyPermissions, checks: Sequence[Check], writes: Sequence[BatchWrite | Addition]
 ) -> None:
     for check in checks:
         if not (check.kind is CheckKind.VERSION and _is_of_a_file(check.key)):
@@ -132,7 +132,7 @@ def _puts_chunk(write: BatchWrite | Addition) -> bool:
     )
 
 
-def _puts_record(reach: Reach, write: Mutation) -> bool:
+def _puts_record(reach: KeyPermissions, write: Mutation) -> bool:
     return (
         write.op is Op.PUT
         and write.if_version is not None

@@ -37,7 +37,7 @@ _STAMP_DIGITS: Final = b"0123456789abcdef"
 """What follows the channel in the key of a message."""
 
 
-class Reach(NamedTuple):
+class KeyPermissions(NamedTuple):
     """Prefixes of the keys that a user may touch."""
 
     name: str
@@ -66,14 +66,14 @@ class Reach(NamedTuple):
 class Need(NamedTuple):
     """A right to a key, or to a prefix."""
 
-    may: Callable[[Reach, bytes], bool]
+    may: Callable[[KeyPermissions, bytes], bool]
     what: str
 
 
-READ: Final = Need(Reach.may_read, "read")
-WRITE: Final = Need(Reach.may_write, "write")
-KEEP: Final = Need(Reach.may_keep, "write")
-LIST: Final = Need(Reach.may_list, "list keys that begin with")
+READ: Final = Need(KeyPermissions.may_read, "read")
+WRITE: Final = Need(KeyPermissions.may_write, "write")
+KEEP: Final = Need(KeyPermissions.may_keep, "write")
+LIST: Final = Need(KeyPermissions.may_list, "list keys that begin with")
 
 
 def plain(prefixes: tuple[bytes, ...]) -> tuple[bytes, ...]:

@@ -9,7 +9,7 @@ from enum import Enum
 from typing import Final
 
 from labrpc.errors import Refused
-from shardkv.access.permissions import Need, Reach
+from shardkv.access.permissions import KeyPermissions, Need
 from shardkv.access.table import ANYBODY, User
 from shardkv.errors import NotAllowed, NotLoggedIn, ShardKVError, Unavailable, WrongLogin
 from shardkv.util.text import shown
@@ -81,7 +81,7 @@ def is_allowed(rule: Rule | None, user: User) -> bool:
     return True
 
 
-def expect(reach: Reach, need: Need, key: bytes) -> None:
+def expect(reach: KeyPermissions, need: Need, key: bytes) -> None:
     """Raise NotAllowed if a user lacks a right to a key, or to a prefix."""
     if not need.may(reach, key):
         raise refusal(reach.name, need.what, key)

@@ -18,7 +18,7 @@ import msgpack
 from shardctrler.commands import ACCESS_BYTES_MAX
 from shardkv.access import tokens
 from shardkv.access.permissions import ALL as ALL
-from shardkv.access.permissions import Reach
+from shardkv.access.permissions import KeyPermissions
 from shardkv.access.tokens import SALT_BYTES, SECRET_BYTES, Credential
 from shardkv.errors import BadCommand, InvalidArgument
 from shardkv.protocol.fields import array, each, name, raw, whole
@@ -67,14 +67,14 @@ class User(NamedTuple):
         return bool(self.certificates or self.secrets)
 
     @property
-    def reach(self) -> Reach:
+    def reach(self) -> KeyPermissions:
         """The keys that the user may read and write."""
         return _reach(self.name, self.reads, (ALL,) if self.operates else self.writes)
 
 
 @lru_cache(1024)  # Every HTTP and typed gRPC request of a limited user needs it.
-def _reach(name: str, reads: tuple[bytes, ...], writes: tuple[bytes, ...]) -> Reach:
-    return Reach(name, tuple(dict.fromkeys((*writes, *reads))), writes)
+def _reach(name: str, reads: tuple[bytes, ...], writes: tuple[bytes, ...]) -> KeyPermissions:
+    return KeyPermissions(name, tuple(dict.fromkeys((*writes, *reads))), writes)
 
 
 class Table(NamedTuple):

@@ -17,7 +17,7 @@ from shardkv.client.engine.deliveries import Deliveries
 from shardkv.client.wall_clock import wall_ms
 from shardkv.datadir import node_directory, offline
 from shardkv.errors import Unfinished
-from shardkv.hinted_handoff.queue import Keeper
+from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.hinted_handoff.replicas import Replicas
 from shardkv.util.text import quoted
 
@@ -65,7 +65,7 @@ def salvage(request: Request, directory: Path, dry_run: bool) -> None:
         raise refused(f"{damaged} hinted writes are damaged and could not be delivered")
 
 
-async def _salvage(request: Request, directory: Path) -> Keeper:
+async def _salvage(request: Request, directory: Path) -> HintedWriteQueue:
     disk = LevelDB.open(directory / node_directory.LOG_DATABASE, LOG_OPTIONS, trust_log=True)
     try:
         identity = decode_identity(disk.get(IDENTITY_KEY))
@@ -78,7 +78,7 @@ async def _salvage(request: Request, directory: Path) -> Keeper:
                 )
             rng = SystemRandom()
             deliveries = Deliveries(reached.transport, client, rng=rng)
-            keeper = Keeper(
+            keeper = HintedWriteQueue(
                 identity.node,
                 (),
                 disk=disk,
@@ -96,7 +96,7 @@ async def _salvage(request: Request, directory: Path) -> Keeper:
         await disk.close()
 
 
-async def _deliver(keeper: Keeper, seconds: float) -> None:
+async def _deliver(keeper: HintedWriteQueue, seconds: float) -> None:
     """Run a keeper until its queue is empty. Raises Unfinished at the timeout."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds

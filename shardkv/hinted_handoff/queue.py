@@ -77,7 +77,7 @@ class _Turn:
         self.waiting = 0
 
 
-class Keeper:
+class HintedWriteQueue:
     """Accepts writes with `consistency="one"`, hints them if necessary, and delivers them.
 
     Args:

@@ -6,7 +6,7 @@ from typing import Final
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
-from shardkv.hinted_handoff.queue import Keeper
+from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.protocol.admin import Nothing, answering
 from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
 from shardkv.protocol.hinted_handoff import (
@@ -31,7 +31,7 @@ ANSWER_SECONDS: Final = 0.2
 class KeepService:
     """Serves the methods of `protocol/hinted_handoff.py` on a transport."""
 
-    def __init__(self, keeper: Keeper) -> None:
+    def __init__(self, keeper: HintedWriteQueue) -> None:
         self._keeper = keeper
 
     def serve(self, transport: Transport) -> None:

@@ -24,7 +24,7 @@ from shardctrler.node_states import NodeState
 from shardkv.datadir.disk_space import space_of
 from shardkv.datadir.node_directory import Opened
 from shardkv.diagnosis.readiness import reasons_not_ready
-from shardkv.hinted_handoff.queue import Keeper
+from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.http.cluster import placement_of
 from shardkv.http.node_view import AccessFigures, RunningNode, StartingNode
 from shardkv.node.assembly import Assembly
@@ -196,7 +196,7 @@ def _access(access: AccessFigures) -> Iterator[Family]:
     )  # fmt: skip
 
 
-def _kept(keeper: Keeper) -> Iterator[Family]:
+def _kept(keeper: HintedWriteQueue) -> Iterator[Family]:
     about = keeper.about()
     yield _gauge("shardkv_kept_keys", "Keys with writes that only this node has.", about.keys)
     yield _gauge("shardkv_kept_bytes", "About what these take.", about.size)

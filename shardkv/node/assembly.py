@@ -33,7 +33,7 @@ from shardkv.backup.transaction_pause import stand_still
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.deliveries import Deliveries
 from shardkv.client.txn.transaction_runner import Errands
-from shardkv.hinted_handoff.queue import Keeper
+from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.hinted_handoff.replicas import Replicas
 from shardkv.hinted_handoff.service import KeepService
 from shardkv.limits import LATE_SECONDS
@@ -150,7 +150,7 @@ class Assembly:
         self._signed_level = LEVEL_WITHOUT_SIGN
         self._errands: Errands | None = None
         self._cleaner: Clerk | None = None
-        self.keeper: Keeper | None = None
+        self.keeper: HintedWriteQueue | None = None
         host.watch_disk(services.roomy)
         self._services = services
         self._rng = rng
@@ -251,14 +251,14 @@ class Assembly:
         prefixes: Sequence[str],
         *,
         wall_ms: Callable[[], int],
-    ) -> Keeper:
+    ) -> HintedWriteQueue:
         """Keep writes of clients while a majority is away, and hand over what is kept already.
 
         Args:
             disk: One on which every write is synced.
             prefixes: Of the keys whose writes are kept.
         """
-        self.keeper = Keeper(
+        self.keeper = HintedWriteQueue(
             str(self.host.node),
             prefixes,
             disk=disk,

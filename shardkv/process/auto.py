@@ -41,7 +41,7 @@ from shardkv.datadir import location_check, node_directory, node_secret
 from shardkv.datadir.shard_count import agreed
 from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.errors import ShardKVError
-from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import Logins
 from shardkv.node.auth.node_tls import NodeTls, addresses_of, files_of
 from shardkv.node.grpc_kv import TypedDoor
@@ -242,7 +242,7 @@ class _Blank:
             return admin.encode(self._status())
 
         transport.serve(admin.STATUS, status)
-        nobody = Doorkeeper(None, _nothing)  # there is no cluster yet, and so no users
+        nobody = Authenticator(None, _nothing)  # there is no cluster yet, and so no users
         logins = Logins(nobody, aside, time.monotonic, secrets.token_bytes)
         transport.serve_kv(TypedDoor(lambda: None, self._status, logins))
         close_http = await self._open_http()

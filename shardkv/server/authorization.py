@@ -32,7 +32,7 @@ from raft.errors import RaftError
 from shardctrler.types import ShardId
 from shardkv.access import permissions as needs
 from shardkv.access.operations import expect_operation, expect_read, may_write_file, replaced_record
-from shardkv.access.permissions import Reach, plain
+from shardkv.access.permissions import KeyPermissions, plain
 from shardkv.access.rules import expect, refusal, refused
 from shardkv.errors import NotAllowed
 from shardkv.protocol.change_feed import NEWS, decode_news
@@ -109,7 +109,9 @@ class Asker:
 
     __slots__ = ("_tell", "_version", "reach", "reads", "writes")
 
-    def __init__(self, reach: Reach, version: int, tell: Callable[[NotAllowed], None]) -> None:
+    def __init__(
+        self, reach: KeyPermissions, version: int, tell: Callable[[NotAllowed], None]
+    ) -> None:
         self.reach = reach
         self.reads, self.writes = plain(reach.reads), plain(reach.writes)
         self._version, self._tell = version, tell
@@ -321,7 +323,7 @@ def what_is_left(asker: Asker, method: str, body: bytes, answer: bytes) -> bytes
     return answer
 
 
-def _expect_question(reach: Reach, method: str, body: bytes) -> None:
+def _expect_question(reach: KeyPermissions, method: str, body: bytes) -> None:
     """Raise NotAllowed if a call that is about a prefix, or waits for a key, is not allowed."""
     if method == LIST:
         expect(reach, needs.LIST, _decoded(decode_list, body).prefix)

@@ -67,7 +67,7 @@ from shardkv.server.service import INVALID, StoreService
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import COPIES, DATA, DATA_KEY_BYTES, copy_of, decode_row
 from shardkv.types import Answer, Version
-from shardkv.util.singleflight import Alike
+from shardkv.util.singleflight import SingleFlight
 
 KEYS_BYTES_MAX: Final = 2 * MIB
 KEY_OVERHEAD_BYTES: Final = 150
@@ -427,7 +427,7 @@ class NewsService:
         """Those that are open."""
         self._service = service
         self._news: dict[GroupId, News] = {}
-        self._waiting: Alike[bytes, bytes] = Alike()
+        self._waiting: SingleFlight[bytes, bytes] = SingleFlight()
         self._closed = False
         transport.serve(NEWS, self.news)
 

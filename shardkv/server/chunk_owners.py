@@ -14,7 +14,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.errors import ShardKVError
 from shardkv.file_errors import FileDamaged
 from shardkv.protocol.files import decode_record, record_key_of
-from shardkv.util.singleflight import Alike
+from shardkv.util.singleflight import SingleFlight
 
 ASK_SECONDS: Final = 0.5
 """A frame waits for the answer, and its client counts on one within a second."""
@@ -35,7 +35,7 @@ class ChunkOwners:
     def __init__(self, clerk: Callable[[], Clerk]) -> None:
         self._clerk = clerk
         self._known: dict[bytes, bytes] = {}  # by the key of the record
-        self._asking: Alike[bytes, bytes | None] = Alike()
+        self._asking: SingleFlight[bytes, bytes | None] = SingleFlight()
 
     async def of(self, chunks: Iterable[bytes]) -> list[bytes | None]:
         """The key of each one's file, or `NO_FILE`; None: nobody says in time."""

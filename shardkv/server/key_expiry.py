@@ -178,7 +178,7 @@ class Passed(NamedTuple):
     """What has passed since it began."""
 
 
-class Keeper:
+class KeyExpirer:
     """Of one replica.
 
     Args:

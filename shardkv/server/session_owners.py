@@ -33,7 +33,7 @@ from shardkv.protocol.kv import FORMAT, BadFrame, message, pack
 from shardkv.server.group import GroupServer
 from shardkv.server.service import INVALID
 from shardkv.types import SessionId
-from shardkv.util.singleflight import Alike
+from shardkv.util.singleflight import SingleFlight
 
 OWNER: Final = "session.owner"
 """The method."""
@@ -64,7 +64,7 @@ class SessionOwners:
         self.known: dict[Session, str] = {}
         """Owners that were found."""
         self._transport, self._groups, self._view = transport, groups, view
-        self._asking: Alike[Session, str | None] = Alike()
+        self._asking: SingleFlight[Session, str | None] = SingleFlight()
         transport.serve(OWNER, self._tell)
 
     async def of(self, session: Session) -> str | None:

@@ -8,7 +8,7 @@ K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
 
 
-class Alike(Generic[K, V]):
+class SingleFlight(Generic[K, V]):
     """Only for calls whose answer is right for whoever makes the same call before it comes."""
 
     def __init__(self) -> None:

@@ -306,7 +306,7 @@ def install_what_is_old(patch: pytest.MonkeyPatch) -> None:
         state.messages.append(reply)
         return True
 
-    patch.setattr(raft.core.raft, "take_snapshot", broken)
+    patch.setattr(raft.core.raft, "handle_install_snapshot", broken)
 
 
 def keep_the_tail(patch: pytest.MonkeyPatch) -> None:

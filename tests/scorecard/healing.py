@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from raft.core.election_timeout import Patience
+from raft.core.election_timeout import SharedElectionTimeout
 from raft.core.status import Facts
 from shardkv.admin import replication_factor
 from shardkv.healing import growth, leader_placement
@@ -17,7 +17,7 @@ Patch = pytest.MonkeyPatch
 
 def each_replica_waits_as_it_likes(patch: Patch) -> None:
     rng = Random(1)
-    patch.setattr(Patience, "share", lambda self, now: rng.random())
+    patch.setattr(SharedElectionTimeout, "share", lambda self, now: rng.random())
 
 
 def begun_is_what_takes_no_part(patch: Patch) -> None:

@@ -7,7 +7,7 @@ from itertools import product
 import pytest
 
 from shardkv.access import tokens
-from shardkv.access.permissions import Reach
+from shardkv.access.permissions import KeyPermissions
 from shardkv.access.table import (
     ANYBODY,
     OPEN,
@@ -147,7 +147,7 @@ def test_a_list_shows_nothing_that_may_not_be_read() -> None:
     texts = [b"".join(some) for length in range(5) for some in product(letters, repeat=length)]
     rights = [text for text in texts if 0 < len(text) < 3]
     for right in rights:
-        reach = Reach("", (right,), ())
+        reach = KeyPermissions("", (right,), ())
         for prefix in filter(reach.may_list, texts):
             below = [key for key in texts if key.startswith(prefix)]
             assert all(reach.may_read(key) for key in below), (right, prefix)

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from labrpc.sim.loop import run
-from shardkv.util.singleflight import Alike
+from shardkv.util.singleflight import SingleFlight
 
 
 class Calls:
@@ -26,7 +26,7 @@ class Calls:
 
 def test_one_is_made_for_all_that_wait_and_the_next_one_after_its_answer() -> None:
     async def main() -> None:
-        alike: Alike[str, int] = Alike()
+        alike: SingleFlight[str, int] = SingleFlight()
         calls = Calls()
 
         answers = await asyncio.gather(*[alike.call("a", calls.make) for _ in range(5)])
@@ -39,7 +39,7 @@ def test_one_is_made_for_all_that_wait_and_the_next_one_after_its_answer() -> No
 
 def test_others_have_calls_of_their_own() -> None:
     async def main() -> None:
-        alike: Alike[str, int] = Alike()
+        alike: SingleFlight[str, int] = SingleFlight()
         calls = Calls()
 
         assert await asyncio.gather(*[alike.call(key, calls.make) for key in "aba"]) == [1, 2, 1]
@@ -49,7 +49,7 @@ def test_others_have_calls_of_their_own() -> None:
 
 def test_where_the_caller_leaves_the_next_one_calls() -> None:
     async def main() -> None:
-        alike: Alike[str, int] = Alike()
+        alike: SingleFlight[str, int] = SingleFlight()
         calls = Calls()
         first, second, third, fourth = (
             asyncio.ensure_future(alike.call("a", calls.make)) for _ in range(4)
@@ -66,7 +66,7 @@ def test_where_the_caller_leaves_the_next_one_calls() -> None:
 
 def test_all_hear_of_its_failure() -> None:
     async def main() -> None:
-        alike: Alike[str, int] = Alike()
+        alike: SingleFlight[str, int] = SingleFlight()
         calls = Calls(failing=True)
 
         answers = await asyncio.gather(

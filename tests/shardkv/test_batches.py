@@ -21,7 +21,7 @@ from shardkv.protocol.commands import (
     Op,
     OpenSession,
 )
-from shardkv.server.group import Door
+from shardkv.server.group import ProposalFilter
 from shardkv.statemachine import batches
 from shardkv.statemachine.rows import RowDamaged, prefix_of
 from shardkv.statemachine.shard import HeldShard
@@ -384,7 +384,7 @@ def test_a_write_to_a_shard_that_is_not_its_keys_goes_no_further_than_the_door()
     """No machine knows the routing: it would lie there, and nobody would ever find it."""
     group = Group(A)
     group.apply(configures([A, A, A, A])[0])
-    door = object.__new__(Door)
+    door = object.__new__(ProposalFilter)
     door._machine, door._routing = group.machine, lambda key: S3 if key == b"3" else S0
 
     def answered(command: Mutation | Batch) -> object:

@@ -12,7 +12,7 @@ from shardkv.access.rules import METHODS, Rule
 from shardkv.access.table import ALL, ANYBODY, OPEN, StoredSecret, Table, User, Users
 from shardkv.access.table import SecretKind as Kind
 from shardkv.access.tokens import Credential, digest_of, node_shown
-from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.peer_admission import KnownNodes, NodeGuard
 from shardkv.node.auth.rpc_authorizer import Callers
 from tests.support.wire import CLUSTER, echo
@@ -41,7 +41,7 @@ def partner(credential: bytes = b"", *names: str, sender: str = "clerk") -> Part
 
 
 def callers(users: Users | None = PROTECTED, **options: Any) -> Callers:
-    return Callers(Doorkeeper(users, asks_nobody), CLUSTER, SECRET, None, **options)
+    return Callers(Authenticator(users, asks_nobody), CLUSTER, SECRET, None, **options)
 
 
 def refusal(ask: Callable[[], object]) -> str:
@@ -120,7 +120,7 @@ def test_a_certificate_of_a_node_or_a_user_says_who_it_is(tmp_path: Path) -> Non
     known.remember([("n2", ("10.0.0.2:7400",))])
     nightly = User("nightly", reads=(ALL,), certificates=("nightly.example",))
     table = PROTECTED.table.with_user(nightly)
-    judge = Callers(Doorkeeper(Users(2, table), asks_nobody), CLUSTER, b"", known)
+    judge = Callers(Authenticator(Users(2, table), asks_nobody), CLUSTER, b"", known)
 
     assert isinstance(judge.caller(partner(b"", "10.0.0.2", sender="n2")), NodeGuard)
     assert isinstance(judge.caller(partner(b"", "n2", sender="n2")), NodeGuard)

@@ -9,7 +9,7 @@ from shardkv.access.tokens import Credential, digest_of
 from shardkv.access.who import CALLERS_MAX
 from shardkv.errors import Unavailable, WrongLogin
 from shardkv.node.auth.audit import Deed
-from shardkv.node.auth.authenticator import REMEMBERED_SECONDS, Doorkeeper, Nameless
+from shardkv.node.auth.authenticator import REMEMBERED_SECONDS, Authenticator, Nameless
 
 WEB = User("web", secrets=(StoredSecret(SecretKind.TOKEN, digest_of(bytes(32))),))
 OPS = User("ops", operates=True, certificates=("ops.example",))
@@ -27,13 +27,13 @@ def test_a_new_user_is_known_at_once() -> None:
     async def ask() -> None:
         keeper.replace(Users(2, TABLE))
 
-    keeper = Doorkeeper(Users(1, TABLE.without_user("web")), ask)
+    keeper = Authenticator(Users(1, TABLE.without_user("web")), ask)
 
     assert run(keeper.who(SHOWN)) == WEB
 
 
 def test_a_wrong_secret_is_refused_even_beside_a_good_certificate() -> None:
-    keeper = Doorkeeper(Users(1, TABLE), silent)
+    keeper = Authenticator(Users(1, TABLE), silent)
 
     assert run(keeper.who(None, ["ops.example"])) == OPS
     with pytest.raises(WrongLogin):
@@ -41,13 +41,13 @@ def test_a_wrong_secret_is_refused_even_beside_a_good_certificate() -> None:
 
 
 def test_programs_have_their_tokens_before_they_are_asked() -> None:
-    keeper = Doorkeeper(Users(0, OPEN), silent)
+    keeper = Authenticator(Users(0, OPEN), silent)
 
     assert run(keeper.who(SHOWN)).operates
 
 
 def test_nobody_comes_in_before_the_users_are_heard() -> None:
-    keeper = Doorkeeper(None, silent)
+    keeper = Authenticator(None, silent)
 
     with pytest.raises(Unavailable, match="yet to hear"):
         run(keeper.who(None))
@@ -57,14 +57,14 @@ def test_who_comes_just_after_the_founding_waits_for_the_table() -> None:
     async def ask() -> None:
         keeper.replace(Users(0, OPEN))
 
-    keeper = Doorkeeper(None, ask, founding=True)
+    keeper = Authenticator(None, ask, founding=True)
     keeper.end_founding()
 
     assert run(keeper.who(None)).operates
 
 
 def test_all_doors_hear_of_new_rights_in_one_turn() -> None:
-    keeper, heard = Doorkeeper(Users(1, TABLE), silent), list[int]()
+    keeper, heard = Authenticator(Users(1, TABLE), silent), list[int]()
     end = keeper.listen(lambda: heard.append(keeper.users.version))
 
     keeper.replace(Users(2, TABLE))

@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import pytest
 
-from shardkv.access.permissions import Reach
+from shardkv.access.permissions import KeyPermissions
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes.files import Files
 from shardkv.errors import NotAllowed
@@ -54,10 +54,10 @@ def test_each_method_of_a_clerk_has_its_line_or_is_not_offered() -> None:
 
 def test_rights_that_go_end_what_lasts() -> None:
     clerk = cast(Any, SimpleNamespace(watch=lambda *_, **__: "a watch"))
-    store = Guarded(clerk, Reach("web", (b"web/", b"shared/"), (b"web/",)))
+    store = Guarded(clerk, KeyPermissions("web", (b"web/", b"shared/"), (b"web/",)))
     assert store.watch("shared/") == "a watch"
 
-    store.reach = Reach("web", (b"shared/a",), ())
+    store.reach = KeyPermissions("web", (b"shared/a",), ())
 
     with pytest.raises(NotAllowed, match="list keys that begin with 'shared/'"):
         store.still()
@@ -65,7 +65,7 @@ def test_rights_that_go_end_what_lasts() -> None:
 
 def test_nothing_of_a_transaction_is_sent_if_one_key_is_not_allowed() -> None:
     """Neither half of it is done, nor does its check tell what another's key holds."""
-    store = Guarded(cast(Any, None), Reach("web", (b"web/",), (b"web/",)))
+    store = Guarded(cast(Any, None), KeyPermissions("web", (b"web/",), (b"web/",)))
     for checks, writes in (
         ([AtLeast("billing", 5)], []),
         ([], [Put("web/a", "1"), Put("billing", "1")]),

@@ -10,7 +10,7 @@ from labrpc.sim.loop import run
 from shardkv.access.table import OPEN, Users
 from shardkv.access.tokens import Credential, of_password
 from shardkv.errors import InvalidArgument, NotLoggedIn, Overloaded, TooManyLogins, WrongLogin
-from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import Logins
 from shardkv.node.auth.passwords import GUESS_SECONDS, GUESSES_MAX, WAITING_MAX
 from tests.support.people import OPS, PASSWORD, SALT, TABLE, secret, with_password
@@ -26,7 +26,7 @@ class Door:
 
     def __init__(self, users: Users = USERS) -> None:
         self.computed = 0
-        self.keeper = Doorkeeper(users, self._silent)
+        self.keeper = Authenticator(users, self._silent)
         self.logins = Logins(self.keeper, self._aside, asyncio.get_running_loop().time, bytes)
 
     async def _silent(self) -> None:

@@ -15,7 +15,7 @@ from shardkv.access.who import Who
 from shardkv.client.clerk import Clerk
 from shardkv.errors import Overloaded, WrongLogin
 from shardkv.node.auth import passwords
-from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import Logins
 from shardkv.node.auth.passwords import GUESSES_MAX, WAITING_MAX, PasswordChecker
 from shardkv.redis.accounts import Access, Accounts
@@ -36,7 +36,7 @@ class Server:
         self.hashes = 0
         self._kind = kind
         self._version = 0
-        self._keeper = Doorkeeper(None, lambda: asyncio.sleep(0))
+        self._keeper = Authenticator(None, lambda: asyncio.sleep(0))
         time = asyncio.get_running_loop().time
         self._logins = Logins(self._keeper, self._aside, time, Random(1).randbytes)
         self.accounts = Accounts(self, time, Random(1), self._aside)

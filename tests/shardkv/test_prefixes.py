@@ -10,7 +10,7 @@ import pytest
 
 from labrpc.errors import Refused
 from shardkv import NotAllowed, NotLoggedIn
-from shardkv.access.permissions import CHANNELS, Reach, plain
+from shardkv.access.permissions import CHANNELS, KeyPermissions, plain
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.client.clerk import Clerk
 from shardkv.client.hint_nodes import Keepers
@@ -49,7 +49,7 @@ from simulator.node import KEPT
 from tests.support.limited import SHARDS, Judged, key_in, shard_of, with_users
 from tests.support.people import OPS, OTHER, READER, WATCHER, WRITER, user
 
-WEB = Reach("web", (b"web/", b"\xff", b"\0"), (b"web/", b"\xff", b"\0"))
+WEB = KeyPermissions("web", (b"web/", b"\xff", b"\0"), (b"web/", b"\xff", b"\0"))
 EXPIRED = Answer(Code.SESSION_EXPIRED)
 DATA = Random(1).randbytes(600_000)
 """Two chunks."""
@@ -86,14 +86,14 @@ EVERY_SHARD = [key_in(shard, b"web/") for shard in range(SHARDS)]
 )
 def test_what_is_kept_for_a_name_is_judged_as_that_name(key: bytes, is_covered: bool) -> None:
     assert WEB.may_write(key) is WEB.may_read(key) is is_covered
-    assert Reach("all", (ALL,), (ALL,)).may_write(key)
+    assert KeyPermissions("all", (ALL,), (ALL,)).may_write(key)
 
 
 def test_a_list_that_is_allowed_has_no_key_that_is_not() -> None:
     pieces = (b"{", b"}", b"web", b"/", b"l", b"ock/", b"\0", CHANNELS[1:], b"\xff", HIDDEN[1:])
     keys = [b"".join(some) for count in range(4) for some in product(pieces, repeat=count)]
     endings = [b"".join(two) for two in product((b"", b"ock/", *pieces), repeat=2)] + [b"/lock/"]
-    for reach in (WEB, Reach("tags", (b"{web",), ())):
+    for reach in (WEB, KeyPermissions("tags", (b"{web",), ())):
         for prefix in (*keys, b"{web}/", b"{web}/l", b"{{web}}/", b"{web/}/"):
             if reach.may_list(prefix):
                 assert all(reach.may_read(prefix + ending) for ending in endings), prefix
@@ -103,12 +103,15 @@ def test_a_list_that_is_allowed_has_no_key_that_is_not() -> None:
 
 
 TEXTS = [b"".join(some) for count in range(6) for some in product((b"{", b"}", b"t"), repeat=count)]
-TAGGED = [Reach("", (right,), (right,)) for right in (b"{t}", b"{t}t", b"t{t}", b"t", b"{t", b"t}")]
+TAGGED = [
+    KeyPermissions("", (right,), (right,))
+    for right in (b"{t}", b"{t}t", b"t{t}", b"t", b"{t", b"t}")
+]
 
 
 def test_a_prefix_with_a_tag_covers_what_is_kept_for_its_names() -> None:
     for right in (b"{t1}:", b"app:{t1}:"):
-        reach, name = Reach("t1", (right,), (right,)), right + b"q"
+        reach, name = KeyPermissions("t1", (right,), (right,)), right + b"q"
         assert reach.may_write(homes_of(name) + b"0" * 16 + b"/7")
         assert reach.may_write(claims_of(name) + b"1") and reach.may_keep(name)
         assert reach.may_write(prefix_of(name) + b"0a")
@@ -117,7 +120,7 @@ def test_a_prefix_with_a_tag_covers_what_is_kept_for_its_names() -> None:
 
 
 @pytest.mark.parametrize("reach", TAGGED, ids=lambda reach: reach.reads[0].decode())
-def test_a_prefix_with_a_tag_covers_nothing_of_other_names(reach: Reach) -> None:
+def test_a_prefix_with_a_tag_covers_nothing_of_other_names(reach: KeyPermissions) -> None:
     for name in TEXTS:
         is_own = reach.may_read(name)
         assert reach.may_read(prefix_of(name) + b"0a") is is_own, name

@@ -23,7 +23,7 @@ from shardkv.client.engine.operation import Pending
 from shardkv.migration.peers import Peers
 from shardkv.protocol.commands import COPY_END, Install, Mutation
 from shardkv.protocol.migration import SettledReply
-from shardkv.server.group import Door
+from shardkv.server.group import ProposalFilter
 from shardkv.server.group_machine import GroupStateMachine
 from shardkv.statemachine.change_log import NotingRows
 from shardkv.statemachine.phases import Phase
@@ -234,7 +234,7 @@ def test_a_frozen_shard_that_still_takes_writes_is_caught(monkeypatch: pytest.Mo
 
     original = StoreMachine._mutate
     monkeypatch.setattr(StoreMachine, "_mutate", served)
-    monkeypatch.setattr(Door, "refusal", lambda door, command, *, roomy=True: None)
+    monkeypatch.setattr(ProposalFilter, "refusal", lambda door, command, *, roomy=True: None)
 
     config = ScenarioConfig(seconds=6.0, topology="T1", faults=("changes", "loss", "isolate"))
 

@@ -6,7 +6,7 @@ import pytest
 
 from raft.host.host import CompactionConfig
 from shardkv.errors import OutcomeUnknown, Unavailable
-from shardkv.hinted_handoff.queue import Keeper
+from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Op, OpenSession, Prepare, TransactionId
 from shardkv.protocol.hinted_handoff import End
@@ -17,7 +17,7 @@ OLD, NEW = b"cart/7", b"cart/8"
 """A key that has the value "tea" at the start, and one that is absent."""
 
 
-def keeper_of(sides: Sides, name: str) -> Keeper:
+def keeper_of(sides: Sides, name: str) -> HintedWriteQueue:
     keeper = sides.cluster.nodes[name].keeper
     assert keeper is not None
     return keeper

@@ -18,7 +18,7 @@ from shardkv.client.recipes.leases import Lease
 from shardkv.protocol.commands import At, Prolong
 from shardkv.protocol.kv import Proposal
 from shardkv.server import key_expiry
-from shardkv.server.key_expiry import Keeper, ShardClocks
+from shardkv.server.key_expiry import KeyExpirer, ShardClocks
 from shardkv.statemachine.ttl import Lifetime, Lifetimes
 from shardkv.types import Put
 from simulator.nemesis import Nemesis
@@ -151,14 +151,14 @@ async def renews_late(_: TimedCluster, clerk: Clerk) -> None:
 
 
 def silent_renewals(patch: pytest.MonkeyPatch) -> None:
-    timed = Keeper.timed
+    timed = KeyExpirer.timed
 
-    def silent(self: Keeper, proposal: Proposal) -> Any:
+    def silent(self: KeyExpirer, proposal: Proposal) -> Any:
         said = timed(self, proposal)
         is_renewal = isinstance(proposal.command, Prolong)
         return said._replace(times=()) if is_renewal and isinstance(said, At) else said
 
-    patch.setattr(Keeper, "timed", silent)
+    patch.setattr(KeyExpirer, "timed", silent)
 
 
 def test_a_renewal_that_says_no_time_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -351,12 +351,12 @@ async def leads_before_it_knows(cluster: TimedCluster, clerk: Clerk) -> None:
 def tells_before_its_barrier(patch: pytest.MonkeyPatch) -> None:
     """A new leader has not applied yet what the one before it has said."""
 
-    async def begin(self: Keeper) -> None:
+    async def begin(self: KeyExpirer) -> None:
         self._give_grace()
         self._clocks.lead()
         self._term = self._replica.core.term
 
-    patch.setattr(Keeper, "_begin", begin)
+    patch.setattr(KeyExpirer, "_begin", begin)
 
 
 def test_a_leader_that_tells_the_time_too_soon_is_told(monkeypatch: pytest.MonkeyPatch) -> None:

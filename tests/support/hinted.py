@@ -9,7 +9,7 @@ from raft.host.host import CompactionConfig
 from shardctrler.client import ControllerClient
 from shardkv.client.clerk import Clerk
 from shardkv.client.siblings import siblings
-from shardkv.hinted_handoff.queue import Keeper
+from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.protocol.hinted_handoff import Taken
 from shardkv.types import Version
 from simulator.cluster import SimCluster
@@ -32,7 +32,7 @@ class Sides:
         self.n1 = cluster.nodes["n1"]
 
     @property
-    def keeper(self) -> Keeper:
+    def keeper(self) -> HintedWriteQueue:
         assert self.n1.keeper is not None
         return self.n1.keeper
 

@@ -21,7 +21,7 @@ from shardkv.http.node_view import RunningNode, StartingNode
 from shardkv.http.setup import HttpConfig, NodeHttp
 from shardkv.http.status import Warnings, no_warnings
 from shardkv.node.admin_service import AdminService
-from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import Logins
 from shardkv.node.local_reads import NodeClerk
 from shardkv.protocol import admin
@@ -69,7 +69,7 @@ async def silent() -> None:
 
 def logins(table: Table = OPEN, clock: Callable[[], float] = lambda: 0.0) -> Logins:
     """Who may do what, for the doors of a node."""
-    return Logins(Doorkeeper(Users(1, table), silent), at_once, clock, Random(3).randbytes)
+    return Logins(Authenticator(Users(1, table), silent), at_once, clock, Random(3).randbytes)
 
 
 def visitors() -> Visitors:

@@ -19,7 +19,7 @@ from labrpc.transport import Address, Transport
 from shardctrler.client import ControllerClient
 from shardkv.access.table import ANYBODY, Table, User, Users
 from shardkv.client.clerk import Clerk
-from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.rpc_authorizer import Callers
 from shardkv.protocol import kv
 from shardkv.protocol.command_codec import encode
@@ -67,7 +67,7 @@ class Connections:
 class Judged:
     """A simulated cluster whose nodes all have one table of users."""
 
-    def __init__(self, cluster: SimCluster, keeper: Doorkeeper) -> None:
+    def __init__(self, cluster: SimCluster, keeper: Authenticator) -> None:
         self.cluster, self.keeper = cluster, keeper
         self.closing = AsyncExitStack()
         self.ops, self.controller = cluster.client()
@@ -123,7 +123,7 @@ def with_users(story: Callable[[Judged], Awaitable[T]], table: Table = TABLE, se
     async def main() -> T:
         cluster = SimCluster(Chance(f"users {seed}"), nodes=3, groups=2, nshards=SHARDS)
         await cluster.start()
-        judged = Judged(cluster, Doorkeeper(Users(1, table), silent))
+        judged = Judged(cluster, Authenticator(Users(1, table), silent))
         async with judged.closing:
             number = await judged.controller.join([cluster.joining(gid) for gid in cluster.gids])
             while not cluster.quiet(number):  # noqa: ASYNC110 - nothing announces it

@@ -29,7 +29,7 @@ from shardctrler.types import NO_ACCESS, Access
 from shardkv.admin.auth_setup import NO_NODE
 from shardkv.datadir import access_file, node_directory
 from shardkv.errors import InvalidArgument
-from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.authenticator import Authenticator
 from shardkv.server.config_feed import ConfigFeed
 from shardkv.util.backoff import Backoff
 
@@ -72,7 +72,7 @@ class AccessFeed:
         self._access = NO_ACCESS if self._kept is None and not proves else self._kept
         users = None if self._access is None else access_file.users_of(self._access)
         new = (directory / node_directory.NEW_FILE).exists()
-        self.keeper = Doorkeeper(users, self._ask, founding=new and not born_protected)
+        self.keeper = Authenticator(users, self._ask, founding=new and not born_protected)
         self._born_protected = born_protected
         self.is_refused = False
         """Whether the controller has said last that this is no node."""

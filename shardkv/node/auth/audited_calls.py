@@ -23,7 +23,7 @@ from shardkv.access.tokens import TOKEN_SHOWN, read_token
 from shardkv.backup import protocol as backups
 from shardkv.errors import InvalidArgument, NotAllowed
 from shardkv.node.auth.audit import OK, Deed, Door
-from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.rpc_authorizer import Callers
 from shardkv.protocol import admin, recovery, verify
 from shardkv.util.text import quoted, shown
@@ -46,9 +46,9 @@ _FIELDS_LEFT_OUT: Final = ("boot", "uuid")
 
 
 class AuditedCalls:
-    """A `labrpc.grpc.authorization.Judge` that judges as `callers` does."""
+    """A `labrpc.grpc.authorization.Authorizer` that judges as `callers` does."""
 
-    def __init__(self, callers: Callers, keeper: Doorkeeper, door: Door) -> None:
+    def __init__(self, callers: Callers, keeper: Authenticator, door: Door) -> None:
         self._callers, self._keeper, self._door = callers, keeper, door
         self.listen = callers.listen
         callers.denied = self._denied
@@ -98,7 +98,7 @@ class AuditedCalls:
         return self._keeper.known_name(token.name) if token is not None else ""
 
 
-def _note_refusal(keeper: Doorkeeper, deed: Deed, refused: Refused) -> None:
+def _note_refusal(keeper: Authenticator, deed: Deed, refused: Refused) -> None:
     if refused.code in ("PERMISSION_DENIED", "UNAUTHENTICATED"):  # all others mean "later"
         keeper.audit.refusal(deed, refused.message)
 
@@ -110,7 +110,7 @@ class _Noting:
         judged: What judges them; None: all may be asked.
     """
 
-    def __init__(self, judged: Caller | None, keeper: Doorkeeper, deed: Deed) -> None:
+    def __init__(self, judged: Caller | None, keeper: Authenticator, deed: Deed) -> None:
         self._judged, self._keeper, self._deed = judged, keeper, deed
 
     def handler(self, method: str, body: bytes, usual: CallHandler) -> CallHandler:

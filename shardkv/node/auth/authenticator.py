@@ -42,7 +42,7 @@ class Nameless:
         ]
 
 
-class Doorkeeper:
+class Authenticator:
     """One for all doors of a node.
 
     Args:

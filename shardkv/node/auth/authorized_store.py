@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import wraps
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
-from shardkv.access.permissions import ALL, KEEP, LIST, READ, WRITE, Need, Reach
+from shardkv.access.permissions import ALL, KEEP, LIST, READ, WRITE, KeyPermissions, Need
 from shardkv.access.rules import expect, refusal
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.arguments import octets
@@ -60,7 +60,7 @@ class Guarded:
         reach: What the user may do now. Whoever hands in a newer one calls `still`.
     """
 
-    def __init__(self, clerk: Clerk, reach: Reach) -> None:
+    def __init__(self, clerk: Clerk, reach: KeyPermissions) -> None:
         self.clerk = clerk
         self.reach = reach
         self._lasting: dict[tuple[Need, bytes], None] = {}

@@ -22,7 +22,7 @@ from typing import Final
 from shardkv.access import tokens
 from shardkv.access.table import ANYBODY, User, Users
 from shardkv.errors import InvalidArgument, NotLoggedIn, TooManyLogins, WrongLogin
-from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.passwords import Aside, PasswordChecker, Source
 
 CACHED_MAX: Final = 4096
@@ -40,7 +40,7 @@ class Logins:
 
     def __init__(
         self,
-        keeper: Doorkeeper,
+        keeper: Authenticator,
         aside: Aside,
         now: Callable[[], float],
         draw: Callable[[int], bytes],

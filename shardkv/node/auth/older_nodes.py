@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from labrpc.errors import Refused
-from labrpc.grpc.authorization import Caller, Connected, Judge, Partner
+from labrpc.grpc.authorization import Authorizer, Caller, Connected, Partner
 from labrpc.transport import CallHandler
-from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.authenticator import Authenticator
 
 USERS_SINCE: Final = 2
 OLDER_CLIENTS: Final = frozenset(("clerk", "backup", "ctl", "lock", "recover", "status", "top"))
@@ -29,7 +29,9 @@ class WithoutOlderNodes:
         only_nodes: Whether whoever comes to this port speaks as a node.
     """
 
-    def __init__(self, inner: Judge | None, keeper: Doorkeeper, *, only_nodes: bool) -> None:
+    def __init__(
+        self, inner: Authorizer | None, keeper: Authenticator, *, only_nodes: bool
+    ) -> None:
         self._inner, self._keeper, self._only_nodes = inner, keeper, only_nodes
         self.listen = keeper.listen if inner is None else inner.listen
 

@@ -10,7 +10,7 @@ from shardkv.access.table import ANYBODY, OPEN, User, Users
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotAllowed, ShardKVError, TooManyLogins, Unavailable
 from shardkv.node.auth.audit import Audit, Deed
-from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.authorized_store import Guarded, Store
 
 NOBODY: Final = User(ANYBODY)
@@ -36,7 +36,7 @@ class Visitor:
 
     def __init__(
         self,
-        keeper: Doorkeeper,
+        keeper: Authenticator,
         rule: Rule | None,
         who: Callable[[], Awaitable[User]],
         deed: Callable[[str, str], Deed],

@@ -25,7 +25,7 @@ from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.access.tokens import Credential, read_token
 from shardkv.access.who import CALLERS, CALLERS_MAX, WHO, AllConnected, Connected, Who
 from shardkv.errors import NotAllowed, Unavailable, WrongLogin
-from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.peer_admission import KnownNodes, NodeGuard, is_node
 from shardkv.protocol.admin import Nothing, answering
 from shardkv.server.authorization import Asker, LimitedService, what_is_left
@@ -83,7 +83,7 @@ class Callers:
 
     def __init__(
         self,
-        doorkeeper: Doorkeeper,
+        doorkeeper: Authenticator,
         cluster: bytes,
         secret: bytes,
         known: KnownNodes | None,

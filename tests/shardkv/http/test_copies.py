@@ -9,7 +9,7 @@ import pytest
 
 from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as kv
-from shardkv.access.permissions import Reach
+from shardkv.access.permissions import KeyPermissions
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotAllowed
 from shardkv.hinted_handoff.service import KeepService
@@ -79,7 +79,9 @@ def test_by_http(tmp_path: Path) -> None:
 def test_by_typed_grpc_as_a_limited_user(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         clerk, there = await cut_off(world)
-        store = Guarded(clerk, Reach("web", reads=(b"cart/7", b"cart/8"), writes=(b"cart/7",)))
+        store = Guarded(
+            clerk, KeyPermissions("web", reads=(b"cart/7", b"cart/8"), writes=(b"cart/7",))
+        )
         typed = TypedService(lambda: store, world.fronts[0].facts)
 
         put = await typed.put(kv.PutRequest(key=b"cart/7", value=b"milk", consistency=kv.ONE), 5)

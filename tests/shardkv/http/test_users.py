@@ -8,7 +8,7 @@ from typing import Any
 from shardkv.access.rules import Rule
 from shardkv.access.table import OPEN, Users
 from shardkv.http.routes import ROUTES
-from shardkv.node.auth.authenticator import Doorkeeper
+from shardkv.node.auth.authenticator import Authenticator
 from tests.support.http import JSON, Answer, World, silent, with_world
 from tests.support.people import (
     NOBODY,
@@ -310,7 +310,7 @@ def test_a_node_that_has_heard_of_no_users_lets_nobody_in(tmp_path: Path) -> Non
     async def story(world: World) -> None:
         front = world.fronts[0]
         for founding, statuses in ((True, [200, 200, 503]), (False, [503, 200, 503])):
-            front.logins.keeper = Doorkeeper(None, silent, founding=founding)
+            front.logins.keeper = Authenticator(None, silent, founding=founding)
             asked = [await world.http.get(path) for path in ("/status", "/readyz", "/kv/a")]
             assert [answer.status for answer in asked] == statuses, founding
 
