@@ -4,19 +4,11 @@ import argparse
 import importlib
 import shlex
 import sys
-from collections.abc import Callable
-from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Final
 
-from labs.cli import simulate
-from shardkv.cli import output
-from shardkv.util.output_files import open_file
-
-Verb = Callable[[argparse.Namespace], int]
-
-FILES: Final = ("page", "trace", "history", "transactions")
-"""Arguments that name a file to be written; `-` is standard output."""
+from simulator import cli
+from simulator.entry_point import Command, exit_status, run_command
 
 _EPILOGUE: Final = """\
 examples:
@@ -38,7 +30,7 @@ checkout: make && .venv/bin/python -m labs list
 Without one, `python -m labs simulate` works here."""
 
 
-def _verb(name: str) -> Verb:
+def _verb(name: str) -> Command:
     """A verb that needs the labs' tests, and with them pytest. Its module is imported when it is
     called."""
 
@@ -46,7 +38,7 @@ def _verb(name: str) -> Verb:
         if not (_ROOT / "tests" / "labs").is_dir():
             raise SystemExit(_NO_TESTS)
         try:
-            verb: Verb = getattr(importlib.import_module("labs.cli.suites"), name)
+            verb: Command = getattr(importlib.import_module("labs.cli.suites"), name)
         except ModuleNotFoundError as error:
             if error.name != "pytest":
                 raise
@@ -126,33 +118,15 @@ def parser() -> argparse.ArgumentParser:
     verb.set_defaults(call=_verb("write_table"))
 
     verb = verbs.add_parser("simulate", help="a cluster under faults, from a seed")
-    simulate.add_arguments(verb)
-    verb.set_defaults(call=simulate.simulate)
+    cli.add_arguments(verb)
+    verb.set_defaults(call=cli.simulate)
     return whole
 
 
 def main() -> int:
     arguments = parser().parse_args()
-    call: Verb = arguments.call
-    files = [getattr(arguments, name, None) for name in FILES]
-    if any(file and open_file(file) == 1 for file in files):  # what is told would stand in it
-        with redirect_stdout(sys.stderr):
-            return call(arguments)
-    return call(arguments)
-
-
-def _main_as_shells_expect() -> int:
-    """`main`, which ends silently when nobody reads its output any more, as in `| head -1`."""
-    output.take_over()
-    try:
-        status = main()
-    except output.OutputLost:
-        status = 1
-    lost = output.finish()
-    if lost is not None and not lost.nobody_reads:
-        sys.stderr.write(f"the output could not be written: {lost.why}\n")
-    return status if lost is None else output.NOBODY_READS if lost.nobody_reads else 1
+    return run_command(arguments.call, arguments)
 
 
 if __name__ == "__main__":
-    sys.exit(_main_as_shells_expect())
+    sys.exit(exit_status(main))

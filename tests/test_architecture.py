@@ -58,6 +58,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
         "shardkv/cli/demo.py",
         "shardkv/cli/supervisor.py",
         "labrpc/grpc/generate.py",
+        "simulator/cli.py",
         "labs/*",
     ),
 }
@@ -92,6 +93,7 @@ EDGE: Final = (
     "shardkv/redis/gateway.py",
     "shardkv/node/embedded.py",
     "shardkv/node/open_files.py",
+    "simulator/cli.py",
     "labs/__main__.py",
     "labs/cli/*",
     "labs/mapreduce/*",

@@ -15,7 +15,7 @@ from typing import Final
 
 import pytest
 
-from labs.cli import again, catalog, pages
+from labs.cli import again, catalog
 from labs.cli.catalog import LabTest
 from labs.harness import figures, finding
 from labs.harness.edition import (
@@ -30,6 +30,7 @@ from labs.harness.figures import Figures
 from labs.harness.habits import habits
 from labs.loading import load
 from shardkv.util.output_files import is_stream
+from simulator.page import files
 from simulator.page.record import RECORDER, Finding, Recorder
 
 TEST, FIGURES, FOUND, PAGE = "lab_test", "lab_figures", "lab_found", "lab_page"
@@ -152,9 +153,9 @@ def _leave_page(
         "again": again.command(test, seed, implementation(), is_real_time()),
     }
     wanted: str | None = item.config.getoption("--lab-page")
-    path: Path | str = wanted or pages.path_of(*names, seed)
+    path: Path | str = wanted or files.path_of(*names, seed)
     if wanted is not None and len(item.session.items) > 1 and not is_stream(wanted):
         # several runs, and one name for all
         path = Path(wanted)
-        path = path.with_name(f"{path.stem}-{pages.path_of(*names, seed).name}")
-    item.user_properties.append((PAGE, pages.write(path, recorder, about, found)))
+        path = path.with_name(f"{path.stem}-{files.path_of(*names, seed).name}")
+    item.user_properties.append((PAGE, files.write(path, recorder, about, found)))

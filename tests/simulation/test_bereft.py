@@ -12,7 +12,6 @@ import pytest
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import Unhandled, run
 from labrpc.transport import Address
-from labs.cli.simulate import run_seed
 from raft.ports import Reader
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber
@@ -24,6 +23,7 @@ from shardkv.recovery.abandon_group import Abandoner
 from shardkv.recovery.lost_shards import Fates
 from shardkv.recovery.recover_group import Recoverer
 from shardkv.statemachine.shard import HeldShard
+from simulator.cli import run_seed
 from simulator.cluster import SimCluster
 from simulator.observer import NAMED_PROBES, InvariantBroken
 from simulator.scenario import Played, ScenarioConfig, play

@@ -16,31 +16,31 @@ from typing import Any
 import pytest
 
 from labs.__main__ import parser
-from labs.cli import simulate
+from simulator import cli
 from simulator.history import History
 from simulator.observer import InvariantBroken
 from simulator.outcome import Outcome
 from simulator.scenario import Played, ScenarioConfig, command_of
 
 
-def right(seed: int, config: ScenarioConfig) -> simulate.Result:
+def right(seed: int, config: ScenarioConfig) -> cli.Result:
     outcome = Outcome(0, 0, 0, 0, 0, 0, 0.0, (), "T0", f"story {seed}", Counter(), 1)
-    return simulate.Result(seed, config, outcome, "", "", (), 0.0)
+    return cli.Result(seed, config, outcome, "", "", (), 0.0)
 
 
-def wrong(seed: int, config: ScenarioConfig) -> simulate.Result:
-    return simulate.Result(seed, config, None, "C1: stale", "C1", (), 0.0)
+def wrong(seed: int, config: ScenarioConfig) -> cli.Result:
+    return cli.Result(seed, config, None, "C1: stale", "C1", (), 0.0)
 
 
 def campaign(
     monkeypatch: pytest.MonkeyPatch,
     flags: str,
-    play: Callable[[int, ScenarioConfig], simulate.Result],
+    play: Callable[[int, ScenarioConfig], cli.Result],
 ) -> int:
     """Its exit status, where `play` stands for a run, and threads for processes."""
-    monkeypatch.setattr(simulate, "run_seed", play)
+    monkeypatch.setattr(cli, "run_seed", play)
     monkeypatch.setattr(multiprocessing, "get_context", lambda method: Threads)
-    return simulate.simulate(parser().parse_args(["simulate", *flags.split()]))
+    return cli.simulate(parser().parse_args(["simulate", *flags.split()]))
 
 
 class Threads:
@@ -53,7 +53,7 @@ def test_a_run_that_failed_counts_although_the_time_was_up_before_a_longer_one_e
     now, others_are_over = [0.0], Event()
     monkeypatch.setattr(time, "perf_counter", lambda: now[0])
 
-    def play(seed: int, config: ScenarioConfig) -> simulate.Result:
+    def play(seed: int, config: ScenarioConfig) -> cli.Result:
         if seed == 1:
             assert others_are_over.wait(60)
         if seed < 3:
@@ -79,7 +79,7 @@ def test_a_kept_seed_that_failed_is_played_again_with_its_own_flags(
     corpus.write_text("5 --topology T1 --faults ruin,crash # L1: why\n")
     tried = []
 
-    def play(seed: int, config: ScenarioConfig, **_: Any) -> simulate.Result:
+    def play(seed: int, config: ScenarioConfig, **_: Any) -> cli.Result:
         tried.append(config)
         return (wrong if config.faults == ("ruin", "crash") else right)(seed, config)
 
@@ -103,10 +103,10 @@ def test_a_failure_of_a_seed_that_is_a_word_is_shrunk(
         assert outcome is not None
         return outcome, History()
 
-    monkeypatch.setattr(simulate, "play", play)
+    monkeypatch.setattr(cli, "play", play)
     flags = "simulate --seed word --faults loss,crash --seconds 2 --clients 1"
 
-    assert simulate.simulate(parser().parse_args(flags.split())) == 1
+    assert cli.simulate(parser().parse_args(flags.split())) == 1
 
     told = capsys.readouterr().out
     shrunk = "--seed word --seconds 2 --topology T0 --clients 1 --faults loss"
@@ -124,10 +124,10 @@ def test_a_run_that_does_not_repeat_is_played_twice_again(
         assert outcome is not None
         return outcome, History()
 
-    monkeypatch.setattr(simulate, "play", play)
+    monkeypatch.setattr(cli, "play", play)
 
     def told(command: str) -> str:
-        assert simulate.simulate(parser().parse_args(command.split())) == 1
+        assert cli.simulate(parser().parse_args(command.split())) == 1
         return capsys.readouterr().out
 
     first = told("simulate --seeds 40..41 --topology T0 --shrink-seconds 0")
@@ -158,9 +158,9 @@ def test_a_printed_command_plays_what_was_played(
         assert outcome is not None
         return outcome, History()
 
-    monkeypatch.setattr(simulate, "play", play)
-    simulate.simulate(parser().parse_args(["simulate", *flags]))
-    simulate.simulate(parser().parse_args(shlex.split(command_of(*played[0]))[3:]))
+    monkeypatch.setattr(cli, "play", play)
+    cli.simulate(parser().parse_args(["simulate", *flags]))
+    cli.simulate(parser().parse_args(shlex.split(command_of(*played[0]))[3:]))
 
     assert played[0] == played[1]
 
@@ -184,10 +184,10 @@ def test_a_run_that_cannot_be_right_is_not_begun(
 def test_a_file_that_cannot_be_written_is_told_before_the_run(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path, flag: str
 ) -> None:
-    monkeypatch.delattr(simulate, "play")
+    monkeypatch.delattr(cli, "play")
     path = tmp_path / "nowhere" / "file"
 
-    assert simulate.simulate(parser().parse_args(["simulate", flag, str(path)])) == 2
+    assert cli.simulate(parser().parse_args(["simulate", flag, str(path)])) == 2
 
     err = capsys.readouterr().err
     assert (err.count("\n"), str(path) in err) == (1, True)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from labs.cli.simulate import _faults, run_seed
+from simulator.cli import _faults, run_seed
 from simulator.corpus import SEEDS_MAX, BadCorpus, Kept, read_corpus
 from simulator.scenario import ScenarioConfig
 from tests.support.seeds import some

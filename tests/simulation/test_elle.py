@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from labs.__main__ import parser
-from labs.cli import simulate
+from simulator import cli
 from simulator.elle import Asked, lines
 from simulator.serializability import Step, judge
 from tests.support.seeds import some
@@ -99,7 +99,7 @@ def test_another_judge_comes_to_the_same(seed: int, tmp_path: Path) -> None:
     file = tmp_path / "transactions.edn"
 
     flags = ["simulate", "--seed", str(seed), "--transactions", str(file)]
-    assert simulate.simulate(parser().parse_args(flags)) == 0
+    assert cli.simulate(parser().parse_args(flags)) == 0
 
     text = file.read_text().splitlines()
     assert verdict(text) == ""

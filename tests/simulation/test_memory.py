@@ -2,7 +2,7 @@
 
 import gc
 
-from labs.cli.simulate import run_seed
+from simulator.cli import run_seed
 from simulator.cluster import SimCluster
 from simulator.scenario import ScenarioConfig
 

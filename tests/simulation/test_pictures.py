@@ -5,10 +5,10 @@ import re
 import pytest
 
 from labrpc.transport import Address
-from labs.cli.simulate import showing
 from raft.core.reads import LeaderReads
 from simulator import bugs
 from simulator.bugs import BUGS, Bug
+from simulator.cli import showing
 from simulator.links import Links, told
 from simulator.page.record import Role, recording
 from simulator.picture import findings

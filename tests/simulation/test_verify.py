@@ -9,7 +9,6 @@ import pytest
 
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import Unhandled, run
-from labs.alike import compared, judge_alike
 from raft.host.replica import Replica
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
@@ -25,6 +24,7 @@ from shardkv.verify.scrubber import AGAIN_SECONDS, Inspector
 from shardkv.verify.service import DIFFERS, DROP_SECONDS
 from simulator.cluster import SimCluster
 from simulator.observer import InvariantBroken
+from simulator.replica_comparison import compared, judge_alike
 from tests.support.seeds import some
 
 BY_HAND = HealPolicy(heal=False)

@@ -1,4 +1,4 @@
-"""`labs simulate`: a cluster under faults, from a seed, or a campaign of seeds.
+"""The simulator's command line: `python -m simulator` and `python -m labs simulate`.
 
 A failure prints its seed, the commit, the broken invariant with the values that broke it, the last
 events and the command that plays it again; then it is shrunk to fewer kinds of fault, fewer clients
@@ -24,7 +24,6 @@ from math import inf, nan
 from pathlib import Path
 from typing import Final, TextIO
 
-from labs.cli import pages
 from shardkv.util.output_files import STANDARD_OUTPUT
 from simulator import elle
 from simulator.bugs import BUGS, NAMES, SECONDS, SEEDS_MAX, TOPOLOGY, Bug
@@ -33,12 +32,13 @@ from simulator.invariants import INVARIANTS
 from simulator.nemesis import COSTLY_FAULTS, FAULTS, NAMED_FAULTS, RARE_FAULTS, TIMED_FAULTS
 from simulator.observer import NAMED_PROBES, OFTEN_PROBES, REQUIRED_PROBES, missing
 from simulator.outcome import Outcome
+from simulator.page import files
 from simulator.page.record import Recorder, recording
 from simulator.picture import MEANINGS, findings
 from simulator.scenario import Played, ScenarioConfig, command_of, drawn_faults, play
 from simulator.topology import GROUPS_MAX, NODES_MAX, WEIGHTS
 
-ROOT: Final = Path(__file__).parents[2]
+ROOT: Final = Path(__file__).parents[1]
 PROBED_SEEDS_MIN: Final = 400
 """A campaign of so many runs must visit every required probe."""
 OFTEN_SEEDS_MIN: Final = 60
@@ -390,7 +390,7 @@ def _draw(
         "again": _again(seed, config, "" if failed is None else failed.invariant),
     }
     found = [] if failed is None else findings(recorder, failed.text, failed.invariant)
-    return pages.write(path or pages.path_of("simulate", str(seed)), recorder, about, found)
+    return files.write(path or files.path_of("simulate", str(seed)), recorder, about, found)
 
 
 def _page_of(seed: int | str, config: ScenarioConfig) -> str:
