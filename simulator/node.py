@@ -34,11 +34,10 @@ from shardkv.healing.planner import HealPolicy
 from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.node.admin_service import AdminService
 from shardkv.node.assembly import Assembly
-from shardkv.node.replica_removal import ReplicaRemoval
+from shardkv.node.maintenance import Maintenance
 from shardkv.protocol.admin import NodeStatus, Work
 from shardkv.server.node_services import NodeServices
 from shardkv.statemachine.phases import Phase
-from shardkv.verify.service import VerifyService
 from simulator.checkers import NodeSender, RaftInvariants, watch_drive
 from simulator.observer import Observer
 from simulator.store_invariants import WatchedMachine
@@ -155,7 +154,7 @@ class SimNode:
         self._chores: dict[asyncio.Task[None], None] = {}
         self._steps_told = 0  # of this process's healer
         self._ending: list[asyncio.Task[None]] = []
-        self._besides: list[Callable[[], Coroutine[Any, Any, None]]] = []
+        self._closers: list[Callable[[], Coroutine[Any, Any, None]]] = []
 
     @property
     def alive(self) -> bool:
@@ -275,9 +274,9 @@ class SimNode:
                 self.drive.disk(KEPT), cluster.keeps, wall_ms=lambda: int(self._loop.time() * 1000)
             )
         if cluster.heal is not None:
-            self._heal_by_itself(self.assembly, self.host, transport, Random(rng.random()))
+            self._start_maintenance(self.assembly, self.host, transport, Random(rng.random()))
 
-    def _heal_by_itself(
+    def _start_maintenance(
         self, assembly: Assembly, host: Host, transport: SimTransport, rng: Random
     ) -> None:
         """What a production node has besides: operators' commands, and healing."""
@@ -289,16 +288,16 @@ class SimNode:
             await assembly.retire(gid)
 
         boot = rng.getrandbits(62)
-        admin = AdminService(lambda: self._facts(boot), boot, host, assembly, rng)
+        admin = AdminService(lambda: self._node_status(boot), boot, host, assembly, rng)
         admin.serve(transport)
-        verifying = VerifyService(host, retire, rng)
-        verifying.serve(transport)
         space = self.disk_space
         space.start()
-        self.healer = Healer(
+        maintenance = Maintenance(
             host,
+            assembly,
             transport,
-            view=lambda: assembly.feed.view,
+            rng=rng,
+            retire=retire,
             own=lambda: Own(
                 boot,
                 roomy=space.roomy,
@@ -307,21 +306,18 @@ class SimNode:
                 location=self.location,
                 filled=1.0 - space.space.percent / 100,
             ),
-            moving=lambda gid: bool(assembly.unsettled(GroupId(gid))),
-            controller=assembly.client,
             policy=self._cluster.heal,
         )
+        self.healer, removal = maintenance.healer, maintenance.replica_removal
         self.healer.start()
-
-        departing = ReplicaRemoval(host, assembly.feed, transport, retire)
-        departing.start()
-        self._besides = [self.healer.close, departing.close, verifying.close, space.close]
+        removal.start()
+        self._closers = [self.healer.close, removal.close, maintenance.verifier.close, space.close]
 
     def _is_new(self, host: Host) -> bool:
         self._new = self._new and not host.replicas
         return self._new
 
-    def _facts(self, boot: int) -> NodeStatus:
+    def _node_status(self, boot: int) -> NodeStatus:
         view = self.assembly.feed.view if self.assembly is not None else None
         return NodeStatus(
             node=str(self.name), cluster=CLUSTER, version="sim", pid=0, boot=boot, uptime_ms=0,
@@ -396,9 +392,9 @@ class SimNode:
             watcher.stopped(self.name)
         if self.assembly is not None:  # only ends tasks: its calls fail at once
             self.remembered = list(self.assembly.client.endpoints)
-            loop, self._besides, besides = self._loop, [], self._besides
+            loop, self._closers, closers = self._loop, [], self._closers
             closing = [loop.create_task(self.assembly.close())]
-            closing += [loop.create_task(close()) for close in besides]
+            closing += [loop.create_task(close()) for close in closers]
             self._ending = [task for task in self._ending if not task.done()] + closing
         self.host = self.assembly = self.transport = self._log_store = self._starting = None
         self.healer = None

@@ -55,7 +55,7 @@ def test_each_method_that_a_node_serves_has_a_rule(tmp_path: Path) -> None:
         node = Node(directory, settings, node_directory.identity(directory), pytest.fail)
         try:
             await node.start()
-            wire = node._clients.server._wire
+            wire = node._client_transport.server._wire
             return {*wire.call_handlers, *wire._judge.own(Partner("", "", 2, b"", (), ""), ())}
         finally:
             await node.stop(hand_over=False)

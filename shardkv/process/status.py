@@ -1,0 +1,209 @@
+"""Report a node's status, load, storage use and warnings over RPC and HTTP.
+
+Every report is available as soon as the ports are open. Components that have not started yet
+contribute zeros or empty lists.
+"""
+
+import os
+import time
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+from labrpc.transport import Transport
+from shardkv import __version__
+from shardkv.access import who
+from shardkv.admin.auth_setup import NO_NODE
+from shardkv.backup import protocol as backups
+from shardkv.datadir.disk_space import DatabaseSizes, DiskSpace
+from shardkv.diagnosis.data_directories import HOMES, Homes
+from shardkv.node.alarms import TROUBLES, Troubles
+from shardkv.node.auth.access_feed import AccessFeed
+from shardkv.node.auth.node_tls import NodeTls
+from shardkv.node.peer_directories import Neighbours
+from shardkv.process.components import Components, ProcessState
+from shardkv.process.log_writer import LogWriter
+from shardkv.protocol import admin
+from shardkv.protocol.admin import LOAD, STORAGE, NodeLoad, NodeStatus, NodeStorage
+from shardkv.protocol.locks import LOCKS, NAMED_MAX, Locks
+from shardkv.server.request_metrics import node_load
+from shardkv.settings import values
+from shardkv.settings.backup_settings import carried_by
+from shardkv.settings.sources import Settings
+from shardkv.settings.table import PROTECT, NodeConfig
+
+if TYPE_CHECKING:
+    from shardkv.http.node_view import AccessFigures
+
+
+class StatusReporter:
+    """Build the reports of one node from its current state.
+
+    Args:
+        cluster: The cluster ID.
+        secret: The secret that the cluster's nodes share. Only its fingerprint is reported.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        cluster: bytes,
+        state: ProcessState,
+        components: Components,
+        *,
+        access: AccessFeed,
+        secret: bytes,
+        tls: NodeTls | None,
+        audit_writer: LogWriter,
+        disk_space: DiskSpace,
+        database_sizes: DatabaseSizes,
+        peer_directories: Neighbours,
+    ) -> None:
+        self._config = settings.config
+        self._config_warnings = settings.warnings
+        self._cluster = cluster
+        self._state = state
+        self._components = components
+        self._access = access
+        self._secret = secret
+        self._tls = tls
+        self._audit_writer = audit_writer
+        self._disk_space = disk_space
+        self._database_sizes = database_sizes
+        self._peer_directories = peer_directories
+
+    def serve(self, transport: Transport) -> None:
+        """Register the RPCs that return reports.
+
+        `AdminService` replaces the handler of `admin.status` once the replicas are running.
+        """
+
+        async def storage(_: bytes) -> bytes:
+            return admin.encode(await self.storage())
+
+        transport.serve(LOAD, _handler(self.load))
+        transport.serve(STORAGE, storage)
+        transport.serve(HOMES, _handler(lambda: Homes(self._peer_directories.known())))
+        transport.serve(TROUBLES, _handler(self._alarms))
+        transport.serve(LOCKS, _handler(self._held_locks))
+        backup_settings = backups.NodeSettings(tuple(carried_by(self._config).items()))
+        transport.serve(backups.SETTINGS, _handler(lambda: backup_settings))
+        transport.serve(who.VERSION, _handler(self._auth_status))
+        transport.serve(admin.STATUS, _handler(self.node_status))
+
+    def node_status(self) -> NodeStatus:
+        """Return the node's status without its replicas."""
+        view, config = self._components.view, self._config
+        nodes = view.directory.nodes if view is not None else {}
+        return NodeStatus(
+            node=config.node,
+            cluster=self._cluster,
+            version=__version__,
+            pid=os.getpid(),
+            boot=self._state.boot_id,
+            uptime_ms=self._state.uptime_ms(),
+            client=config.client,
+            peer=config.peer,
+            http=http_address(config),
+            nshards=self._state.shards.nshards,
+            state=self._state.phase,
+            config_number=view.config.number if view is not None else 0,
+            known=tuple((str(node), addresses.client) for node, addresses in nodes.items()),
+            replicas=(),
+        )
+
+    def full_status(self) -> NodeStatus:
+        """Return the node's status, including the replicas that are running."""
+        replicas = self._components.replicas
+        return replicas.admin.full_status() if replicas is not None else self.node_status()
+
+    def load(self) -> NodeLoad:
+        """Return the node's request and disk sync statistics."""
+        components = self._components
+        http = components.http.measures if components.http is not None else None
+        service = components.replicas.assembly.service if components.replicas is not None else None
+        return node_load(
+            self._state.boot_id,
+            service.meter if service is not None else None,
+            service.operations if service is not None else 0,
+            (http.total, http.errors) if http is not None else (0, 0),
+            components.databases.log_disk.syncs if components.databases is not None else None,
+        )
+
+    async def storage(self) -> NodeStorage:
+        """Return the sizes of the databases and the read counters of the data database."""
+        data_bytes, log_bytes = await self._database_sizes.now()
+        databases = self._components.databases
+        disk = databases.data_disk if databases is not None else None
+        reads = (disk.reads_of_memory, disk.reads_of_tables) if disk is not None else (0, 0)
+        return NodeStorage(*reads, data_bytes, log_bytes)
+
+    def auth_metrics(self) -> "AccessFigures":
+        """Return the authentication and audit metrics for the HTTP server."""
+        from shardkv.http.node_view import AccessFigures
+
+        refusals = self._access.keeper.audit.refusals
+        return AccessFigures(
+            self._users_version(), self._access.age, refusals, self._audit_writer.lost
+        )
+
+    def health_warnings(self, show_keys: bool) -> tuple[str, ...]:
+        """Return the warnings that `/health` lists.
+
+        Args:
+            show_keys: Whether the caller is allowed to see the names of all keys.
+        """
+        background, authenticator = self._components.background, self._access.keeper
+        expiring = self._tls.warnings(time.time()) if self._tls is not None else ()
+        at_risk = background.maintenance.healer.warnings() if background is not None else ()
+        is_open = not authenticator.is_heard or authenticator.users.is_open
+        return (
+            *(warning for warning in self._config_warnings if is_open or PROTECT not in warning),
+            *self._disk_space.warnings,
+            *expiring,
+            *((NO_NODE,) if self._access.is_refused else ()),
+            *self._alarms(show_keys).found,
+            *at_risk,
+        )
+
+    def _alarms(self, show_keys: bool = True) -> Troubles:
+        """Return warnings about diverged replicas, duplicate nodes and stuck transactions."""
+        background, replicas = self._components.background, self._components.replicas
+        diverged = background.scrubber.warnings if background is not None else ()
+        duplicates = background.duplicate_detector.warnings if background is not None else ()
+        groups = replicas.assembly.groups.values() if replicas is not None else ()
+        stuck = [text for group in groups for text in group.settling.troubles(named=show_keys)]
+        return Troubles((*diverged, *duplicates, *stuck))
+
+    def _held_locks(self) -> Locks:
+        """Return the locks of the groups that this node leads."""
+        replicas = self._components.replicas
+        groups = replicas.assembly.locks().values() if replicas is not None else ()
+        held = sorted(lock for locks in groups for lock in locks)
+        return Locks(len(held), sum(lock.waiting for lock in held), tuple(held[:NAMED_MAX]))
+
+    def _auth_status(self) -> who.Heard:
+        return who.Heard(
+            self._users_version(),
+            int(self._access.age * 1000),
+            who.mark_of(self._secret),
+            int(self._tls is not None and self._config.tls_client_auth),
+        )
+
+    def _users_version(self) -> int:
+        """Return the version of the user table, or 0 if the node has not received one."""
+        authenticator = self._access.keeper
+        return authenticator.users.version if authenticator.is_heard else 0
+
+
+def http_address(config: NodeConfig) -> str:
+    """Return the node's HTTP address, or an empty string if HTTP is disabled."""
+    return "" if config.http == values.OFF else config.http
+
+
+def _handler(report: Callable[[], tuple[object, ...]]) -> Callable[[bytes], Awaitable[bytes]]:
+    """Return an RPC handler that ignores the request and replies with the encoded report."""
+
+    async def handle(_: bytes) -> bytes:
+        return admin.encode(report())
+
+    return handle
