@@ -86,10 +86,10 @@ docker-run: docker-build  ## a cluster of 3 containers (needs Docker with Compos
 # A file's tests share a worker: those of real processes stand on one cluster. `tests/conftest.py` says
 # which file is whose. Fresh seeds of the simulator are among the tests: SIM_SECONDS of two cores.
 TESTS = SIM_SECONDS=$(SIM_SECONDS) $(LIMIT) $(TEST_SECONDS_MAX) $(BIN)/python -m pytest -q
-test: $(DEV_STAMP)  ## the tests that tell most for their time: 3 minutes; PYTEST_ARGS=tests/raft: those alone
+test: $(DEV_STAMP)  ## the quick tests, under 3 minutes; PYTEST_ARGS=tests/raft selects a directory
 	$(TESTS) -n 3 --dist loadfile -m 'not (slow or release or real)' $(PYTEST_ARGS)
 
-slow-tests: $(DEV_STAMP)  ## what `make verify` adds to them: tests/slow.txt
+slow-tests: $(DEV_STAMP)  ## what `make verify` adds to them: the tests marked `slow`
 	$(TESTS) -n 3 --dist loadfile -m 'slow and not (release or real)' $(PYTEST_ARGS)
 
 # A busy machine makes tests of real processes late. Which ones it was stands in the output: one that

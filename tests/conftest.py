@@ -55,13 +55,14 @@ def pytest_collection(session: pytest.Session) -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before the markers choose
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark what `release.txt` and `slow.txt` name. Compiled parts (`make fast`) call each other
-    past whatever a test put between them."""
-    for mark in ("release", "slow"):
-        named = frozenset(Path(__file__).with_name(f"{mark}.txt").read_text().splitlines())
-        for item in items:
-            if item.nodeid in named or item.nodeid.partition("[")[0] in named:
-                item.add_marker(mark)
+    """Mark the tests of real processes `slow`, except for the `smoke` tests.
+
+    On the compiled build (`make fast`), skip tests that patch the product: compiled modules call
+    each other directly and ignore the patch.
+    """
+    for item in items:
+        if item.nodeid.startswith(REAL) and not item.get_closest_marker("smoke"):
+            item.add_marker("slow")
     if str(raft.core.raft.__file__).endswith(".py"):
         return
     for item in items:

@@ -325,6 +325,7 @@ def reached(*files: str) -> set[str]:
     return found
 
 
+@pytest.mark.slow
 def test_the_client_needs_nothing_of_the_server() -> None:
     """`client/` installs it alone, with three libraries."""
     files = reached("shardkv/__init__.py", "shardkv/tls.py")

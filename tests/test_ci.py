@@ -42,6 +42,7 @@ def play(directory: Path, *shift: str, fails: str = "") -> tuple[int, dict[str, 
     return ended.returncode, dict(rows)
 
 
+@pytest.mark.slow
 def test_all_parts_are_played_and_each_is_in_a_shift(tmp_path: Path) -> None:
     status, everything = play(tmp_path, "all")
     shifts = [play(tmp_path, shift)[1] for shift in "1234"]
@@ -60,6 +61,7 @@ def test_the_commit_chooses_the_shift(tmp_path: Path) -> None:
     assert played in [play(tmp_path, shift)[1] for shift in "1234"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fails", ["mypy", "test test-again", "ci-real ci-real-again", "ci-chart"])
 def test_it_goes_on_after_a_failure_and_ends_with_1(tmp_path: Path, fails: str) -> None:
     whole = play(tmp_path, "all")[1]

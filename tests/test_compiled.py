@@ -85,6 +85,7 @@ RULES: Final = (
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", RULES)
 def test_what_is_compiled_keeps_to(rule: Callable[[str], list[int]]) -> None:
     files = compiled()
@@ -130,6 +131,7 @@ def heirs(sources: Mapping[str, str], compiled: Container[str]) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 def test_no_interpreted_class_is_made_of_a_compiled_one_without_its_leave() -> None:
     """Keys with a ttl could not be written where the hot path was compiled."""
     product = sources(*MAY_IMPORT)

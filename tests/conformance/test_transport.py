@@ -113,6 +113,7 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.001)
 
 
+@pytest.mark.slow
 def test_a_call_brings_the_answer(play: Play) -> None:
     async def scenario(bench: Bench) -> None:
         there, _ = await bench.start(echoes)

@@ -47,6 +47,7 @@ def go(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Run:
     )
 
 
+@pytest.mark.slow
 def test_many_calls_share_a_connection_and_each_gets_its_own_answer(go: Run) -> None:
     async def scenario() -> None:
         async with server(echo=echo) as peer, Wire(peer.address) as wire, client() as me:
@@ -62,6 +63,7 @@ def test_many_calls_share_a_connection_and_each_gets_its_own_answer(go: Run) -> 
     go(scenario())
 
 
+@pytest.mark.slow
 def test_a_slow_call_delays_no_other(go: Run) -> None:
     async def scenario() -> None:
         gate = Gate()
@@ -77,6 +79,7 @@ def test_a_slow_call_delays_no_other(go: Run) -> None:
     go(scenario())
 
 
+@pytest.mark.slow
 def test_a_call_that_failed_keeps_nothing_for_the_collector(go: Run) -> None:
     """Bodies have megabytes, and a node's collector runs seldom."""
 
@@ -96,6 +99,7 @@ def test_a_call_that_failed_keeps_nothing_for_the_collector(go: Run) -> None:
     go(scenario())
 
 
+@pytest.mark.slow
 def test_who_is_not_there_is_told_in_the_systems_words(go: Run) -> None:
     address = closed_port()
 
@@ -112,6 +116,7 @@ def test_who_is_not_there_is_told_in_the_systems_words(go: Run) -> None:
     assert in_short("UNAVAILABLE", "Socket closed") == "UNAVAILABLE: Socket closed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", ["RESOURCE_EXHAUSTED", "UNAVAILABLE", "ABORTED"])
 def test_a_refusal_keeps_its_code_and_text(code: str) -> None:
     async def refuse(body: bytes) -> bytes:
@@ -145,6 +150,7 @@ async def _awaits_what_is_cancelled(body: bytes) -> bytes:
     return await future
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "handler", [_raises, _answers_text, _answers_too_much, _awaits_what_is_cancelled]
 )
@@ -175,6 +181,7 @@ def test_an_unknown_method_is_refused() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_a_call_without_an_answer_is_unknown_at_its_deadline(go: Run) -> None:
     """And the work goes on: nobody may conclude that it did not happen."""
 
@@ -194,6 +201,7 @@ def test_a_call_without_an_answer_is_unknown_at_its_deadline(go: Run) -> None:
     go(scenario())
 
 
+@pytest.mark.slow
 def test_a_closed_port_is_unreachable_at_once(go: Run) -> None:
     async def scenario() -> None:
         async with client() as me:
@@ -256,6 +264,7 @@ def test_without_a_hello_nothing_is_sent() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("direct", [True, False], ids=["directly", "by gRPC"])
 def test_a_client_that_closes_is_no_error(direct: bool, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
@@ -269,6 +278,7 @@ def test_a_client_that_closes_is_no_error(direct: bool, caplog: pytest.LogCaptur
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
+@pytest.mark.slow
 def test_a_connection_lost_after_sending_is_unknown_at_once(go: Run) -> None:
     async def scenario() -> None:
         gate = Gate()
@@ -305,6 +315,7 @@ def test_behind_a_full_window_nothing_was_sent() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_a_peer_that_comes_back_is_reached_within_two_seconds(go: Run) -> None:
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
@@ -329,6 +340,7 @@ def test_a_peer_that_comes_back_is_reached_within_two_seconds(go: Run) -> None:
     go(scenario())
 
 
+@pytest.mark.slow
 def test_a_caller_that_gives_up_does_not_stop_the_work(go: Run) -> None:
     async def scenario() -> None:
         gate = Gate()
@@ -348,6 +360,7 @@ def test_a_caller_that_gives_up_does_not_stop_the_work(go: Run) -> None:
     go(scenario())
 
 
+@pytest.mark.slow
 def test_giving_up_a_thousand_times_leaves_nothing_behind() -> None:
     async def scenario() -> None:
         begun = ended = 0
@@ -394,6 +407,7 @@ def test_closing_lets_what_runs_be_answered_and_takes_on_nothing(go: Run) -> Non
     go(scenario())
 
 
+@pytest.mark.slow
 def test_closing_waits_no_longer_than_its_grace(go: Run) -> None:
     async def scenario() -> None:
         gate = Gate()

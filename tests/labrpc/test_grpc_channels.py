@@ -31,6 +31,7 @@ def number(n: int, size: int = 8) -> bytes:
     return n.to_bytes(8, "big").ljust(size, b"\0")
 
 
+@pytest.mark.slow
 def test_frames_arrive_in_the_order_sent(go: Run) -> None:
     async def scenario() -> None:
         got: list[bytes] = []
@@ -126,6 +127,7 @@ def test_a_lost_connection_is_dialled_again_and_what_waited_is_gone(go: Run) -> 
     go(scenario())
 
 
+@pytest.mark.slow
 def test_a_peer_that_comes_back_hears_frames_within_two_seconds(go: Run) -> None:
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
@@ -271,6 +273,7 @@ def test_another_cluster_hears_nothing(caplog: pytest.LogCaptureFixture) -> None
     assert f"'client' belongs to cluster {'ff' * 16}" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("here", "there"), [(b"", CLUSTER), (CLUSTER, b"")])
 def test_who_has_not_heard_of_the_cluster_yet_gives_no_warning(
     caplog: pytest.LogCaptureFixture, here: bytes, there: bytes
@@ -375,6 +378,7 @@ def test_who_only_asks_lets_go_of_who_is_away_too(go: Run, monkeypatch: pytest.M
     go(scenario())
 
 
+@pytest.mark.slow
 def test_who_is_away_and_not_spoken_to_is_dialled_no_more(
     go: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -145,6 +145,7 @@ def test_who_is_not_read_is_not_listened_to_without_end(go: Run) -> None:
     go(scenario())
 
 
+@pytest.mark.slow
 def test_empty_messages_that_nobody_takes_have_a_bound(go: Run) -> None:
     async def scenario() -> None:
         async with pair() as (here, there):
@@ -172,6 +173,7 @@ def test_who_reads_nothing_is_soon_sent_nothing(go: Run) -> None:
     go(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "said", [b"", b"\0" * KEY_BYTES, b"\xff" * 4096, b"GET / HTTP/1.1\r\n\r\n"]
 )
@@ -455,6 +457,7 @@ def speaks_ipv6() -> bool:
         return False
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not speaks_ipv6(), reason="this machine has no IPv6")
 @pytest.mark.parametrize("everywhere", ["0.0.0.0:0", "[::]:0"])
 def test_a_port_that_is_open_everywhere_is_connected_to_by_ipv4_and_ipv6(

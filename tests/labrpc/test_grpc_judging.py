@@ -101,6 +101,7 @@ async def judged(
             await transport.close()
 
 
+@pytest.mark.slow
 def test_each_call_is_judged_by_who_has_connected(secured: tuple[Tls | None, Tls | None]) -> None:
     async def scenario() -> None:
         judge = Judge(ops=None, web=Reader())
@@ -122,6 +123,7 @@ def test_each_call_is_judged_by_who_has_connected(secured: tuple[Tls | None, Tls
     run(scenario())
 
 
+@pytest.mark.slow
 def test_rights_change_under_calls_that_wait(secured: tuple[Tls | None, Tls | None]) -> None:
     async def scenario() -> None:
         waiting: list[bytes] = []

@@ -5,10 +5,14 @@ import signal
 import sys
 from pathlib import Path
 
+import pytest
+
 from labrpc.errors import RpcError, Unknown
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from tests.support.wire import CLUSTER, SOON, client, closed_port, run, until
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 

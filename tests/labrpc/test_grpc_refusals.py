@@ -29,6 +29,7 @@ from tests.support.wire import (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limits", "bound"),
     [
@@ -246,6 +247,7 @@ def test_a_port_in_use_is_told_by_type() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("address", ["", "7000", "host", "127.0.0.1:65536", "a:b", "192.0.2.1:0"])
 def test_an_address_that_cannot_be_is_told(address: str) -> None:
     async def scenario() -> None:
@@ -257,6 +259,7 @@ def test_an_address_that_cannot_be_is_told(address: str) -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "garbage",
     [
@@ -290,6 +293,7 @@ def test_garbage_is_hung_up_on_and_hurts_nobody(garbage: bytes) -> None:
 HELLO = wire.Requests(hello=wire.Hello(cluster=CLUSTER, version=1)).SerializeToString()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("messages", "text"),
     [

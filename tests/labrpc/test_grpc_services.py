@@ -125,6 +125,7 @@ async def store(limits: PortLimits | None = None) -> AsyncIterator[tuple[Shelf, 
         await transport.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["PutFile", "GetFile"])
 def test_a_stream_without_progress_ends(way: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever sends nothing, or takes nothing, has a place that others wait for."""
@@ -190,6 +191,7 @@ def test_each_operation_reaches_its_handler() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("failure", "code", "text"),
     [
@@ -292,6 +294,7 @@ def test_operations_over_the_bound_of_the_node_are_refused() -> None:
     run(scenario())
 
 
+@pytest.mark.release
 def test_more_calls_than_a_connection_has_streams_wait_their_turn() -> None:
     async def scenario() -> None:
         async with store() as (shelf, ask):

@@ -70,6 +70,7 @@ async def dialling(guarded: Tls | None, name: str = "me") -> AsyncIterator[GrpcT
         await transport.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop_factory", [None, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def test_a_direct_connection_speaks_tls_and_checks_the_port(
     pki: Pki, monkeypatch: pytest.MonkeyPatch, loop_factory: LoopFactory | None
@@ -160,6 +161,7 @@ def test_a_port_that_asks_for_no_certificate_takes_who_knows_its_ca(pki: Pki) ->
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("listening", "dialled", "reason"),
     [
@@ -306,6 +308,7 @@ def test_a_node_says_why_it_calls_another_in_vain(
     run(scenario())
 
 
+@pytest.mark.slow
 def test_certificates_that_are_exchanged_are_used_without_a_restart(
     pki: Pki, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -339,6 +342,7 @@ def test_certificates_that_are_exchanged_are_used_without_a_restart(
     run(scenario())
 
 
+@pytest.mark.slow
 def test_who_waits_with_a_certificate_that_is_refused_gets_in_with_a_new_one(
     pki: Pki, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -74,6 +74,7 @@ def test_a_killed_process_s_socket_is_replaced(tmp_path: Path) -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["", "x" * 108, "no/such/directory/s"])
 def test_a_path_that_cannot_be_is_told(path: str) -> None:
     async def scenario() -> None:

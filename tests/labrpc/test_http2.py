@@ -28,6 +28,7 @@ def _without_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tls, "is_library_s", lambda: False)
 
 
+@pytest.mark.slow
 def test_large_messages_wait_for_room_and_come_whole() -> None:
     """Each is larger than what may be under way, and than a frame."""
 
@@ -93,6 +94,7 @@ def test_who_falls_silent_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "said",
     [

@@ -238,6 +238,7 @@ def test_killed(seed: int, how: str) -> None:
     play(scenario, seed)
 
 
+@pytest.mark.release
 def test_benchmark() -> None:
     """100,000 calls, one after the other; 22 us each in the course's own network of 2016."""
 

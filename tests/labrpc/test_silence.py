@@ -64,6 +64,7 @@ def test_what_is_under_way_is_read_from_the_kernel(
     assert not sent.is_in_vain
 
 
+@pytest.mark.slow
 def test_a_client_that_computes_for_long_gets_all_its_answers() -> None:
     """Its loop read nothing for 4.5 s. The node took it for gone, and 13 of 14 calls, each of which
     was done, ended as unknown."""

@@ -6,6 +6,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from labrpc.errors import RpcError
 from labrpc.sim.chance import Chance
 from labrpc.sim.disk import SimDrive
@@ -89,6 +91,7 @@ def test_another_seed_is_another_run() -> None:
     assert trace(1) != trace(2)
 
 
+@pytest.mark.slow
 def test_a_new_process_with_another_hash_seed_changes_nothing() -> None:
     here = trace(4711)
 

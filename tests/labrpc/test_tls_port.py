@@ -101,6 +101,7 @@ def test_a_stranger_that_is_too_slow_is_hung_up_on(
         runner.run(main())
 
 
+@pytest.mark.release
 def test_a_crowd_is_greeted_one_by_one(
     runner: asyncio.Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

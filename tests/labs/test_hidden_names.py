@@ -34,6 +34,7 @@ def test_who_hides_a_package_is_told_which_file_it_is(name: str, tmp_path: Path)
     )
 
 
+@pytest.mark.release
 def test_the_labs_run_a_raft_that_lies_in_raft_py(tmp_path: Path) -> None:
     """From its own directory, also if another file there imports it."""
     shutil.copy(RAFT, tmp_path / "raft.py")

@@ -40,6 +40,7 @@ def test_a_step_of_the_lecture(command: Command, tmp_path: Path) -> None:
     assert "<svg" in (tmp_path / page).read_text()
 
 
+@pytest.mark.slow
 def test_the_skeleton_runs_and_lacks_a_leader(tmp_path: Path) -> None:
     """It is a beginning: nothing fails in it but what the first part is about."""
     run = played(

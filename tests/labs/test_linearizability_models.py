@@ -130,6 +130,7 @@ def is_legal(order: Sequence[Step]) -> bool:
     return True
 
 
+@pytest.mark.slow
 def test_the_search_agrees_with_trying_every_order() -> None:
     rng = Random(4711)
     verdicts = {True: 0, False: 0}
@@ -151,6 +152,7 @@ def test_the_search_agrees_with_trying_every_order() -> None:
     assert min(verdicts.values()) > 300, verdicts
 
 
+@pytest.mark.slow
 def test_blind_writes_are_judged_as_any_others() -> None:
     """What a register's search leaves out makes no difference to what it finds."""
     rng = Random(4712)

@@ -53,6 +53,7 @@ def verdicts(out: str) -> dict[str, list[str]]:
     return found
 
 
+@pytest.mark.slow
 def test_a_run_prints_a_line_a_test() -> None:
     """Seconds simulated and real, peers, RPCs, bytes, agreements. `raft/test_replay.py`: the same
     from the same seed."""
@@ -88,6 +89,7 @@ def test_a_right_implementation_of_somebody_else_passes() -> None:
     assert len(verdicts(run.stdout)) == 28
 
 
+@pytest.mark.slow
 def test_a_wrong_one_fails_and_its_failure_is_replayed() -> None:
     run = labs("run", "3B", "failure", "--impl", WRONG, "--edition", "2024", "--seed", "5")
 
@@ -399,6 +401,7 @@ def test_an_id_is_shown_as_plain_pytest_knows_it(marked: str, plain: str) -> Non
     assert plain_id(marked) == plain
 
 
+@pytest.mark.slow
 def test_an_installed_package_says_that_the_tests_are_in_the_sources(tmp_path: Path) -> None:
     """It asked for pytest first, by a path that is none there, and then had no tests for it."""
     shutil.copytree(ROOT / "labs", tmp_path / "labs", ignore=shutil.ignore_patterns("__pycache__"))

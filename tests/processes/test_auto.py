@@ -216,6 +216,7 @@ def voters(pods: Pods, name: str) -> dict[str, list[str]]:
     }
 
 
+@pytest.mark.release
 def test_a_blank_node_is_alive_and_says_what_it_waits_for(pods: Pods) -> None:
     """Who is silent may hold a cluster: the first seed waits for it."""
     pods.start("kv-0")

@@ -361,21 +361,58 @@ def linked(path: Path) -> None:
 
 DAMAGES = [
     pytest.param(lambda d: flip(d / "group-1.rows", 300), "hash|checksum", id="a bit flipped"),
-    pytest.param(lambda d: flip(d / "group-1.rows", 15), "length", id="a length damaged"),
+    pytest.param(
+        lambda d: flip(d / "group-1.rows", 15),
+        "length",
+        id="a length damaged",
+        marks=pytest.mark.release,
+    ),
     pytest.param(lambda d: cut(d / "group-2.rows", -1), "bytes, and the manifest", id="cut by 1"),
-    pytest.param(lambda d: cut(d / "group-0.rows", 0), "bytes, and the manifest", id="emptied"),
-    pytest.param(lambda d: (d / "group-1.rows").unlink(), "missing", id="a file is missing"),
-    pytest.param(lambda d: linked(d / "group-1.rows"), "symbolic link", id="a file is a link"),
+    pytest.param(
+        lambda d: cut(d / "group-0.rows", 0),
+        "bytes, and the manifest",
+        id="emptied",
+        marks=pytest.mark.release,
+    ),
+    pytest.param(
+        lambda d: (d / "group-1.rows").unlink(),
+        "missing",
+        id="a file is missing",
+        marks=pytest.mark.release,
+    ),
+    pytest.param(
+        lambda d: linked(d / "group-1.rows"),
+        "symbolic link",
+        id="a file is a link",
+        marks=pytest.mark.release,
+    ),
     pytest.param(
         lambda d: shutil.copy(d / "group-1.rows", d / "group-2.rows"),
         "bytes, and the manifest|hash|snapshot",
         id="a file put in another's place",
     ),
     pytest.param(lambda d: (d / "manifest").unlink(), "no manifest", id="no manifest"),
-    pytest.param(lambda d: flip(d / "manifest", 200), "its hash", id="a bit of the manifest"),
-    pytest.param(lambda d: cut(d / "manifest", 100), "its hash", id="the manifest is cut"),
-    pytest.param(lambda d: cut(d / "manifest", 0), "no shardkv backup", id="an empty manifest"),
-    pytest.param(lambda d: newer(d / "manifest"), "format 2", id="a newer format"),
+    pytest.param(
+        lambda d: flip(d / "manifest", 200),
+        "its hash",
+        id="a bit of the manifest",
+        marks=pytest.mark.release,
+    ),
+    pytest.param(
+        lambda d: cut(d / "manifest", 100),
+        "its hash",
+        id="the manifest is cut",
+        marks=pytest.mark.release,
+    ),
+    pytest.param(
+        lambda d: cut(d / "manifest", 0),
+        "no shardkv backup",
+        id="an empty manifest",
+        marks=pytest.mark.release,
+    ),
+    pytest.param(
+        lambda d: newer(d / "manifest"), "format 2", id="a newer format", marks=pytest.mark.release
+    ),
 ]
 
 

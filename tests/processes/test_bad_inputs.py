@@ -525,6 +525,7 @@ def test_the_wrong_replica_points_to_the_right_one_and_serves_nothing(cluster: C
     run(scenario())
 
 
+@pytest.mark.release
 def test_a_client_of_another_cluster_is_turned_away(cluster: Cluster, tmp_path: Path) -> None:
     async def scenario() -> None:
         stranger = GrpcTransport(bytes(range(16)), "stranger")
@@ -682,6 +683,7 @@ def test_two_operators_at_once_are_put_in_order(cluster: Cluster) -> None:
     run(scenario())
 
 
+@pytest.mark.release
 def test_a_group_on_a_node_that_is_down_is_finished_by_asking_again(cluster: Cluster) -> None:
     cluster.kill("n3")
     before = cluster.cli("ctl", "query")

@@ -38,6 +38,7 @@ UNWANTED = (
 )
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("program", [LIBRARY, ASYNCIO, COMMANDS], ids=["sync", "asyncio", "cli"])
 def test_a_put_and_a_get_load_only_what_they_need(cluster: Cluster, program: str) -> None:
     command = [sys.executable, "-c", BEGIN + program + END, ",".join(cluster.endpoints)]

@@ -54,6 +54,7 @@ def test_the_first_line_of_a_long_list(cluster: Cluster) -> None:
     assert typed(cluster, line) == (0, f"{len('long/0') + 200_002}\n141 0 0\n", "")
 
 
+@pytest.mark.release
 def test_odd_keys_go_from_list_to_get_and_delete(cluster: Cluster) -> None:
     """`list` escapes what a terminal must not be sent, and `get` did not know such a key."""
     keys = [b"odd/a\xff", b"odd/b\n\\n", "odd/c\u202e\x85 '".encode()]
@@ -73,6 +74,7 @@ def test_odd_keys_go_from_list_to_get_and_delete(cluster: Cluster) -> None:
     assert typed(cluster, "shardkv list odd/") == (0, "", "")
 
 
+@pytest.mark.release
 def test_several_keys_are_deleted_at_once(cluster: Cluster) -> None:
     assert typed(cluster, "shardkv put gone/1 a; shardkv put gone/2 b")[0] == 0
 
@@ -110,6 +112,7 @@ def test_a_file_that_is_too_large_is_told_with_its_size(cluster: Cluster, tmp_pa
     assert "value must be at most 1048576 bytes, not 3000000" in said
 
 
+@pytest.mark.release
 def test_a_bench_fits_a_terminal(cluster: Cluster) -> None:
     status, out, _ = typed(cluster, "shardkv bench --seconds 0.2 --clients 1 --clients 100")
 

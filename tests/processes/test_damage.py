@@ -30,7 +30,7 @@ from tests.support.processes import (
     running,
     wait_for,
 )
-from tests.support.seeds import some
+from tests.support.seeds import release_except, some
 
 LOG_BYTES_MAX = 65_536
 SETTINGS = {
@@ -191,7 +191,7 @@ async def catches_up(cluster: Cluster) -> None:
         await eyes.whole()
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", some(KINDS))
 def test_without_any_promise_a_node_refuses(
     cluster: Cluster, warm: Warm, tmp_path: Path, kind: str
 ) -> None:
@@ -222,7 +222,7 @@ EXCHANGES = {
 }
 
 
-@pytest.mark.parametrize("what", EXCHANGES)
+@pytest.mark.parametrize("what", release_except(EXCHANGES, "its promises", "its data"))
 def test_another_nodes_files_are_refused(
     cluster: Cluster, warm: Warm, tmp_path: Path, what: str
 ) -> None:

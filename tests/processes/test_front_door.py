@@ -225,6 +225,7 @@ def test_a_thousand_clients_that_leave_at_any_moment(cluster: Cluster) -> None:
 ACCEPT = {"Accept": OCTETS}
 
 
+@pytest.mark.release
 def test_the_log_is_json_and_keeps_nothing_that_users_sent(cluster: Cluster) -> None:
     """Canaries in values, names, headers, paths and frames, where they are done and where they are
     refused, at the level that logs most (H4)."""

@@ -33,6 +33,7 @@ def is_ready(port: int) -> bool:
         return False
 
 
+@pytest.mark.release
 def test_grpc_and_http_agree_whether_a_node_is_ready(tmp_path: Path) -> None:
     with running(tmp_path) as cluster:
         port = cluster.base_port

@@ -53,6 +53,7 @@ def test_the_leader_is_killed_again_and_again_under_load(tmp_path: Path) -> None
     assert statistics.median(gaps) < SERVICE_GAP_SECONDS_MAX
 
 
+@pytest.mark.release
 def test_everything_is_killed_at_once_under_load_again_and_again(tmp_path: Path) -> None:
     """`up` too; it finds everything, without flags, and the clerks go on where they were."""
 

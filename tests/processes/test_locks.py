@@ -105,6 +105,7 @@ def test_its_exit_status_is_the_command_s(cluster: Cluster, script: str, status:
     assert cluster.cli("lock", "status", "--", "sh", "-c", script).status == status
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("number", "status"),
     some(
@@ -272,6 +273,7 @@ def test_whatever_a_script_writes_is_refused_once_the_lock_has_passed_on(cluster
     assert cluster.cli("files", "ls").out == b"there-late-short\n"
 
 
+@pytest.mark.release
 def test_a_script_under_a_lock_writes_all_kinds_of_things(cluster: Cluster) -> None:
     source = cluster.directory / "kinds"
     source.mkdir()

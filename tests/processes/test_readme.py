@@ -133,6 +133,7 @@ def test_make_has_the_two_commands() -> None:
         )
 
 
+@pytest.mark.smoke
 def test_the_start(newcomer: Newcomer) -> None:
     lines = list(commands(section("Start")))
     assert [line for line, _ in lines[:2]] == ["make", ".venv/bin/shardkv up"]

@@ -4,6 +4,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from shardkv.cli.export_command import NAME
 from tests.support.processes import Cluster
 
@@ -13,6 +15,7 @@ def listed_rows(cluster: Cluster, prefix: str) -> list[dict[str, Any]]:
     return [json.loads(line) for line in listed.out.splitlines()]
 
 
+@pytest.mark.smoke
 def test_keys_go_out_and_come_back_exactly(cluster: Cluster, tmp_path: Path) -> None:
     """Files in, a list, an export, an import of it under another prefix, and a list again."""
     site = tmp_path / "site"
@@ -52,12 +55,14 @@ def test_keys_go_out_and_come_back_exactly(cluster: Cluster, tmp_path: Path) -> 
     assert cluster.cli("list", "cut/").out == b""
 
 
+@pytest.mark.smoke
 def test_each_consistency_shows_what_was_written(cluster: Cluster) -> None:
     assert cluster.cli("put", "greeting", "hello").status == 0
     for how in (["linearizable"], ["spread"], ["stale", "--max-age", "0.001"]):
         assert cluster.cli("get", "greeting", "--consistency", *how).out == b"hello"
 
 
+@pytest.mark.smoke
 def test_a_stale_read_that_nobody_is_new_enough_for_is_3(cluster: Cluster) -> None:
     """With the two other nodes stopped, what is left tells how old it is."""
     assert cluster.cli("put", "greeting", "hello").status == 0

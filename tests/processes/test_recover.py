@@ -240,6 +240,7 @@ def test_a_group_that_is_lost_whole_is_given_up(tmp_path: Path) -> None:
         refused(cluster.cli("ctl", "retire", "2", "n1", "--cluster", identity), 1, "this very")
 
 
+@pytest.mark.release
 def test_a_majority_that_lives_is_not_recovered(tmp_path: Path) -> None:
     with running(tmp_path, groups=1, shards=SHARDS) as cluster:
         identity = cluster.cluster.hex()

@@ -142,6 +142,7 @@ def test_children_that_have_nothing_to_do_with_the_store_end_well(endpoint: str)
     assert said(HAVE_NOTHING_TO_DO_WITH_IT, endpoint) == ([{"0": 300}, {"0": 30}], "")
 
 
+@pytest.mark.release
 def test_a_pool_of_processes_ends(endpoint: str) -> None:
     """One in three stood still for ever."""
     assert said(A_POOL, endpoint)[0] == [285] * 15

@@ -19,6 +19,7 @@ from shardkv.protocol.admin import STATUS, NodeStatus, Nothing, decode, encode
 from shardkv.settings.tls import TlsFiles
 from tests.support.certs import Authority, tls, variables
 from tests.support.processes import PROGRAM, Cluster, run_program, wait_for
+from tests.support.seeds import some
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -84,6 +85,7 @@ def test_commands_and_clients_with_a_certificate_are_served(
         assert kv.get("b") == b"two"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("runs", [("lock", "l"), ("watch", "c", "--key", "--existing")])
 def test_what_a_command_runs_reaches_the_same_cluster(
     cluster: Cluster, client: TlsFiles, runs: tuple[str, ...]
@@ -99,7 +101,7 @@ def test_what_a_command_runs_reaches_the_same_cluster(
     assert run_program("get", key, *named).out == b"yes"
 
 
-@pytest.mark.parametrize("kind", ["nothing", "only the CA", "another CA"])
+@pytest.mark.parametrize("kind", some(["nothing", "only the CA", "another CA"]))
 def test_a_command_that_is_not_let_in_says_why(
     kind: str, cluster: Cluster, client: TlsFiles, tmp_path: Path
 ) -> None:
@@ -192,9 +194,24 @@ def test_a_clients_certificate_opens_no_channel_of_raft(
     ("change", "said"),
     [
         pytest.param({"SHARDKV_TLS_KEY": "off"}, "tls_key must be set too", id="no key"),
-        pytest.param({"SHARDKV_TLS_CA": "/nowhere"}, "/nowhere: cannot be read", id="no file"),
-        pytest.param({"mode": "0644"}, "chmod 600", id="a key that anybody may read"),
-        pytest.param({"key": "client.key"}, "is not the key of", id="another certificate's key"),
+        pytest.param(
+            {"SHARDKV_TLS_CA": "/nowhere"},
+            "/nowhere: cannot be read",
+            id="no file",
+            marks=pytest.mark.release,
+        ),
+        pytest.param(
+            {"mode": "0644"},
+            "chmod 600",
+            id="a key that anybody may read",
+            marks=pytest.mark.release,
+        ),
+        pytest.param(
+            {"key": "client.key"},
+            "is not the key of",
+            id="another certificate's key",
+            marks=pytest.mark.release,
+        ),
     ],
 )
 def test_certificates_that_cannot_be_used_are_named_at_the_start(
@@ -217,6 +234,7 @@ def test_certificates_that_cannot_be_used_are_named_at_the_start(
     assert client.key is not None
 
 
+@pytest.mark.release
 def test_a_public_address_without_tls_is_refused(tmp_path: Path) -> None:
     from shardkv.datadir import node_directory
 

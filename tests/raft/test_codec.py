@@ -158,6 +158,7 @@ anything = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 12), st.lists(anything, max_size=7))
 def test_random_arrays_decode_to_a_plausible_message_or_bad_message(
@@ -170,6 +171,7 @@ def test_random_arrays_decode_to_a_plausible_message_or_bad_message(
     plausible(decoded)
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(st.binary(max_size=60))
 def test_random_bytes_are_no_membership_or_a_whole_one(data: bytes) -> None:
@@ -181,6 +183,7 @@ def test_random_bytes_are_no_membership_or_a_whole_one(data: bytes) -> None:
     assert decode_membership(encode_membership(decoded)) == decoded
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.data())
 def test_a_flipped_byte_never_gets_past_the_checks(data: st.DataObject) -> None:

@@ -26,6 +26,7 @@ def test_every_bound_is_small_in_some_run() -> None:
             assert values != {getattr(usual, field.name)}, f"{field.name} is never drawn"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(12), 4), ids=lambda seed: f"seed{seed}")
 def test_core_keeps_its_invariants_and_converges(seed: int) -> None:
     """R1 to R7, R10 to R12 and R14 hold at each step; after healing all replicas agree."""
@@ -40,6 +41,7 @@ def test_core_keeps_its_invariants_and_converges(seed: int) -> None:
     assert len(cluster.canonical) > 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(200, 212), 4), ids=lambda seed: f"seed{seed}")
 def test_a_leadership_that_comes_to_its_bounds_goes_on(seed: int) -> None:
     """Nobody dies and no link is cut, so one leader sees to nearly all of it."""
@@ -53,6 +55,7 @@ def test_a_leadership_that_comes_to_its_bounds_goes_on(seed: int) -> None:
     assert len(cluster.canonical) > 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(100, 110), 4), ids=lambda seed: f"seed{seed}")
 def test_members_change_under_faults(seed: int) -> None:
     """Joint changes with learners, crossed by crashes and leader changes, finish or are undone."""
@@ -65,6 +68,7 @@ def test_members_change_under_faults(seed: int) -> None:
     assert cluster.committed_memberships >= 3
 
 
+@pytest.mark.slow
 def test_random_runs_reach_the_rare_branches() -> None:
     """Probes: a simulator that never visits the hard states proves nothing."""
     cluster = Cluster(4711, size=5, faults=Faults(**BUSY, loss=0.1, repeat=0.1, late=0.1))

@@ -43,6 +43,7 @@ class Kept:
         return self.log.cached_bytes // SIZE
 
 
+@pytest.mark.slow
 def test_a_hundred_logs_keep_no_more_than_one_may() -> None:
     memory = EntryCache(50 * SIZE)
     logs = [Kept(memory) for _ in range(100)]

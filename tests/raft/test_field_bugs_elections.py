@@ -151,6 +151,7 @@ def test_howard_2020_five_nodes_of_which_some_hear_only_one() -> None:
     assert cluster.leading()[-1] is stable and stable.core.term == term
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("victim", "sends", "peers"), EIGHT)
 def test_three_nodes_of_which_one_is_isolated_one_way(victim: str, sends: bool, peers: str) -> None:
     """All cases of three nodes, after TigerBeetle's scripts: the leader or a follower can only

@@ -17,6 +17,8 @@ from tests.support.chaos import Knobs, live
 from tests.support.scripted import E, Scripted
 from tests.support.seeds import some
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(5)
 SLOW_SECONDS = 0.8
 """Most of an election time-out."""

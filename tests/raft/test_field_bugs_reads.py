@@ -7,6 +7,8 @@ this code for each test, and the test must notice.
 import asyncio
 from functools import partial
 
+import pytest
+
 from labrpc.sim.loop import run
 from raft.core.messages import AppendEntries, AppendReply, Heartbeat, ReadReply, ReadRequest
 from raft.core.ready import ReadState, Ready
@@ -36,6 +38,7 @@ def world_of(seed: int, size: int = 3, *, plain: bool = False) -> ChaosWorld:
     return ChaosWorld(seed, Knobs(size=size, faults=(), config=config, compaction=LONG_LOGS))
 
 
+@pytest.mark.slow
 def test_etcd_7331_a_new_leader_answers_no_read_by_its_old_commit_index() -> None:
     """etcd#7331 (2017): ReadIndex took the commit index of a new leader, which may be behind what
     its predecessor had acknowledged until an entry of its own term is committed. Here the old

@@ -4,6 +4,8 @@ Each docstring says where the bug was and what happened there. `test_field_bugs_
 this code for each test, and the test must notice.
 """
 
+import pytest
+
 from raft.core.codec import decode_membership, encode_membership
 from raft.core.messages import AppendEntries, AppendReply, VoteReply
 from raft.errors import Compacted
@@ -122,6 +124,7 @@ def test_openraft_1501_a_late_rejection_is_no_sign_of_a_lost_log() -> None:
     assert not progress.lost and lead.role is Role.LEADER
 
 
+@pytest.mark.slow
 def test_tikv_994_an_acknowledged_entry_survives_the_machine() -> None:
     """TiKV#994 (2016): a follower acknowledged entry 10 before its log was on disk, and its machine
     lost power. It came back with 9 entries, the leader's heartbeat said that 10 was committed, and

@@ -127,6 +127,7 @@ def test_scylladb_9551_the_membership_in_force_is_the_snapshots() -> None:
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gentle", [False, True], ids=["power cut", "process ended"])
 def test_redisraft_43_no_gap_between_the_snapshot_and_the_log(gentle: bool) -> None:
     """RedisRaft#43 (2020): nodes did not start any more: their logs began behind the end of their
@@ -157,6 +158,7 @@ def test_redisraft_43_no_gap_between_the_snapshot_and_the_log(gentle: bool) -> N
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_redisraft_52_no_two_histories_after_crashes_and_partitions(seed: int) -> None:
     """RedisRaft#52 (2020): after crashes and partitions operations that reads had seen were gone,

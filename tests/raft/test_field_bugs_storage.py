@@ -63,6 +63,7 @@ async def ended_while_it_applies(flushes: bool) -> None:
     world.oracle.check()
 
 
+@pytest.mark.slow
 def test_etcd_13766_the_applied_index_and_the_data_are_one_batch() -> None:
     """etcd#13766 (2022): the index of what was applied was written, by a timer, in another
     transaction than the data. A crash between the two, under high load, and a member had an index
@@ -70,6 +71,7 @@ def test_etcd_13766_the_applied_index_and_the_data_are_one_batch() -> None:
     run(ended_while_it_applies(flushes=False))
 
 
+@pytest.mark.slow
 def test_etcd_14685_a_background_commit_tears_no_entry_apart() -> None:
     """etcd#14685 (2022): a defragmentation committed the open transaction while an entry was being
     applied: its index was on disk, half of what it did was not. A crash then, and the member had

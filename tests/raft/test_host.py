@@ -195,6 +195,7 @@ def test_a_log_of_large_entries_is_cut_seldom_and_to_half_its_bound() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_a_log_of_entries_with_files_of_their_own_may_be_longer() -> None:
     """A follower that is away for some seconds while a file is written must not need a snapshot of
     everything: these entries take no room of their own."""
@@ -418,6 +419,7 @@ def test_a_replica_that_stopped_keeps_no_entries_in_memory() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_a_follower_applies_under_a_load_that_never_pauses() -> None:
     """Its disk is slower than entries come in: the next save begins with the end of the last."""
 

@@ -14,7 +14,7 @@ from typing import Final
 import pytest
 
 from tests.support.chaos import live
-from tests.support.seeds import some
+from tests.support.seeds import release_except
 
 DEFAULT: Final = 60
 SEEDS: Final = int(os.environ.get("CHAOS_SEEDS", DEFAULT))
@@ -30,7 +30,10 @@ PROBES: Final = (
 seen: Counter[str] = Counter()
 
 
-@pytest.mark.parametrize("first", some(range(FIRST, FIRST + SEEDS, BATCH), 3))
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "first", release_except(range(FIRST, FIRST + SEEDS, BATCH), FIRST, FIRST + 2 * BATCH)
+)
 def test_no_schedule_breaks_a_promise(first: int) -> None:
     for seed in range(first, min(first + BATCH, FIRST + SEEDS)):
         seen.update(replay(seed))

@@ -94,6 +94,7 @@ async def behind(world: ChaosWorld, leader: ChaosNode) -> ChaosNode:
 # Power cuts in the middle of an installation
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize("gentle", [False, True], ids=["power cut", "process ended"])
 def test_an_installation_may_be_cut_at_any_moment(gentle: bool) -> None:
@@ -423,6 +424,7 @@ def test_a_follower_that_dies_with_its_snapshot_does_not_hold_the_log() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_a_stream_that_is_slower_than_the_writes_does_not_fill_the_disk() -> None:
     """The follower takes no chunk, or hardly any, and the group writes on: past a bound the log is
     cut all the same, and the follower gets a newer snapshot once it can take one."""

@@ -128,6 +128,7 @@ def a_campaign(story: Story) -> Cost:
     return story.attempt(5.0, mended=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tried", [catching_up, a_snapshot, a_campaign])
 def test_leftovers_of_earlier_attempts_cost_a_newer_one_nothing(
     tried: Callable[[Story], Cost],

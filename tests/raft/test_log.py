@@ -226,6 +226,7 @@ def test_a_log_store_that_gives_another_entry_is_found_out() -> None:
         log.slice(at(1), at(3), BIG)
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_the_log_behaves_like_a_list(data: st.DataObject) -> None:
     """Random appends, cuts, saves, compactions and resets, against a plain list of entries."""

@@ -118,6 +118,7 @@ def test_members_names_everybody_once_in_order() -> None:
     assert members(at)[ReplicaId(2)] == member(2)
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_random_walks_keep_the_shape(data: st.DataObject) -> None:
     """Sorted places, nobody in two of them but old and new voter, ids that never come back."""

@@ -627,6 +627,7 @@ def test_a_broken_safeguard_is_noticed(guard: Safeguard, monkeypatch: pytest.Mon
     pytest.fail(f"{guard.seeds} runs without {guard.id}, and nothing noticed")
 
 
+@pytest.mark.slow
 def test_the_runs_are_quiet_when_nothing_is_broken() -> None:
     """The other canary: the runs that catch the broken ones find no fault with what is whole."""
     kinds = {(guard.faults, repr(guard.knobs)): guard for guard in TABLE}

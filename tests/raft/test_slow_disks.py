@@ -23,6 +23,7 @@ async def three() -> ChaosWorld:
     return world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.1, 0.25, 0.5])
 def test_a_vote_that_takes_longer_than_the_wait_is_counted_in_the_end(seconds: float) -> None:
     """Each costs a sync at the candidate and one at the voter; a healthy group works with those."""
@@ -67,6 +68,7 @@ def test_slow_votes_are_waited_for_instead_of_asked_for_anew() -> None:
     assert run(main()) < 10
 
 
+@pytest.mark.slow
 def test_nobody_gives_a_leadership_away_where_all_disks_are_slow() -> None:
     """At any one moment some others are ahead of the leader's own disk: their syncs end at other
     times. That is no reason to think them faster."""
@@ -114,6 +116,7 @@ def test_a_learner_on_a_slow_disk_becomes_a_voter() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_reads_that_were_given_up_at_a_stalled_follower_are_not_kept() -> None:
     async def main() -> int:
         world = await three()

@@ -8,7 +8,7 @@ They are those of a tired expert: off by one, a wrong comparison, a condition or
 branch never taken. What is told is to be judged: some of them change nothing that counts.
 
 Each is tried by the tests that run its block. Which those are is found by playing all tests once,
-and again those that have changed since (`worth.py`).
+and again those that have changed since (`block_coverage.py`).
 """
 
 import argparse
@@ -25,10 +25,10 @@ from typing import Final, NamedTuple
 
 import pytest
 
+from tests.scorecard.block_coverage import IN_PROCESS, QUICK, reach, reached
 from tests.scorecard.edits import replace_functions
 from tests.scorecard.forked import Played, found, play
 from tests.scorecard.reached import block_at, blocks
-from tests.scorecard.worth import IN_PROCESS, QUICK, reach, reached
 
 _COMPARED: Final[dict[type[ast.cmpop], type[ast.cmpop]]] = {
     ast.Lt: ast.LtE,

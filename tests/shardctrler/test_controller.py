@@ -94,6 +94,7 @@ def test_refusals_reach_the_client_with_their_reason() -> None:
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_two_administrators_at_once_are_serialised_and_the_losers_are_told(seed: int) -> None:
     """Bad input: each change that was acknowledged made one page; each loser made none."""
@@ -129,6 +130,7 @@ def test_two_administrators_at_once_are_serialised_and_the_losers_are_told(seed:
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_clients_change_exactly_once_through_losses_and_crashes(seed: int) -> None:
     """Ten clients each join a group, join another and let it leave (6.5840, ConcurrentLeaveJoin),
@@ -444,6 +446,7 @@ def test_a_change_given_up_does_not_happen_after_the_next_one() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_a_closed_session_is_gone_and_an_idle_one_expires_in_time() -> None:
     async def main() -> None:
         world = ControllerWorld(10)

@@ -62,6 +62,7 @@ def splits(total: int, parts: int) -> Iterator[tuple[int, ...]]:
             yield (first, *rest)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("groups", [1, 2, 3, 4, 5])
 @pytest.mark.parametrize("nshards", range(1, 17))
 def test_whatever_the_groups_hold_the_outcome_is_balanced_by_fewest_moves(
@@ -96,6 +97,7 @@ def reachable(nshards: int, groups: int, changes: int) -> dict[tuple[Shards, fro
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nshards", "groups", "changes", "states"),
     [
@@ -116,6 +118,7 @@ def test_every_sequence_of_joins_and_leaves_stays_balanced_by_fewest_moves(
         assert max(seen.values()) < changes, "nothing new is reached by more changes"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nshards", [5, 12, 16])
 def test_several_at_once_are_balanced_by_fewest_moves_too(nshards: int) -> None:
     """From every state of 5 groups within 4 changes to every other set of groups."""

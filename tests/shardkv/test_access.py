@@ -54,6 +54,7 @@ def test_what_is_no_token_is_none(text: str) -> None:
     assert tokens.read_token(text) is None
 
 
+@pytest.mark.slow
 def test_a_password_gives_one_secret_a_user_and_cluster() -> None:
     """However its letters were composed: keyboards differ."""
     composed, taken_apart = "\u00fcber die Br\u00fccke", "u\u0308ber die Bru\u0308cke"

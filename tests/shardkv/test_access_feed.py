@@ -212,6 +212,7 @@ def test_wrong_logins_do_not_make_the_users_too_old(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_a_node_that_is_cut_off_for_too_long_lets_nobody_in(tmp_path: Path) -> None:
     async def main() -> None:
         world = ControllerWorld(5)

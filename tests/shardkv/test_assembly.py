@@ -314,6 +314,7 @@ def test_a_session_that_was_used_again_at_last_is_not_idle() -> None:
     assert seen == {(shard, 1): (5, 0.0), (shard, 2): (6, long), (shard, 3): (9, long)}
 
 
+@pytest.mark.slow
 def test_idle_sessions_are_forgotten_and_used_ones_are_not() -> None:
     async def story(
         cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport

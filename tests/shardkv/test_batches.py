@@ -304,6 +304,7 @@ def test_each_row_has_one_change_row_however_often_it_is_written(group: Group) -
     assert group.machine.changes(S0) == 5, "k, l, the versions, the session, its batches"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_what_is_kept_decoded_says_what_the_rows_say(seed: int) -> None:
     """One replica starts anew again and again; both write the same rows, and answer alike."""

@@ -8,6 +8,7 @@ import pytest
 import shardkv
 
 
+@pytest.mark.slow
 def test_every_consistency_sessions_and_lists_without_asyncio(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store", shards=8) as kv:
         seen = kv.session()
@@ -32,6 +33,7 @@ def test_every_consistency_sessions_and_lists_without_asyncio(tmp_path: Path) ->
         assert [row.key.decode() for row in more.rows] == keys[15:20]
 
 
+@pytest.mark.slow
 def test_a_list_may_be_left_in_the_middle(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store", shards=8) as kv:
         for number in range(600):

@@ -41,6 +41,7 @@ def test_it_begins_with_what_is_there_if_it_is_asked_to(kv: shardkv.Store) -> No
     assert list(changes) == []
 
 
+@pytest.mark.slow
 def test_more_keys_than_it_holds_at_a_time(kv: shardkv.Store) -> None:
     """It goes on as its program takes them."""
     kv.put_many({f"many/{number}": bytes(1_000) for number in range(6_000)})

@@ -161,6 +161,7 @@ class Silent(FakeStore):
         return await super().call(to, method, body, timeout=timeout)
 
 
+@pytest.mark.slow
 def test_reads_that_gave_up_behind_patient_ones_are_not_kept() -> None:
     """After silences a frame carries one read: those behind it were never looked at."""
 

@@ -419,6 +419,7 @@ def test_a_change_that_may_have_been_made_is_no_refusal() -> None:
     assert failure.status == Exit.UNKNOWN and "outcome unknown" in failure.message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "status", "lines"),
     [
@@ -660,6 +661,7 @@ def test_the_help_of_a_node_has_the_defaults_of_its_settings(
     assert "Where clients connect. --peer" in out
 
 
+@pytest.mark.slow
 def test_what_reads_and_writes_keys_loads_grpc_only_when_it_connects() -> None:
     """Its help, and what it says about wrong arguments, take half the time."""
     told = "import shardkv.cli.keys, sys; sys.exit('grpc' in sys.modules)"

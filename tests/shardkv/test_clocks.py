@@ -198,6 +198,7 @@ def test_nothing_ends_before_its_time(seed: int) -> None:
     assert world.early == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "mistake"),
     [
@@ -210,6 +211,7 @@ def test_each_rule_is_needed(make: Callable[[SteadyClock], ShardClocks], mistake
     assert sum(played(seed, make, mistake).early for seed in range(8)) > 0
 
 
+@pytest.mark.slow
 def test_a_leader_that_anchors_at_its_own_commands_runs_late() -> None:
     """Each costs it the time to its commit, here up to seconds."""
 

@@ -123,6 +123,7 @@ def test_a_damaged_file_is_refused(tmp_path: Path, old: str, new: str, said: str
     assert said in str(caught.value)
 
 
+@pytest.mark.slow
 def test_no_cut_of_the_file_is_read_as_another_cluster(tmp_path: Path) -> None:
     """A cut file is refused, or (cut within the last list) lacks only nodes of the last group."""
     text = WRITTEN.render()

@@ -427,6 +427,7 @@ async def play(seed: int) -> Counter[str]:
     return world.saw
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", some([range(at, at + 15) for at in range(0, 600, 15)]))
 def test_all_or_nothing_whatever_is_lost_or_dies(seeds: range) -> None:
     saw: Counter[str] = Counter()

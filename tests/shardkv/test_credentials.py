@@ -39,6 +39,7 @@ def shown(login: Login | None, to: str = NEAR, tls: Tls | None = None) -> bytes:
     return asyncio.run(ask())
 
 
+@pytest.mark.slow
 def test_arguments_come_before_the_environment_and_each_says_it_in_its_way(tmp_path: Path) -> None:
     file = tmp_path / "web.token"
     file.write_text(WEB.token + "\n")

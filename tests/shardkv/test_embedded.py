@@ -83,6 +83,7 @@ def test_a_store_that_was_closed_keeps_no_file_open(tmp_path: Path) -> None:
     assert not opened()
 
 
+@pytest.mark.slow
 def test_a_store_stays_where_it_was_opened_whatever_directory_its_process_goes_to(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -140,6 +141,7 @@ def test_a_batch_is_done_whole_and_is_there_after_closing(tmp_path: Path) -> Non
         assert list(kv.list("{u}")) == []
 
 
+@pytest.mark.slow
 def test_every_acknowledged_write_survives_kill_9(tmp_path: Path) -> None:
     """C8, for one process: nothing is flushed on its way out."""
     path = tmp_path / "store"
@@ -186,6 +188,7 @@ with shardkv.open(path) as kv:
 """
 
 
+@pytest.mark.slow
 def test_a_disk_that_fails_closes_the_store_and_not_the_program(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", FULL, str(tmp_path / "store")],
@@ -196,6 +199,7 @@ def test_a_disk_that_fails_closes_the_store_and_not_the_program(tmp_path: Path) 
     assert done.stdout.split() == ["OutcomeUnknown", "Closed", "Closed", "Closed", "60000"], done
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("values", "size", "pattern", "told"),
     [
@@ -269,6 +273,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.slow
 def test_a_child_that_outlives_a_killed_process_does_not_keep_its_store(tmp_path: Path) -> None:
     """As the workers of a pool may: whoever was started next was told that the store is in use."""
     program = [sys.executable, "-c", ORPHANED, str(tmp_path / "store")]
@@ -302,6 +307,7 @@ owner = Owner()
 """
 
 
+@pytest.mark.slow
 def test_a_store_that_is_closed_as_the_interpreter_ends_does_not_keep_it(tmp_path: Path) -> None:
     """By a `__del__`, or by the `with` of a generator that was left: the loop's thread has ended,
     and the process waited for it for ever."""
@@ -325,6 +331,7 @@ def test_who_makes_a_store_leaves_the_one_beside_it_alone(tmp_path: Path) -> Non
         assert kv.get("a") == b"1"
 
 
+@pytest.mark.slow
 def test_a_second_opening_is_refused_and_harms_nothing(tmp_path: Path) -> None:
     path = tmp_path / "store"
     with shardkv.open(path) as kv:
@@ -458,6 +465,7 @@ def test_what_is_asked_of_a_closed_store_is_refused(tmp_path: Path) -> None:
         kv.get("a")
 
 
+@pytest.mark.slow
 def test_a_close_that_is_cancelled_ends_all_the_same(tmp_path: Path) -> None:
     """Or the directory would be in use for as long as the process lives."""
 
@@ -524,6 +532,7 @@ def interrupted_at(step: int, work: Callable[[], object]) -> int:
     return taken
 
 
+@pytest.mark.slow
 def test_ctrl_c_at_any_step_of_an_opening_leaves_the_store_to_the_next(tmp_path: Path) -> None:
     """It stayed locked as long as the process lived; or a loop, or a coroutine, was left over."""
     shardkv.open(tmp_path / "store").close()

@@ -3,6 +3,8 @@
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from raft.types import GroupId
@@ -13,6 +15,7 @@ from shardkv.protocol.kv import KV_3
 from simulator.cluster import SimCluster
 
 
+@pytest.mark.slow
 def test_keys_with_a_ttl_are_told_from_the_others(tmp_path: Path) -> None:
     async def main() -> None:
         async with aio.open(tmp_path / "store") as kv:

@@ -22,6 +22,7 @@ from shardkv.types import Version
 LONG = os.urandom(1_300_000)
 
 
+@pytest.mark.slow
 def test_a_directory_and_an_export_hold_files_of_any_size(tmp_path: Path) -> None:
     asyncio.run(_there_and_back(tmp_path))
 

@@ -41,6 +41,7 @@ def kv(tmp_path_factory: pytest.TempPathFactory) -> Iterator[shardkv.Store]:
         yield store
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", SIZES)
 def test_what_is_written_is_read(kv: shardkv.Store, size: int) -> None:
     data, name = os.urandom(size), f"sizes/{size}"
@@ -449,6 +450,7 @@ def test_so_does_one_that_ctrl_c_kept_from_beginning(
     assert "cut-off" not in kv
 
 
+@pytest.mark.slow
 def test_two_writers_of_one_name_write_one_whole_file(tmp_path: Path) -> None:
     async def story(kv: Clerk) -> None:
         for _ in range(5):

@@ -378,6 +378,7 @@ def draw(seed: int, patch: pytest.MonkeyPatch) -> None:
     patch.setattr(file_gc, "CHUNKS_A_LOOK", rng.choice((4, 8_192)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", some(range(0, 60, 15)))
 def test_files_are_whole_and_nothing_else_is_left(
     first: int, monkeypatch: pytest.MonkeyPatch

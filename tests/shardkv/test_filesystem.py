@@ -119,6 +119,7 @@ def kv(fs: ShardKVFileSystem) -> Iterator[shardkv.Store]:
 Opened = Callable[[ShardKVFileSystem, dict[str, str]], Any]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "opened",
     [
@@ -283,6 +284,7 @@ def test_what_is_moved_to_itself_stays(fs: ShardKVFileSystem) -> None:
     assert fs.cat_file("m/x") == b"1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "target", "moved"),
     [
@@ -355,6 +357,7 @@ def test_values_are_not_there_and_directories_are(fs: ShardKVFileSystem, kv: sha
     assert (datetime.now(UTC) - fs.modified("v/dir/file")).total_seconds() < 100
 
 
+@pytest.mark.slow
 def test_threads_share_a_store_and_a_closed_one_is_not_handed_out(
     fs: ShardKVFileSystem, options: dict[str, str]
 ) -> None:
@@ -420,6 +423,7 @@ def test_an_option_that_is_not_known_is_refused(tmp_path: Path) -> None:
 
 
 # fsspec leaves its own files open.
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("cache", ["blockcache", "filecache", "simplecache"])
 def test_files_are_read_through_the_caches_of_fsspec(

@@ -81,6 +81,7 @@ def led(gid: GroupId, log: Log, rng: Random) -> Outcome:
     return [answer.encode() for answer in answers], written
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(40), 2))
 @pytest.mark.parametrize("play", [within_groups, over_groups], ids=["one group", "several"])
 def test_replicas_agree_whatever_they_remember(play: Callable[[int], World], seed: int) -> None:

@@ -639,6 +639,7 @@ SEEN = (
 """A model that never sees the hard states proves nothing."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", some([range(10), range(10, 300)]))
 def test_transactions_over_groups_are_done_whole_and_once(seeds: Sequence[int]) -> None:
     """X1 to X5 and X8, whoever dies and wherever shards go."""

@@ -54,6 +54,7 @@ def test_a_key_lives_as_long_as_it_was_said_last(tmp_path: Path, passing: list[f
         assert left is not None and 0.49 * DAY < left < 0.51 * DAY
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_time_goes_on_for_a_store_that_is_open_for_two_seconds_a_day(
     tmp_path: Path, passing: list[float]
@@ -89,6 +90,7 @@ def test_a_request_with_a_name_is_done_once(tmp_path: Path) -> None:
         assert kv.get("k1") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "ttl", [0, 0.0009, -5, math.nan, math.inf, 3651 * DAY, "60", b"60", True, [60]]
 )

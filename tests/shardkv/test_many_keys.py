@@ -15,6 +15,7 @@ def kv(tmp_path: Path) -> Iterator[shardkv.Store]:
         yield store
 
 
+@pytest.mark.slow
 def test_many_keys_are_written_and_read_at_once(kv: shardkv.Store) -> None:
     values = {f"k/{number}": str(number) for number in range(2_500)}
 

@@ -65,6 +65,8 @@ from shardkv.types import ABSENT, DONE, Answer, Code, Row, SessionId, Version
 from tests.support.seeds import some
 from tests.support.stores import A, B, C, Group, History, configure
 
+pytestmark = pytest.mark.slow
+
 NSHARDS = 4
 GIDS = (A, B, C)
 SHARDS = tuple(ShardId(shard) for shard in range(NSHARDS))

@@ -85,6 +85,7 @@ def test_a_clients_certificates_come_from_the_environment(tmp_path: Path) -> Non
         of_environment({"SHARDKV_TLS_CERT": "/cert", "SHARDKV_TLS_KEY": "/key"})
 
 
+@pytest.mark.slow
 def test_only_the_http_port_speaks_of_http_when_a_handshake_fails(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -107,6 +108,7 @@ def test_only_the_http_port_speaks_of_http_when_a_handshake_fails(
     assert "HTTP: refused a connection: it speaks HTTP in the clear" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_who_is_no_longer_trusted_does_not_resume_what_it_had(
     version: ssl.TLSVersion, tmp_path: Path
@@ -196,6 +198,7 @@ def test_whoever_asks_after_a_node_is_answered_whatever_became_of_its_files(tmp_
         assert "expires in 3 days" in "".join(node.warnings(time.time()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["has expired", "is not valid yet"])
 def test_a_certificate_out_of_its_time_does_not_take_the_place_of_a_good_one(
     fault: str, tmp_path: Path, caplog: pytest.LogCaptureFixture

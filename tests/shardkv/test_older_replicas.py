@@ -62,6 +62,7 @@ def replayed(gid: GroupId, log: Log) -> tuple[int, str]:
     return len(answers), sha256(listed).hexdigest()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "play"),
     [

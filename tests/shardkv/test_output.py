@@ -11,6 +11,8 @@ import pytest
 
 from shardkv.cli.output import NOBODY_READS
 
+pytestmark = pytest.mark.slow
+
 DONE = """
 import sys
 import shardkv.cli.keys as store

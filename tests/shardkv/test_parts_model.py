@@ -55,6 +55,8 @@ from tests.shardkv.test_transaction_model import COUNTER, Shop, added, is_true
 from tests.support.seeds import some
 from tests.support.stores import Group
 
+pytestmark = pytest.mark.slow
+
 NOT_FINAL = (*ELSEWHERE, Code.ELSEWHERE, Code.TOO_EARLY, Code.SEQUENCE_OVER_WINDOW)
 
 

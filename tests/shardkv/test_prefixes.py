@@ -150,6 +150,7 @@ async def read_file(clerk: Clerk, key: bytes) -> bytes:
         return await file.read()
 
 
+@pytest.mark.slow
 def test_a_user_does_all_within_its_prefix_and_nothing_is_left_to_the_leaders() -> None:
     async def story(world: Judged) -> None:
         world.change(WRITER._replace(reads=(b"shared/",)))

@@ -206,6 +206,7 @@ plain = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(plain, max_size=6))
 def test_any_fields_are_read_or_refused(fields: list[object]) -> None:
     test_any_bytes_are_read_or_refused.hypothesis.inner_test(msgpack.packb([FORMAT, *fields]))  # type: ignore[attr-defined]

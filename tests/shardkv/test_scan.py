@@ -161,6 +161,7 @@ def test_each_row_comes_once_and_in_order_however_little_a_page_holds(seed: int)
     told(story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_a_shard_that_was_read_further_than_others_gives_no_row_twice(seed: int) -> None:
     """Shards that stand at different keys share a question, and its answer ends before where some

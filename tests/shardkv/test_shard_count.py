@@ -74,6 +74,7 @@ def test_an_older_directory_refuses_a_setting_that_its_log_contradicts(store: Pa
     assert not (store / FILE).exists(), "nothing is written down"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["", "64", "64 00000000\n", "many\n", "5 \xff"])
 def test_a_number_that_was_edited_is_not_believed(store: Path, text: str) -> None:
     (store / FILE).write_text(text, encoding="latin-1")

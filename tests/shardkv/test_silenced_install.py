@@ -12,6 +12,7 @@ from tests.raft.test_host_edges import SHORT_LOGS, begin_install, behind, three
 from tests.support.hosts import GID
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_a_survivor_silenced_in_an_installation_can_be_born_again() -> None:
     async def main() -> None:

@@ -137,6 +137,7 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.02)
 
 
+@pytest.mark.slow
 def test_traces_of_writes_across_clerk_leader_and_followers(tmp_path: Path) -> None:
     """On one cluster: none, then one, then many at once."""
 
@@ -370,6 +371,7 @@ def test_traces_of_another_shape_are_refused(traces: tuple[tuple[Index, str], ..
         codec.unpack(codec.pack([parcel]))
 
 
+@pytest.mark.slow
 def test_a_process_loads_no_opentelemetry_until_it_is_asked_to() -> None:
     program = (
         "import sys, shardkv.process.node, shardkv.aio, shardkv.node.embedded, shardkv.http.setup\n"

@@ -51,6 +51,7 @@ def test_it_runs_again_if_somebody_was_faster(kv: shardkv.Store) -> None:
     assert kv.get("raced") == b"2020"
 
 
+@pytest.mark.slow
 def test_many_threads_lose_no_update(kv: shardkv.Store) -> None:
     def count(t: Any) -> None:
         t["counted"] = str(int(t["counted"] or 0) + 1)

@@ -219,6 +219,7 @@ SEEN = (
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", some([range(6), range(6, 60)]))
 def test_transactions_are_done_whole_and_once_while_shards_move(seeds: Sequence[int]) -> None:
     seen = seen_in(run(seed) for seed in seeds)
@@ -289,6 +290,7 @@ def refusals_keep_the_versions_in_memory(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(StoreMachine, "_transact", broken)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "shortcut",
     [

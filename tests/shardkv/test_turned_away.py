@@ -13,6 +13,7 @@ from shardkv.errors import Unavailable
 from tests.support.wire import CLUSTER, SOON, echo, run, server
 
 
+@pytest.mark.slow
 def test_a_client_too_many_reads_which_limit_it_met() -> None:
     async def scenario() -> None:
         limits = PortLimits(connections_max=1, reserved_connections=4)

@@ -135,6 +135,7 @@ class _Row(_Clerk):
         return Done((self.row.version,), (None,))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_each_is_told_what_became_of_its_write_however_many_give_up(seed: int) -> None:
     async def add(t: Transaction) -> None:

@@ -214,6 +214,7 @@ def test_a_named_write_that_comes_again_is_done_once(tmp_path: Path) -> None:
     told(tmp_path, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("request_", "why"),
     [

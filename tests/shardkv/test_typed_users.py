@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc.aio
+import pytest
 
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc.transport import GrpcTransport
@@ -89,6 +90,7 @@ async def port(directory: Path, table: Any = TABLE) -> AsyncIterator[Port]:
         await transport.close()
 
 
+@pytest.mark.slow
 def test_each_call_is_for_those_who_have_its_right(tmp_path: Path) -> None:
     """What has no rule here fails: somebody has to say who may make it."""
 

@@ -139,6 +139,7 @@ def test_the_nodes_must_know_each_other_and_an_operator(
         check_nodes(answers, table)
 
 
+@pytest.mark.slow
 def test_a_token_is_exchanged_in_two_steps_and_the_password_stays() -> None:
     old, new = secret("writer"), Credential("writer", b"n" * 32)
     table = users.with_token(users.with_password(TABLE, "writer", "twelve chars"), new)

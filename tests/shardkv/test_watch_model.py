@@ -191,6 +191,7 @@ def is_right(world: Callable[[int], World], seeds: int = 300) -> bool:
     return True
 
 
+@pytest.mark.slow
 def test_at_rest_a_watch_has_told_the_store() -> None:
     assert is_right(World, seeds=100)
 

@@ -140,6 +140,7 @@ def test_django_s_ends_and_deletes(cache: Any, kv: shardkv.Store) -> None:
     assert cache.get("k") is None
 
 
+@pytest.mark.slow
 def test_django_clears_its_own_alone(cache: Any, kv: shardkv.Store) -> None:
     caches["other"].set("k", "stays")
     kv.put("greeting", "stays")

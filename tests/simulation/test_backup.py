@@ -89,6 +89,7 @@ def scene(seed: str) -> SimCluster:
     return SimCluster(Chance(seed), groups=3, nshards=NSHARDS, heal=heal)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(1, 7)))
 def test_a_backup_in_a_storm_of_moves_and_crashes_is_consistent_or_none(seed: int) -> None:
     """What was acknowledged before it began is in it; each key once."""
@@ -158,6 +159,7 @@ def test_a_backup_in_a_storm_of_moves_and_crashes_is_consistent_or_none(seed: in
     assert taken > 0, "a storm in which no backup succeeds shows little"
 
 
+@pytest.mark.release
 def test_states_that_nobody_reads_are_let_go() -> None:
     """A backup that dies costs a node nothing after a while."""
 

@@ -59,6 +59,7 @@ def files_in(cut: Cut, memory: Memory) -> int:
     return len(heads)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(5)))
 def test_a_backup_has_whole_files_whatever_is_written_meanwhile(seed: int) -> None:
     async def main() -> None:

@@ -73,6 +73,7 @@ def taken(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int:
     return run(main(), seed=f"whole transactions {seed}")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_a_backup_has_all_of_a_transaction_or_none(seed: int) -> None:
     assert taken(seed) >= 4
@@ -93,6 +94,7 @@ def nobody_stands_still(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Taker, "_stand_still", broken)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("shortcut", [nobody_stands_still])
 def test_a_shortcut_is_found(
     shortcut: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch

@@ -36,11 +36,13 @@ SEEDS = range(1, 26)
 """As many as a test may need, until one does what it waits for."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(1, 5)))
 def test_a_group_goes_on_from_what_is_left_of_it(seed: int) -> None:
     play(f"survivor/{seed}", BEREFT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(1, 3)))
 def test_a_group_of_which_nothing_is_left_is_given_up(seed: int) -> None:
     play(f"given up/{seed}", EXTINCT)
@@ -83,6 +85,7 @@ def broken_by(config: ScenarioConfig) -> str:
     return ""
 
 
+@pytest.mark.release
 def test_a_plan_that_forgets_what_begins_anew_breaks_c8(monkeypatch: pytest.MonkeyPatch) -> None:
     forgotten = Recoverer.forgotten
 
@@ -145,6 +148,7 @@ def begins_anew_beside_its_owner(seed: str) -> None:
         raise error.__cause__ from None
 
 
+@pytest.mark.slow
 def test_a_shard_that_begins_anew_beside_its_owner_breaks_s1(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -21,6 +21,7 @@ from simulator.history import History
 from simulator.observer import InvariantBroken
 from simulator.outcome import Outcome
 from simulator.scenario import Played, ScenarioConfig, command_of
+from tests.support.seeds import release_except
 
 
 def right(seed: int, config: ScenarioConfig) -> cli.Result:
@@ -47,6 +48,7 @@ class Threads:
     Pool = ThreadPool
 
 
+@pytest.mark.release
 def test_a_run_that_failed_counts_although_the_time_was_up_before_a_longer_one_ended(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -70,7 +72,8 @@ def test_a_run_that_failed_counts_although_the_time_was_up_before_a_longer_one_e
     assert "3 seeds in 11.0 s" in told
 
 
-@pytest.mark.parametrize("jobs", [1, 2])
+@pytest.mark.slow
+@pytest.mark.parametrize("jobs", release_except([1, 2], 2))
 def test_a_kept_seed_that_failed_is_played_again_with_its_own_flags(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path, jobs: int
 ) -> None:
@@ -92,6 +95,7 @@ def test_a_kept_seed_that_failed_is_played_again_with_its_own_flags(
     assert {config.topology for config in tried[10:]} == {"T1"}, "another run was shrunk"
 
 
+@pytest.mark.slow
 def test_a_failure_of_a_seed_that_is_a_word_is_shrunk(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -113,6 +117,7 @@ def test_a_failure_of_a_seed_that_is_a_word_is_shrunk(
     assert f"tries: python -m labs simulate {shrunk}\n" in told
 
 
+@pytest.mark.slow
 def test_a_run_that_does_not_repeat_is_played_twice_again(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -136,6 +141,7 @@ def test_a_run_that_does_not_repeat_is_played_twice_again(
     assert "BROKEN H2" in told(f"{again.group(1)} --shrink-seconds 0")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "flags",
     [

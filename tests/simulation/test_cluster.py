@@ -59,6 +59,7 @@ def test_every_kind_of_fault_strikes_in_some_seed() -> None:
     assert drawn - set(RARE_FAULTS) == {*FAULTS, "overload", "jump"}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("topology", some(["T1", "T0", "T2", "T4"]))
 def test_a_seed_is_a_run(topology: str) -> None:
     """H2: the same seed, twice in one process, to the last digit."""
@@ -117,7 +118,8 @@ def cut_off_the_leader(seed: int) -> int:
 CUT_OFF_SEEDS = range(2, 5)
 
 
-@pytest.mark.parametrize("seed", CUT_OFF_SEEDS)
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", some(CUT_OFF_SEEDS))
 def test_a_leader_cut_off_from_its_group_answers_no_stale_read(seed: int) -> None:
     assert cut_off_the_leader(seed) > 1000
 
@@ -171,6 +173,7 @@ def plays(seeds: range, config: ScenarioConfig | None = None) -> Iterator[Outcom
         yield play(f"bug/{seed}", config)[0]
 
 
+@pytest.mark.release
 def test_a_clerk_that_repeats_under_a_new_number_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def forgetful(pending: Pending) -> object:
         session = pending.session
@@ -197,6 +200,7 @@ def test_reads_without_a_barrier_are_caught(monkeypatch: pytest.MonkeyPatch) -> 
             cut_off_the_leader(seed)
 
 
+@pytest.mark.release
 def test_a_source_that_drops_before_it_is_told_to_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -211,6 +215,7 @@ def test_a_source_that_drops_before_it_is_told_to_is_caught(
         list(plays(range(5), ScenarioConfig(seconds=6.0, faults=("changes", "loss"))))
 
 
+@pytest.mark.slow
 def test_an_answer_that_calls_an_unknown_write_undone_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -242,6 +247,7 @@ def test_a_frozen_shard_that_still_takes_writes_is_caught(monkeypatch: pytest.Mo
         list(plays(range(24), config))
 
 
+@pytest.mark.release
 def test_a_shard_that_comes_without_its_sessions_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def forgetful(machine: StoreMachine, held: HeldShard, install: Install, rows: Rows) -> Answer:
         answer = original(machine, held, install, rows)
@@ -302,6 +308,7 @@ def healthy(seconds_of_load: float = 2.0) -> tuple[History, float]:
     return history, run(main(), seed="healthy")
 
 
+@pytest.mark.slow
 def test_a_group_that_joins_serves_its_shards_within_a_second() -> None:
     history, settled = healthy()
 
@@ -311,6 +318,7 @@ def test_a_group_that_joins_serves_its_shards_within_a_second() -> None:
     assert all(operation.happened for operation in history.operations)
 
 
+@pytest.mark.slow
 def test_shards_that_do_not_move_are_served_throughout() -> None:
     """S11. The first two groups keep most of their shards; no operation there notices."""
     history, _ = healthy()
@@ -319,6 +327,7 @@ def test_shards_that_do_not_move_are_served_throughout() -> None:
     assert in_a_hop_or_two > 0.95 * len(history.operations)
 
 
+@pytest.mark.slow
 def test_an_idle_cluster_only_beats() -> None:
     """L6: no question is repeated for ever by a cluster with nothing to do."""
 

@@ -16,6 +16,8 @@ from shardkv.statemachine.phases import Phase
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
 
+pytestmark = pytest.mark.slow
+
 CONTROLLER, ONE, TWO, THREE = (GroupId(gid) for gid in range(4))
 NODES = [f"n{number}" for number in range(1, 10)]
 
@@ -66,6 +68,7 @@ def short_of_room(cluster: SimCluster, nodes: list[str]) -> None:
         cluster.nodes[node].disk_space.roomy = False
 
 
+@pytest.mark.release
 def test_a_shard_is_served_where_it_is_while_its_next_owner_has_no_room(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -105,6 +108,7 @@ def test_a_shard_is_served_where_it_is_while_its_next_owner_has_no_room(
     run(main(), seed="room")
 
 
+@pytest.mark.release
 def test_a_group_without_room_can_be_relieved_of_shards() -> None:
     """It takes a later configuration only once it has settled what the one before gave it."""
 
@@ -177,6 +181,7 @@ def slow_copies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RateLimit.__init__, "__defaults__", (20_000.0,))
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("slow_copies")
 def test_a_shard_that_waits_for_its_turn_is_served(monkeypatch: pytest.MonkeyPatch) -> None:
     """However much is written to it: its next owner is there, and copies others first."""
@@ -197,6 +202,7 @@ def test_a_shard_that_waits_for_its_turn_is_served(monkeypatch: pytest.MonkeyPat
     run(main(), seed="queue")
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("slow_copies")
 def test_who_comes_late_finds_a_shard_whose_next_owner_is_busy() -> None:
     """Two configurations later the owner, and the one before, are the group that is busy."""

@@ -29,6 +29,7 @@ async def wish(admin: ControllerClient, every: int, **own: int) -> None:
     await admin.wish_copies(lambda _: Wishes(every, told))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(3)))
 def test_a_cluster_that_began_with_one_node_gets_its_copies(seed: int) -> None:
     """Under load. Any node may die then, and what was acknowledged stays."""
@@ -62,6 +63,7 @@ def test_a_cluster_that_was_never_told_a_number_is_left_as_it_is() -> None:
     play(story, "untold", nodes=1, replicas=1, groups=1)
 
 
+@pytest.mark.slow
 def test_what_was_said_of_one_group_holds_for_it() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await wish(admin, 3, g2=1)
@@ -74,6 +76,7 @@ def test_what_was_said_of_one_group_holds_for_it() -> None:
     play(story, "own", nodes=1, replicas=1, groups=2)
 
 
+@pytest.mark.slow
 def test_a_newcomer_that_dies_while_it_catches_up_is_made_up_for() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         for at in range(200):
@@ -93,6 +96,7 @@ def test_a_newcomer_that_dies_while_it_catches_up_is_made_up_for() -> None:
     play(story, "dies", nodes=1, replicas=1, groups=1)
 
 
+@pytest.mark.slow
 def test_what_an_operator_takes_away_or_gives_back_stays_so() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await wish(admin, 3)

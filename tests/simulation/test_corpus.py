@@ -13,6 +13,7 @@ CORPUS = Path(__file__).with_name("corpus.txt")
 KEPT = read_corpus(CORPUS, _faults)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "kept", some(reversed(KEPT)), ids=lambda kept: f"{kept.seed}-{kept.found[:24]}"
 )

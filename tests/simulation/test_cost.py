@@ -101,6 +101,7 @@ def cost_of(operation: Callable[[Clerk, int], Awaitable[object]]) -> Cost:
     return found[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("operation", "most"),
     [

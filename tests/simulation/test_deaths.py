@@ -11,6 +11,7 @@ from tests.support.seeds import some
 DEATHS = ScenarioConfig(seconds=30.0, also=("death",))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(1, 9)))
 def test_whatever_else_goes_wrong_the_cluster_is_whole_again(seed: int) -> None:
     play(f"deaths/{seed}", DEATHS)

@@ -93,6 +93,7 @@ def verdict(text: Sequence[str]) -> str:
     return judge(steps, last)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(4)))
 def test_another_judge_comes_to_the_same(seed: int, tmp_path: Path) -> None:
     """Of a run that is right; and it notices if all reads lack what was appended and answered."""

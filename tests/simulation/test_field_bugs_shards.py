@@ -33,6 +33,8 @@ from simulator.observer import Observer
 from tests.scorecard.sharding import a_new_number_for_a_repetition
 from tests.support.seeds import some
 
+pytestmark = pytest.mark.slow
+
 MOVES = 6
 A, B = GroupId(1), GroupId(2)
 SHORT_LOGS = CompactionConfig(log_entries_max=10, keep_entries=2)
@@ -106,6 +108,7 @@ async def dgraph_2338(scene: Scene) -> None:
         assert numbers == [number for of, number in inserted if of == key], "C3, C4: lost or twice"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(2)))
 def test_dgraph_2338_no_insert_is_lost_because_its_shard_moves(seed: int) -> None:
     """dgraph#2338 (2018): with no crash and no fault of the network about one insert in five hours

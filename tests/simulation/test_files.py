@@ -38,6 +38,7 @@ async def get(files: Files, key: str) -> bytes:
         return await f.read()
 
 
+@pytest.mark.slow
 def test_any_replica_gives_the_chunks_of_a_file() -> None:
     """Also where one has yet to hear of them: then its leader is asked."""
 
@@ -87,6 +88,7 @@ def test_the_leader_gives_a_chunk_for_which_replicas_are_too_stale() -> None:
     run(story())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_files_are_whole_whatever_crashes(seed: int) -> None:
     async def story() -> None:
@@ -122,6 +124,7 @@ def test_files_are_whole_whatever_crashes(seed: int) -> None:
     run(story())
 
 
+@pytest.mark.release
 @pytest.mark.patches
 def test_what_nobody_can_read_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """And an old reader goes on for as long as it reads. All patience is a tenth of what it is."""

@@ -229,6 +229,7 @@ def test_a_node_that_registers_while_the_others_are_asked_is_asked_too() -> None
     run(main(), seed="race")
 
 
+@pytest.mark.slow
 def test_a_shard_waits_for_its_next_owner_to_know_all_of_its_rows() -> None:
     """A group with a downgraded member cannot take the shard, so the old owner keeps serving it."""
 
@@ -298,6 +299,7 @@ def test_each_kind_of_transaction_waits_for_the_nodes_that_lack_it() -> None:
     run(main(), seed="three versions")
 
 
+@pytest.mark.slow
 def test_what_only_the_newest_nodes_know_waits_alone() -> None:
     """A node that reads format 3 holds back writes that keep a TTL, but no other use of TTLs."""
 

@@ -53,6 +53,7 @@ async def kill_leaders(cluster: SimCluster) -> None:
             await node.start()
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_nothing_old_stays_and_nothing_young_goes(tenths: None) -> None:
     """Files that were replaced, sessions of programs that died, names of requests; and beside them

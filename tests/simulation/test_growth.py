@@ -18,6 +18,8 @@ from simulator.cluster import SimCluster
 from tests.simulation.test_healing import all_known, controller, given, lasting, until, voters
 from tests.support.seeds import some
 
+pytestmark = pytest.mark.slow
+
 OLD, NEW = ("n1", "n2", "n3"), ("n4", "n5", "n6")
 FIRST, SECOND = GroupId(1), GroupId(2)
 POLICY = HealPolicy(

@@ -27,7 +27,7 @@ from simulator.cluster import SimCluster, SimNode
 from simulator.history import History, Kind
 from simulator.linearizability import judge_list, judge_register
 from simulator.workload import Workload, WorkloadConfig
-from tests.support.seeds import some
+from tests.support.seeds import release_except, some
 
 GRACE = 5.0
 POLICY = HealPolicy(
@@ -185,7 +185,8 @@ class Clients:
             await clerk.close()
 
 
-@pytest.mark.parametrize("victim", ["n1", "n2", "n5"])
+@pytest.mark.slow
+@pytest.mark.parametrize("victim", release_except(["n1", "n2", "n5"], "n2"))
 @pytest.mark.parametrize("seed", some(range(2)))
 def test_a_node_that_dies_for_good_is_made_up_for(seed: int, victim: str) -> None:
     """n1 founded the controller's group and leads it at first: then its successor heals."""
@@ -227,6 +228,7 @@ def test_replicas_go_where_there_are_fewest() -> None:
     play(story, "fewest")
 
 
+@pytest.mark.release
 def test_two_nodes_die_one_after_the_other() -> None:
     """The second as soon as what the first held is made anew: three of six would not be enough."""
 
@@ -295,6 +297,7 @@ def test_a_successor_that_dies_is_replaced_by_another() -> None:
     play(story, "successor dies", nodes=7, groups=1)
 
 
+@pytest.mark.slow
 def test_a_node_that_returns_too_late_lets_its_replicas_go() -> None:
     """Its replicas were replaced, so it deletes them and becomes a spare."""
 
@@ -316,6 +319,7 @@ def test_a_node_that_returns_too_late_lets_its_replicas_go() -> None:
     play(story, "too late")
 
 
+@pytest.mark.release
 def test_a_flapping_node_is_left_alone() -> None:
     """Down for most of the grace period, up for a moment, over and over."""
 
@@ -335,6 +339,7 @@ def test_a_flapping_node_is_left_alone() -> None:
     play(story, "flaps")
 
 
+@pytest.mark.slow
 def test_who_is_cut_off_from_the_controller_alone_is_not_dead() -> None:
     """The controller's leader does not hear n5, and the leader of n5's groups does."""
 
@@ -355,6 +360,7 @@ def test_who_is_cut_off_from_the_controller_alone_is_not_dead() -> None:
     play(story, "cut off")
 
 
+@pytest.mark.release
 def test_a_controller_s_leader_that_is_cut_off_harms_nobody() -> None:
     """It cannot hear anybody; it must not conclude that they are all dead. Its successor counts
     anew, and makes up for it; when it is back, everybody agrees."""
@@ -374,6 +380,7 @@ def test_a_controller_s_leader_that_is_cut_off_harms_nobody() -> None:
     play(story, "partition")
 
 
+@pytest.mark.slow
 def test_a_controller_s_leader_that_stood_still_counts_anew() -> None:
     """Twice the grace period passed for it in an instant; nobody was silent."""
 
@@ -393,6 +400,7 @@ def test_a_controller_s_leader_that_stood_still_counts_anew() -> None:
     play(story, "stood still")
 
 
+@pytest.mark.slow
 def test_a_learner_that_was_never_filled_is_struck() -> None:
     """An operator's command died between the leader's answer and the creation of the replica."""
 
@@ -409,6 +417,7 @@ def test_a_learner_that_was_never_filled_is_struck() -> None:
     play(story, "orphan")
 
 
+@pytest.mark.slow
 def test_an_operator_s_replacement_is_left_to_end() -> None:
     """n4 lives, and shall leave all the same: it did not 'come back'."""
 
@@ -431,6 +440,7 @@ def test_an_operator_s_replacement_is_left_to_end() -> None:
     play(story, "operator")
 
 
+@pytest.mark.release
 def test_one_node_leads_all_groups_of_its_nodes_after_all_were_restarted() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         for node in list(cluster.nodes.values()):
@@ -448,6 +458,7 @@ def test_one_node_leads_all_groups_of_its_nodes_after_all_were_restarted() -> No
     play(story, "gather", nodes=3, groups=5)
 
 
+@pytest.mark.release
 def test_a_quiet_cluster_stays_as_it_is() -> None:
     """No leadership goes round and round."""
 
@@ -525,6 +536,7 @@ def test_whatever_happens_it_comes_to_rest_and_nothing_is_lost(seed: int) -> Non
 # Disks
 
 
+@pytest.mark.release
 def test_a_full_disk_gives_leaderships_to_disks_with_room() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await clerk.put("key", "before")
@@ -544,6 +556,7 @@ def test_a_full_disk_gives_leaderships_to_disks_with_room() -> None:
     play(story, "full", nodes=3, groups=2)
 
 
+@pytest.mark.slow
 def test_where_all_disks_are_full_writes_are_refused_and_the_rest_goes_on() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await clerk.put("key", "before")
@@ -572,6 +585,7 @@ def test_where_all_disks_are_full_writes_are_refused_and_the_rest_goes_on() -> N
     play(story, "all full", nodes=3, groups=1)
 
 
+@pytest.mark.slow
 def test_a_slow_disk_gives_up_its_leaderships() -> None:
     """Every sync takes 1.5 E. Clients wait for a hand-over or two, and not for that disk."""
 
@@ -597,6 +611,7 @@ def test_a_slow_disk_gives_up_its_leaderships() -> None:
     play(story, "slow", nodes=3, groups=2)
 
 
+@pytest.mark.slow
 def test_a_node_is_replaced_however_often_the_leader_that_looks_for_it_changes() -> None:
     """It is killed sooner than anybody counts as gone."""
 

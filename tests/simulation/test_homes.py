@@ -62,6 +62,7 @@ def is_led_elsewhere(cluster: SimCluster, home: SimNode) -> bool:
     return led.total() == len(cluster.placement) and str(home.name) not in led
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_when_their_home_dies_groups_find_the_same_new_one(seed: int) -> None:
     """And not one group after the other: the last one is led as soon as the first."""
@@ -100,6 +101,7 @@ def test_a_node_that_stops_hands_all_its_groups_to_one(seed: int) -> None:
     play(seed, story)
 
 
+@pytest.mark.slow
 def test_groups_gather_while_it_is_quiet_and_part_when_their_home_is_full() -> None:
     async def story(cluster: SimCluster, clerk: Clerk) -> None:
         for gid in (2, 5, 7, 8):

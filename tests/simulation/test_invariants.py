@@ -47,6 +47,7 @@ def printed() -> set[str]:
     }
 
 
+@pytest.mark.release
 def test_every_id_that_is_printed_is_defined_and_the_other_way_round() -> None:
     assert len(printed()) > 45
     assert printed() | BY_TESTS == set(INVARIANTS)
@@ -59,6 +60,7 @@ def test_a_broken_invariant_says_what_it_means() -> None:
     assert broken.__notes__ == [f"R2 holds if {INVARIANTS['R2']}"]
 
 
+@pytest.mark.slow
 def test_a_module_that_lists_invariants_lists_all_that_it_prints() -> None:
     for path in (ROOT / "simulator").rglob("*.py"):
         source = path.read_text(encoding="utf-8")
@@ -173,6 +175,7 @@ def test_a_history_line_is_as_documented() -> None:
     )
 
 
+@pytest.mark.release
 def test_a_batch_is_a_line_a_write_of_one_call_and_one_answer() -> None:
     """So that a checker which knows nothing of batches judges a history key by key, as ever."""
     _, history = play(11, ScenarioConfig(seconds=2.0, faults=()))
@@ -252,6 +255,7 @@ def test_a_failure_says_all_and_is_shrunk(
     assert len(shrunk[1]) < len(words) + 10
 
 
+@pytest.mark.release
 def test_a_campaign_prints_its_figures(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -266,6 +270,7 @@ def test_a_campaign_prints_its_figures(
         assert figure in said
 
 
+@pytest.mark.slow
 def test_the_faults_of_a_run_can_be_named() -> None:
     outcome, _ = play(5, ScenarioConfig(seconds=2.0, faults=()))
 
@@ -274,6 +279,7 @@ def test_the_faults_of_a_run_can_be_named() -> None:
     assert len(set(FAULTS)) == len(FAULTS)
 
 
+@pytest.mark.release
 def test_what_a_state_weighs_is_what_its_live_rows_weigh(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also while shards move: what was let go lies beside what is live, and does not count."""
     weighed: list[int] = []

@@ -23,6 +23,7 @@ from simulator.cluster import SimCluster
 ONE, TWO = GroupId(1), GroupId(2)
 
 
+@pytest.mark.slow
 def test_many_large_ones_at_once_are_all_done() -> None:
     """Together they are more than a frame may hold, whichever step they take."""
 
@@ -65,6 +66,7 @@ def test_a_client_has_a_bound_on_what_it_has_in_flight(monkeypatch: pytest.Monke
     run(main(), seed="bound")
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_a_home_that_has_its_fill_of_outcomes_is_told_what_it_may_forget(
     monkeypatch: pytest.MonkeyPatch,
@@ -95,6 +97,7 @@ def test_a_home_that_has_its_fill_of_outcomes_is_told_what_it_may_forget(
     run(main(), seed="full")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["the group is late", "its node has its fill"])
 def test_only_what_frees_keys_is_let_in_by_whoever_has_too_much_to_do(what: str) -> None:
     """What comes in the same frame would be more of what there is too much of."""

@@ -19,6 +19,7 @@ from tests.support.hinted import IDLE_SECONDS, KEPT, Sides, done_and_not_heard_o
 from tests.support.seeds import some
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(1, 9)))
 def test_every_value_is_accounted_for(seed: int) -> None:
     play(f"hinted_handoff/{seed}", ScenarioConfig(also=("kept",)))
@@ -112,6 +113,7 @@ def test_a_node_that_starts_alone_knows_its_keys_and_what_it_kept() -> None:
     told(story)
 
 
+@pytest.mark.slow
 def test_a_write_that_is_handed_over_again_is_not_done_again() -> None:
     async def story(sides: Sides) -> None:
         await done_and_not_heard_of(sides)

@@ -161,6 +161,7 @@ async def all_start_anew(cluster: TimedCluster, clerk: Clerk) -> None:
     await is_gone(clerk, 20.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "story",
     some(
@@ -183,6 +184,7 @@ def test_keys_end_when_they_should(story: Story) -> None:
     lived(story)
 
 
+@pytest.mark.slow
 def test_a_ttl_begins_when_its_transaction_is_finished() -> None:
     """The home of a transaction stands still for longer than the keys are to live that another
     group has prepared. Meanwhile they are locked; whoever is told that they are written finds

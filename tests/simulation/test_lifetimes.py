@@ -27,6 +27,8 @@ from simulator.ttl_checker import Guests, TimedCluster
 from tests.simulation.test_transactions import move
 from tests.support.seeds import some
 
+pytestmark = pytest.mark.slow
+
 ONE, TWO = GroupId(1), GroupId(2)
 FAULTS = ("jump", "loss", "delay", "partition", "crash", "kill", "pause", "isolate", "power-cut")
 
@@ -79,6 +81,7 @@ def test_no_key_ends_too_early_and_each_ends(seed: int) -> None:
     assert seen["key ended"] > 0
 
 
+@pytest.mark.release
 def test_with_a_stable_leader_keys_end_within_two_seconds() -> None:
     seen = visited(1, faults=(), seconds=30.0, moves=False)
 
@@ -250,10 +253,12 @@ def outlives_ten_minutes() -> bool:
     return run(main(), seed="ten minutes")
 
 
+@pytest.mark.release
 def test_a_lease_outlives_ten_minutes_without_a_majority() -> None:
     assert outlives_ten_minutes()
 
 
+@pytest.mark.release
 def test_without_grace_it_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_expiry, "GRACE_SECONDS", 0.0)
 
@@ -286,6 +291,7 @@ def kept(seed: int, seconds: float = 40.0) -> bool:
     return run(main(), seed=f"leases {seed}")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(8)))
 def test_a_client_that_goes_on_asking_keeps_its_leases(seed: int) -> None:
     assert kept(seed)
@@ -310,6 +316,7 @@ def test_a_key_that_is_over_is_never_shown_to_who_asks_how_long_it_lives() -> No
     run(main(), seed="exact")
 
 
+@pytest.mark.release
 def test_a_slow_disk_does_not_hold_up_the_ends_of_many_keys() -> None:
     """Nobody waits for an entry that a disk is busy with: so each has more keys, as there are
     fewer. Else keys might come faster than they end."""
@@ -359,6 +366,7 @@ def tells_before_its_barrier(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(KeyExpirer, "_begin", begin)
 
 
+@pytest.mark.release
 def test_a_leader_that_tells_the_time_too_soon_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     lived(leads_before_it_knows)
     tells_before_its_barrier(monkeypatch)

@@ -93,6 +93,7 @@ async def is_sure_throughout(held: Held, rival: Rival, seconds: float) -> bool:
     return was_sure
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("outage", "outlives"),
     some(
@@ -132,6 +133,7 @@ def test_a_lock_outlives_outages(outage: Outage, outlives: float, seed: int) -> 
     on_a_cluster(story, seed=seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outage", [nobody_is_reached, answers_are_slow])
 def test_the_keys_of_a_lease_outlive_outages(outage: Outage) -> None:
     """Of up to half the ttl, at any moment."""

@@ -28,6 +28,7 @@ def test_a_counter_under_a_lock_loses_nothing(seed: int) -> None:
     assert came > 5, "a run in which nobody counts shows nothing"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys_max",
     [1_000, 2, 0],

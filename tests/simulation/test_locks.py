@@ -38,6 +38,7 @@ def on_a_cluster(
     run(main(), seed=seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_old", [False, True], ids=["nodes of today", "nodes of before"])
 def test_one_holds_it_at_a_time_in_the_order_in_which_they_came(
     is_old: bool, monkeypatch: pytest.MonkeyPatch
@@ -70,6 +71,7 @@ def test_one_holds_it_at_a_time_in_the_order_in_which_they_came(
     on_a_cluster(story)
 
 
+@pytest.mark.slow
 def test_it_costs_what_a_put_and_a_delete_cost_and_goes_on_with_the_delete() -> None:
     """In time, by the same network. Whoever is next hears of it when the holder does, though others
     wait, too."""
@@ -110,6 +112,7 @@ def test_it_costs_what_a_put_and_a_delete_cost_and_goes_on_with_the_delete() -> 
     on_a_cluster(story)
 
 
+@pytest.mark.slow
 def test_a_leader_that_falls_silent_holds_nobody_up_for_long() -> None:
     """Neither who wants a lock then, nor who waits for one already."""
 
@@ -257,6 +260,7 @@ async def _take_away(clerk: Clerk, name: str) -> None:
         await clerk.delete(row.key)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_over", [True, False], ids=["who entered has ended", "has gone on"])
 def test_who_is_inside_is_cancelled_and_not_who_entered(is_over: bool) -> None:
     """One task enters the block, another works in it and leaves it."""
@@ -295,6 +299,7 @@ def test_who_is_inside_is_cancelled_and_not_who_entered(is_over: bool) -> None:
     on_a_cluster(story)
 
 
+@pytest.mark.slow
 def test_who_holds_it_for_a_day_hears_within_a_minute_that_it_was_taken_away() -> None:
     async def story(_: SimCluster, clerks: list[Clerk]) -> None:
         one, other, *_rest = clerks
@@ -355,6 +360,7 @@ def test_who_gives_up_waiting_leaves_the_queue() -> None:
     on_a_cluster(story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_one_holds_it_and_nothing_is_left_wherever_tasks_are_cancelled(seed: int) -> None:
     """While they ask, wait, hold or leave. A claim that is left would keep all others out for a
@@ -391,6 +397,7 @@ def test_one_holds_it_and_nothing_is_left_wherever_tasks_are_cancelled(seed: int
     on_a_cluster(story, seed=seed)
 
 
+@pytest.mark.slow
 def test_who_gives_up_before_it_has_its_place_leaves_nothing() -> None:
     """Its claim may be on its way: nobody renews it, and it would keep all others out for a day."""
 
@@ -412,6 +419,7 @@ def test_who_gives_up_before_it_has_its_place_leaves_nothing() -> None:
     on_a_cluster(story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_who_gives_up_and_ends_leaves_the_queue_before(is_cancelled: bool) -> None:
     """As a command does: its claim would come first one day, and keep all others out."""

@@ -2,11 +2,14 @@
 
 import gc
 
+import pytest
+
 from simulator.cli import run_seed
 from simulator.cluster import SimCluster
 from simulator.scenario import ScenarioConfig
 
 
+@pytest.mark.release
 def test_no_run_that_was_played_is_kept() -> None:
     """Each left its cluster to nobody: the parts of it point at each other, and the loop of the
     next run sets aside what it finds."""

@@ -153,6 +153,7 @@ def holds(cluster: SimCluster, name: str) -> list[int]:
     return [] if host is None else sorted(int(record.gid) for record in host.records())
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_a_replacement_survives_its_operators_and_its_nodes(seed: int) -> None:
     """G1, G3: n2 to n5, for the controller and group 2. Operators are cut off at any moment, nodes
@@ -194,6 +195,7 @@ def test_a_replacement_survives_its_operators_and_its_nodes(seed: int) -> None:
     play(seed, story)
 
 
+@pytest.mark.slow
 def test_a_node_that_lost_its_disk_takes_its_own_place() -> None:
     """It is back under its name, a stranger; a voter that it lost is never that voter again."""
 
@@ -220,6 +222,7 @@ def test_a_node_that_lost_its_disk_takes_its_own_place() -> None:
     play("its own place", story)
 
 
+@pytest.mark.slow
 def test_every_replica_moves_and_clients_that_know_only_the_old_nodes_go_on() -> None:
     """The controller too: it is found by those who were told where it was once."""
 
@@ -246,6 +249,7 @@ def test_every_replica_moves_and_clients_that_know_only_the_old_nodes_go_on() ->
     play("every replica", story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_of_operators_with_different_wishes_each_is_done_or_told(seed: int) -> None:
     """O4. n2 to n5 and n2 to n6 at once, a transfer and a removal beside them."""
@@ -269,6 +273,7 @@ def test_of_operators_with_different_wishes_each_is_done_or_told(seed: int) -> N
     play(f"wishes/{seed}", story)
 
 
+@pytest.mark.slow
 def test_what_would_cost_a_quorum_is_refused_without_any_effect() -> None:
     """Refused: too many, the last, the unknown; by the operator's view and by the
     leader's own."""
@@ -310,6 +315,7 @@ def test_what_would_cost_a_quorum_is_refused_without_any_effect() -> None:
     play("quorum", story)
 
 
+@pytest.mark.release
 def test_the_directory_follows_the_members_and_never_goes_back() -> None:
     """A report carries the index of the membership: two leaders who report the same change, or an
     old one late, agree on what is newer."""

@@ -26,6 +26,9 @@ from simulator.knobs import Knobs
 from simulator.observer import InvariantBroken
 from simulator.overload import Overload
 from simulator.scenario import Played, ScenarioConfig, play
+from tests.support.seeds import some
+
+pytestmark = pytest.mark.slow
 
 ONE_ENTRY_AT_A_TIME = ScenarioConfig(
     seconds=1.0,
@@ -49,6 +52,7 @@ def _long_overload(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("simulator.overload.BUSY_SECONDS", 15.0)
 
 
+@pytest.mark.release
 def test_an_overload_is_borne_and_forgotten() -> None:
     outcome, _ = play("overload", ONE_ENTRY_AT_A_TIME)
 
@@ -88,7 +92,7 @@ def test_a_store_that_answers_nobody_before_the_overload_has_not_borne_it(
         run(main())
 
 
-@pytest.mark.parametrize("mended", [True, False], ids=["as it is", "as it was"])
+@pytest.mark.parametrize("mended", some([True, False]), ids=["as it is", "as it was"])
 def test_a_crowd_that_has_gone_leaves_nothing_to_do(
     mended: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,11 +13,13 @@ from simulator.links import Links, told
 from simulator.page.record import Role, recording
 from simulator.picture import findings
 from simulator.scenario import Played, ScenarioConfig, play
+from tests.support.seeds import release_except
 
 SHORT = ScenarioConfig(seconds=3, topology="T0", faults=("partition", "crash"))
 A, B, C = (Address(name) for name in ("n1", "n2", "n3"))
 
 
+@pytest.mark.release
 def test_a_run_with_a_picture_tells_the_same_story() -> None:
     plain, _ = play(7, SHORT)
     with recording() as recorder:
@@ -62,6 +64,7 @@ def test_a_partition_is_told_once_and_only_when_it_is_whole() -> None:
     assert links.news(2.0) is None
 
 
+@pytest.mark.release
 def test_the_trace_names_nodes_wherever_it_speaks_of_them() -> None:
     lines: list[str] = []
 
@@ -73,7 +76,12 @@ def test_the_trace_names_nodes_wherever_it_speaks_of_them() -> None:
     assert any(line.endswith(" all hear each other") for line in lines)
 
 
-@pytest.mark.parametrize("bug", BUGS, ids=[bug.name for bug in BUGS])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "bug",
+    release_except(BUGS, *(bug for bug in BUGS if bug.name in ("half", "cut-always"))),
+    ids=[bug.name for bug in BUGS],
+)
 def test_a_planted_bug_shows_by_its_name_alone(bug: Bug) -> None:
     config = ScenarioConfig(
         seconds=bugs.SECONDS, topology=bugs.TOPOLOGY, faults=bug.faults, bug=bug.name

@@ -45,6 +45,8 @@ from simulator.node import SimNode
 from simulator.workload import Workload, WorkloadConfig
 from tests.support.seeds import some
 
+pytestmark = pytest.mark.slow
+
 G1, G2, G3 = GroupId(1), GroupId(2), GroupId(3)
 NSHARDS = 12
 SEEDS = some(range(1, 4))
@@ -273,6 +275,7 @@ def test_a_group_goes_on_from_its_leader_and_nothing_is_lost(seed: int) -> None:
     play(main(), name)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_group_goes_on_from_a_follower_with_a_prefix_of_what_was_done(seed: int) -> None:
     """What was acknowledged well before the loss is there, in order, each once; of the rest some
@@ -604,6 +607,7 @@ def test_two_groups_that_are_lost_whole_are_given_up_one_after_the_other(seed: i
     play(main(), name)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_controller_that_missed_configurations_takes_them_over_from_those_who_know(
     seed: int,
@@ -693,6 +697,7 @@ def test_who_was_removed_stays_out_when_the_controller_goes_on_without_that(cut_
     play(main(), name)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("missed", [True, False], ids=["a configuration", "nothing"])
 def test_a_controller_that_was_born_and_not_taught_is_taught_by_the_next_apply(
     missed: bool,
@@ -742,6 +747,7 @@ def test_a_controller_that_was_born_and_not_taught_is_taught_by_the_next_apply(
     play(main(), name)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_former_controller_that_comes_back_falls_silent(seed: int) -> None:
     """The lost two were a majority, and are back with their disks: they would be a controller of

@@ -32,6 +32,7 @@ async def balances(clerk: Clerk, transfers: Transfers) -> list[int]:
     return [int(row.value or b"0") for row in rows.values()]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("lost", [G1, G2])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_what_a_lost_majority_leaves_of_transactions_is_settled(seed: int, lost: GroupId) -> None:

@@ -65,6 +65,7 @@ def left_by_a_client(step: str, *, leaders_die: bool = False) -> tuple[bool, flo
     return run(main(), seed=step)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("step", "done"), [("prepare", False), ("commit", True)])
 def test_leaders_settle_what_a_dead_client_left(step: str, done: bool) -> None:
     was_done, seconds = left_by_a_client(step)
@@ -82,6 +83,7 @@ def test_so_do_the_next_leaders(step: str, done: bool) -> None:
     assert seconds < 8.0
 
 
+@pytest.mark.slow
 def test_a_leader_names_the_keys_that_wait_for_a_home_without_a_majority() -> None:
     """And once the home is back they are free."""
 
@@ -126,6 +128,7 @@ def test_a_leader_names_the_keys_that_wait_for_a_home_without_a_majority() -> No
     run(main(), seed="a silent home")
 
 
+@pytest.mark.slow
 def test_parts_of_a_silent_home_keep_no_other_key_locked(monkeypatch: pytest.MonkeyPatch) -> None:
     """They take all places at which a leader settles; the others have their turn all the same."""
     monkeypatch.setattr(abandoned_transactions, "AT_ONCE", 1)

@@ -18,6 +18,7 @@ from shardkv.types import Put, Version
 from simulator.cluster import SimCluster
 
 
+@pytest.mark.slow
 def test_a_snapshot_begins_anew_if_a_key_changes_in_its_last_moment(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -88,6 +89,7 @@ def test_a_snapshot_begins_anew_if_the_outcome_of_its_check_is_unknown(
     run(main(), seed=1)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("shards", [(0, 3), (3, 3)], ids=["two groups", "one shard"])
 def test_a_key_that_never_rests_keeps_no_snapshot_from_its_end(
     shards: Sequence[int], monkeypatch: pytest.MonkeyPatch

@@ -76,6 +76,7 @@ def test_the_atlas_spares_a_majority_of_every_group() -> None:
     assert run(main()) == [True, False, False, True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", DAMAGES)
 def test_a_damaged_node_refuses_or_is_as_it_was(what: str) -> None:
     """And the group serves, and takes in the node that comes for it."""
@@ -150,6 +151,7 @@ def test_damage_beyond_the_atlas_ends_in_refusals_and_no_wrong_answer(seed: int)
     assert any(operation.happened is False for operation in history.operations)
 
 
+@pytest.mark.release
 def test_clocks_differ_by_a_tenth_at_most() -> None:
     rates: list[dict[str, float]] = []
     original = VirtualLoop.skew
@@ -185,6 +187,7 @@ def test_seeds_draw_every_topology() -> None:
     assert {drawn(Random(seed)) for seed in range(100)} == set(WEIGHTS)
 
 
+@pytest.mark.release
 def test_points_are_put_in_for_the_run_and_taken_out_again() -> None:
     before = LogStore.save
     outcome, _ = play("points", ScenarioConfig(seconds=4.0, topology="T1", faults=("points",)))
@@ -247,6 +250,7 @@ def test_what_a_strike_aims_at_is_reached(faults: tuple[str, ...], probe: str) -
     assert any(play(f"aims/{seed}", config)[0].probes[probe] for seed in range(5))
 
 
+@pytest.mark.release
 def test_a_run_begins_with_one_of_its_stories_and_with_nothing_beside_it() -> None:
     lines: list[str] = []
     config = ScenarioConfig(seconds=5.0, topology="T1", faults=("second-candidate", "crash"))
@@ -267,6 +271,7 @@ def test_swaps_end_with_their_run() -> None:
         assert vars(machine)["move"]([A, A], ShardId(1), B) == (A, B), "who has none gives none"
 
 
+@pytest.mark.release
 def test_timers_that_ring_together_split_votes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         Points, "fires", lambda self, name: self.on and name == "timers ring together"

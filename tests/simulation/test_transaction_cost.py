@@ -15,6 +15,9 @@ from shardkv.routing import SlotRouting
 from shardkv.transactions import Add, AtLeast
 from shardkv.types import Put
 from simulator.cluster import SimCluster
+from tests.support.seeds import release_except, some
+
+pytestmark = pytest.mark.slow
 
 Act = Callable[[Random], Awaitable[object]]
 
@@ -54,7 +57,7 @@ def median(found: list[list[float]]) -> float:
     return every[len(every) // 2]
 
 
-@pytest.mark.parametrize("clients", [1, 10, 100])
+@pytest.mark.parametrize("clients", some([1, 10, 100], 2))
 def test_over_two_groups_it_takes_little_more_than_two_puts(clients: int) -> None:
     """Two commits, one after the other; what unlocks the keys holds up nobody."""
 
@@ -74,7 +77,7 @@ def test_over_two_groups_it_takes_little_more_than_two_puts(clients: int) -> Non
     assert run(main(), seed="two groups") < 2.3
 
 
-@pytest.mark.parametrize("clients", [10, 100])
+@pytest.mark.parametrize("clients", release_except([10, 100], 100))
 def test_callers_that_go_on_together_share_their_messages(clients: int) -> None:
     """One call to the group where all prepare, and one to that where all commit. What unlocks the
     keys goes with the next transactions, and so does whoever met a lock."""

@@ -138,6 +138,7 @@ async def rest(cluster: SimCluster) -> None:
 STEPS: Final = ("prepare", "commit", "finish")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.parametrize("who", ["client", "source", "home", "both groups"])
 def test_whoever_dies_after_a_step_leaves_all_of_it_or_nothing(step: str, who: str) -> None:
@@ -169,6 +170,7 @@ def test_whoever_dies_after_a_step_leaves_all_of_it_or_nothing(step: str, who: s
     told(story, f"{who} dies after {step}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("patience", [5.0, 90.0], ids=["it gave up", "it still waits"])
 @pytest.mark.parametrize("step", STEPS)
 def test_a_client_that_was_away_for_long_goes_on(step: str, patience: float) -> None:
@@ -196,6 +198,7 @@ def test_a_client_that_was_away_for_long_goes_on(step: str, patience: float) -> 
     told(story, f"away after {step}, {patience}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", STEPS)
 def test_both_leaders_stand_still_for_five_seconds(step: str) -> None:
     async def story(scene: Scene) -> None:
@@ -215,6 +218,7 @@ def test_both_leaders_stand_still_for_five_seconds(step: str) -> None:
     told(story, f"both still after {step}")
 
 
+@pytest.mark.slow
 def test_a_shard_with_a_part_moves_twice_the_second_time_to_the_home() -> None:
     """Its client is cut off from the home meanwhile. The part goes with its shard, and whoever has
     it settles it."""
@@ -237,6 +241,7 @@ def test_a_shard_with_a_part_moves_twice_the_second_time_to_the_home() -> None:
     told(story, "a part moves twice")
 
 
+@pytest.mark.slow
 def test_keys_wait_for_a_home_without_majority_and_no_longer() -> None:
     """Two of its three nodes are gone for a while, and the client for good."""
 
@@ -310,6 +315,7 @@ def test_a_home_remembers_what_it_did_until_the_other_shard_has_heard() -> None:
     told(story, "a home that remembers")
 
 
+@pytest.mark.slow
 def test_a_transaction_of_one_group_is_done_once_although_its_shards_part() -> None:
     """They do so before its client hears an answer. So it may have been done; and it was."""
 
@@ -384,6 +390,7 @@ def test_whatever_was_sent_comes_again_when_all_is_over() -> None:
     told(story, "all frames again")
 
 
+@pytest.mark.slow
 def test_a_home_that_moves_decides_once_wherever_its_commits_arrive() -> None:
     """Transfers go on while it freezes: some commits are in the log behind the freeze."""
 
@@ -405,6 +412,7 @@ def test_a_home_that_moves_decides_once_wherever_its_commits_arrive() -> None:
     told(story, "a home that freezes")
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 def test_a_home_that_remembers_all_that_it_may_takes_more_once_its_leader_has_seen_to_it(
     monkeypatch: pytest.MonkeyPatch,

@@ -104,6 +104,7 @@ async def move(admin: ControllerClient, chance: Chance) -> None:
         await asyncio.sleep(rng.uniform(0, 1.5))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", some([range(1), *[range(at, at + 8) for at in range(1, 65, 8)]]))
 def test_transfers_keep_their_sum_and_their_order_under_faults(seeds: Sequence[int]) -> None:
     """X1 to X3 and X8: each is done whole or not, once, at an instant between call and answer."""
@@ -151,6 +152,7 @@ def sessions_forget(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(StoreMachine, "_commit", broken)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shortcut", [half_of_it, checks_are_taken_for_true, sessions_forget])
 def test_the_map_sees_a_shortcut(
     shortcut: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
@@ -302,6 +304,7 @@ def test_a_node_of_the_version_before_holds_back_only_transactions_over_groups()
     told(story, groups=2, before_join=downgrade)
 
 
+@pytest.mark.slow
 def test_shards_leave_for_a_new_group_although_a_node_is_down() -> None:
     """Their rows need the new level, and so does the group that takes them. The one that gives them
     has found every node to know it."""

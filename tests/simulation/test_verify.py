@@ -124,6 +124,7 @@ async def until(condition: Callable[[], object], seconds: float, what: str) -> N
         await asyncio.sleep(0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True], ids=["a follower", "the leader"])
 def test_a_replica_that_differs_is_made_anew_by_itself(leads: bool) -> None:
     """Three nodes: the new one comes where the old one was, filled by the others."""
@@ -152,6 +153,7 @@ def test_a_replica_that_differs_is_made_anew_by_itself(leads: bool) -> None:
     play(story, f"anew/{leads}", groups=1, nodes=3, heal=HealPolicy(grace_seconds=5.0))
 
 
+@pytest.mark.slow
 def test_a_replica_that_differs_keeps_its_data_while_the_others_need_it() -> None:
     """One voter is lost just after another one was told to go: the group has no majority then. What
     the one that differs has in its log is the only second copy, and brings the group back."""
@@ -181,6 +183,7 @@ def test_a_replica_that_differs_keeps_its_data_while_the_others_need_it() -> Non
     play(story, "needed", groups=1, nodes=3, heal=HealPolicy(grace_seconds=3600.0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("replicas", "heal"), [(2, True), (3, False)], ids=["one of two", "healing is off"]
 )
@@ -201,6 +204,7 @@ def test_a_difference_is_only_told_where_nobody_may_mend_it(replicas: int, heal:
     play(story, f"told/{replicas}", groups=1, nodes=3, replicas=replicas)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(3)))
 def test_replicas_are_alike_at_one_entry_while_clients_write_and_shards_move(seed: int) -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
@@ -223,6 +227,7 @@ def test_replicas_are_alike_at_one_entry_while_clients_write_and_shards_move(see
     play(story, seed, groups=2)
 
 
+@pytest.mark.slow
 def test_a_replica_that_differs_is_named_with_its_shard() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         node, replica = held(cluster, G1)
@@ -250,6 +255,7 @@ def test_the_simulator_judges_by_it() -> None:
         play(story, 6, groups=1)
 
 
+@pytest.mark.slow
 def test_a_difference_that_was_put_right_is_told_no_more() -> None:
     """Not only when the shard's turn comes again, a day later."""
 
@@ -310,6 +316,7 @@ def test_a_node_of_the_first_version_is_passed_over_and_named() -> None:
     play(story, 5, groups=1)
 
 
+@pytest.mark.slow
 def test_two_who_compare_at_once_do_not_take_different_moments_for_differences() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         async with writing(clerk):

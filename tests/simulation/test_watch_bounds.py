@@ -105,6 +105,7 @@ async def happen(cluster: SimCluster, rng: Random, controller: object, away: lis
     return {"nothing": SOON_SECONDS, "a move": MOVED_SECONDS}.get(what, TROUBLED_SECONDS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(8), 4))
 def test_all_that_changes_is_told_soon(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = Random(f"bounds/{seed}")

@@ -24,6 +24,7 @@ def config(seed: int) -> ScenarioConfig:
     return ScenarioConfig(seconds=6.0, faults=faults or ("crash",))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(1, 13), 2))
 def test_at_rest_a_watch_has_told_what_the_store_holds(seed: int) -> None:
     _, changes = play_watched(seed, config(seed))

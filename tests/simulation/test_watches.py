@@ -109,6 +109,7 @@ def test_a_change_is_told_at_once() -> None:
     on_a_cluster(story)
 
 
+@pytest.mark.slow
 def test_a_watch_goes_on_behind_the_next_leader() -> None:
     async def story(cluster: SimCluster, kv: Clerk) -> None:
         watch = await kv.watch("a")
@@ -169,6 +170,7 @@ def test_what_is_being_read_is_told_though_shards_come_to_its_group(
     run(main(), seed=1)
 
 
+@pytest.mark.slow
 def test_many_watches_of_the_same_keys_ask_as_one() -> None:
     """And each hears of every key. One that is left takes no answer from the others."""
 
@@ -189,6 +191,7 @@ def test_many_watches_of_the_same_keys_ask_as_one() -> None:
     on_a_cluster(story)
 
 
+@pytest.mark.slow
 def test_watches_that_have_ended_cost_a_leader_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also where nothing is written: it is the next write that clears what is known of them."""
     monkeypatch.setattr(change_feed, "ANSWERS_MAX", 10)
@@ -206,6 +209,7 @@ def test_watches_that_have_ended_cost_a_leader_no_memory(monkeypatch: pytest.Mon
     on_a_cluster(story)
 
 
+@pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize("seed", some(range(4)))
 def test_watches_that_go_on_together_hear_all_though_some_are_slow_or_left(
@@ -301,6 +305,7 @@ def test_a_store_that_is_closed_ends_its_watches() -> None:
     on_a_cluster(story)
 
 
+@pytest.mark.slow
 def test_a_watch_that_is_left_asks_no_more() -> None:
     """By `aclose`, by `async with`, by cancellation of who waits, and when nobody has it."""
 
@@ -395,6 +400,7 @@ def test_who_leads_again_after_a_snapshot_remembers_nothing_of_before() -> None:
     run(main(), seed=1)
 
 
+@pytest.mark.slow
 def test_who_waits_hears_at_once_that_its_shard_has_left() -> None:
     """Nothing below the prefix is there, so no row that goes with the shard wakes it; and its next
     question would begin many seconds later."""

@@ -140,6 +140,7 @@ def test_hundreds_of_reads_share_one_question_to_the_leader() -> None:
 # Stale reads
 
 
+@pytest.mark.slow
 def test_no_age_at_all_is_as_good_as_linearizable() -> None:
     """Also where the replica was confirmed within this very millisecond."""
 
@@ -308,6 +309,7 @@ def test_reads_of_a_session_never_go_back() -> None:
     told(story)
 
 
+@pytest.mark.slow
 def test_a_token_survives_the_shards_moves() -> None:
     """To another group, whose log has other indexes, and back again."""
 
@@ -342,6 +344,7 @@ async def fill(clerk: Clerk, count: int) -> list[bytes]:
     return keys
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["linearizable", "spread", "stale"])
 def test_a_list_is_in_order_over_all_shards(consistency: str) -> None:
     async def story(world: World) -> None:
@@ -358,6 +361,7 @@ def test_a_list_is_in_order_over_all_shards(consistency: str) -> None:
     told(story, nodes=6, groups=3)
 
 
+@pytest.mark.slow
 def test_a_list_goes_on_while_its_shards_move() -> None:
     async def story(world: World) -> None:
         keys = await fill(world.clerk, 2000)
@@ -405,6 +409,7 @@ def test_a_page_token_goes_on_after_a_move_and_knows_its_list() -> None:
     told(story, nodes=6, groups=2)
 
 
+@pytest.mark.slow
 def test_a_page_is_a_thousand_rows_or_a_mebibyte() -> None:
     async def story(world: World) -> None:
         clerk = world.clerk
@@ -442,6 +447,7 @@ def test_a_prefix_with_a_whole_tag_asks_one_shard_alone() -> None:
     assert asked[0] < 60, "one shard, not twelve"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("prefix", "after"),
     [(b"zzz", None), (b"key", b"z"), (b"key", b"key 00099"), (b"\xff\xff", None)],
@@ -519,6 +525,7 @@ def _drop(node: SimNode, gid: GroupId, other: SimNode) -> None:
 # All of it under faults
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(1, 5), 2))
 def test_weaker_reads_keep_their_promises_under_faults(seed: int) -> None:
     workload = WorkloadConfig(clients=3, readers=5)

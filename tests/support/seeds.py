@@ -15,5 +15,13 @@ def some(every: Iterable[Any], quick: int = 1) -> list[Any]:
     ]
 
 
+def release_except(every: Iterable[Any], *quick: Any) -> list[Any]:
+    """Return all cases for `parametrize`, marked `release` unless they are among `quick`."""
+    return [
+        value if value in quick else pytest.param(*_row(value), marks=pytest.mark.release)
+        for value in every
+    ]
+
+
 def _row(value: Any) -> tuple[Any, ...]:
     return value if isinstance(value, tuple) else (value,)

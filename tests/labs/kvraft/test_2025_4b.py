@@ -11,6 +11,7 @@ from tests.support.kv_lab import Play
 EDITION = Edition.E2025
 
 
+@pytest.mark.slow
 def test_basic_4b(play: Play) -> None:
     play(partial(many_versioned, trouble=Trouble(clients=1)))
 
@@ -53,6 +54,7 @@ def test_persist_concurrent_4b(play: Play) -> None:
     play(partial(many_versioned, trouble=Trouble(clients=5, crash=True)))
 
 
+@pytest.mark.slow
 def test_persist_concurrent_unreliable_4b(play: Play) -> None:
     play(partial(many_versioned, trouble=Trouble(clients=5, crash=True)), reliable=False)
 
@@ -68,6 +70,7 @@ def test_persist_partition_unreliable_4b(play: Play) -> None:
     play(partial(many_versioned, trouble=trouble), reliable=False)
 
 
+@pytest.mark.release
 def test_persist_partition_unreliable_linearizable_4b(play: Play) -> None:
     trouble = Trouble(clients=15, crash=True, partitions=True, random_keys=True)
     play(partial(many_versioned, trouble=trouble), servers=7, reliable=False)

@@ -50,6 +50,7 @@ def test_snapshot_rpc_4c(play: Play) -> None:
     play(scenario, servers=3, maxraftstate=MAXRAFTSTATE)
 
 
+@pytest.mark.slow
 def test_snapshot_size_4c(play: Play) -> None:
     """A snapshot holds the state, not how it came about."""
 
@@ -101,6 +102,7 @@ def test_snapshot_unreliable_recover_concurrent_partition_4c(play: Play) -> None
     play(partial(many_versioned, trouble=trouble), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
+@pytest.mark.release
 def test_snapshot_unreliable_recover_concurrent_partition_linearizable_4c(play: Play) -> None:
     trouble = Trouble(clients=15, crash=True, partitions=True, random_keys=True)
     play(

@@ -116,6 +116,7 @@ def answer_before_the_commit(patch: Patch) -> None:
 ALL_AT_ONCE = Trouble(clients=5, crash=True, partitions=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sabotage", "edition", "scenario", "maxraftstate"),
     [
@@ -142,11 +143,12 @@ ALL_AT_ONCE = Trouble(clients=5, crash=True, partitions=True)
             forget_what_the_entry_has_written, Edition.E2025,
             partial(many_versioned, trouble=Trouble(clients=5)), NEVER,
             id="commands of one entry do not see each other",
+            marks=pytest.mark.release,
         ),
         pytest.param(
             never_cut_a_log, Edition.E2024,
             partial(many_strings, trouble=Trouble(clients=5)), MAXRAFTSTATE,
-            id="logs that grow for ever",
+            id="logs that grow for ever", marks=pytest.mark.release,
         ),
         pytest.param(
             answer_before_the_commit, Edition.E2024, strings_one_partition, NEVER,

@@ -3,6 +3,8 @@
 import asyncio
 import json
 
+import pytest
+
 from labs.harness.edition import Edition
 from labs.harness.kv_tests import check_puts, spawn_putters
 from labs.harness.kvsrv_cluster import KvsrvCluster
@@ -43,6 +45,7 @@ def test_put_concurrent_reliable(play: Play) -> None:
     play(scenario)
 
 
+@pytest.mark.slow
 def test_mem_put_many_clients_reliable(play: Play) -> None:
     """Nothing is kept of a client."""
 

@@ -188,6 +188,7 @@ def outcome(request: pytest.FixtureRequest, running: dict[str, "Future[Any]"]) -
     return running[request.node.name].result()
 
 
+@pytest.mark.release
 def test_wc(outcome: Merged) -> None:
     """Word count, the whole output in every byte."""
     assert len(outcome.truth) > 1_000
@@ -200,6 +201,7 @@ def test_indexer(outcome: Merged) -> None:
     assert outcome.result == outcome.truth
 
 
+@pytest.mark.release
 def test_map_parallelism(outcome: list[bytes]) -> None:
     """Both workers have mapped, and at some time both did at once."""
     assert len([line for line in outcome if line.startswith(b"times-")]) == 2

@@ -166,6 +166,7 @@ def test_words_are_runs_of_letters_of_any_alphabet() -> None:
     assert words("Été 42nd it's ½жи_λ中") == ["Été", "nd", "it", "s", "жи", "λ中"]
 
 
+@pytest.mark.slow
 def test_eight_texts_from_a_seed(tmp_path: Path) -> None:
     names = texts.write_texts(tmp_path)
     contents = [(tmp_path / name).read_bytes() for name in names]

@@ -55,6 +55,7 @@ def played(make: MakeRaft, recorder: Recorder | None, **given: Any) -> str:
     return repr(told)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("whose", ["ours", "somebody else's"])
 def test_a_run_with_a_picture_is_the_same_run(whose: str) -> None:
     recorder = Recorder()

@@ -181,6 +181,7 @@ def test_rejoin_3b(play: Play) -> None:
     play(scenario, servers=3)
 
 
+@pytest.mark.slow
 def test_backup_3b(play: Play) -> None:
     """A leader backs up quickly over logs that differ in many entries."""
 

@@ -8,6 +8,7 @@ import pytest
 from labs.harness.edition import Edition, LabFailure
 from labs.harness.raft_cluster import ELECTION_SECONDS, RaftCluster
 from tests.support.raft_lab import Play
+from tests.support.seeds import release_except
 
 
 def random_command(cluster: RaftCluster) -> int:
@@ -55,6 +56,7 @@ def test_persist1_3c(play: Play) -> None:
     play(scenario, servers=3)
 
 
+@pytest.mark.slow
 def test_persist2_3c(play: Play) -> None:
     async def bring_back(cluster: RaftCluster, i: int) -> None:
         if cluster.edition is Edition.E2025:
@@ -87,6 +89,7 @@ def test_persist2_3c(play: Play) -> None:
     play(scenario, servers=5)
 
 
+@pytest.mark.slow
 def test_persist3_3c(play: Play) -> None:
     """A partitioned leader and one follower crash; the leader restarts."""
 
@@ -172,6 +175,7 @@ async def play_the_figure(cluster: RaftCluster) -> None:
     await cluster.one(random_command(cluster), 5, retry=True)
 
 
+@pytest.mark.slow
 def test_figure8_3c(play: Play) -> None:
     """Figure 8: leaders crash soon after taking entries, over and over. First the figure itself."""
 
@@ -200,6 +204,7 @@ def test_figure8_3c(play: Play) -> None:
     play(scenario, servers=5)
 
 
+@pytest.mark.slow
 def test_unreliable_agree_3c(play: Play) -> None:
     async def scenario(cluster: RaftCluster) -> None:
         background = []
@@ -215,6 +220,13 @@ def test_unreliable_agree_3c(play: Play) -> None:
     play(scenario, servers=5, reliable=False)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "edition",
+    release_except(Edition, Edition.E2025),
+    indirect=True,
+    ids=lambda edition: edition.value,
+)
 def test_figure8_unreliable_3c(play: Play) -> None:
     """Figure 8 with losses and, from round 200 on, answers out of another age."""
 
@@ -311,5 +323,6 @@ def test_reliable_churn_3c(play: Play) -> None:
     churn(play, reliable=True)
 
 
+@pytest.mark.release
 def test_unreliable_churn_3c(play: Play) -> None:
     churn(play, reliable=False)

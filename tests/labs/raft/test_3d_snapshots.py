@@ -1,5 +1,7 @@
 """Raft lab, part 3D: log compaction. Each test is the official one of its name."""
 
+import pytest
+
 from labs.harness.edition import Edition
 from labs.harness.raft_cluster import LOG_BYTES_MAX, SNAPSHOT_INTERVAL, RaftCluster
 from tests.support.raft_lab import Play
@@ -54,26 +56,32 @@ def snapshots_of_a_lagging_server(
     play(scenario, servers=3, reliable=reliable, snapshots=True)
 
 
+@pytest.mark.slow
 def test_snapshot_basic_3d(play: Play) -> None:
     snapshots_of_a_lagging_server(play, reliable=True)
 
 
+@pytest.mark.slow
 def test_snapshot_install_3d(play: Play) -> None:
     snapshots_of_a_lagging_server(play, reliable=True, disconnect=True)
 
 
+@pytest.mark.slow
 def test_snapshot_install_unreliable_3d(play: Play) -> None:
     snapshots_of_a_lagging_server(play, reliable=False, disconnect=True)
 
 
+@pytest.mark.slow
 def test_snapshot_install_crash_3d(play: Play) -> None:
     snapshots_of_a_lagging_server(play, reliable=True, crash=True)
 
 
+@pytest.mark.slow
 def test_snapshot_install_un_crash_3d(play: Play) -> None:
     snapshots_of_a_lagging_server(play, reliable=False, crash=True)
 
 
+@pytest.mark.slow
 def test_snapshot_all_crash_3d(play: Play, edition: Edition) -> None:
     """All servers crash and restart, from a snapshot and the tail of the log."""
 

@@ -148,11 +148,13 @@ def troubled(seed: int) -> None:
     run(main(), seed=seed)
 
 
+@pytest.mark.slow
 def test_a_sound_group_in_trouble_breaks_nothing() -> None:
     for seed in range(5):
         troubled(seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sabotage", "caught_by"),
     [

@@ -11,6 +11,7 @@ from tests.support.seeds import some
 from tests.support.wrong_rafts import RIGHT, WRONG, Wrong, write_right
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrong", WRONG, ids=[f"{one.id} {one.what}" for one in WRONG])
 def test_a_mistake_is_found(
     wrong: Wrong, play_many: PlayMany, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 import msgpack
+import pytest
 
 from labs.harness.edition import Edition
 from labs.harness.rsm_cluster import DEC, INC, NULL, SERVERS, Counter, RsmCluster
@@ -138,6 +139,7 @@ def test_shutdown_4a(play: Play) -> None:
     play(shut_down_under_load)
 
 
+@pytest.mark.slow
 def test_restart_submit_4a(play: Play) -> None:
     """What waited before a restart is not confused with what is replayed after it."""
 

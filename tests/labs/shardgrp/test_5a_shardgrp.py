@@ -31,6 +31,7 @@ def test_init_query_5a(play: Play) -> None:
     play(scenario, with_group1=False)
 
 
+@pytest.mark.slow
 def test_static_one_shard_group_5a(play: Play) -> None:
     """A clerk goes on when the leader of the only group is shut down."""
 
@@ -56,6 +57,7 @@ async def join_one(cluster: ShardGroupsCluster) -> GroupId:
     return gid
 
 
+@pytest.mark.slow
 def test_join_basic_5a(play: Play) -> None:
     """A group joins, and takes over its shards."""
 
@@ -72,6 +74,7 @@ def test_join_basic_5a(play: Play) -> None:
     play(scenario)
 
 
+@pytest.mark.slow
 def test_delete_basic_5a(play: Play) -> None:
     """What was moved away is deleted."""
 
@@ -92,6 +95,7 @@ def test_delete_basic_5a(play: Play) -> None:
     play(scenario, maxraftstate=MAXRAFTSTATE)
 
 
+@pytest.mark.slow
 def test_join_leave_basic_5a(play: Play) -> None:
     """A group leaves, and joins again with what it had stored."""
 
@@ -138,10 +142,12 @@ def test_many_join_leave_reliable_5a(play: Play) -> None:
     play(many_join_leave)
 
 
+@pytest.mark.release
 def test_many_join_leave_unreliable_5a(play: Play) -> None:
     play(many_join_leave, reliable=False)
 
 
+@pytest.mark.slow
 def test_shutdown_5a(play: Play) -> None:
     """All groups restart, and know what they own."""
 
@@ -266,6 +272,7 @@ def test_many_concurrent_clerk_reliable_5a(play: Play) -> None:
     play(lambda cluster: putting(cluster, 10))
 
 
+@pytest.mark.release
 def test_one_concurrent_clerk_unreliable_5a(play: Play) -> None:
     play(lambda cluster: putting(cluster, 1), reliable=False)
 

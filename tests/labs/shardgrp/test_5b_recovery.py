@@ -9,6 +9,8 @@ from labs.harness.shard_groups_cluster import ShardGroupsCluster
 from labs.shardcfg import GID1
 from tests.support.shard_groups_lab import Play
 
+pytestmark = pytest.mark.slow
+
 STUCK_SECONDS = 2.0
 DONE_SECONDS = 2.0
 

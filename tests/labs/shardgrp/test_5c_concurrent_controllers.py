@@ -7,6 +7,8 @@ import pytest
 from labs.harness.shard_groups_cluster import ShardGroupsCluster
 from tests.support.shard_groups_lab import Play
 
+pytestmark = pytest.mark.slow
+
 CONTROLLERS = 4
 SECONDS = 2.0
 CLIENTS = 5

@@ -107,6 +107,7 @@ def test_a_deposed_controller_is_told_so_by_every_call(play: Play) -> None:
     play(scenario)
 
 
+@pytest.mark.slow
 def test_of_two_controllers_one_makes_a_configuration(play: Play) -> None:
     """The loser does nothing, and what the winner made is what both then see."""
 
@@ -128,6 +129,7 @@ def test_of_two_controllers_one_makes_a_configuration(play: Play) -> None:
     play(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("back", [False, True], ids=["to another group", "to the same group"])
 def test_shards_wait_where_they_are_while_there_is_no_group(play: Play, back: bool) -> None:
     """The last group may leave; whoever joins then gets what it had."""
@@ -150,6 +152,7 @@ def test_shards_wait_where_they_are_while_there_is_no_group(play: Play, back: bo
     play(scenario)
 
 
+@pytest.mark.slow
 def test_a_new_group_may_come_under_the_gid_of_one_that_went(play: Play) -> None:
     """It is brought up to date without the history of its namesake."""
 

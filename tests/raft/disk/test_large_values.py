@@ -54,6 +54,7 @@ async def removed(disk: LevelDB) -> None:
         disk._large._remover = None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("synced", [True, False], ids=["a log", "data"])
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_readers_see_the_values(tmp_path: Path, seed: int, synced: bool) -> None:

@@ -74,6 +74,7 @@ def key_of(shard: int, number: int) -> bytes:
     return b"prefix of 16 byte %02d %06d" % (shard, number)
 
 
+@pytest.mark.slow
 def test_the_space_of_a_long_run_of_deletes_is_given_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -659,6 +660,7 @@ def test_reads_of_single_rows_merge_no_tables_while_others_write(
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_look_for_what_is_not_there_does_not_walk_over_all_that_was_deleted(
     tmp_path: Path,
 ) -> None:
@@ -1112,6 +1114,7 @@ def test_a_damaged_table_is_found_when_it_is_read(tmp_path: Path) -> None:
 # Slots
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reverse", [False, True], ids=["forwards", "backwards"])
 @pytest.mark.parametrize("kept", [0, 4000], ids=["emptied", "cut"])
 @pytest.mark.parametrize("which", [0, 1, 2], ids=["the first", "the middle one", "the last"])
@@ -1181,6 +1184,7 @@ def test_files_and_threads_go_with_the_handles(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_table_that_is_open_holds_no_file(tmp_path: Path) -> None:
     """So a thousand of them fit a process's usual 1,024 files: LevelDB maps them, and closes."""
 

@@ -13,6 +13,7 @@ from raft.disk.preallocation import ROOM_BYTES, LogRoom, newest_log
 from tests.support.storage import rows_in
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1_000, 10_000, 100_000, 3 * ROOM_BYTES])
 def test_what_is_written_over_the_room_is_read_again(tmp_path: Path, size: int) -> None:
     """Past the end of the room, across blocks, into the next log: nothing is lost."""
@@ -30,6 +31,7 @@ def test_what_is_written_over_the_room_is_read_again(tmp_path: Path, size: int) 
     assert rows_in(tmp_path) == written
 
 
+@pytest.mark.slow
 def test_the_file_grows_once_in_many_writes(tmp_path: Path) -> None:
     """Each time that it does the sync waits for the file system's journal."""
     lengths: dict[int, None] = {}

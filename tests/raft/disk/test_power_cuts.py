@@ -191,7 +191,8 @@ async def live(seed: object, crashes: int) -> Life:
     return life
 
 
-@pytest.mark.parametrize("block", some(range(6), 2))
+@pytest.mark.slow
+@pytest.mark.parametrize("block", some(range(6)))
 def test_what_was_acknowledged_survives_power_cuts(block: int) -> None:
     async def main() -> None:
         calls: Counter[str] = Counter()
@@ -251,6 +252,7 @@ async def install_and_cut(seed: int) -> str:
     return "acknowledged" if installed else "finished at the start"
 
 
+@pytest.mark.slow
 def test_an_install_is_whole_or_not_at_all_wherever_the_power_fails() -> None:
     """Safeguards C09 and C08: rows and applied index flip together, the log follows."""
 
@@ -270,6 +272,7 @@ async def lives_until(error: type[BaseException], seeds: int = 40) -> None:
             await live(f"broken/{seed}", crashes=6)
 
 
+@pytest.mark.slow
 def test_a_promise_beside_the_log_s_sync_makes_a_healthy_node_look_guilty(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -313,6 +316,7 @@ def test_a_suffix_left_behind_breaks_the_chain(monkeypatch: pytest.MonkeyPatch) 
     run(lives_until(DataUnusable))
 
 
+@pytest.mark.slow
 def test_one_slot_written_over_itself_loses_the_promise(monkeypatch: pytest.MonkeyPatch) -> None:
     """The newest valid promise is never written over: a torn slot leaves the other one."""
     begin = PromiseKeeper._begin

@@ -85,6 +85,7 @@ def test_a_crash_leaves_it_as_it_was_or_as_it_is_to_be(turns: int) -> None:
     assert seen in ([True], [False])
 
 
+@pytest.mark.slow
 def test_a_vote_under_way_is_promised_under_the_id_that_gave_it() -> None:
     """Or a crash might leave a promise of the new id beside a log that knows the old one alone."""
     seen: dict[bool, int] = {True: 0, False: 0}

@@ -9,6 +9,7 @@ from raft.disk.worker import settle
 from raft.errors import StorageFailed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "warnings"), [(StorageFailed("full"), 0), (ZeroDivisionError("a bug"), 1)]
 )

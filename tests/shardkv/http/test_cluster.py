@@ -5,6 +5,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from shardctrler.types import ConfigNumber, Directory, GroupInfo, ShardConfig, View
 from shardkv.diagnosis.events import Event, EventLog, Local, events_between, local_events
 from shardkv.http.browser_origin import CONFIRM
@@ -228,6 +230,7 @@ def messages(stream: bytes) -> list[tuple[str, Any]]:
     return found
 
 
+@pytest.mark.slow
 def test_a_watcher_sees_a_move_happen_and_the_cluster_rests_when_it_has_left(
     tmp_path: Path,
 ) -> None:

@@ -42,6 +42,7 @@ async def heal(world: World) -> None:
     await asyncio.sleep(8)
 
 
+@pytest.mark.slow
 def test_by_http(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http, (_, there) = world.http, await cut_off(world)

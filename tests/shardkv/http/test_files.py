@@ -98,6 +98,7 @@ def test_a_newer_content_is_not_deleted_or_replaced_by_who_means_the_older(
     with_world(tmp_path, story)
 
 
+@pytest.mark.slow
 def test_a_condition_is_looked_at_again_when_all_bytes_are_there(tmp_path: Path) -> None:
     """Somebody else writes while a slow client sends: what counts is what it would replace."""
 

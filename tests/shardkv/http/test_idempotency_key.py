@@ -73,6 +73,7 @@ def test_what_the_version_before_has_done_by_the_quoted_name_is_not_done_again(
     with_world(tmp_path, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", range(6))
 def test_in_an_upgrade_old_and_new_nodes_do_a_request_once(tmp_path: Path, order: int) -> None:
     """One that an old node still carries, and its repetition at a new one, at the same time."""

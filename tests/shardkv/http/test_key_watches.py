@@ -6,6 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from shardkv.client.watches import in_parts
 from shardkv.coordination import Change
 from shardkv.http.limits import STREAMS_MAX
@@ -192,6 +194,7 @@ def test_a_part_of_many_changes_is_bounded() -> None:
     assert parts == [[9, 1], [10], [11], [3, 3], [5]]
 
 
+@pytest.mark.slow
 def test_so_many_watch_and_no_more(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http

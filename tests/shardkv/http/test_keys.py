@@ -297,6 +297,7 @@ def test_a_write_whose_body_is_none_is_not_done() -> None:
             asyncio.run(handler(asked))
 
 
+@pytest.mark.slow
 def test_a_body_is_cut_off_while_it_streams_and_when_it_is_slow(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http

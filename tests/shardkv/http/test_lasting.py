@@ -16,6 +16,7 @@ async def post(http: HttpClient, path: str, body: Any) -> Answer:
     return await http.ask("POST", path, json.dumps(body).encode(), JSON)
 
 
+@pytest.mark.slow
 def test_a_key_ends_after_the_seconds_of_its_header(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
@@ -117,6 +118,7 @@ def test_a_key_that_is_there_gets_another_life(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ttl", ["0", "0.0004", "-1", "1e3", "60 s", "nan", "315360001", "\xb2"])
 def test_a_header_that_is_no_ttl_is_refused(tmp_path: Path, ttl: str) -> None:
     async def story(world: World) -> None:
@@ -127,6 +129,7 @@ def test_a_header_that_is_no_ttl_is_refused(tmp_path: Path, ttl: str) -> None:
     with_world(tmp_path, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "body", ["{}", '{"ttl": null}', '{"ttl": 0}', '{"ttl": "keep"}', '{"ttl": "60"}', "60", ""]
 )
@@ -163,6 +166,7 @@ WRONG: dict[str, tuple[str, Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("path", "body"), WRONG.values(), ids=WRONG)
 def test_what_is_wrong_is_refused(tmp_path: Path, path: str, body: Any) -> None:
     async def story(world: World) -> None:

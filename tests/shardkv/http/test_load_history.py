@@ -4,6 +4,8 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from raft.histogram import BOUNDS_US
 from shardkv.http.load_history import STEP_SECONDS, Noted, Notes, samples
 from shardkv.protocol.admin import NodeLoad
@@ -57,6 +59,7 @@ def test_latencies_are_those_of_all_operations_together() -> None:
     assert alone["read_ms"]["p99"] == BOUNDS_US[9] / 1000
 
 
+@pytest.mark.slow
 def test_whoever_opens_the_page_sees_what_was_before(tmp_path: Path) -> None:
     """Of all nodes, though nobody has looked; and of those that answer, if one is away."""
 

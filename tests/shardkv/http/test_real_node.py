@@ -257,6 +257,7 @@ def _read_until(stream: http.client.HTTPResponse, text: str) -> None:
     raise AssertionError(f"the stream ended before: {text}")
 
 
+@pytest.mark.release
 def test_http_can_be_switched_off_and_its_port_must_be_free(
     cluster: Cluster, tmp_path: Path
 ) -> None:

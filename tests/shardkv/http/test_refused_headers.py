@@ -48,6 +48,7 @@ WRITES = {
 IN_SESSIONS = ("/kv/", "/append/", "/batch", "/txn", "/add", "/set")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "target"), WRITES)
 def test_a_write_does_what_its_headers_ask_for_or_is_refused(
     method: str, target: str, tmp_path: Path
@@ -108,6 +109,7 @@ def test_a_read_that_names_a_ttl_is_refused() -> None:
         check_any(ttl, reads=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 5, 600_000, 1024 * 1024])
 def test_who_stored_the_first_content_does_not_store_it_again(size: int, tmp_path: Path) -> None:
     """A PUT that is sent once more, behind that of somebody else, is not done once more."""
@@ -128,6 +130,7 @@ def test_who_stored_the_first_content_does_not_store_it_again(size: int, tmp_pat
     with_world(tmp_path, story, fronts=2)
 
 
+@pytest.mark.slow
 def test_a_file_that_is_sent_twice_at_a_time_is_written_once(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         ask, named = world.http.ask, {"idempotency-key": "upload-1"}

@@ -71,6 +71,7 @@ def test_each_kind_of_check_and_keys_that_are_no_text(tmp_path: Path) -> None:
     with_world(tmp_path, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "body", "says"),
     [

@@ -5,6 +5,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from shardkv.access.rules import Rule
 from shardkv.access.table import OPEN, Users
 from shardkv.http.routes import ROUTES
@@ -76,6 +78,7 @@ async def asked(world: World, method: str, example: Example, headers: dict[str, 
     return await world.http.ask(method, target, body, kind | headers, read_seconds=stays)
 
 
+@pytest.mark.slow
 def test_each_route_is_for_those_who_have_its_right(tmp_path: Path) -> None:
     """What has no rule here fails: somebody has to say who may call it."""
 
@@ -146,6 +149,7 @@ def test_an_open_cluster_does_not_look_at_who_asks(tmp_path: Path) -> None:
     with_world(tmp_path, story, table=OPEN)
 
 
+@pytest.mark.slow
 def test_a_password_and_a_certificate_say_who_it_is(tmp_path: Path) -> None:
     table = TABLE.with_user(with_password(OPS)._replace(certificates=("ops.example",)))
 

@@ -39,6 +39,7 @@ def needed(stored: dict[bytes, bytes]) -> set[bytes]:
     return names
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(8)))
 def test_a_list_in_pieces_answers_as_a_whole_one(
     seed: int, monkeypatch: pytest.MonkeyPatch
@@ -73,6 +74,7 @@ def test_a_list_in_pieces_answers_as_a_whole_one(
     assert most > 12
 
 
+@pytest.mark.slow
 def test_a_queue_has_no_end_at_a_megabyte_and_a_push_costs_its_own_size() -> None:
     store, items = Keys(), [b"%04d" % at * 2_500 for at in range(150)]
     for item in items:

@@ -84,6 +84,7 @@ def in_order(count: int, kills: bool) -> None:
     played(tell)
 
 
+@pytest.mark.slow
 def test_messages_of_a_channel_keep_their_order() -> None:
     in_order(200, kills=False)
 

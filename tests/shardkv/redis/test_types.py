@@ -68,6 +68,7 @@ def test_stored_effects_make_what_commands_left(seed: int) -> None:
     assert len(kinds) > 4, "most commands were refused"
 
 
+@pytest.mark.slow
 def test_a_change_is_appended_until_the_value_is_written_anew() -> None:
     store = Keys()
     store.ask(b"HSET", b"h", *[b"%020d" % at for at in range(1_000)])

@@ -20,6 +20,7 @@ async def waiting(world: World, command: str, gateway: int = 0) -> Client:
     return client
 
 
+@pytest.mark.slow
 @story
 async def test_each_command_waits_until_another_gateway_brings_something(world: World) -> None:
     other = world.client(1)
