@@ -38,8 +38,8 @@ PROMISES: Final = {
         "processes/test_kills.py::test_everything_is_killed_at_once_under_load_again_and_again",
     ),
     "a single node takes writes while the majority is away, and hands them over later": (
-        "simulation/test_kept.py::test_every_value_is_accounted_for",
-        "processes/test_kept.py::test_both_halves_are_written_to_and_every_value_is_accounted_for",
+        "simulation/test_hinted_handoff.py::test_every_value_is_accounted_for",
+        "processes/test_hinted_handoff.py::test_both_halves_are_written_to_and_every_value_is_accounted_for",
     ),
     "Every claim is tried, by simulation and by real processes that are killed": (
         "scorecard/test_scorecard.py::test_every_listed_safeguard_has_one_row_or_a_reason",
@@ -57,8 +57,8 @@ PROMISES: Final = {
         "simulation/test_cluster.py::test_a_seed_is_a_run_in_any_process",
     ),
     "a cluster grows from three nodes to six and meets kill -9; every byte checked at the end": (
-        "shardkv/test_demo.py::test_each_file_is_compared",
-        "shardkv/test_demo.py::test_a_log_that_is_not_so_fails",
+        "shardkv/cli/test_demo.py::test_each_file_is_compared",
+        "shardkv/cli/test_demo.py::test_a_log_that_is_not_so_fails",
         "test_promises.py::test_the_demo_has_six_nodes",
     ),
     "Nothing is installed outside the directory": (
@@ -69,17 +69,17 @@ PROMISES: Final = {
         "shardkv/http/test_page.py::test_a_node_answers_with_the_page",
     ),
     "raises VersionMismatch if somebody was faster": (
-        "shardkv/test_clerk.py::test_a_conditional_put_tells_the_version_that_is_there",
+        "shardkv/client/test_clerk.py::test_a_conditional_put_tells_the_version_that_is_there",
     ),
     "A batch or a transaction is done whole, or not at all": (
-        "shardkv/test_batches.py::test_a_refused_batch_leaves_nothing",
+        "shardkv/statemachine/test_batches.py::test_a_refused_batch_leaves_nothing",
         "simulation/test_transactions.py::"
         "test_transfers_keep_their_sum_and_their_order_under_faults",
-        "simulation/test_transaction_stories.py::"
+        "simulation/test_transaction_scenarios.py::"
         "test_whoever_dies_after_a_step_leaves_all_of_it_or_nothing",
     ),
     "ends by itself in an hour": (
-        "simulation/test_lifetimes.py::test_no_key_ends_too_early_and_each_ends",
+        "simulation/test_ttl.py::test_no_key_ends_too_early_and_each_ends",
     ),
     "refused if the lock has passed on": (
         "simulation/test_locks.py::test_what_is_written_through_a_lock_that_passed_on_is_not_done",
@@ -90,7 +90,7 @@ PROMISES: Final = {
         "simulation/test_watch_runs.py::test_at_rest_a_watch_has_told_what_the_store_holds",
     ),
     "the whole store inside your process, on one directory": (
-        "shardkv/test_embedded.py::test_what_was_written_is_there_after_closing",
+        "shardkv/node/test_embedded.py::test_what_was_written_is_there_after_closing",
     ),
     "Any node answers over HTTP, too": (
         "shardkv/http/test_keys.py::"
@@ -98,11 +98,11 @@ PROMISES: Final = {
     ),
     "read before you repeat it, or use `once`": (
         "shardkv/test_errors.py::test_an_unknown_outcome_is_told_apart_from_everything_else",
-        "shardkv/test_clerk.py::test_a_write_that_left_and_was_never_answered_is_unknown",
+        "shardkv/client/test_clerk.py::test_a_write_that_left_and_was_never_answered_is_unknown",
     ),
     "of all writes with this name to this key one is done in 24 hours": (
-        "shardkv/test_idempotency.py::test_of_two_requests_of_one_name_one_is_done_whoever_carries_it",
-        "shardkv/test_typed_reads.py::test_a_named_write_that_comes_again_is_done_once",
+        "shardkv/statemachine/test_idempotency.py::test_of_two_requests_of_one_name_one_is_done_whoever_carries_it",
+        "shardkv/node/test_grpc_reads.py::test_a_named_write_that_comes_again_is_done_once",
     ),
     "A read says how new its answer must be": (
         "processes/test_reads.py::test_each_consistency_shows_what_was_written",
@@ -111,7 +111,7 @@ PROMISES: Final = {
     ),
     "No import runs the other way": ("test_architecture.py::test_data_flows_one_way",),
     "(nodes find each other by them)": (
-        "processes/test_auto.py::test_nodes_that_are_killed_anywhere_in_their_birth_form_one_cluster",
+        "processes/test_cluster_formation.py::test_nodes_that_are_killed_anywhere_in_their_birth_form_one_cluster",
     ),
     "the steps that would move n2's replicas to n7": (
         "processes/test_moving_nodes.py::test_a_dead_node_with_a_lost_disk_is_replaced_under_load",
@@ -127,8 +127,8 @@ PROMISES: Final = {
         "processes/test_healing.py::test_a_node_killed_for_good_is_made_up_for",
     ),
     "leaderships go where they cost least": (
-        "shardkv/test_planner.py::test_leaderships_come_to_rest_whatever_the_load",
-        "processes/test_homes.py::test_four_busy_groups_cost_the_messages_and_syncs_of_one",
+        "shardkv/healing/test_planner.py::test_leaderships_come_to_rest_whatever_the_load",
+        "processes/test_leader_placement.py::test_four_busy_groups_cost_the_messages_and_syncs_of_one",
     ),
     "a disk that is slow loses its leaderships": (
         "processes/test_healing.py::test_a_slow_disk_gives_up_its_leaderships",
@@ -137,7 +137,7 @@ PROMISES: Final = {
         "processes/test_healing.py::test_on_a_full_disk_writes_are_refused_until_there_is_room",
     ),
     "lie in one group: always with the same `{tag}`": (
-        "shardkv/test_batches.py::test_each_write_sees_those_before_it",
+        "shardkv/statemachine/test_batches.py::test_each_write_sees_those_before_it",
         "shardkv/test_routing.py::test_the_first_tag_that_is_not_empty_is_hashed",
     ),
     "every official test of both editions": (
@@ -150,7 +150,7 @@ PROMISES: Final = {
         "processes/test_tls.py::test_a_command_that_is_not_let_in_says_why",
     ),
     "The old group serves a shard until less than 64 KiB are left to copy": (
-        "shardkv/test_live_copy.py::test_a_shard_is_served_while_it_is_copied",
+        "shardkv/statemachine/test_live_transfer.py::test_a_shard_is_served_while_it_is_copied",
     ),
     "`apply` wants the cluster's id typed": (
         "processes/test_recover.py::test_two_of_three_nodes_are_lost_and_the_third_goes_on",

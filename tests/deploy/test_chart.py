@@ -17,7 +17,7 @@ from tests.support.containers import Host, require_tools, succeeded
 from tests.support.helm import CHART, DOMAIN, HELM_PYTHON, HookFailed, Release
 from tests.support.pods import LOAD
 from tests.support.processes import ROOT, run_program, wait_for
-from tests.support.restoring import packed, unpacking
+from tests.support.restore_commands import packed, unpacking
 from tests.support.versions import RELEASE_0_3, extract, version_of
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]

@@ -16,7 +16,7 @@ from ruamel.yaml import YAML
 
 from tests.support.containers import DATA, Host, Namespace, require_tools, succeeded
 from tests.support.processes import ROOT, run_program, wait_for
-from tests.support.restoring import packed, unpacking
+from tests.support.restore_commands import packed, unpacking
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 

@@ -42,7 +42,6 @@ from shardkv.protocol.commands import Batch, BatchWrite, Mutation, Op, OpenSessi
 from shardkv.protocol.kv import KV, Get, Reply, Status, decode_reply, encode_frame
 from shardkv.routing import SlotRouting
 from shardkv.types import Answer, Append, BatchOperation, Code, Delete, Put, Row, SessionId, Version
-from tests.support.patience import Stopwatch
 from tests.support.processes import (
     Cluster,
     Seen,
@@ -53,6 +52,7 @@ from tests.support.processes import (
     running,
     wait_for,
 )
+from tests.support.timeouts import Stopwatch
 
 KEY_BYTES_MAX = 4096
 VALUE_BYTES_MAX = 1024 * 1024

@@ -14,11 +14,11 @@ from labrpc.grpc.transport import GrpcTransport
 from shardkv.admin.operator import Operator
 from shardkv.client.credentials import read_file
 from shardkv.settings.tls import TlsFiles
-from tests.support import certs, linked
+from tests.support import certs, proxied_cluster
+from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.blocking_load import BlockingLoad, check
 from tests.support.blocking_worker import PREFIX
 from tests.support.processes import Cluster, Eyes, run, running
-from tests.support.protecting import add_user, as_ops, protect
 from tests.support.proxy import Links
 
 CALLS = 40
@@ -76,7 +76,7 @@ class Faults:
         self._cluster.send(name, number)
         await asyncio.to_thread(self._cluster.wait_ended, name)
         await self._load.progress(CALLS)
-        linked.start(self._cluster, name, self._links)
+        proxied_cluster.start(self._cluster, name, self._links)
 
 
 def play(directory: Path, faults: Sequence[str], *, protected: bool) -> None:
@@ -98,7 +98,7 @@ def play(directory: Path, faults: Sequence[str], *, protected: bool) -> None:
         eyes = Eyes(Operator(transport, {n.name: n.client for n in cluster.nodes.values()}))
         login = {"SHARDKV_TOKEN_FILE": str(token)} if token else {}
         try:
-            async with linked.through_proxies(cluster) as links:
+            async with proxied_cluster.through_proxies(cluster) as links:
                 await eyes.whole(60)
                 load = BlockingLoad(cluster.directory / "load", cluster.endpoints, env | login)
                 with closing(load):

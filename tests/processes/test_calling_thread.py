@@ -8,10 +8,10 @@ import pytest
 import shardkv
 from shardkv import KEEP, NotLoggedIn, ShardKVError, Store
 from shardkv.protocol.files import HEAD
+from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.certs import Authority, variables
-from tests.support.hand_offs import hand_offs
 from tests.support.processes import running, wait_for
-from tests.support.protecting import add_user, as_ops, protect
+from tests.support.thread_handoffs import hand_offs
 from tests.support.versions import BEFORE_USERS, FIRST, RELEASE_0_3, version_of
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(180)]

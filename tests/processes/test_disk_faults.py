@@ -17,9 +17,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.load import Load
-from tests.support.patience import Stopwatch
 from tests.support.processes import Cluster, Eyes, longest_log, run, running, wait_for
 from tests.support.seeds import some
+from tests.support.timeouts import Stopwatch
 
 EXT4_IOC_SHUTDOWN = 0x8004587D
 NO_LOG_FLUSH = 2

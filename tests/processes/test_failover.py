@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from tests.support import certs, linked
+from tests.support import certs, proxied_cluster
 from tests.support.processes import Cluster, Eyes, replicas_in, run, running
 
 pytestmark = pytest.mark.release
@@ -51,7 +51,7 @@ def test_proxies_that_reset_connections_depose_no_leader(tmp_path: Path) -> None
         return (cluster.nodes[name].data / "node.log").read_text().count(" is down: ")
 
     async def scenario(cluster: Cluster) -> None:
-        async with linked.through_proxies(cluster) as links, cluster.eyes() as eyes:
+        async with proxied_cluster.through_proxies(cluster) as links, cluster.eyes() as eyes:
             before = await terms(eyes)
             leader = await eyes.leader(1)
             follower, other = (name for name in cluster.nodes if name != leader)

@@ -17,7 +17,6 @@ from shardkv import aio
 from shardkv.datadir.disk_space import BALLAST_FILE
 from shardkv.errors import DiskFull
 from tests.support.load import Load
-from tests.support.patience import Stopwatch
 from tests.support.processes import (
     Cluster,
     Eyes,
@@ -28,6 +27,7 @@ from tests.support.processes import (
     wait_for,
 )
 from tests.support.small_disk import small_disk
+from tests.support.timeouts import Stopwatch
 
 GRACE = 5
 SETTINGS = {"SHARDKV_HEAL_GRACE_SECONDS": str(GRACE)}

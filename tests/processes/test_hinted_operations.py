@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from tests.processes.test_kept import KEEPS, kept_keys
+from tests.processes.test_hinted_handoff import KEEPS, kept_keys
 from tests.support.processes import Cluster, running, wait_for
 from tests.support.versions import RELEASE_0_3, version_of
 

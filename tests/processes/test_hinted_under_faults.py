@@ -23,7 +23,7 @@ import shardkv.aio
 from labrpc.transport import Address
 from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown, Unavailable
-from tests.support import linked
+from tests.support import proxied_cluster
 from tests.support.hinted_ledger import HTTP, Ledger, Outcome, Write
 from tests.support.processes import Cluster, listens, run, running, wait_for
 from tests.support.proxy import Links
@@ -188,7 +188,7 @@ class Faults:
             return
         cluster.send(name, signal.SIGKILL if how == "kill" else signal.SIGTERM)
         await asyncio.to_thread(cluster.wait_ended, name, 60)
-        linked.start(cluster, name, *self._links)
+        proxied_cluster.start(cluster, name, *self._links)
         address = cluster.nodes[name].client
         await asyncio.to_thread(wait_for, lambda: listens(address), f"{name} listens", 60)
 
@@ -206,7 +206,7 @@ async def play(cluster: Cluster, stack: AsyncExitStack, seed: int) -> None:
     ]
     for name in nodes:
         await asyncio.to_thread(cluster.kill, name)
-        linked.start(cluster, name, *links)
+        proxied_cluster.start(cluster, name, *links)
     stack.push_async_callback(asyncio.to_thread, cluster.crash)  # before the proxies close
     eyes = await enter(cluster.eyes())
     await eyes.whole(90)

@@ -12,8 +12,8 @@ import pytest
 
 from shardkv.cli.failures import Exit
 from shardkv.datadir import node_directory
-from tests.support.patience import Stopwatch
 from tests.support.processes import PROGRAM, Cluster, environment
+from tests.support.timeouts import Stopwatch
 
 
 @pytest.mark.parametrize(

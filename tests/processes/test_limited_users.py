@@ -13,8 +13,8 @@ from shardkv import aio
 from shardkv.client import watches
 from shardkv.errors import NotAllowed
 from shardkv.transactions import Add
+from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.processes import Cluster, running
-from tests.support.protecting import add_user, as_ops, protect
 
 pytestmark = pytest.mark.release
 

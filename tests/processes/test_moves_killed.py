@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.processes.test_moves_under_fire import is_settled
-from tests.support import doomed
+from tests.support import crashing_node
 from tests.support.load import Load
 from tests.support.processes import Cluster, Eyes, Seen, run, running, wait_for
 
@@ -42,7 +42,7 @@ async def moves(cluster: Cluster, eyes: Eyes, load: Load, dooms: Path) -> None:
         await asyncio.to_thread(until_struck, cluster, doom)
         await load.some(20)
         for name in [name for name in cluster.nodes if not cluster.runs(name)]:
-            doomed.start(cluster, name, dooms)
+            crashing_node.start(cluster, name, dooms)
         await eyes.until(settled_in(number), f"{step} survived", 40)
     await load.finish()
 
@@ -61,7 +61,7 @@ def test_either_leader_is_killed_at_each_step_of_a_hand_over(tmp_path: Path) -> 
         for name in cluster.nodes:
             await asyncio.to_thread(cluster.kill, name)
             await asyncio.to_thread(cluster.obituary, name)
-            doomed.start(cluster, name, dooms)
+            crashing_node.start(cluster, name, dooms)
         async with cluster.eyes() as eyes:
             await eyes.whole()
             async with Load(cluster.endpoints) as load:

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.processes import Cluster, running, wait_for
-from tests.support.protecting import add_user, as_ops, protect
 from tests.support.versions import RELEASE_0_3, version_of
 
 pytestmark = pytest.mark.release

@@ -12,7 +12,7 @@ from labrpc.transport import Address
 from raft.types import GroupId
 from shardkv.protocol.kv import KV, Get, decode_reply, encode_frame
 from shardkv.types import Row
-from tests.support.judge import Operation
+from tests.support.history_checker import Operation
 from tests.support.load import Load
 from tests.support.processes import Cluster, run, running
 

@@ -14,6 +14,7 @@ import pytest
 import redis
 from redis.exceptions import NoPermissionError
 
+from tests.support.auth_setup import add_user, protect
 from tests.support.ports import free_port
 from tests.support.processes import (
     PROGRAM,
@@ -25,7 +26,6 @@ from tests.support.processes import (
     running,
     wait_for,
 )
-from tests.support.protecting import add_user, protect
 
 pytestmark = pytest.mark.release
 JOBS = int(os.environ.get("REDIS_JOBS", "24"))

@@ -17,12 +17,12 @@ from redis.exceptions import AuthenticationError, BusyLoadingError, NoPermission
 from redis.retry import Retry
 
 from shardkv.settings.tls import TlsFiles
+from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.certs import Authority, variables
-from tests.support.people import PASSWORD
 from tests.support.ports import free_port
 from tests.support.processes import PROGRAM, Cluster, environment, wait_for
-from tests.support.protecting import add_user, as_ops, protect
 from tests.support.redis_wire import listens
+from tests.support.users import PASSWORD
 
 pytestmark = pytest.mark.release
 

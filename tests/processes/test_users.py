@@ -15,6 +15,7 @@ import shardkv
 from shardkv import aio
 from shardkv.datadir import node_secret
 from shardkv.errors import NotAllowed
+from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.certs import Authority, variables
 from tests.support.load import Load
 from tests.support.processes import (
@@ -27,7 +28,6 @@ from tests.support.processes import (
     running,
     wait_for,
 )
-from tests.support.protecting import add_user, as_ops, protect
 from tests.support.terminal import Terminal
 from tests.support.versions import BEFORE_USERS, version_of
 

@@ -39,7 +39,7 @@ from tests.raft import test_field_bugs_snapshots as snapshots
 from tests.raft import test_field_bugs_storage as storage
 from tests.raft import test_field_bugs_transfer as transfer
 from tests.raft import test_safeguards as safeguards
-from tests.scorecard import shell
+from tests.scorecard import raft_host
 from tests.support.chaos import ChaosNode
 from tests.support.hosts import GID, UUID
 
@@ -204,12 +204,12 @@ def any_answer_is_the_answer(patch: Patch) -> None:
 
 
 def restored_by_half_and_going_on(patch: Patch) -> None:
-    shell.go_on(patch)
+    raft_host.go_on(patch)
 
 
 def quorum_of_one_for_reads(patch: Patch) -> None:
     safeguards.read_without_a_quorum(patch)
-    shell.read_on_a_follower(patch)
+    raft_host.read_on_a_follower(patch)
 
 
 @dataclass(frozen=True)
@@ -297,7 +297,7 @@ TABLE = (
     ),
     Bug(
         transfer.test_hashicorp_696_a_transfer_that_was_broken_off_binds_no_later_leadership,
-        shell.a_transfer_outlives_its_term,
+        raft_host.a_transfer_outlives_its_term,
     ),
     Bug(
         transfer.test_hashicorp_493_a_transfer_that_fails_gives_the_leader_back,

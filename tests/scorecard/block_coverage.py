@@ -2,7 +2,8 @@
 
 `mistakes.py` uses the record to run only the tests that can notice a mutation, cheapest first.
 Results are cached in `.venv/block-coverage`; a test file runs again when it has changed. Tests of
-real processes are left out, because the instrumentation (`reached.py`) covers only this process.
+real processes are left out, because the instrumentation (`block_instrumentation.py`) covers only
+this process.
 """
 
 import json
@@ -15,8 +16,8 @@ from typing import Final, NamedTuple
 import pytest
 
 from tests.conftest import REAL
+from tests.scorecard.block_instrumentation import ROOT, Flags
 from tests.scorecard.forked import Played, play
-from tests.scorecard.reached import ROOT, Flags
 
 TESTS: Final = ROOT / ".venv" / "block-coverage"
 QUICK: Final = ("-m", "not real and not release")

@@ -31,9 +31,9 @@ from shardkv.transactions import Done
 from shardkv.types import Answer
 from simulator import lock_runs, watch_runs
 from tests.scorecard.trials import Row, Trial, _quietly, tests
-from tests.simulation import test_lifetime_stories as stories
-from tests.simulation import test_lifetimes as lives
 from tests.simulation import test_lock_runs as turns
+from tests.simulation import test_ttl as lives
+from tests.simulation import test_ttl_scenarios as stories
 from tests.simulation import test_watch_runs as watches
 
 ENDS = ("K1", "K2", "K3", "X2", "X4", "C11", "S3", "S4", "R6", "R13")
@@ -345,7 +345,7 @@ def rows() -> list[Row]:
                   "test_who_waits_hears_nothing_of_the_requests_that_are_made_for_it")),
         Row("U45", "who entered a block is taken for who is inside",
             takes_who_entered_for_who_is_inside, ("test",),
-            tests("tests/shardkv/test_blocking_locks.py::"
+            tests("tests/shardkv/client/recipes/test_blocking_locks.py::"
                   "test_a_lock_that_others_leave_is_waited_for_by_the_thread_that_took_it")),
         Row("U27", "what a part writes late has lived since it was tried",
             late_part_has_lived_meanwhile, ENDS, story(stories.a_part_is_written_late)),
@@ -359,12 +359,12 @@ def rows() -> list[Row]:
             tests("tests/simulation/test_watches.py::"
                   "test_who_leads_again_after_a_snapshot_remembers_nothing_of_before")),
         Row("U23", "a watch follows right after a list", follows_right_after_a_list, ("test",),
-            tests("tests/shardkv/test_watch_model.py::test_at_rest_a_watch_has_told_the_store")),
+            tests("tests/shardkv/client/test_watch_model.py::test_at_rest_a_watch_has_told_the_store")),
         Row("U28", "a leader tells nothing of shards that are on their way",
             passes_over_what_leaves, ("test",),
             tests("tests/simulation/test_watches.py::"
                   "test_a_shard_that_is_on_its_way_is_watched_where_it_is")),
         Row("U24", "a new leader ends at once what nobody could renew", no_grace, ("test",),
-            tests("tests/simulation/test_lifetimes.py::"
+            tests("tests/simulation/test_ttl.py::"
                   "test_a_lease_outlives_ten_minutes_without_a_majority")),
     ]  # fmt: skip

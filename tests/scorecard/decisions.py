@@ -10,18 +10,22 @@ from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
 WATCHES = "tests/simulation/test_watch_bounds.py::test_all_that_changes_is_told_soon[{}]"
-VERDICTS = "tests/shardkv/test_verdicts.py"
-INSPECTING = "tests/shardkv/test_inspecting.py"
-FILES = "tests/shardkv/test_files_model.py::test_files_are_whole_and_nothing_else_is_left[0]"
-CLEANER = (
-    "tests/shardkv/test_files_model.py::test_a_file_appears_between_any_two_steps_of_a_cleaner"
+VERDICTS = "tests/shardkv/verify/test_verdicts.py"
+INSPECTING = "tests/shardkv/verify/test_scrubber.py"
+FILES = (
+    "tests/shardkv/client/recipes/test_files_model.py::"
+    "test_files_are_whole_and_nothing_else_is_left[0]"
 )
-SLOW = "tests/shardkv/test_files_model.py::test_a_slow_writer_is_not_given_up"
-LEASES = "tests/shardkv/test_leases.py"
-TOGETHER = "tests/shardkv/test_together.py"
+CLEANER = (
+    "tests/shardkv/client/recipes/test_files_model.py::"
+    "test_a_file_appears_between_any_two_steps_of_a_cleaner"
+)
+SLOW = "tests/shardkv/client/recipes/test_files_model.py::test_a_slow_writer_is_not_given_up"
+LEASES = "tests/shardkv/client/recipes/test_leases.py"
+TOGETHER = "tests/shardkv/client/txn/test_snapshots.py"
 LEFT = "tests/simulation/test_watches.py::test_who_waits_hears_at_once_that_its_shard_has_left"
 LOCKS = "tests/simulation/test_lock_runs.py::test_a_short_run_of_the_same"
-LIFETIMES = "tests/shardkv/test_lifetimes.py"
+LIFETIMES = "tests/shardkv/statemachine/test_ttl.py"
 CACHE = "tests/simulation/test_cache.py"
 
 _ROWS = (
@@ -31,7 +35,8 @@ _ROWS = (
     ),
     (
         "W02", "an answer that is full lacks what changed in its last entry",
-        "tests/shardkv/test_news.py::test_an_answer_that_is_full_ends_with_a_whole_entry",
+        "tests/shardkv/server/test_change_feed.py::"
+        "test_an_answer_that_is_full_ends_with_a_whole_entry",
         Edit(
             "shardkv.server.change_feed",
             "for each, at in found if at <= applied]",
@@ -123,7 +128,8 @@ _ROWS = (
         ),
     ),
     (
-        "W17", "a holder counts from when it heard of its renewal", "tests/shardkv/test_claims.py",
+        "W17", "a holder counts from when it heard of its renewal",
+        "tests/shardkv/client/recipes/test_lock_claims.py",
         Edit("shardkv.client.recipes.lock_queue", "max(self.sent, sent)", "max(self.sent, now)"),
     ),
     (

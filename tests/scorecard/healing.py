@@ -35,37 +35,37 @@ def rows() -> list[Row]:
     return [
         Row("V01", "groups gather whatever their nodes have to do",
             lambda p: p.setattr(leader_placement, "CALM", 9.0), ("test",),
-            tests("tests/shardkv/test_planner.py::"
+            tests("tests/shardkv/healing/test_planner.py::"
                   "test_groups_of_the_same_nodes_gather_at_one")),
         Row("V02", "a group goes to a loop that it fills",
             lambda p: p.setattr(leader_placement, "GAIN", -1.0),
-            ("test",), tests("tests/shardkv/test_planner.py::"
+            ("test",), tests("tests/shardkv/healing/test_planner.py::"
                              "test_leaderships_come_to_rest_whatever_the_load")),
         Row("V03", "after a crash each group waits as long as it likes",
             each_replica_waits_as_it_likes, ("test",),
-            tests("tests/simulation/test_homes.py::"
+            tests("tests/simulation/test_leader_placement.py::"
                   "test_when_their_home_dies_groups_find_the_same_new_one")),
         Row("V04", "a node that stops hands each group to whoever is furthest",
             lambda p: p.setattr(Facts, "successors", lambda self, now: {}), ("test",),
-            tests("tests/simulation/test_homes.py::"
+            tests("tests/simulation/test_leader_placement.py::"
                   "test_a_node_that_stops_hands_all_its_groups_to_one")),
         Row("V05", "a replica moves for gain while another one lags",
             lambda p: p.setattr(_Planner, "_is_well", lambda self, group: True), ("test",),
-            tests("tests/shardkv/test_growth.py::"
+            tests("tests/shardkv/healing/test_growth.py::"
                   "test_a_replica_moves_only_while_all_is_well")),
         Row("V06", "a group that left is founded anew", begun_is_what_takes_no_part, ("test",),
-            tests("tests/shardkv/test_growth.py::"
+            tests("tests/shardkv/healing/test_growth.py::"
                   "test_a_group_that_left_is_not_called_back")),
         Row("V07", "spares get groups that relieve nobody",
             lambda p: p.setattr(growth, "RELIEF", -9.0), ("test",),
-            tests("tests/shardkv/test_growth.py::"
+            tests("tests/shardkv/healing/test_growth.py::"
                   "test_groups_on_spares_and_others_relieve_the_fullest[3-1-1]")),
         Row("V08", "who is full is so no more as soon as it is a little less full",
             lambda p: p.setattr(growth, "EASED", 0.0), ("test",),
-            tests("tests/shardkv/test_growth.py::"
+            tests("tests/shardkv/healing/test_growth.py::"
                   "test_who_is_full_stays_so_until_well_below_the_limit")),
         Row("V09", "growth gives back a copy that an operator took away",
             lambda p: p.setattr(replication_factor, "_told", lambda wishes, gid, copies: wishes),
-            ("test",), tests("tests/shardkv/test_copies_wished.py::"
+            ("test",), tests("tests/shardkv/admin/test_replication_factor.py::"
                              "test_healing_is_told_before_a_copy_is_taken_away")),
     ]  # fmt: skip

@@ -1,7 +1,7 @@
 """Makes small mistakes in a file, one after another, and tells which of them no test notices.
 
     python -m tests.scorecard.mistakes shardkv/server/change_feed.py
-    python -m tests.scorecard.mistakes shardkv/server/change_feed.py tests/shardkv/test_news.py
+    python -m tests.scorecard.mistakes shardkv/server/change_feed.py tests/shardkv/server
     python -m tests.scorecard.mistakes shardkv --some 100
 
 They are those of a tired expert: off by one, a wrong comparison, a condition or a line left out, a
@@ -26,9 +26,9 @@ from typing import Final, NamedTuple
 import pytest
 
 from tests.scorecard.block_coverage import IN_PROCESS, QUICK, reach, reached
+from tests.scorecard.block_instrumentation import block_at, blocks
 from tests.scorecard.edits import replace_functions
 from tests.scorecard.forked import Played, found, play
-from tests.scorecard.reached import block_at, blocks
 
 _COMPARED: Final[dict[type[ast.cmpop], type[ast.cmpop]]] = {
     ast.Lt: ast.LtE,

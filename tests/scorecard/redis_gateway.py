@@ -34,12 +34,12 @@ _ROWS = (
     ),
     (
         "Q06", "EXEC does not check keys that were only watched",
-        "running.py::test_a_transaction_does_nothing_if_a_watched_key_was_written",
+        "executor.py::test_a_transaction_does_nothing_if_a_watched_key_was_written",
         "rows", "expected.update(watched)", "pass",
     ),
     (
         "Q07", "the answers of a round go to the wrong clients",
-        "rounds.py::test_a_hundred_clients_push_to_a_queue_in_two_log_entries",
+        "batching.py::test_a_hundred_clients_push_to_a_queue_in_two_log_entries",
         "rounds", "left = iter(answers)", "left = reversed(answers)",
     ),
     (
@@ -49,7 +49,7 @@ _ROWS = (
     ),
     (
         "Q09", "pieces are deleted before the commit that drops them",
-        "pieces.py::test_a_queue_is_whole_wherever_its_gateway_dies",
+        "list_segments.py::test_a_queue_is_whole_wherever_its_gateway_dies",
         "running", "begun = self._time()",
         "await sweeping.delete(self._kv, later); begun = self._time()",
     ),

@@ -198,9 +198,9 @@ What was run, in the last column:
 - *R1*, *S3*, *L2* and such are the invariant that broke: `simulator/invariants.py`.
 - *Group* is one Raft group under faults (`tests/support/chaos.py`).
 - *Hand-over model* is the pure state machines of three groups
-  (`tests/shardkv/test_migration_model.py`).
+  (`tests/shardkv/migration/test_migration_model.py`).
 - *Groups' model* is the state machines again, and the clients' coordinator, with transactions over
-  several groups (`tests/shardkv/test_groups_model.py`).
+  several groups (`tests/shardkv/client/txn/test_cross_group_model.py`).
 - *Cluster* is the whole product, simulated (`python -m labs simulate`).
 - *Guests* write keys that end, *turns* are taken by a lock, *watches* are told what changes, each
   in a simulated cluster (`simulator/ttl_checker.py`, `locked.py`, `watched.py`).

@@ -36,7 +36,7 @@ from tests.raft.test_field_bugs_can_fail import (
     no_prevote_and_no_check_of_the_quorum,
 )
 from tests.raft.test_safeguards import LONG_LOGS, QUICK, Safeguard, led, others
-from tests.scorecard import sharding, shell
+from tests.scorecard import raft_host, sharding
 from tests.scorecard.trials import Row, Trial, _quietly, chaos, cluster, tests
 from tests.simulation.test_field_bugs_shards import A, B, Scene
 from tests.simulation.test_field_bugs_shards import play as play_shards
@@ -377,9 +377,10 @@ def rows() -> list[Row]:
     leveldb = "tests/raft/disk/test_paranoid.py"
     one_way = elections.test_three_nodes_of_which_one_is_isolated_one_way
     return [
-        Row("A14", "any message restarts the election timer", shell.any_message_restarts_the_timer,
+        Row("A14", "any message restarts the election timer",
+            raft_host.any_message_restarts_the_timer,
             ("L1",), script(a_candidate_that_cannot_win)),
-        Row("A19", "no empty entry at the start of a term", shell.no_empty_entry, ("L3",),
+        Row("A19", "no empty entry at the start of a term", raft_host.no_empty_entry, ("L3",),
             script(an_idle_group_after_a_restart)),
         Row("C04", "sessions are not in the snapshot",
             lambda p: snapshots_without(p, is_session), ("R13", "R6", "C3", "S4", "silent"),
@@ -387,7 +388,7 @@ def rows() -> list[Row]:
         Row("C05", "the shards' states and the configuration are not in the snapshot",
             lambda p: snapshots_without(p, is_record), ("R13", "R6", "S5", "S1", "silent"),
             cluster("isolate", "crash", "power-cut", seeds=30)),
-        Row("C18", "a failed restore is not the end", shell.go_on, ("R13",),
+        Row("C18", "a failed restore is not the end", raft_host.go_on, ("R13",),
             script(snapshots.test_rqlite_2759_a_failed_restore_is_the_replicas_end_and_nobody_elses)),
         Row("E14", "a wiped node comes back under its old id", a_blank_node_gets_its_old_name,
             ("R8", "R1", "R5", "R9"),
@@ -398,12 +399,12 @@ def rows() -> list[Row]:
         Row("F31", "a configuration is written whatever it was to follow",
             sharding.ignore_what_is_expected, ("S6",), script(two_administrators)),
         Row("G02", "paranoid_checks=False",
-            lambda p: shell.leveldb_with(p, paranoid_checks=False), ("test",), tests(leveldb)),
-        Row("G05", "an error in apply is not the end", shell.go_on, ("R6",),
+            lambda p: raft_host.leveldb_with(p, paranoid_checks=False), ("test",), tests(leveldb)),
+        Row("G05", "an error in apply is not the end", raft_host.go_on, ("R6",),
             script(one_apply_that_fails)),
         Row("G14", "frames of another cluster are taken", frames_of_any_cluster, ("R17",),
             script(a_node_of_another_cluster)),
-        Row("H12", "a removed replica's id is used again", shell.forget_tombstones, ("R1",),
+        Row("H12", "a removed replica's id is used again", raft_host.forget_tombstones, ("R1",),
             script(a_removed_id_comes_back)),
         Row("K01", "votes are given while a leader lives, without PreVote",
             votes_while_a_leader_lives, ("L9",), script(one_way, "follower", True, "all")),

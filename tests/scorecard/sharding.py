@@ -24,7 +24,7 @@ from shardkv.statemachine.rows import SESSIONS
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import NO_COPY, Answer, Append, Code, Put
 from tests.scorecard.trials import Row, cluster, first_of, model, tests
-from tests.shardkv import test_migration_model as migration
+from tests.shardkv.migration import test_migration_model as migration
 
 Patch = pytest.MonkeyPatch
 
@@ -264,7 +264,7 @@ def rows() -> list[Row]:
         Row("F03", "a chunk of an older configuration is taken",
             lambda p: _chunks(p, old_numbers), (*COPY, "S7", "L4", "test"),
             first_of(model(20), tests(
-                "tests/shardkv/test_shard_moves.py::"
+                "tests/shardkv/statemachine/test_shard_moves.py::"
                 "test_a_shard_that_comes_back_is_a_new_copy_that_late_steps_do_not_touch"))),
         Row("F04", "a repeated chunk overwrites", lambda p: _chunks(p, repeated_overwrites),
             (*ONCE, "S7", "S3", "R6"), model()),

@@ -2,19 +2,19 @@
 
 from tests.raft import test_safeguards as consensus
 from tests.scorecard import (
+    authenticated_cluster,
     coordination,
     decisions,
     failover,
     healing,
-    kept,
-    reading,
+    hinted_handoff,
+    permissions,
+    raft_host,
     redis_bounds,
     redis_gateway,
-    rights,
-    running_protected,
+    replica_reads,
     scripts,
     sharding,
-    shell,
     transactions,
 )
 from tests.scorecard.trials import Row, chaos, scripted
@@ -61,9 +61,9 @@ def rows() -> list[Row]:
     every = (
         *_consensus(),
         *sharding.rows(),
-        *running_protected.rows(),
-        *shell.rows(),
-        *reading.rows(),
+        *authenticated_cluster.rows(),
+        *raft_host.rows(),
+        *replica_reads.rows(),
         *redis_bounds.rows(),
         *scripts.rows(),
         *transactions.rows(),
@@ -72,7 +72,7 @@ def rows() -> list[Row]:
         *failover.rows(),
         *healing.rows(),
         *redis_gateway.rows(),
-        *rights.rows(),
-        *kept.rows(),
+        *permissions.rows(),
+        *hinted_handoff.rows(),
     )
     return sorted(every, key=lambda row: row.id)

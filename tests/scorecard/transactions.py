@@ -1,7 +1,7 @@
 """Safeguards of transactions over several groups, each broken in turn.
 
-Their trials are seeds of `tests/shardkv/test_groups_model.py`: the real state machines and the real
-coordinator, without network and Raft.
+Their trials are seeds of `tests/shardkv/client/txn/test_cross_group_model.py`: the real state
+machines and the real coordinator, without network and Raft.
 """
 
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -53,7 +53,7 @@ from shardkv.transactions import Done
 from shardkv.types import Answer, Code
 from shardkv.types import Row as Row_
 from tests.scorecard.trials import Row, Trial, _quietly, tests
-from tests.shardkv import test_groups_model as model
+from tests.shardkv.client.txn import test_cross_group_model as model
 from tests.simulation import test_backup_transactions as whole
 from tests.simulation.test_transactions import transferred
 
@@ -480,7 +480,7 @@ def rows() -> list[Row]:
         Row("T02", "a settled transaction is looked up in its session alone",
             settle_knows_sessions_alone, ORDER, groups()),
         Row("T03", "a commit that met a lock may be done later", taken_is_not_recorded, ("test",),
-            tests("tests/shardkv/test_groups_model.py::"
+            tests("tests/shardkv/client/txn/test_cross_group_model.py::"
                   "test_a_commit_that_met_a_lock_is_never_done")),
         Row("T04", "a commit passes the locks of others", commits_pass_locks, ORDER, groups()),
         Row("T05", "an outcome goes with its session",
@@ -500,18 +500,18 @@ def rows() -> list[Row]:
             ORDER, groups()),
         Row("T14", "silence is taken for a refusal", silence_is_taken_for_no, ORDER, groups()),
         Row("T15", "a new plan goes out under the same number", a_new_plan_under_the_same_number,
-            ("test",), tests("tests/shardkv/test_groups_model.py::"
+            ("test",), tests("tests/shardkv/client/txn/test_cross_group_model.py::"
                              "test_who_plans_anew_settles_the_old_number_first")),
         Row("T16", "a part is dropped where its home is silent", a_resolver_guesses, ORDER,
             groups()),
         Row("T17", "a snapshot is not checked", snapshots_are_not_checked, ORDER, groups()),
         Row("T18", "after a loss old sessions decide", old_sessions_decide, ("test",),
-            tests("tests/shardkv/test_parts.py::"
+            tests("tests/shardkv/statemachine/test_two_phase_commit.py::"
                   "test_a_home_that_forgot_a_refusal_does_not_do_what_it_had_refused")),
         Row("T19", "a backup reads groups while transactions begin", whole.nobody_stands_still,
             ("X7",), backups),
         Row("T20", "nobody settles what dead clients left", nobody_settles, ("test",),
-            tests("tests/simulation/test_transaction_stories.py")),
+            tests("tests/simulation/test_transaction_scenarios.py")),
         Row("T21", "the first of two who have checked a key unlocks it", the_first_of_two_unlocks,
             ORDER, groups(8)),
         Row("T22", "the versions of a part are reserved in memory alone",
@@ -522,14 +522,14 @@ def rows() -> list[Row]:
             ORDER, groups(11)),
         Row("T28", "a home's leader forgets what not all have finished",
             leader_forgets_what_nobody_has_heard, ("test",),
-            tests("tests/simulation/test_transaction_stories.py::"
+            tests("tests/simulation/test_transaction_scenarios.py::"
                   "test_a_home_remembers_what_it_did_until_the_other_shard_has_heard")),
         Row("T29", "a transaction of one group begins anew when its shards part",
             begins_anew_where_it_may_be_done, ("test",),
-            tests("tests/simulation/test_transaction_stories.py::"
+            tests("tests/simulation/test_transaction_scenarios.py::"
                   "test_a_transaction_of_one_group_is_done_once_although_its_shards_part")),
         Row("T30", "an expired session is taken for a refusal", expired_is_taken_for_refused,
-            ("test",), tests("tests/simulation/test_transaction_stories.py::"
+            ("test",), tests("tests/simulation/test_transaction_scenarios.py::"
                              "test_whoever_hears_that_its_session_is_over_does_nothing_twice")),
         Row("T31", "a backup does not ask again whether groups stood still", asks_no_second_time,
             ("X7",), late_backups),

@@ -16,7 +16,7 @@ from labrpc.sim.loop import SimulationError, Unhandled
 from simulator.scenario import Played, ScenarioConfig, broken_invariant
 from simulator.scenario import play as play_cluster
 from tests.raft import test_safeguards as consensus
-from tests.shardkv import test_migration_model as migration
+from tests.shardkv.migration import test_migration_model as migration
 from tests.support.chaos import live
 
 FAILURES = (AssertionError, SimulationError, LookupError, ArithmeticError, ValueError, TypeError)

@@ -16,9 +16,9 @@ from shardkv.protocol import kv, reads
 from shardkv.protocol.causal_tokens import NOTHING
 from shardkv.server import invalid_operations
 from shardkv.types import KEEP, Answer, Code, Version
-from tests.support.limited import Judged, key_in, with_users
-from tests.support.people import OPS, WRITER
+from tests.support.limited_users import Judged, key_in, with_users
 from tests.support.redis_cluster import Error, World, played
+from tests.support.users import OPS, WRITER
 
 BAD = Answer(Code.BAD_COMMAND)
 LONG = "k" * 5000

@@ -34,7 +34,7 @@ ID = re.compile(r'"([RSCLHBXKW][1-9][0-9]?)"')
 
 
 BY_TESTS = {"K2", "K7", "X7"}
-"""Judged by `test_lifetimes.py` and `test_backup_transactions.py`, and printed by no watcher."""
+"""Judged by `test_ttl.py` and `test_backup_transactions.py`, and printed by no watcher."""
 
 
 def printed() -> set[str]:

@@ -13,9 +13,9 @@ from shardkv.client.engine import shared_state
 from shardkv.errors import IncompatibleCluster, NotAllowed, Unavailable
 from shardkv.limits import MIB
 from simulator.node import SimNode
-from tests.support.limited import Judged, with_users
-from tests.support.people import WRITER
+from tests.support.limited_users import Judged, with_users
 from tests.support.redis_cluster import World, played
+from tests.support.users import WRITER
 
 
 def replace(world: World, nodes: Iterable[SimNode]) -> None:

@@ -32,7 +32,7 @@ def test_at_rest_a_watch_has_told_what_the_store_holds(seed: int) -> None:
     assert changes > 50, "a run in which nothing is told shows nothing"
 
 
-# Teeth (tests/shardkv/test_watch_model.py has more)
+# Teeth (tests/shardkv/client/test_watch_model.py has more)
 
 
 def lists_before_it_asks(patch: pytest.MonkeyPatch) -> None:

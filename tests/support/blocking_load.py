@@ -16,8 +16,8 @@ from simulator.history import Kind, Operation
 from simulator.linearizability import judge_list, judge_register
 from tests.support import blocking_worker
 from tests.support.blocking_worker import ROLES, Call
-from tests.support.patience import Patience
 from tests.support.processes import ROOT, environment
+from tests.support.timeouts import Patience
 
 PATIENCE_SECONDS = 60.0
 HAPPENED = {"ok": True, "failed": False, "mismatch": False, "unknown": None, "interrupted": None}

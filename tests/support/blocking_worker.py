@@ -276,7 +276,7 @@ def _die(error: BaseException | None) -> None:
 
 
 def _count_hand_offs() -> None:
-    """Count the locks on which callers wait for the event loop, as `hand_offs.py` does."""
+    """Count the locks on which callers wait for the event loop, as `thread_handoffs.py` does."""
     taken = loop_thread._taken
 
     def counting() -> Any:

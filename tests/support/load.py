@@ -8,7 +8,7 @@ from typing import Self
 from shardkv import aio
 from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown, Unavailable, VersionMismatch
-from tests.support.judge import Operation, judge
+from tests.support.history_checker import Operation, judge
 
 DENSE_OPERATIONS = 20_000
 DENSE_OPERATIONS_MIN = 5_000

@@ -26,8 +26,8 @@ from labrpc.grpc.transport import GrpcTransport
 from shardkv.admin.operator import Operator
 from shardkv.client.credentials import read_file
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus
-from tests.support.patience import Patience, Stopwatch
 from tests.support.ports import free_base_port
+from tests.support.timeouts import Patience, Stopwatch
 
 ROOT = Path(__file__).parents[2]
 SOON = 20.0
@@ -292,7 +292,7 @@ class Cluster:
             *("--shards", str(shards), "--base-port", str(self.base_port)),
         ]
         self.token: Path | None = None
-        """Has an operator's token, once there is one (`protecting.py`)."""
+        """Has an operator's token, once there is one (`auth_setup.py`)."""
         self._runs = 0
         self._warm: Warm | None = None
         self._started: list[subprocess.Popen[bytes]] = []

@@ -2,7 +2,7 @@
 
 A node writes only to connections that it dialled itself, so what is done to the connections from A
 to B is done to what A says to B, and B's answers, which travel on B's own, are left alone: a link
-cut one way. `dialled.py` sends each node's connections through the proxies of its links.
+cut one way. `proxied_node.py` sends each node's connections through the proxies of its links.
 """
 
 import asyncio

@@ -12,8 +12,8 @@ from labrpc.errors import Refused, RpcError
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits
 from labrpc.transport import Address
-from tests.support.patience import Patience
 from tests.support.ports import free_port
+from tests.support.timeouts import Patience
 
 CLUSTER = bytes(range(16))
 LOOPBACK = Address("127.0.0.1:0")

@@ -6,7 +6,7 @@ the others what the home said. `statemachine/two_phase_commit.py` is the shards'
 
 `Coordinator.run` is a generator. It yields what is to be sent, or to be waited for, and is sent the
 answers; `transaction_runner.py` carries that out. So it can be tried against any order of events
-(`tests/shardkv/test_coordinator.py`).
+(`tests/shardkv/client/txn/test_coordinator.py`).
 
 What must hold, whatever is lost, late, or dies:
 

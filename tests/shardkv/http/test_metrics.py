@@ -18,7 +18,7 @@ from shardkv.http.metrics import _node, buckets_of
 from shardkv.protocol.admin import percentile_ms
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.server.request_metrics import Meter
-from tests.shardkv.test_moving_replicas import node
+from tests.shardkv.admin.test_moving_replicas import node
 from tests.support.http import World, series, with_world
 
 ROOT = Path(__file__).parents[3]
@@ -147,7 +147,7 @@ def test_dashboard_and_alerts_name_only_what_is_exported(tmp_path: Path) -> None
         for part in ("seconds_bucket", "seconds_count", "seconds_sum", "waiting")
     }
     found["shardkv_tls_not_after_seconds"] = [({}, 0.0)]  # of a node with certificates
-    for name in ("shardkv_kept_age_seconds", "shardkv_kept_damaged"):  # see `test_copies.py`
+    for name in ("shardkv_kept_age_seconds", "shardkv_kept_damaged"):  # see `test_siblings.py`
         found[name] = [({}, 0.0)]
     wrong = []
     named: dict[str, None] = {}

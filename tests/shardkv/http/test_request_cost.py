@@ -16,7 +16,7 @@ import raft
 from shardkv.access.table import Users
 from shardkv.http.server import HttpConnection, _State
 from tests.support.http import World, with_world
-from tests.support.people import PASSWORD, TABLE, WRITER, basic, bearer, with_password
+from tests.support.users import PASSWORD, TABLE, WRITER, basic, bearer, with_password
 
 ROOT = str(Path(raft.__file__).parents[1])
 PRODUCT = tuple(f"{ROOT}/{package}/" for package in ("shardkv", "shardctrler", "raft"))

@@ -12,7 +12,7 @@ from shardkv.access.table import OPEN, Users
 from shardkv.http.routes import ROUTES
 from shardkv.node.auth.authenticator import Authenticator
 from tests.support.http import JSON, Answer, World, silent, with_world
-from tests.support.people import (
+from tests.support.users import (
     NOBODY,
     OPS,
     OTHER,

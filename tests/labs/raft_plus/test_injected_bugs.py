@@ -1,0 +1,39 @@
+"""`raft+` finds the mistakes that it is for, and refuses no right design."""
+
+from pathlib import Path
+
+import pytest
+
+from labs.harness.edition import IMPLEMENTATION_VARIABLE
+from tests.labs.raft_plus import test_beyond
+from tests.support.buggy_rafts import RIGHT, WRONG, Wrong, write_right
+from tests.support.raft_lab import PlayMany
+from tests.support.seeds import some
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wrong", WRONG, ids=[f"{one.id} {one.what}" for one in WRONG])
+def test_a_mistake_is_found(
+    wrong: Wrong, play_many: PlayMany, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(IMPLEMENTATION_VARIABLE, wrong.write(tmp_path))
+
+    with pytest.raises(Exception) as failure:
+        getattr(test_beyond, wrong.found_by)(play_many)
+
+    assert "replay: LAB_SEED=" in "".join(failure.value.__notes__)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("name", some(list(RIGHT)))
+@pytest.mark.parametrize("test", [name for name in vars(test_beyond) if name.startswith("test_")])
+def test_a_right_design_passes(
+    test: str,
+    name: str,
+    play_many: PlayMany,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv(IMPLEMENTATION_VARIABLE, write_right(name, tmp_path))
+
+    getattr(test_beyond, test)(play_many)

@@ -1,0 +1,165 @@
+"""Real nodes keep writes while a majority is away, and no value is lost unnoticed."""
+
+import asyncio
+import json
+import signal
+from contextlib import AsyncExitStack, suppress
+from itertools import takewhile
+from pathlib import Path
+
+import pytest
+
+import shardkv
+import shardkv.aio
+from labrpc.grpc.transport import GrpcTransport
+from labrpc.transport import Address
+from shardkv.cli.connection import Reached
+from shardkv.cli.hinted_writes import handed_over, not_backed_up
+from shardkv.client.clerk import Clerk
+from shardkv.errors import OutcomeUnknown, Unavailable, Unfinished
+from shardkv.protocol.hinted_handoff import original_of
+from tests.support import proxied_cluster
+from tests.support.processes import Cluster, Seen, run, running, wait_for
+from tests.support.proxy import Links
+
+pytestmark = [pytest.mark.release, pytest.mark.timeout(420)]
+
+KEEPS = {"SHARDKV_KEEP_WRITES": "cart/", "SHARDKV_HEAL": "false"}
+
+
+def kept_keys(cluster: Cluster) -> dict[str, int]:
+    """By node, as `shardkv status` says."""
+    nodes = json.loads(cluster.cli("status", "--json").out)["nodes"]
+    return {node["node"]: node["kept"]["keys"] for node in nodes if node["kept"]}
+
+
+def is_alone(seen: Seen, name: str) -> bool:
+    status = seen[name]
+    return status is not None and not any(replica.leader for replica in status.replicas)
+
+
+async def surely(kv: Clerk, key: str, value: str | None) -> str:
+    """Write until that is acknowledged, which a busy machine may delay. Returns who keeps it."""
+    while True:
+        with suppress(Unavailable, OutcomeUnknown):
+            return (await kv.write_or_keep(key, value)).kept_by
+
+
+@pytest.mark.patches  # `dialled.py` goes between a node and its connections
+@pytest.mark.parametrize(
+    ("most", "seconds"), [(40, 5), pytest.param(2000, 60, marks=pytest.mark.real)]
+)
+def test_both_halves_are_written_to_and_every_value_is_accounted_for(
+    tmp_path: Path, most: int, seconds: float
+) -> None:
+    """For so many rounds, or as many as the machine makes in so many seconds."""
+
+    async def story(cluster: Cluster, stack: AsyncExitStack) -> None:
+        enter, nodes = stack.enter_async_context, cluster.nodes
+        peers = await enter(Links({name: Address(node.peer) for name, node in nodes.items()}))
+        clients = await enter(Links({name: Address(node.client) for name, node in nodes.items()}))
+        for name in nodes:
+            await asyncio.to_thread(cluster.kill, name)
+            proxied_cluster.start(cluster, name, peers, clients)
+            stack.push_async_callback(asyncio.to_thread, cluster.kill, name)  # it dials no more
+        eyes = await enter(cluster.eyes())
+        await eyes.whole(60)
+        one, two = [await enter(shardkv.aio.connect(nodes[name].client)) for name in ("n1", "n2")]
+        names = ("both", "gone", "stays")
+        await two.put_many({f"cart/{n}/{name}": "old" for n in range(most) for name in names})
+        await eyes.whole(60)
+
+        for links in (peers, clients):
+            links.keep_only(("n2", "n3"))
+        await eyes.leader(1, other_than="n1")
+        await eyes.until(lambda seen: is_alone(seen, "n1"), "n1 hears no leader")
+        clock = asyncio.get_running_loop().time
+        until, rounds = clock() + seconds, 0
+        for n in takewhile(lambda _: clock() < until, range(most)):
+            rounds += 1
+            written = {"both": "first", "one": f"one {n}", "gone": None, "stays": None}
+            for name, value in (*written.items(), ("both", f"one {n}")):
+                assert await surely(one, f"cart/{n}/{name}", value) == "n1"
+            for name in ("both", "stays", "two"):
+                await surely(two, f"cart/{n}/{name}", f"two {n}")
+        assert await one.get("cart/0/both", consistency="one") == b"one 0"
+        assert (await asyncio.to_thread(kept_keys, cluster))["n1"] == 4 * rounds
+
+        for links in (peers, clients):
+            links.mend()
+        await asyncio.to_thread(
+            wait_for,
+            lambda: kept_keys(cluster) == dict.fromkeys(nodes, 0),
+            "all handed over",
+            90,
+            pause=0.5,
+        )
+        there = {row.key.decode(): row.value async for row in two.list("cart/", values=True)}
+        assert there == {
+            f"cart/{n}/{name}": f"{side} {n}".encode()
+            for n in range(rounds)
+            for name, side in (("both", "two"), ("stays", "two"), ("two", "two"), ("one", "one"))
+        } | {f"cart/{n}/{name}": b"old" for n in range(rounds, most) for name in names}
+        copies = [(original_of(row.key), row.value) async for row in two.list("{", values=True)]
+        assert sorted(copies) == sorted(
+            (b"cart/%d/%b" % (n, name), value)
+            for n in range(rounds)
+            for name, value in ((b"both", b"one %d" % n), (b"stays", b""))
+        )
+
+    async def whole(cluster: Cluster) -> None:
+        async with AsyncExitStack() as stack:
+            await story(cluster, stack)
+
+    with running(tmp_path, settings=KEEPS) as cluster:
+        run(whole(cluster), 400)
+
+
+async def is_waited_for(cluster: Cluster, keeper: str) -> None:
+    """What `drain` and `backup` ask, which themselves come so far only with other groups."""
+    transport, said = GrpcTransport(cluster.cluster, "test"), list[str]()
+    reached = Reached(transport, tuple(cluster.endpoints), cluster.cluster)
+    try:
+        with pytest.raises(Unfinished, match="leave it running"):
+            await handed_over(reached, keeper, asyncio.get_running_loop().time() + 1, said.append)
+        assert f"not in this backup: {keeper} keeps" in (await not_backed_up(reached))[0]
+    finally:
+        await transport.close()
+
+
+def test_a_kept_write_whose_node_is_killed_comes_back_and_is_drained(tmp_path: Path) -> None:
+    with running(tmp_path, nodes=4, settings=KEEPS) as cluster:
+        groups = json.loads(cluster.cli("status", "--json").out)["groups"]
+        keeper, *others = sorted(groups[1]["voters"])
+        at = {"SHARDKV_ENDPOINTS": cluster.nodes[keeper].client}
+        for name in others:
+            cluster.kill(name)
+
+        put = cluster.cli("--consistency=one", "put", "cart/7", "tea", **at)
+        assert put.out.decode() == f"kept on {keeper}\n", put
+        cluster.kill(keeper)
+        cluster.restart(keeper)
+        wait_for(lambda: kept_keys(cluster).get(keeper) == 1, "it still keeps the write")
+        assert f"{keeper} keeps writes to 1 key" in cluster.cli("status").out.decode()
+        with shardkv.connect(cluster.nodes[keeper].client) as kv:
+            assert kv.get("cart/7", consistency="one") == b"tea"
+        run(is_waited_for(cluster, keeper))
+
+        cluster.send(keeper, signal.SIGTERM)
+        cluster.wait_ended(keeper)
+        for name in others:
+            cluster.restart(name)
+        wait_for(lambda: cluster.cli("get", "cart/7").status == 1, "a majority without it")
+        drained = cluster.cli("ctl", "drain", keeper)
+        assert drained.status == 3 and f"{keeper} keeps writes to 1 key" in drained.err
+        backup = cluster.cli("backup", str(tmp_path / "backup"))
+        assert f"{keeper} does not answer: writes that" in backup.err
+        refused = cluster.cli("ctl", "forget", keeper)
+        assert refused.status == 1 and f"{keeper} keeps writes to 1 key" in refused.err
+
+        cluster.restart(keeper)
+        wait_for(lambda: keeper in kept_keys(cluster), "it runs")
+        assert cluster.cli("ctl", "drain", keeper).status == 0
+        cluster.kill(keeper)
+        assert cluster.cli("ctl", "forget", keeper).status == 0
+        assert cluster.cli("get", "cart/7", "--all").out == b"cart/7\ttea\n"

@@ -1,0 +1,68 @@
+"""Safeguards of hinted writes."""
+
+from tests.scorecard.edits import Edit
+from tests.scorecard.trials import Row, cluster, tests
+
+KEEPER, WRITES = "shardkv.hinted_handoff.queue", "shardkv.hinted_handoff.writes"
+COPIES, VIEW = "shardkv.client.siblings", "shardkv.hinted_handoff.view"
+OWN, MACHINE = "shardkv.client.own_writes", "shardkv.statemachine.store_machine"
+STORIES = "tests/simulation/test_hinted_handoff.py::test_"
+CONFLICTS = "tests/simulation/test_hinted_conflicts.py::test_"
+MERGING = STORIES + "two_sides_leave_both_values_and_a_merge_takes_only_what_it_has_seen"
+PARTED = cluster("kept", "loss", "delay", "crash", "kill", "slow-disk", seeds=60, seconds=15.0)
+
+
+def rows() -> list[Row]:
+    return [
+        Row("M01", "a hinted write is delivered without its condition",
+            Edit(KEEPER, "head.value, head.base, head.stamp", "head.value, None, head.stamp"),
+            ("W3", "W2"), PARTED),
+        Row("M02", "a hinted write is dropped on a conflict",
+            Edit(WRITES, " or Kept(head=held.head, sibling=sibling, since_ms=held.since_ms)", ""),
+            ("W1",), PARTED),
+        Row("M03", "a hinted put of a new key ignores that the key was created and deleted",
+            Edit(MACHINE, "held.last_delete(rows, key) <= base.horizon", "True"), ("W3", "W2"),
+            PARTED),
+        Row("M04", "a write is reported as hinted before its sync",
+            Edit(KEEPER, "        await self._become(key, held)\n",
+                 "        self._become(key, held)\n"), ("test",),
+            tests(STORIES + "a_write_is_on_the_disk_when_it_is_answered")),
+        Row("M05", "the next process delivers a write under a new ID",
+            Edit(KEEPER, "elif held.number is not None:", "elif False:"), ("test",),
+            tests(STORIES + "a_write_that_is_handed_over_again_is_not_done_again")),
+        Row("M06", "the first attempt of a write is unconditional",
+            Edit("shardkv.client.engine.deliveries", "value, self.base, self.stamp))",
+                 "value, self.note and self.base, self.stamp))"), ("test",),
+            tests(CONFLICTS + "a_stalled_first_attempt_does_not_replace_a_newer_write")),
+        Row("M07", "a write that is queued behind a sent one is dropped",
+            Edit(WRITES, "    if held.later is None:\n        return None\n",
+                 "    if True:\n        return None\n"), ("W1", "W6"), PARTED),
+        Row("M08", "an attempt continues after its caller has left",
+            Edit(KEEPER, "self._deliveries.withdraw(attempt)  # it has no deadline", "pass  #"),
+            ("test",), tests(STORIES + "a_write_whose_caller_has_left_does_not_come_later")),
+        Row("M09", "a node that takes hinted writes flushes no sooner than any other",
+            Edit(KEEPER, "keep_up(self._replicas.stay_durable,", "keep_up(self._track,"), ("test",),
+            tests(STORIES + "a_node_that_starts_alone_knows_its_keys_and_what_it_kept")),
+        Row("M10", "a merge deletes a sibling that has changed since it was read",
+            Edit(COPIES, "checks.append(At(copy.key, copy.version))", "pass"), ("test",),
+            tests(MERGING)),
+        Row("M11", "a merge deletes keys that are not siblings of its key",
+            Edit(COPIES, " or original_of(copy.key) != key", ""), ("test",), tests(MERGING)),
+        Row("M12", "a node forgets its own write before its replica has applied it",
+            Edit(VIEW, "return found.or_newer(self._recent.get(key))", "return found"),
+            ("test",), tests(STORIES + "a_node_shows_what_it_replaces_though_its_replica_is_"
+                             "behind")),
+        Row("M13", "a node remembers its own write of a key that was deleted since",
+            Edit(VIEW, "found.or_newer(self._recent.get(key))", "self._recent.get(key, found)"),
+            ("test",), tests(STORIES + "a_key_that_was_deleted_since_a_node_wrote_it_is_absent_"
+                             "to_that_node")),
+        Row("M14", "a hinted write conflicts with its own client's write on another node",
+            Edit(MACHINE, "is_current and stamp.follows(last)", "False"), ("test",),
+            tests(CONFLICTS + "a_clients_hinted_writes_on_two_nodes_arrive_in_either_order")),
+        Row("M15", "a hinted write supersedes whatever was written after its client's write",
+            Edit(MACHINE, "is_current and stamp.follows(last)", "stamp.follows(last)"), ("test",),
+            tests(CONFLICTS + "a_client_does_not_supersede_what_another_wrote_after_it")),
+        Row("M16", "a client supersedes its own write although a read lacked it",
+            Edit(OWN, "if before is None or self.last(key) is not before:", "if True:"), ("test",),
+            tests(CONFLICTS + "a_client_does_not_supersede_its_write_after_a_read_that_lacked_it")),
+    ]  # fmt: skip

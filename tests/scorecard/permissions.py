@@ -1,0 +1,119 @@
+"""Safeguards of users and their rights, each broken in turn by a changed line."""
+
+from tests.scorecard.edits import Edit
+from tests.scorecard.trials import Row, tests
+
+DOORS = "tests/shardkv/node/auth/test_permissions_on_all_endpoints.py::"
+PREFIXES = "tests/shardkv/server/test_authorization.py::"
+HTTP = "tests/shardkv/http/test_users.py::"
+TWIN = DOORS + "test_a_limited_user_finds_each_door_as_the_model[0]"
+FILES = PREFIXES + "test_who_knows_the_id_of_a_file_can_read_it_and_do_it_no_harm"
+TWO_USERS = PREFIXES + "test_nobody_ends_the_transaction_of_another_or_has_a_leader_do_it"
+LIMITED = "shardkv.server.authorization"
+OPERATIONS = "shardkv.access.operations"
+
+_ROWS: tuple[tuple[str, str, Edit, str], ...] = (
+    (
+        "P01", "a method without a rule counts as one for users",
+        Edit("shardkv.node.auth.rpc_authorizer", "rule = METHODS.get(method)",
+             "rule = METHODS.get(method, Rule.USER)"),
+        DOORS + "test_each_method_is_for_those_who_have_its_right",
+    ),
+    (
+        "P02", "the answering hello has the credential",
+        Edit("labrpc.grpc.handshake", "target=target,",
+             "target=target, credential=self.credential(target),"),
+        "tests/labrpc/test_grpc_authorization.py::test_only_who_dials_shows_a_credential",
+    ),
+    (
+        "P03", "only the first part of a `Commit` is judged",
+        Edit(OPERATIONS, "in command.parts:", "in command.parts[:1]:"),
+        TWIN,
+    ),
+    (
+        "P04", "a right begins with the key, instead of the key with the right",
+        Edit("shardkv.access.permissions", "if key.startswith(prefixes):",
+             "if any(key.startswith(one) or one.startswith(key) for one in prefixes):"),
+        TWIN,
+    ),
+    (
+        "P05", "a key is read before it is judged, and an absent one is said to be so",
+        Edit(LIMITED, "        if not said and not open_:",
+             "        for at in [*said] if len(frame.operations) == 1 else ():\n"
+             "            if not isinstance(frame.operations[at], Proposal):\n"
+             "                (row,) = decode_reply(await self._service.kv(body)).results or (0,)\n"
+             "                said = said if getattr(row, 'version', 1) else {}\n"
+             "        if not said and not open_:"),
+        TWIN,
+    ),
+    (
+        "P06", "a waiting `news` is not judged again",
+        Edit(LIMITED, "if method not in (KEEP, KEEP_2) or",
+             "if method not in (KEEP, KEEP_2, NEWS) or method != NEWS and"),
+        PREFIXES + "test_what_waits_is_judged_again_before_it_is_answered",
+    ),
+    (
+        "P07", "streams of HTTP keep the old rights",
+        Edit("shardkv.http.app", "async with by.waiting():", "if True:"),
+        HTTP + "test_who_is_removed_hears_no_more_within_a_second",
+    ),
+    (
+        "P08", "who may read a file gives a chunk that stays an end",
+        Edit(OPERATIONS, "reach.reads if ttl is None else", "reach.reads if ttl != 0 else"),
+        FILES,
+    ),
+    (
+        "P09", "a stored hash is taken as a token",
+        Edit("shardkv.access.tokens", "return hmac.compare_digest(digest, digest_of(secret))",
+             "return digest in (secret, digest_of(secret))"),
+        "tests/shardkv/node/auth/test_rpc_authorizer.py::test_whoever_shows_nothing_or_something_wrong_is_sent_away",
+    ),
+    (
+        "P10", "a damaged file of users means that the cluster is open",
+        Edit("shardkv.datadir.access_file", 'is damaged: %s", file, error)\n        return None',
+             'is damaged: %s", file, error)\n        return NO_ACCESS'),
+        "tests/shardkv/node/auth/test_access_feed.py::test_who_has_yet_to_hear_lets_nobody_in",
+    ),
+    (
+        "P11", "an unknown token is refused without asking the controller",
+        Edit("shardkv.node.auth.authenticator", "of it\n            await self._ask()\n",
+            "of it\n"),
+        "tests/shardkv/node/auth/test_access_feed.py::"
+        "test_a_user_is_known_before_the_node_has_heard_of_the_change",
+    ),
+    (
+        "P12", "a `Finish` is taken, whoever's transaction it is",
+        Edit(LIMITED, "        yield (command.id.home, command.id.session), _EXPIRED\n",
+             "        pass\n"),
+        TWO_USERS,
+    ),
+    (
+        "P21", "a `Prepare` may name another's session as its home",
+        Edit(LIMITED, "if isinstance(command, Prepare):", "if False:"),
+        TWO_USERS,
+    ),
+    (
+        "P22", "a session that has no owner is anybody's",
+        Edit(LIMITED, "if owners[session] != user:", 'if owners[session] not in (user, ""):'),
+        PREFIXES + "test_a_session_is_its_owners_after_an_election_and_in_another_group",
+    ),
+    (
+        "P23", "the record of another's file is replaced by one that names an own file",
+        Edit(LIMITED, 'if not may_write_file(asker.reach, row.value or b""):', "if False:"),
+        FILES,
+    ),
+    (
+        "P24", "a body that comes late is written by the rights of its headers",
+        Edit("shardkv.http.requests", "        await self._still()\n", ""),
+        HTTP + "test_what_was_begun_with_a_right_does_not_end_without_it",
+    ),
+    (
+        "P25", "a chunk is read by whoever knows its id",
+        Edit(LIMITED, "elif not asker.reach.may_read(file):", "elif False:"),
+        PREFIXES + "test_a_download_ends_with_the_right_to_its_file",
+    ),
+)  # fmt: skip
+
+
+def rows() -> list[Row]:
+    return [Row(id_, what, edit, ("test",), tests(test)) for id_, what, edit, test in _ROWS]

@@ -1,0 +1,67 @@
+"""What a call needs, and what is said to who lacks it."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from shardkv.access.rules import Rule, check, refusal
+from shardkv.access.table import ANYBODY, User
+from shardkv.errors import NotAllowed, NotLoggedIn, ShardKVError
+from shardkv.http.routes import ROUTES
+
+NOBODY = User(ANYBODY)
+GUEST = User(ANYBODY, reads=(b"public/",))
+WATCHER = User("prometheus")
+WEB = User("web", writes=(b"web/",))
+OPS = User("ops", operates=True)
+
+
+@pytest.mark.parametrize(
+    ("rule", "refused"),
+    [
+        (Rule.OPEN, {}),
+        (Rule.USER, {NOBODY: NotLoggedIn}),
+        (Rule.KEYS, {NOBODY: NotLoggedIn}),
+        *(
+            (rule, {NOBODY: NotLoggedIn, GUEST: NotLoggedIn, WATCHER: NotAllowed, WEB: NotAllowed})
+            for rule in (Rule.OPERATE, None)
+        ),
+    ],
+)
+def test_who_may_do_what(rule: Rule | None, refused: dict[User, type[ShardKVError]]) -> None:
+    """A call without a rule is an operator's, whoever forgot it."""
+    found = {}
+    for user in (NOBODY, GUEST, WATCHER, WEB, OPS):
+        try:
+            check(rule, user)
+        except NotAllowed as error:
+            found[user] = type(error)
+
+    assert found == refused
+
+
+def test_a_refusal_is_made_of_the_request_alone() -> None:
+    assert str(refusal("web", "write", b"billing/7\n")) == (
+        r"user web may not write 'billing/7\n'; `shardkv whoami` shows what it may"
+    )
+    assert len(str(refusal("web", "write", b"k" * 4096))) < 160
+    assert type(refusal(ANYBODY, "read", b"k")) is NotLoggedIn
+
+
+def test_the_page_on_security_says_what_each_route_needs() -> None:
+    page = (Path(__file__).parents[3] / "docs/security.md").read_text()
+    rows = {"no login": Rule.OPEN, "any user": Rule.USER, "`--operate`": Rule.OPERATE}
+    said = {
+        (path, rule)
+        for right, rule in rows.items()
+        for line in page.splitlines()
+        if line.startswith(f"| {right} |")
+        for path in re.findall(r"`(/[^`]*)`", line)
+    }
+
+    assert said == {
+        (route.path, route.rule)
+        for route in ROUTES
+        if route.rule is not Rule.KEYS and route.kind != "page"
+    }

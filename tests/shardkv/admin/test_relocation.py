@@ -1,0 +1,84 @@
+"""What an operator's wish concerns, where not every node answers the first look."""
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from labrpc.sim.loop import run
+from shardkv.admin.operator import MembersRefused
+from shardkv.admin.relocation import Relocation
+from shardkv.admin.replica_moves import Change
+from shardkv.errors import Unavailable
+from shardkv.protocol.admin import NodeStatus, Seen
+from tests.shardkv.admin.test_moving_replicas import members, node, replica
+
+VOTERS = members("1:n1 2:n2 3:n3")
+
+
+RECORDED = {0: (), 1: ("n1", "n2", "n3"), 2: ("n4",)}
+
+
+def holds(name: str, *gids: int) -> NodeStatus:
+    """A node that leads these groups, of which n1, n2 and n3 hold the replicas."""
+    return node(name, *(replica(1, leads=True, gid=gid, voters=VOTERS) for gid in gids))
+
+
+def replaced(*looks: Seen, gid: int | None = None) -> list[Change]:
+    """What it takes to replace n2 by n4 where the nodes are seen so, one look after the other."""
+    left = list(looks)
+
+    async def observe() -> Seen:
+        await asyncio.sleep(1.0)
+        return left.pop(0) if len(left) > 1 else left[0]
+
+    async def main() -> list[Change]:
+        operator = SimpleNamespace(observe=observe, nodes=dict.fromkeys(("n1", "n2", "n3", "n4")))
+        relocation = Relocation(
+            cast(Any, None), cast(Any, operator), RECORDED, deadline=100.0, progress=print
+        )
+        return await relocation.replacements("n2", "n4", gid)
+
+    return run(main())
+
+
+def test_a_group_whose_nodes_are_late_is_not_left_out() -> None:
+    late: Seen = {"n1": holds("n1", 0, 1), "n2": None, "n3": None, "n4": node("n4")}
+    all_there = {**late, "n3": holds("n3", 2)}
+
+    assert [change.gid for change in replaced(late, all_there)] == [0, 1, 2]
+
+
+def test_of_a_group_that_nobody_tells_of_nothing_can_be_said() -> None:
+    silent: Seen = dict.fromkeys(("n1", "n2", "n3", "n4"))
+    with pytest.raises(Unavailable, match=r"the controller \(group 0\), group 1, group 2: nothing"):
+        replaced(silent)
+
+    some: Seen = {**silent, "n1": holds("n1", 0, 1)}
+    with pytest.raises(Unavailable, match="no node tells of group 2: nothing was moved"):
+        replaced(some)
+    assert [change.gid for change in replaced(some, gid=1)] == [1]
+
+
+def may_be_forgotten(looks: Seen, name: str) -> bool:
+    async def observe() -> Seen:
+        return looks
+
+    async def main() -> bool:
+        operator = SimpleNamespace(observe=observe, nodes=looks)
+        relocation = Relocation(
+            cast(Any, None), cast(Any, operator), RECORDED, deadline=100.0, progress=print
+        )
+        return await relocation.may_be_forgotten(name)
+
+    return run(main())
+
+
+def test_who_held_the_only_copy_of_a_group_is_not_forgotten() -> None:
+    """Nobody tells of group 2 any more; the controller's last word of it does."""
+    looks: Seen = {name: holds(name, 0, 1) for name in ("n1", "n2", "n3")} | {"n4": None}
+
+    with pytest.raises(MembersRefused, match=r"held a replica of group 2, .*`shardkv ctl recover"):
+        may_be_forgotten(looks, "n4")
+    assert may_be_forgotten({**looks, "n5": None}, "n5")

@@ -1,0 +1,170 @@
+"""Changes of the users, in virtual time: none undoes another, and none parts the nodes."""
+
+import asyncio
+import re
+from functools import partial
+
+import pytest
+
+from labrpc.errors import Refused, Unreachable
+from labrpc.sim.loop import run
+from labrpc.transport import Address
+from shardkv.access import who
+from shardkv.access.rules import refused
+from shardkv.access.table import ANYBODY, OPEN, Table, User, Users
+from shardkv.access.tokens import Credential
+from shardkv.access.who import Heard
+from shardkv.admin import users
+from shardkv.admin.users import Rights, Said, UserAdmin, check_nodes
+from shardkv.errors import InvalidArgument, ShardKVError, WrongLogin
+from shardkv.protocol import admin
+from tests.support.controllers import ControllerWorld
+from tests.support.users import OPS, TABLE, WRITER, secret
+
+SAME, OTHER, NONE = (Heard(0, 0, mark, 0) for mark in (b"same", b"other", b""))
+CERTIFIED = Heard(0, 0, b"", 1)
+OLDER = Refused("UNIMPLEMENTED", "no such method")
+SHUT_OUT = refused(WrongLogin(), 2)
+
+
+class Cluster(ControllerWorld):
+    """A controller whose nodes say which table their replicas have, unless `says` has another
+    answer for one."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self.says: dict[str, Said] = {}
+
+    async def admins(self, count: int) -> list[UserAdmin]:
+        await self.start()
+        await self.register_nodes(self.client())
+        for number, name in enumerate(self.nodes):
+            port = self.network.process(Address(name))
+            port.serve(who.VERSION, partial(self._heard, number, name))  # type: ignore[attr-defined]
+        return [
+            UserAdmin(self.network.transport(Address(f"admin{n}")), self.client(), draw)
+            for n in range(count)
+            for draw in [self.chance.rng(f"salt{n}").randbytes]
+        ]
+
+    async def _heard(self, number: int, name: str, _: bytes) -> bytes:
+        said = self.says.get(name, SAME._replace(version=self.controllers()[number].access.version))
+        if isinstance(said, Exception):
+            raise said
+        return admin.encode(said)
+
+
+def test_changes_at_the_same_time_all_hold() -> None:
+    async def main() -> None:
+        admins = await Cluster(1).admins(6)
+
+        done = await asyncio.gather(
+            *(one.change(partial(users.added, name=f"u{n}")) for n, one in enumerate(admins))
+        )
+
+        table = (await admins[0].users()).table
+        assert {one.name for one in table.users} == {ANYBODY, *(f"u{n}" for n in range(6))}
+        assert {(one.users.table.salt, one.lagging) for one in done} == {(table.salt, ())}
+
+    run(main())
+
+
+def test_no_table_reaches_the_controller_beside_an_older_node_or_without_an_operator() -> None:
+    async def main() -> None:
+        cluster = Cluster(2)
+        (ops,) = await cluster.admins(1)
+
+        with pytest.raises(InvalidArgument, match="nobody could operate"):
+            await ops.change(partial(users.with_rights, name=ANYBODY, rights=users.NO_RIGHTS))
+        cluster.says["n3"] = OLDER
+        with pytest.raises(InvalidArgument, match="n3 runs an older version: upgrade it first"):
+            await ops.change(partial(users.added, name="web"))
+        await ops.change(partial(users.with_rights, name=ANYBODY, rights=users.EVERYTHING))
+
+        assert (await ops.users()).version == 0
+
+    run(main())
+
+
+@pytest.mark.parametrize(
+    ("says", "lagging"),
+    [
+        pytest.param({"n2": SAME}, ("n2",), id="one has an older table"),
+        pytest.param({"n3": SHUT_OUT}, ("n3",), id="one does not know the operator yet"),
+        pytest.param(dict.fromkeys(("n1", "n2", "n3"), SHUT_OUT), (), id="the operator is out"),
+        pytest.param({"n1": SHUT_OUT, "n2": SAME, "n3": SHUT_OUT}, ("n2",), id="but not at one"),
+    ],
+)
+def test_a_change_is_made_and_names_who_lags(
+    says: dict[str, Said], lagging: tuple[str, ...]
+) -> None:
+    async def main() -> None:
+        cluster = Cluster(3)
+        (ops,) = await cluster.admins(1)
+        await ops.change(partial(users.added, name="web"))
+        cluster.says = says
+
+        done = await ops.change(partial(users.removed, name="web"))
+
+        assert done.lagging == lagging
+        assert (await ops.users()).called("web") is None
+
+    run(main())
+
+
+BY_CERTIFICATE = Table(b"", (User(ANYBODY), User("ops", True, certificates=("ops.example",))))
+
+
+@pytest.mark.parametrize(
+    ("said", "table", "words"),
+    [
+        ((SAME, SAME, SAME), TABLE, ""),
+        ((CERTIFIED, CERTIFIED), BY_CERTIFICATE, ""),
+        ((SAME, OLDER, OLDER), OPEN, "n2, n3 run an older version"),
+        ((SAME, Unreachable("down")), TABLE, "no answer from n2"),
+        ((NONE,), TABLE, "openssl rand"),
+        ((OTHER, SAME, SAME), TABLE, "n1 could not prove to be of this cluster"),
+        ((SAME, CERTIFIED), TABLE, "n2 could not prove"),
+        ((SAME, SAME), BY_CERTIFICATE, "the nodes ask for none"),
+    ],
+)
+def test_the_nodes_must_know_each_other_and_an_operator(
+    said: tuple[Said, ...], table: Table, words: str
+) -> None:
+    answers = {f"n{number}": one for number, one in enumerate(said, 1)}
+    if not words:
+        check_nodes(answers, table)
+        return
+    with pytest.raises(ShardKVError, match=re.escape(words)):
+        check_nodes(answers, table)
+
+
+@pytest.mark.slow
+def test_a_token_is_exchanged_in_two_steps_and_the_password_stays() -> None:
+    old, new = secret("writer"), Credential("writer", b"n" * 32)
+    table = users.with_token(users.with_password(TABLE, "writer", "twelve chars"), new)
+    after = users.without_old_tokens(table, "writer")
+
+    assert [bool(Users(1, table).shown(one)) for one in (old, new)] == [True, True]
+    assert [bool(Users(1, after).shown(one)) for one in (old, new)] == [False, True]
+    assert len(users.existing(after, "writer").secrets) == 2
+
+
+@pytest.mark.parametrize(
+    ("edit", "words"),
+    [
+        (partial(users.added, name=OPS.name), "there is a user ops already"),
+        (partial(users.added, name="Ops"), "a user's name has"),
+        (partial(users.removed, name=ANYBODY), "`shardkv access on`"),
+        (partial(users.removed, name="nobody"), "there is no user 'nobody'"),
+        (partial(users.with_password, name=WRITER.name, password="short"), "12 to 1024"),
+        (partial(users.added, name="a", rights=Rights(reads=(b"x" * 257,))), "256 bytes"),
+        (
+            partial(users.added, name="a", rights=Rights(writes=tuple(map(bytes, range(1, 18))))),
+            "at most 16 prefixes",
+        ),
+    ],
+)
+def test_an_edit_that_does_not_fit_says_why(edit: users.Edit, words: str) -> None:
+    with pytest.raises(InvalidArgument, match=re.escape(words)):
+        edit(TABLE)

@@ -1,0 +1,669 @@
+"""The command line without a cluster: usage, errors and exit statuses. No traceback, ever."""
+
+import io
+import json
+import os
+import shlex
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+
+import click
+import pytest
+
+from labrpc.errors import AddressInUse, CannotListen
+from shardctrler.errors import OutcomeUnknown as ChangeUnknown
+from shardkv.admin.cluster_init import Plan, founding
+from shardkv.cli.failures import Exit, told
+from shardkv.cli.main import COMMANDS, run, shardkv
+from shardkv.cli.nodes import by_others
+from shardkv.cli.server import quorum_notes
+from shardkv.errors import Unavailable, Unfinished, nobody_answers
+from shardkv.settings.table import ConfigError
+from shardkv.version import __version__
+
+ROOT = Path(__file__).parents[3]
+DEAD = "127.0.0.1:1"  # nobody listens there
+
+
+@pytest.fixture(autouse=True)
+def somewhere_without_a_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in list(os.environ):
+        if name.startswith("SHARDKV_"):
+            monkeypatch.delenv(name)
+
+
+def said(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
+    status = run(arguments)
+    captured = capsys.readouterr()
+    assert "Traceback" not in captured.err
+    return status, captured.out, captured.err
+
+
+@pytest.mark.parametrize("arguments", [["help"], ["--help"], ["-h"]])
+def test_help_is_usage_on_stdout(capsys: pytest.CaptureFixture[str], arguments: list[str]) -> None:
+    status, out, err = said(capsys, *arguments)
+
+    assert (status, err) == (0, "")
+    assert out.startswith("Usage: shardkv")
+    assert all(name in out for name in COMMANDS)
+
+
+def test_the_page_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None:
+    """Copy what `--help` prints."""
+    page = " ".join((ROOT / "docs/cli.md").read_text().split())
+    listed = said(capsys, "--help")[1].partition("Keys:\n")[2]
+    verbs = shardkv.get_command(click.Context(shardkv), "ctl")
+
+    assert f"```text Keys: {' '.join(listed.split())} ```" in page
+    assert isinstance(verbs, click.Group)
+    names = verbs.list_commands(click.Context(verbs))
+    assert f"`shardkv ctl` has {', '.join(f'`{name}`' for name in names)}." in page
+
+
+@pytest.mark.parametrize("command", [name for name in COMMANDS if name != "help"])
+def test_every_command_has_help_with_an_example(
+    capsys: pytest.CaptureFixture[str], command: str
+) -> None:
+    status, out, _ = said(capsys, command, "--help")
+
+    assert status == 0
+    assert out.startswith(f"Usage: shardkv {command}")
+    assert said(capsys, "help", command)[1] == out
+    assert "Example" in out
+
+
+def leaves(
+    command: click.Command, words: tuple[str, ...] = ()
+) -> Iterator[tuple[tuple[str, ...], click.Command]]:
+    """Every command that does something, by the words that lead to it."""
+    if not isinstance(command, click.Group):
+        yield words, command
+        return
+    context = click.Context(command)
+    for name in command.list_commands(context):
+        found = command.get_command(context, name)
+        assert found is not None, (words, name)
+        yield from leaves(found, (*words, name))
+
+
+CTL = {words[1:]: command for words, command in leaves(shardkv) if words[0] == "ctl"}
+CHANGES_NOTHING = [("query",), ("plan",), ("verify",), ("explain",), ("wait",), ("recover", "plan")]
+
+
+def test_every_verb_of_ctl_that_changes_something_can_be_tried_first() -> None:
+    options = {
+        words: {name for parameter in command.params for name in parameter.opts}
+        for words, command in CTL.items()
+    }
+
+    assert [words for words, known in options.items() if "--dry-run" not in known] == (
+        CHANGES_NOTHING
+    )
+
+
+def examples(command: click.Command) -> list[list[str]]:
+    """The command lines of `shardkv` that a command's help shows, in words."""
+    lines = (command.epilog or "").replace("\b\n", "").splitlines()
+    found = []
+    for line in lines:
+        words = shlex.split(line.removeprefix("Example:"), comments=True)
+        while "shardkv" in words:
+            words = words[words.index("shardkv") + 1 :]
+            ends = [at for at, word in enumerate(words) if word in ("|", "&&", "<", ">")]
+            found.append(words[: min(ends, default=len(words))])
+            words = words[len(found[-1]) :]
+    return found
+
+
+@pytest.mark.parametrize(
+    ("words", "command"), [pytest.param(*leaf, id=" ".join(leaf[0])) for leaf in leaves(shardkv)]
+)
+def test_the_examples_of_every_help_are_understood(
+    words: tuple[str, ...], command: click.Command
+) -> None:
+    """Each is a line to be copied: its options are there, its values in range."""
+    shown = examples(command)
+
+    for example in shown:
+        parse(shardkv, "shardkv", example)
+    ours = [example for example in shown if tuple(example[: len(words)]) == words]
+    assert ours or words in WITHOUT_EXAMPLES, "none shows this command"
+
+
+def test_a_node_is_forgotten_once_it_has_ended(capsys: pytest.CaptureFixture[str]) -> None:
+    """Right after `kill` it still answers, and `ctl forget` is refused."""
+    _, out, _ = said(capsys, "ctl", "drain", "--help")
+
+    assert "&& kill $(cat data/n4/LOCK)\n" in out
+    assert "flock data/n4/LOCK true && shardkv ctl forget n4" in out
+
+
+@pytest.mark.parametrize("age", ["0", "7200", "86400"])
+def test_a_stale_read_may_be_as_old_as_elsewhere(age: str) -> None:
+    """In Python and over HTTP a bound is 0 to 86,400 seconds; here it was that of time-outs."""
+    parse(shardkv, "shardkv", ["get", "k", "--consistency", "stale", "--max-age", age])
+
+
+WITHOUT_EXAMPLES = [("version",), ("help",)]
+
+
+def parse(
+    command: click.Command, name: str, words: list[str], parent: click.Context | None = None
+) -> None:
+    """Read a command line as it is read to be run. Raises UsageError."""
+    context = command.make_context(name, list(words), parent=parent)
+    if isinstance(command, click.Group):
+        rest = [*context._protected_args, *context.args]
+        found, sub, rest = command.resolve_command(context, rest)
+        assert sub is not None and found is not None
+        parse(sub, found, rest, context)
+
+
+@pytest.mark.parametrize("words", list(CTL), ids=" ".join)
+def test_every_verb_of_ctl_has_help_with_an_example(
+    capsys: pytest.CaptureFixture[str], words: tuple[str, ...]
+) -> None:
+    status, out, _ = said(capsys, "ctl", *words, "--help")
+
+    assert status == 0
+    assert "Example" in out
+
+
+def test_no_arguments_is_usage_on_stderr(capsys: pytest.CaptureFixture[str]) -> None:
+    status, out, err = said(capsys)
+
+    assert (status, out) == (2, "")
+    assert "Usage: shardkv" in err
+
+
+@pytest.mark.parametrize("arguments", [["--version"], ["version"]])
+def test_the_version(capsys: pytest.CaptureFixture[str], arguments: list[str]) -> None:
+    assert said(capsys, *arguments)[:2] == (0, f"shardkv {__version__}\n")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        pytest.param(["gett", "k"], "unknown command 'gett'; did you mean 'get'?", id="a typo"),
+        pytest.param(["nosuch"], "unknown command 'nosuch' (see", id="no word is near"),
+        pytest.param(["ctl", "lev", "1"], "unknown command 'lev'; did you mean 'leave'?", id="ctl"),
+        pytest.param(["zzz\x1b[31m"], "unknown command 'zzz\\x1b[31m'", id="an escape sequence"),
+        pytest.param(["put", "k"], "Missing argument 'VALUE'", id="put without a value"),
+        pytest.param(["get"], "Missing argument 'KEY'", id="get without a key"),
+        pytest.param(["get", "k", "--tiemout", "1"], "No such option", id="an unknown option"),
+        pytest.param(["put", "n", "-5"], "goes after --: `shardkv put -- KEY VALUE`",
+                     id="a value below 0"),
+        pytest.param(["put", "greeting", "hello", "world"], "with blanks in it goes into quotes",
+                     id="a value of two words"),
+        pytest.param(["probe"], "Choose from: live, ready", id="a message of several lines"),
+        pytest.param(["ctl", "join", "3=n1"], "shardkv ctl join: no cluster", id="a verb is named"),
+        *(
+            pytest.param([word], f"did you mean '{meant}'?", id=f"{word} elsewhere")
+            for word, meant in [("set", "put"), ("ls", "list"), ("rm", "delete"),
+                                ("start", "up"), ("leave", "ctl leave")]
+        ),
+        pytest.param(["stop"], "unknown command 'stop' (see", id="stop is not top"),
+        pytest.param(["join", "--addr", DEAD], "'init --join' for a node, or 'ctl join' for a",
+                     id="a node that joins"),
+        pytest.param(["export", "--out", "x"], "without a name: `shardkv export PREFIX DIR",
+                     id="an argument with a name"),
+        *(
+            pytest.param([*command, "1"], f"did you mean '{meant}'?", id=" ".join(command))
+            for *command, meant in [
+                ("up", "--port", "--base-port"), ("node", "--port", "--client"),
+                ("status", "--port", "--endpoints"), ("init", "--addr", "--client"),
+                ("get", "k", "--host", "--endpoints"), ("up", "--dir", "--data"),
+                ("auto", "--name", "--node"), ("put", "k", "v", "--ex", "--ttl"),
+            ]
+        ),
+        *(
+            pytest.param([*command, option, "1", option, "1"], f"{option} is given 2 times",
+                         id=f"{command[0]} {option} twice")
+            for command, option in [
+                (["put", "k", "v"], "--if-version"), (["put", "k", "v"], "--request-id"),
+                (["append", "k", "v"], "--request-id"), (["delete", "k"], "--if-version"),
+                (["delete", "k"], "--request-id"), (["import", "."], "--prefix"),
+                (["bench"], "--prefix"),
+            ]
+        ),
+        pytest.param(["batch", "k", "v", "--if-version", "k", "1", "--if-version", "k", "2"],
+                     "--if-version is given twice for 'k'", id="a batch's condition twice"),
+        pytest.param(["delete", "a", "b", "--if-version", "1"], "--if-version is about one key",
+                     id="one version for two keys"),
+        pytest.param(["put", "k", "v", "--ttl", "2w"], "such as 500ms, 5m, 12h or 7d",
+                     id="a ttl in weeks"),
+        pytest.param(["txn", "--put", "k"], "see `shardkv txn --help`", id="a put without value"),
+        pytest.param(["get", "--escaped", "a\\q"], "has a backslash that begins no escape",
+                     id="an escape that `list` never prints"),
+        *(
+            pytest.param(["get", "k", "--timeout", text], "must be a number of seconds above 0",
+                         id=f"timeout {text!r}")
+            for text in ["0", "-1", "1e3", "NaN", "inf", "", " 5 ", "+5", "5_000", "\uff15",
+                         "3601", "9" * 400, "1.2.3"]
+        ),
+        *(
+            pytest.param(["put", "k", "v", "--if-version", text], "", id=f"if-version {text!r}")
+            for text in ["-1", "1e3", "+5", " 5 ", "5_000", "NaN", str(2**64), "x"]
+        ),
+        pytest.param(["put", "k", "v", "--if-version", str(2**63)],
+                     f"{2**63} must be from 0 to {2**63 - 1}", id="if-version above all"),
+        pytest.param(["put", "k", "v", "--if-version", "9" * 400],
+                     "of at most 19 digits", id="if-version of 400 digits"),
+        *(
+            pytest.param([*command, ""], "must be a path of 1 to 4096", id=f"{command[0]} nowhere")
+            for command in [["up", "--data"], ["node", "--data"],
+                            ["node", "--data", "d", "--config"],
+                            ["init", "--node", "n4", "--join", DEAD, "--data"]]
+        ),
+        *(
+            pytest.param(["ctl", "join", f"{gid}=n1"], f"id from 1 to {2**31 - 1}", id=f"gid {gid}")
+            for gid in [0, 2**31]
+        ),
+        *(
+            pytest.param(["up", "--base-port", text], "", id=f"port {text!r}")
+            for text in ["0", "-1", "65536", "abc", "0x50", "\uff18\uff10", "80"]
+        ),
+        *(
+            pytest.param(["get", "k", "--endpoints", text], "--endpoints: ", id=f"at {text!r}")
+            for text in ["", "host", "host:", ":7000", "::1:7000", "http://h:1", "a:1,,b:2",
+                         "h" * 300 + ":1", "h:1\x00", "h:1\nx"]
+        ),
+        *(
+            pytest.param(["ctl", *verb, "--", *text], "must be", id=f"ctl {verb[-1]} {text[0]!r}")
+            for verb, text in [
+                (["move"], ["-1", "1"]), (["move"], ["17", "0x2"]), (["leave"], ["-1"]),
+                (["join"], ["-1=n1"]), (["query"], ["-1"]), (["transfer"], ["-1", "n1"]),
+                (["add-replica"], ["1e3", "n1"]), (["remove-replica"], ["\uff11", "n1"]),
+                (["replace"], ["x:n2", "n3"]), (["replace"], ["-1:n2", "n3"]),
+                (["recover", "plan"], ["-1"]), (["abandon", "--cluster", "0"], ["0"]),
+            ]
+        ),
+        pytest.param(["ctl", "join", "n4,n5"], "must be GID=NODE,NODE,...", id="no gid"),
+        pytest.param(["ctl", "join", "3=n4,,n5"], "names no node between", id="no node"),
+        pytest.param(["ctl", "join", "-3=n4"], "No such option", id="a negative gid"),
+        pytest.param(["ctl", "leave", "x"], "must be a whole number", id="leave of no number"),
+        pytest.param(["ctl", "move", "1", str(2**31)], "must be from 0 to", id="gid too large"),
+        pytest.param(["ctl", "replace", "n1"], "Missing argument 'NEW'", id="replace by whom"),
+        pytest.param(["ctl", "replace", "x:n1", "n2"], "'x:n1': the group", id="of no group"),
+        pytest.param(["ctl", "replace", "-1:n1", "n2"], "No such option", id="of group -1"),
+        pytest.param(["ctl", "transfer", str(2**31), "n1"], "must be from 0 to", id="no such gid"),
+        pytest.param(["ctl", "add-replica", "one", "n1"], "must be a whole number", id="a word"),
+        pytest.param(["import", "absent"], "no such directory", id="import from nowhere"),
+        *(
+            pytest.param(["list", "--limit", text], "", id=f"list of {text!r}")
+            for text in ["0", "-1", "1e3", "", "x", str(2**64)]
+        ),
+        pytest.param(["get", "k", "--consistency", "strong"], "is not one of", id="no consistency"),
+        pytest.param(["get", "k", "--max-age", "2"], "needs --consistency stale", id="not stale"),
+        *(
+            pytest.param(["get", "k", "--consistency", "stale", "--max-age", text],
+                         "must be a number of seconds", id=f"an age of {text!r}")
+            for text in ["-1", "NaN", "inf", "", "1e3", "86401"]
+        ),
+        pytest.param(["get", "k", "--consistency", "quorum", "--max-age", "2"],
+                     "needs --consistency stale", id="a quorum is not stale"),
+        pytest.param(["put", "k", "v", "--consistency", "stale"], "is not one of", id="stale put"),
+        pytest.param(["batch"], "nothing to do", id="a batch of nothing"),
+        pytest.param(["batch", "k", "v", "l"], "the last key, 'l', has no value", id="half a pair"),
+        pytest.param(["batch", "k", "v", "--if-version", "k", "x"], "must be a whole number",
+                     id="a batch if x"),
+        pytest.param(["batch", "k", "v", "--if-version", "l", "1"], "is about no key written",
+                     id="a condition of another key"),
+        pytest.param(["batch", "k", "-", "l", "-"], "can be one value only", id="stdin twice"),
+        pytest.param(["backup", "verify"], "one DIR is needed", id="verify what"),
+        pytest.param(["backup", "verify", ""], "one DIR is needed", id="verify an unset variable"),
+        pytest.param(["top", "--interval", "0"], "must be a number of seconds", id="top at once"),
+        pytest.param(["top"], "no cluster: give --endpoints", id="top of none"),
+        pytest.param(["export", "", ""], "must be a path", id="export to nowhere"),
+        pytest.param(["export", "p"], "Missing argument", id="export of no place"),
+        pytest.param(["get", "k"], "no cluster: give --endpoints or SHARDKV_ENDPOINTS", id="none"),
+        pytest.param(["up", "--nodes", "2", "--replicas", "3", "--data", "d"],
+                     "--replicas 3 needs as many nodes, there are 2", id="too few nodes"),
+        pytest.param(["init", "--data", "d", "--node", "N 1", "--join", DEAD],
+                     "--client is needed", id="a name without a number"),
+        pytest.param(["init", "--data", "d", "--node", "n\x1b", "--client", "h:1", "--join", DEAD],
+                     "--node: 'n\\x1b' must be 1 to 63", id="no name"),
+        pytest.param(["init", "--data", "d", "--node", "n1", "--client", "0.0.0.0:1", "--join",
+                      DEAD], "without TLS", id="public without TLS"),
+        pytest.param(["init", "--data", "d", "--node", "n1", "--peer", "127.0.0.1:7400", "--join",
+                      DEAD], "three different addresses", id="client and peer at one port"),
+    ],
+)  # fmt: skip
+def test_wrong_usage_is_one_line_and_2(
+    capsys: pytest.CaptureFixture[str], arguments: list[str], message: str
+) -> None:
+    status, out, err = said(capsys, *arguments)
+
+    assert (status, out) == (2, "")
+    assert message in err
+    assert err.startswith("shardkv")
+    assert err.count("\n") == 1
+    assert err.rstrip("\n").isprintable()
+    assert not Path("d").exists()
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["get", "k"],
+        ["put", "k", "v"],
+        ["batch", "k", "v"],
+        ["top"],
+        ["append", "k", "v"],
+        ["delete", "k"],
+        ["list"],
+        ["get", "k", "--consistency", "stale"],
+        ["export", "k", "d"],
+        ["status"],
+        ["ctl", "query"],
+        ["ctl", "leave", "1"],
+        ["ctl", "replace", "n1", "n2"],
+        ["ctl", "remove-replica", "1", "n1"],
+        ["ctl", "wait"],
+        ["init", "--data", "d", "--node", "n9", "--client", "127.0.0.1:1234", "--join"],
+    ],
+    ids=lambda command: " ".join(command),
+)
+def test_a_dead_cluster_is_3_within_the_time_and_names_each_reason(
+    capsys: pytest.CaptureFixture[str], command: list[str]
+) -> None:
+    endpoints = f"{DEAD},127.0.0.1:2"
+    at = [endpoints] if command[0] == "init" else ["--endpoints", endpoints]
+    status, out, err = said(capsys, *command, *at, "--timeout", "1")
+
+    assert (status, out) == (3, "")
+    assert "no node answers" in err
+    assert DEAD in err
+    assert "127.0.0.1:2" in err
+    waits = command == ["ctl", "wait"]  # it says at once what for
+    assert err.count("\n") == 1 + waits
+    assert not Path("d").exists()
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["get", "k", "--server", DEAD, "--timeout", "500ms"],
+        ["--server", DEAD, "--timeout", "0.5s", "get", "k"],
+        ["-server", DEAD, "-timeout=0.5s", "-consistency", "quorum", "put", "k", "v"],
+        ["-server", DEAD, "-timeout=0.5s", "-consistency=one", "status"],
+        ["--endpoints", DEAD, "ctl", "--timeout", "0.5", "query"],
+        ["get", "k", "--server", "localhost:1", "--timeout", "9", "--server", DEAD, "--timeout=1"],
+    ],
+    ids=" ".join,
+)
+def test_options_by_other_names_and_before_the_command(
+    capsys: pytest.CaptureFixture[str], arguments: list[str]
+) -> None:
+    """Where an option does not decide what is written, the last one counts."""
+    status, _, err = said(capsys, *arguments)
+
+    assert status == 3
+    assert DEAD in err and "localhost" not in err
+
+
+def test_options_without_a_command_are_no_command(capsys: pytest.CaptureFixture[str]) -> None:
+    assert said(capsys, "--json")[0] == 2
+    assert said(capsys, "--server", DEAD, "--help") == said(capsys, "--help")
+
+
+def test_a_change_that_may_have_been_made_is_no_refusal() -> None:
+    """Whoever repeats what was refused would make it twice."""
+    failure = told(ChangeUnknown("no answer in time"))
+
+    assert failure.status == Exit.UNKNOWN and "outcome unknown" in failure.message
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "status", "lines"),
+    [
+        ("version >&-", 0, 0),
+        ("version 2>&-", 0, 0),
+        ("nosuch 2>&-", 2, 0),
+        ("version > /dev/full", 1, 1),
+        ("help > /dev/full", 1, 1),
+    ],
+)
+def test_output_that_nobody_gets_changes_no_status(command: str, status: int, lines: int) -> None:
+    """A script that repeats what "was refused" would do it twice. Status 120 is Python's own."""
+    environment = {k: v for k, v in os.environ.items() if k != "PYTHONUNBUFFERED"}
+    ended = subprocess.run(
+        ["sh", "-c", f'"$0" -m shardkv {command}', sys.executable],
+        env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, check=False,
+    )  # fmt: skip
+    assert (ended.returncode, ended.stderr.count("\n")) == (status, lines), ended.stderr
+
+
+def test_a_node_beside_machines_of_their_own_says_where_it_is() -> None:
+    """By its number alone it would be at a loopback address, where nobody else reaches it."""
+    known = {f"n{at}": f"10.0.0.{at}:7400" for at in (1, 2, 3)}
+
+    with pytest.raises(ConfigError, match=r"--client is needed.* 10\.0\.0\.1:7400"):
+        by_others("n4", known)
+    assert by_others("n4", {"n1": "127.0.0.1:7400", "n2": "127.0.0.1:7410"}) == "127.0.0.1:7430"
+    assert by_others("n4", {"first": "127.0.0.1:7400"}) is None
+
+
+def test_json_mode_has_errors_in_json(capsys: pytest.CaptureFixture[str]) -> None:
+    status, out, err = said(capsys, "get", "k", "--endpoints", DEAD, "--json", "--timeout", "1")
+
+    assert (status, out) == (3, "")
+    error = json.loads(err)
+    assert error["code"] == "Unavailable"
+    assert "no node answers" in error["error"]
+    assert error["hint"]
+
+
+def test_the_environment_is_asked_before_the_file(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SHARDKV_ENDPOINTS", "nonsense")
+    status, _, err = said(capsys, "get", "k")
+
+    assert status == 2
+    assert "SHARDKV_ENDPOINTS: 'nonsense' must be HOST:PORT" in err
+
+
+def test_the_list_that_nodes_are_started_with_leads_commands_to_them_too(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A file of `up` comes first: whoever has both found that cluster before, too."""
+    monkeypatch.setenv("SHARDKV_SEEDS", f"{DEAD},nonsense")
+    assert "SHARDKV_SEEDS: 'nonsense' must be HOST:PORT" in said(capsys, "get", "k")[2]
+    monkeypatch.setenv("SHARDKV_SEEDS", DEAD)
+    status, _, err = said(capsys, "get", "k", "--timeout", "1")
+    assert status == 3
+    assert DEAD in err
+
+    made = founding(Plan(data=Path("data").absolute(), base_port=2000), cluster="0" * 32)
+    Path("data").mkdir()
+    made.write(Path("data"))
+    assert "none of 3 nodes answers" in said(capsys, "get", "k", "--timeout", "1")[2]
+
+
+def test_nodes_whose_directories_are_here_are_found(capsys: pytest.CaptureFixture[str]) -> None:
+    """As those of `shardkv server -data-dir=./data1`, which leaves no file of the cluster."""
+    for number in (1, 2):
+        Path(f"data{number}").mkdir()
+        Path(f"data{number}/node.yaml").write_text(f"node: n{number}\nclient: 127.0.0.1:{number}\n")
+
+    status, _, err = said(capsys, "get", "k")
+
+    assert status == 3
+    assert "127.0.0.1:1" in err
+    assert "127.0.0.1:2" in err
+
+
+@pytest.mark.parametrize(
+    ("flags", "why"),
+    [
+        ("-write-quorum=3", "of 3 copies 2 are enough"),
+        ("--read-quorum 4 -replicas 5", "of 5 copies 3 are enough"),
+        ("-address=:8080", "must be HOST:PORT"),
+        ("-address=0.0.0.0:8080", "SHARDKV_LISTEN_HOST=0.0.0.0 opens its ports"),
+        ("-address=localhost:45536", "SHARDKV_HTTP is needed, too"),
+        ("-seed-nodes=localhost", "must be HOST:PORT"),
+    ],
+)
+def test_a_server_with_flags_of_other_stores_says_what_it_cannot_do(
+    capsys: pytest.CaptureFixture[str], flags: str, why: str
+) -> None:
+    status, _, err = said(capsys, "server", "-node-id=n1", *flags.split())
+
+    assert status == 2
+    assert why in err
+    assert not Path("data").exists()
+
+
+@pytest.mark.parametrize(
+    ("copies", "read", "write", "told"),
+    [(3, None, None, False), (3, 2, 2, False), (3, 1, 1, True), (5, 3, 2, True), (1, 1, 1, True)],
+)
+def test_a_quorum_below_a_majority_gets_more_and_is_told(
+    copies: int, read: int | None, write: int | None, told: bool
+) -> None:
+    assert bool(quorum_notes(copies, read, write)) is told
+
+
+def test_a_damaged_cluster_file_is_2(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("data").mkdir()
+    Path("data/cluster.yaml").write_text("format: 1\nnodes: [\n")
+    status, _, err = said(capsys, "get", "k")
+
+    assert status == 2
+    assert "data/cluster.yaml line 2: no YAML" in err
+
+
+def test_a_value_that_is_too_long_is_refused_before_anything_is_sent(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stdin = SimpleNamespace(buffer=io.BytesIO(b"x" * (1024 * 1024 + 1)))
+    monkeypatch.setattr(sys, "stdin", stdin)
+    status, _, err = said(capsys, "put", "k", "-", "--endpoints", DEAD)
+
+    assert status == 1
+    assert "value must be at most 1048576 bytes" in err
+
+
+@pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
+def test_a_completion_script_for_each_shell(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, shell: str
+) -> None:
+    monkeypatch.setenv("_SHARDKV_COMPLETE", f"{shell}_source")
+    with pytest.raises(SystemExit) as ended:
+        run([])
+
+    assert ended.value.code == 0
+    assert "shardkv" in capsys.readouterr().out
+
+
+def test_completion_knows_commands(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("_SHARDKV_COMPLETE", "bash_complete")
+    monkeypatch.setenv("COMP_WORDS", "shardkv st")
+    monkeypatch.setenv("COMP_CWORD", "1")
+    with pytest.raises(SystemExit):
+        run([])
+
+    assert capsys.readouterr().out.strip() == "plain,status"
+
+
+def test_who_finds_a_port_taken_hears_of_the_flag_that_chooses_another(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        listener.listen()
+        port = listener.getsockname()[1]
+
+        status, _, err = said(capsys, "up", "--base-port", str(port - 1))
+
+    assert status == Exit.IN_USE
+    assert f"cannot listen on 127.0.0.1:{port}" in err
+    assert "choose another port by --base-port" in err
+
+
+def test_an_address_that_is_not_this_machine_s_is_no_port_in_use() -> None:
+    """Of a cloud's public address `stop what listens there` sent people to look for a process."""
+    taken = told(AddressInUse("127.0.0.1:7400"))
+    elsewhere = told(CannotListen("203.0.113.7:7400", "Cannot assign requested address"))
+
+    assert "stop what listens there" in taken.hint
+    assert "stop" not in elsewhere.hint and "listen_host" in elsewhere.hint
+    assert taken.status == elsewhere.status == Exit.IN_USE
+
+
+def test_a_probe_of_a_node_without_http_says_that_there_is_none(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """`off` is a value that the node takes: the probe called it no address."""
+    monkeypatch.setenv("SHARDKV_HTTP", "off")
+
+    assert run(["probe", "ready"]) == Exit.USAGE
+    assert "SHARDKV_HTTP is off" in capsys.readouterr().err
+
+
+def test_who_waits_for_one_node_is_not_asked_whether_the_cluster_runs() -> None:
+    """`ctl wait` heard all nodes but n4, and doubted the cluster and its addresses."""
+    waited = told(Unfinished("not complete in time: n4 does not answer"))
+    silent = told(nobody_answers({"127.0.0.1:1": "cannot be reached: Connection refused"}))
+    late = told(Unavailable("no answer in time"))
+
+    assert (waited.message, waited.hint) == ("not complete in time: n4 does not answer", "")
+    assert "is the cluster running" in silent.hint
+    assert late.hint == "", "nodes answered"
+    assert (waited.status, waited.code) == (silent.status, silent.code)
+
+
+@pytest.mark.parametrize("here", [".", "data"])
+def test_who_made_the_cluster_is_told_how_to_start_it(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    here: str,
+) -> None:
+    """Beside the data and inside it. It was asked whether these are its nodes' ports."""
+    data = tmp_path / "data"
+    data.mkdir()
+    founding(Plan(data=data, base_port=1024), cluster="ab" * 16).write(data)
+    monkeypatch.chdir(tmp_path / here)
+
+    assert run(["get", "k", "--timeout", "2"]) == Exit.UNKNOWN
+
+    near = "./data" if here == "." else "."
+    said = capsys.readouterr().err
+    assert said.endswith(f"none of 3 nodes answers: start them (shardkv up --data {near})\n"), said
+
+
+def test_help_goes_as_deep_as_the_commands(capsys: pytest.CaptureFixture[str]) -> None:
+    """`help ctl join` was an unexpected argument, of the commands that one looks up at night."""
+    assert said(capsys, "help", "ctl", "recover", "plan") == said(
+        capsys, "ctl", "recover", "plan", "--help"
+    )
+    assert "no commands of its own" in said(capsys, "help", "put", "greeting")[2]
+
+
+def test_the_help_of_a_node_has_the_defaults_of_its_settings(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """But for its addresses: each node has its own."""
+    out = " ".join(said(capsys, "node", "--help")[1].split())
+
+    assert "tells its group that it lives. [default: 100 ms]" in out
+    assert "--heal true|false" in out
+    assert "Where clients connect. --peer" in out
+
+
+@pytest.mark.slow
+def test_what_reads_and_writes_keys_loads_grpc_only_when_it_connects() -> None:
+    """Its help, and what it says about wrong arguments, take half the time."""
+    told = "import shardkv.cli.keys, sys; sys.exit('grpc' in sys.modules)"
+
+    assert subprocess.run([sys.executable, "-c", told], check=False).returncode == 0

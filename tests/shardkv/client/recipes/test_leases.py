@@ -1,0 +1,117 @@
+"""Leases: which keys are renewed together, which are lost, and what an outage takes from them."""
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from itertools import product
+from random import Random
+
+import pytest
+
+from labrpc.sim.loop import run
+from shardctrler.types import ShardId
+from shardkv.client.recipes import leases
+from shardkv.client.recipes.leases import HeldKeys, Lease
+from shardkv.errors import Unavailable
+from shardkv.types import Version
+from tests.shardkv.client.recipes.test_files_model import Keys
+
+TTL = 20.0
+
+
+def test_a_key_is_lost_only_if_the_lease_has_not_written_it_since() -> None:
+    """It was renewed at version 5, and was not found so."""
+    for now, writing in product((None, 4, 5, 6), (0, 1, 2)):
+        held = HeldKeys()
+        held.wrote(b"other", Version(1))
+        if now is not None:
+            held.wrote(b"a", Version(now))
+        for _ in range(writing + 1):
+            held.begin(b"a")
+        held.end(b"a")
+
+        lost = held.lost({b"a": Version(5), b"other": Version(1)}, [b"a"])
+
+        assert lost == ([b"a"] if now == 5 and not writing else []), (now, writing)
+        assert set(held.versions) == {b"other"} | ({b"a"} if now and not lost else set())
+
+
+def test_of_two_writes_at_once_the_later_one_counts() -> None:
+    held = HeldKeys()
+    for version in (3, 7, 5):
+        held.wrote(b"a", Version(version))
+
+    assert held.versions == {b"a": 7}
+
+
+class Clerk(Keys):
+    """A store of three shards, some of which are silent."""
+
+    def __init__(self) -> None:
+        super().__init__(Random(1), trouble=0.0)
+        self.silent: set[int] = set()
+        self.most = 0
+
+    def shard_of(self, key: bytes) -> ShardId:
+        return ShardId(key[-1] % 3)
+
+    async def prolong(self, keys: Mapping[bytes, Version], timeout: float) -> Sequence[bytes]:
+        (shard,) = {self.shard_of(key) for key in keys}
+        self.most = max(self.most, len(keys))
+        until = self.loop.time() + timeout
+        while shard in self.silent:
+            if self.loop.time() >= until:
+                raise Unavailable("nobody answers")
+            await asyncio.sleep(0.1)
+        return await self.give_life(keys, None)
+
+    def there(self) -> set[bytes]:
+        return {key for key in list(self.lives) if self.now(key).version}
+
+
+def test_keys_live_through_outages_shorter_than_their_ttl(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One shard's outage takes nothing from the others, however often it comes."""
+    monkeypatch.setattr(leases, "PROLONG_KEYS_MAX", 2)
+    keys = {b"key %d" % number for number in range(17)}
+
+    async def main() -> None:
+        clerk = Clerk()
+        lease = Lease(clerk, TTL)  # type: ignore[arg-type]
+        async with lease:
+            for key in keys:
+                await lease.put(key, b"here")
+            for turn in range(20):
+                clerk.silent = {turn % 3}
+                await asyncio.sleep(0.6 * TTL)
+                clerk.silent = set()
+                await asyncio.sleep(0.1 * TTL)
+                assert clerk.there() == keys and not lease.lost.is_set()
+            assert clerk.most == 2
+
+            clerk.silent = {1}
+            await asyncio.sleep(3 * TTL)
+            assert clerk.there() == {key for key in keys if clerk.shard_of(key) != 1}
+            clerk.silent = set()
+            await asyncio.sleep(TTL)
+            assert lease.lost.is_set()
+            lease.lost.clear()
+            clerk.write(b"key 0", b"another's")
+            await asyncio.sleep(TTL)
+            assert lease.lost.is_set()
+        assert clerk.there() == {b"key 0"}
+
+    run(main(), seed=1)
+
+
+def test_a_key_that_the_lease_writes_all_the_time_is_its_own() -> None:
+    async def main() -> None:
+        clerk = Clerk()
+        async with Lease(clerk, TTL) as lease:  # type: ignore[arg-type]
+            until = clerk.loop.time() + 10 * TTL
+            while clerk.loop.time() < until:
+                await asyncio.gather(lease.put(b"a", b"1"), lease.put(b"a", b"2"))
+                await lease.put(b"b", b"1")
+                await lease.delete(b"b")
+            assert not lease.lost.is_set()
+        assert clerk.there() == set()
+
+    run(main(), seed=1)

@@ -1,0 +1,601 @@
+"""Blocking calls on the calling thread, over real sockets to two nodes of one `FakeStore` group."""
+
+import asyncio
+import inspect
+import os
+import signal
+import sys
+import threading
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from dataclasses import replace
+from functools import partial
+from random import Random
+from types import FrameType
+from typing import Any
+
+import pytest
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+from labrpc.errors import Refused, Unreachable
+from labrpc.grpc import blocking_pool
+from labrpc.grpc.blocking import RECHECK_SECONDS
+from labrpc.grpc.direct import Offer
+from labrpc.grpc.transport import GrpcTransport
+from labrpc.limits import CLIENT, PortLimits
+from raft.types import GroupId
+from shardctrler.types import Directory, View
+from shardkv import Closed, OutcomeUnknown, Put, Store, Unavailable, VersionMismatch
+from shardkv.client import calling_thread
+from shardkv.client.calling_thread import CallingThread
+from shardkv.client.clerk import Clerk
+from shardkv.client.engine import leader_link
+from shardkv.client.engine.tracing import SpanTracer
+from shardkv.limits import VALUE_BYTES_MAX
+from shardkv.protocol.command_codec import encode
+from shardkv.protocol.commands import ExpireSessions, Mutation, OpenSession
+from shardkv.protocol.kv import (
+    KV,
+    Frame,
+    Get,
+    Proposal,
+    Reply,
+    Status,
+    decode_frame,
+    encode_frame,
+    encode_reply,
+)
+from shardkv.types import Answer, Code
+from tests.support.fake_store import FakeStore, Fate
+from tests.support.processes import wait_for
+from tests.support.thread_handoffs import hand_offs
+from tests.support.wire import CLUSTER, LOOPBACK, until
+
+Hook = Callable[[], Awaitable[object]]
+
+
+class World:
+    """A client and its nodes, which all run on the client's event loop."""
+
+    def __init__(self, limits: PortLimits | None = None, **options: Any) -> None:
+        self.store = FakeStore(gids=(1, 2), nshards=1)
+        self.nodes: list[GrpcTransport] = []
+        self.frames: list[Frame] = []
+        self.hooks: deque[Hook] = deque()
+        """Each runs once, after a frame was applied and before its reply is sent."""
+        self.fates: deque[Fate] = deque()
+        self.sessions_full = False
+        self.kv = Store(partial(self._opening, limits, options), is_client=True)
+
+    @asynccontextmanager
+    async def _opening(self, limits: PortLimits | None, options: Any) -> AsyncIterator[Clerk]:
+        async with AsyncExitStack() as stack:
+            for name in "ab":
+                node = GrpcTransport(
+                    CLUSTER, name, address=LOOPBACK, limits=limits, close_grace_seconds=0.05
+                )
+                node.serve(KV, partial(self._serve, node))
+                await node.start()
+                stack.push_async_callback(node.close)
+                self.nodes.append(node)
+            for group in self.store.groups.values():
+                group.members = tuple(node.address for node in self.nodes)
+                group.leader = group.members[0]
+            self.transport = GrpcTransport(CLUSTER, CLIENT)
+            stack.push_async_callback(self.transport.close)
+            clerk = Clerk(self.transport, self, rng=Random(1), **options)
+            stack.push_async_callback(clerk.close)
+            yield clerk
+
+    async def newest(self) -> View:
+        """The controller. The configuration has made-up addresses, so replace them."""
+        groups = {gid: group.info for gid, group in self.store.groups.items()}
+        return View(replace(self.store.config, groups=groups), Directory())
+
+    async def _serve(self, node: GrpcTransport, body: bytes) -> bytes:
+        frame = decode_frame(body)
+        self.frames.append(frame)
+        first = frame.operations[0]
+        opens = isinstance(first, Proposal) and isinstance(first.command, OpenSession)
+        if opens and self.sessions_full:
+            return encode_reply(Reply(Status.ANSWERED, results=(FULL,)))
+        reply = self.store.serve(node.address, frame, self.fates.popleft() if self.fates else None)
+        if self.hooks:
+            await self.hooks.popleft()()
+        return encode_reply(reply)
+
+    def on_loop(self, work: Callable[[], Any]) -> None:
+        async def run() -> None:
+            if inspect.isawaitable(result := work()):
+                await result
+
+        self.kv._ask(run)
+
+    def warm(self) -> None:
+        """Write until a call no longer needs the event loop."""
+        wait_for(lambda: not hand_offs(lambda: self.kv.put("warm", "")), "a pooled connection")
+
+    def commands(self, kind: type) -> list[Any]:
+        sent = [one for frame in self.frames for one in frame.operations]
+        return [
+            one.command
+            for one in sent
+            if isinstance(one, Proposal) and isinstance(one.command, kind)
+        ]
+
+    def numbers(self, key: bytes) -> list[tuple[int, int]]:
+        """The session and sequence number of each write to `key` that reached a node."""
+        return [(one.session, one.seq) for one in self.commands(Mutation) if one.key == key]
+
+    @property
+    def connections(self) -> int:
+        return sum(node.server.work.clients for node in self.nodes)
+
+
+FULL = Answer(Code.SESSIONS_FULL, (4096,))
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    made = World()
+    with made.kv:
+        made.warm()
+        yield made
+
+
+@contextmanager
+def handling(handler: Callable[[], object]) -> Iterator[None]:
+    before = signal.signal(signal.SIGUSR1, lambda *_: handler())
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+
+
+def signal_main_thread() -> None:
+    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
+
+
+async def silence() -> None:
+    await asyncio.Event().wait()
+
+
+# The ordinary case
+
+
+def test_single_key_calls_need_no_hand_off_and_one_frame_each(world: World) -> None:
+    kv, large = world.kv, bytes(VALUE_BYTES_MAX)
+
+    def calls() -> None:
+        version = kv.put("k", "a", if_version=0, timeout=0.9)
+        with pytest.raises(VersionMismatch):
+            kv.put("k", "b", if_version=version + 1)
+        assert kv.get_row("k") == (b"a", version)
+        kv.append("k", "b", once="request")
+        assert kv.get("k") == b"ab"
+        kv.delete("k")
+        assert kv.get("k", default=7) == 7
+        assert "k" not in kv
+        kv.put("large", large)
+        assert kv.get("large") == large
+
+    world.frames.clear()
+    assert hand_offs(calls) == 0
+    assert len(world.frames) == 10
+
+
+@pytest.mark.parametrize("name", ["get", "get_row", "put", "append", "delete", "add"])
+def test_the_calls_keep_the_signatures_of_the_clerk(name: str) -> None:
+    def parameters(owner: type) -> list[object]:
+        found = inspect.signature(getattr(owner, name)).parameters.values()
+        return [(one.name, one.kind, one.default) for one in found]
+
+    assert parameters(CallingThread) == parameters(Store) == parameters(Clerk)
+    assert getattr(Store, name).__doc__ == getattr(Clerk, name).__doc__
+
+
+def test_messages_of_every_size_around_the_length_prefixes_are_exact(world: World) -> None:
+    """The heads of requests and replies are encoded by hand, and their lengths are varints."""
+    for size in (*range(140), *range(16_330, 16_400), *range(65_480, 65_550), 1024 * 1024):
+        value = bytes([size % 100]) * size
+
+        world.kv.put("k", value)
+
+        assert world.kv.get("k") == value
+
+
+def test_a_short_lived_client_opens_no_additional_connection() -> None:
+    world = World()
+    with world.kv as kv:
+        kv.put("k", "v")
+        kv.get("k")
+        world.on_loop(lambda: asyncio.sleep(0.1))
+        assert world.connections == 1
+
+
+def test_acknowledged_writes_are_remembered_for_hinted_writes(world: World) -> None:
+    version = world.kv.put("k", "v")
+    assert world.kv._own._acknowledged[-1] == (b"k", version, False)
+
+
+def test_a_call_has_one_span_even_if_the_engine_finishes_it() -> None:
+    spans, provider = InMemorySpanExporter(), TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(spans))
+    world = World(tracer=SpanTracer(provider))
+    with world.kv as kv:
+        world.warm()
+        spans.clear()
+        expire_session(world)
+        world.frames.clear()
+        assert hand_offs(lambda: kv.get("k")) == 0
+        assert hand_offs(lambda: kv.put("k", "v")) == 1
+
+    get, put = spans.get_finished_spans()
+    assert (get.name, put.name) == ("clerk.get", "clerk.put")
+    parents = [frame.traces[0][1].split("-")[2] for frame in world.frames if frame.traces]
+    assert parents == [f"{span.context.span_id:016x}" for span in (get, put, put)]
+
+
+# A write is applied at most once
+
+
+async def fail_internally() -> None:
+    raise Refused("INTERNAL", "the handler failed")
+
+
+@pytest.mark.parametrize("fault", ["unknown", "internal", "silence", "shutdown", "move"])
+def test_a_write_that_may_have_been_applied_is_retried_under_its_number(
+    world: World, fault: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    closing = []
+
+    async def shut_down() -> None:
+        world.store.groups[1].leader = world.nodes[1].address
+        closing.append(asyncio.ensure_future(world.nodes[0].close()))
+        await silence()
+
+    async def move() -> None:
+        world.store.configure([2])
+        await fail_internally()
+
+    if fault == "unknown":
+        world.fates.append(Fate.UNKNOWN)
+    else:
+        hooks = {"internal": fail_internally, "silence": silence, "shutdown": shut_down}
+        world.hooks.append(hooks.get(fault, move))
+
+    world.kv.append("log", "x")
+
+    first, *retries = world.numbers(b"log")
+    assert set(retries) == {first}
+    assert world.kv.get("log") == b"x"
+    world.warm()
+    assert len(world.commands(OpenSession)) == 1
+
+
+def expire_session(world: World) -> None:
+    last = world.commands(Mutation)[-1]
+    command = encode(ExpireSessions(last.shard, ((last.session, last.seq),)))
+    assert world.store.groups[1].apply(command).code is Code.OK
+
+
+def test_a_write_is_renumbered_if_its_session_expired_before_it_was_sent(world: World) -> None:
+    expire_session(world)
+    world.kv.append("log", "x")
+    assert world.kv.get("log") == b"x"
+
+
+def test_a_write_is_not_renumbered_if_its_session_expired_after_it_was_applied(
+    world: World,
+) -> None:
+    async def expire() -> None:
+        expire_session(world)
+        await fail_internally()
+
+    world.hooks.append(expire)
+    with pytest.raises(OutcomeUnknown):
+        world.kv.append("log", "x")
+    assert world.kv.get("log") == b"x"
+
+
+def test_a_call_on_a_connection_that_the_node_has_closed_fails_definitely(world: World) -> None:
+    connection = world.transport.blocking_pool().borrow(world.nodes[0].address)
+    world.on_loop(world.nodes[0].close)
+    connection.used_at -= 2 * RECHECK_SECONDS
+
+    with pytest.raises(Unreachable):
+        connection.call(KV, b"", 1.0)
+    assert not connection.is_reusable
+
+
+def test_a_write_that_a_stopping_node_rejects_fails_definitely(world: World) -> None:
+    world.on_loop(world.nodes[0].server.work.close)
+    with pytest.raises(Unavailable):
+        world.kv.put("k", "v", timeout=0.1)
+    assert world.store.value(b"k") is None
+
+
+# Signals, close and fork
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt(), TimeoutError(110, "alarm"), Closed()])
+def test_a_late_reply_does_not_answer_the_call_after_an_interrupted_one(
+    world: World, error: BaseException
+) -> None:
+    interrupted = threading.Event()
+
+    async def reply_late() -> None:
+        signal_main_thread()
+        await until(interrupted.is_set)
+
+    def interrupt() -> None:
+        raise error
+
+    world.kv.put("a", "A")
+    world.hooks.append(reply_late)
+    with handling(interrupt), pytest.raises(type(error)) as raised:
+        world.kv.append("log", "x")
+    interrupted.set()
+
+    assert raised.value is error
+    assert world.kv.get("a") == b"A"
+    world.kv.append("log", "y")
+    assert world.kv.get("log") == b"xy"
+    assert len(set(world.numbers(b"log"))) == len(world.numbers(b"log")) == 2
+
+
+@pytest.mark.release
+@pytest.mark.patches
+@pytest.mark.parametrize("path", ["calling thread", "engine"])
+def test_an_interrupt_at_any_line_leaves_the_client_correct_and_fast(
+    world: World, path: str
+) -> None:
+    def append_interrupted_at(step: int) -> bool:
+        def trace(frame: FrameType, event: str, _: object) -> Any:
+            nonlocal step
+            if event == "line" and "/tests/" not in frame.f_code.co_filename:
+                step -= 1
+                if step == 0:
+                    raise KeyboardInterrupt
+            return trace
+
+        before = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            world.kv.append("log", b"[%d]" % at)
+        except KeyboardInterrupt:
+            return True
+        finally:
+            sys.settrace(before)
+        return False
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("shardkv.client.engine.operation.LOAN_SECONDS_MAX", 0)
+        patch.setattr(blocking_pool, "MISSES_PER_DIAL", 1)
+        if path == "engine":
+            patch.setattr(calling_thread, "THREADS_MAX", 0)
+        at = 1
+        while append_interrupted_at(at):
+            version = world.kv.put("k", b"%d" % at)
+            assert world.kv.get_row("k") == (b"%d" % at, version)
+            while path != "engine" and hand_offs(lambda: world.kv.put("warm", "")):
+                pass
+            at += 1
+
+    log = world.kv.get("log", b"")
+    assert at > 50
+    assert world.kv._own.engine.shared.budget.operations == 0
+    assert max(log.count(b"[%d]" % step) for step in range(at + 1)) == 1
+
+
+def test_a_signal_handler_may_write_to_the_shard_of_the_call_that_it_interrupts(
+    world: World,
+) -> None:
+    handled = threading.Event()
+
+    async def wait_for_handler() -> None:
+        signal_main_thread()
+        await until(handled.is_set)
+
+    def handler() -> None:
+        world.kv.append("log", "inner")
+        handled.set()
+
+    world.hooks.append(wait_for_handler)
+    with handling(handler):
+        world.kv.append("log", "outer")
+
+    assert world.kv.get("log") == b"outerinner"
+    (outer, _), (inner, _) = world.numbers(b"log")
+    assert outer != inner, "a session has one user at a time"
+
+
+@pytest.mark.parametrize("after", ["send", "recv"])
+def test_a_handlers_os_error_is_not_taken_for_an_error_of_the_socket(
+    world: World, after: str
+) -> None:
+    def handler(_: FrameType, event: str, function: Any) -> None:
+        if event == "c_return" and function.__name__ == after:
+            raise TimeoutError(110, "alarm")
+
+    sys.setprofile(handler)
+    try:
+        with pytest.raises(TimeoutError, match="alarm"):
+            world.kv.get("k")
+    finally:
+        sys.setprofile(None)
+
+
+def test_periodic_signals_do_not_extend_a_timeout(world: World) -> None:
+    returned, signals = threading.Event(), []
+
+    async def keep_signalling() -> None:
+        while not returned.is_set() and len(signals) < 200:
+            signal_main_thread()
+            await asyncio.sleep(0.01)
+
+    world.hooks.append(keep_signalling)
+    with handling(lambda: signals.append(1)):
+        try:
+            with pytest.raises(OutcomeUnknown):
+                world.kv.put("k", "v", timeout=0.1)
+        finally:
+            world.on_loop(returned.set)
+
+    assert 0 < len(signals) < 200
+    assert len(world.numbers(b"k")) == 1
+
+
+@pytest.mark.patches
+def test_close_wakes_a_thread_that_waits_for_a_reply(world: World) -> None:
+    sent = threading.Event()
+
+    async def hold() -> None:
+        sent.set()
+        await silence()
+
+    world.hooks.append(hold)
+    with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as thread:
+        patch.setattr(world.kv._own.engine._links[1], "_patience", 60.0)
+        patch.setattr(leader_link, "CALL_SECONDS", 60.0)
+        offers: list[Offer] = []  # like a hung node, this one does not close its sockets
+        patch.setattr(Offer, "close", lambda offer: offers.append(offer))
+        writing = thread.submit(world.kv.put, "k", "v", timeout=20)
+        sent.wait()
+        loop = world.kv._own._loop
+        world.kv.close()
+        try:
+            assert isinstance(writing.exception(10), OutcomeUnknown)
+        finally:
+            patch.undo()
+            for offer in offers:
+                loop.call_soon_threadsafe(offer.close)
+    with pytest.raises(Closed):
+        world.kv.get("k")
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_forked_child_neither_uses_nor_ends_the_connections_of_its_parent(world: World) -> None:
+    pool = world.transport.blocking_pool()
+    connection = pool.borrow(world.nodes[0].address)
+    assert connection is not None
+    pool.give_back(connection)
+    world.frames.clear()
+
+    if not (child := os.fork()):
+        try:
+            world.kv.close()
+            connection.abort()
+            world.kv.put("child", "v")
+        finally:
+            os._exit(0)
+    os.waitpid(child, 0)
+
+    assert hand_offs(lambda: world.kv.put("parent", "v")) == 0
+    assert len(world.frames) == 1
+
+
+# Bounds
+
+
+def test_many_threads_use_a_bounded_number_of_connections_and_sessions(world: World) -> None:
+    def work(thread: int) -> None:
+        for _ in range(8):
+            world.kv.append("log", bytes([thread]))
+            world.kv.put(f"own{thread}", bytes([thread]))
+            assert world.kv.get(f"own{thread}") == bytes([thread])
+
+    with ThreadPoolExecutor(32) as threads:
+        list(threads.map(work, range(32)))
+
+    assert sorted(world.kv.get("log", b"")) == sorted([*range(32)] * 8)
+    assert world.connections <= 1 + blocking_pool.CONNECTIONS_MAX
+    assert len(world.commands(OpenSession)) <= 2
+
+
+def test_a_call_uses_the_engine_while_too_many_threads_are_in_a_call(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(calling_thread, "THREADS_MAX", 1)
+    released = threading.Event()
+    world.hooks.append(lambda: until(released.is_set))
+
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(world.kv.get, "k")
+        wait_for(lambda: not world.hooks, "the first read")
+        monkeypatch.setattr(world.transport.blocking_pool(), "borrow", None)  # must not be called
+        assert world.kv.get("warm") == b""
+        released.set()
+
+
+def test_the_engine_and_the_calling_thread_take_turns_with_one_session(world: World) -> None:
+    for _ in range(3):
+        world.kv.batch([Put("a", "1")])
+        world.kv.put("a", "2")
+    assert len(world.commands(OpenSession)) == 1
+
+
+def test_a_shard_that_opens_no_more_sessions_still_serves_all_threads(world: World) -> None:
+    world.sessions_full = True
+
+    world.hooks.append(lambda: until(lambda: len(world.commands(OpenSession)) >= 2))
+    with ThreadPoolExecutor(2) as threads:
+        first = threads.submit(world.kv.append, "log", "x")
+        wait_for(lambda: not world.hooks, "the first write")
+        world.kv.append("log", "y", timeout=3)
+        first.result()
+
+    assert world.kv.get("log") == b"xy"
+
+
+def test_a_node_at_its_connection_limit_is_served_through_the_engine() -> None:
+    world = World(PortLimits(connections_max=1))
+    with world.kv as kv:
+        kv.put("k", "v")
+        node = world.transport.blocking_pool()._nodes[world.nodes[0].address]
+        wait_for(lambda: kv.put("k", "v") and node.paused_until, "a refusal")
+        world.frames.clear()
+        for _ in range(20):
+            kv.put("k", "v", timeout=0.9)
+        assert len(world.frames) == 20
+
+
+def test_a_pooled_connection_gives_way_to_another_client_at_the_limit() -> None:
+    world = World(PortLimits(connections_max=2))
+
+    async def call_as_another_client() -> None:
+        other = GrpcTransport(CLUSTER, CLIENT)
+        try:
+            frame = encode_frame(GroupId(1), 1, [Get(b"k")])
+            await other.call(world.nodes[0].address, KV, frame, timeout=5)
+        finally:
+            await other.close()
+
+    with world.kv as kv:
+        world.warm()
+        assert world.connections == 2
+        world.on_loop(call_as_another_client)
+        kv.append("log", "x")
+        assert kv.get("log") == b"x"
+
+
+def test_idle_connections_are_closed(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert world.connections >= 2
+    monkeypatch.setattr(blocking_pool, "IDLE_SECONDS", 0)
+    world.on_loop(world.transport.blocking_pool().trim)
+    wait_for(lambda: world.connections == 1, "the end of the idle connection")
+
+
+def test_a_connection_to_the_wrong_node_is_not_used(world: World) -> None:
+    address = world.nodes[0].address
+    world.nodes[0].server._wire.address = "elsewhere:1"
+    world.on_loop(lambda: world.transport.blocking_pool().drop_idle(address))
+    world.warm()
+
+    world.on_loop(lambda: world.transport.book.learn(1, {address: ["another"]}))
+
+    assert world.transport.blocking_pool().borrow(address) is None

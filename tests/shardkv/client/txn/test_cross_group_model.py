@@ -1,0 +1,696 @@
+"""Transactions over several groups: the protocol played on the real state machines.
+
+The groups, their configurations and copies are those of `test_migration_model.py`. Clients do what
+a clerk does: prepare, commit, finish, forget. Whatever they ask is lost, late or done twice; they
+lose patience and die at any step; sessions expire; and whoever settles comes at any moment, as if
+all clocks were wrong. No network, no Raft: a run takes a tenth of a second.
+
+Judged by the map (`simulator/transaction_map.py`), and at the end by the order that the lists
+show (`simulator/serializability.py`).
+"""
+
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from random import Random
+from typing import Any, Final, NamedTuple
+
+import pytest
+
+from raft.disk.overlay import Overlay
+from raft.types import GroupId, Index
+from shardctrler.types import ShardId
+from shardkv.client.txn.coordinator import (
+    AskHome,
+    Beside,
+    Coordinator,
+    Decide,
+    FinishAll,
+    Forgettable,
+    Locate,
+    Number,
+    Pause,
+    PrepareAll,
+    Reach,
+    Release,
+    Take,
+    Tell,
+)
+from shardkv.client.txn.transaction import sort
+from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
+from shardkv.limits import SESSION_WINDOW
+from shardkv.protocol.command_codec import encode
+from shardkv.protocol.commands import (
+    BatchWrite,
+    Check,
+    CheckKind,
+    Command,
+    Commit,
+    ExpireSessions,
+    Finish,
+    Forget,
+    Mutation,
+    Op,
+    OpenSession,
+    Part,
+    Prepare,
+    Raise,
+    Settle,
+    TransactionId,
+)
+from shardkv.statemachine.phases import SERVES
+from shardkv.statemachine.rows import DATA, decode_row, prefix_of
+from shardkv.transactions import Done
+from shardkv.types import LOCKED, Answer, Code, SessionId
+from simulator.commit_checker import State, Write
+from simulator.serializability import Step, judge
+from simulator.transaction_checker import Request, TransactionJudge
+from tests.shardkv.migration.test_migration_model import (
+    ELSEWHERE,
+    GIDS,
+    SHARDS,
+    Proposal,
+    World,
+    seen_in,
+)
+from tests.shardkv.statemachine.test_two_phase_commit import Bank
+from tests.support.seeds import some
+from tests.support.stores import S2, S3, Group, ok
+
+LOST: Final = Answer(Code.BAD_COMMAND)
+"""What a client takes for the answer of a command whose answer did not come."""
+AGAIN: Final = (LOST.code, Code.WRONG_GROUP, Code.NOT_READY, Code.SEQUENCE_OVER_WINDOW)
+Asking = Generator[list[Command], list[Answer], None]
+Told = Generator[list[Command], list[Answer], list[Answer]]
+Read = tuple[bytes, State]
+KEYS: Final = tuple(b"%d%c" % (shard, letter) for shard in SHARDS for letter in b"ab")
+
+
+def shard_of(key: bytes) -> ShardId:
+    return ShardId(int(key[:1]))
+
+
+class Letter(NamedTuple):
+    """A command on its way to a group, and who waits for its answer."""
+
+    gid: GroupId
+    command: Command
+    task: int = 0
+    turn: int = 0
+    at: int = 0
+
+
+class Reply(NamedTuple):
+    letter: Letter
+    answer: Answer
+
+
+class Task:
+    """Somebody who asks, and then does what follows from the answers."""
+
+    def __init__(self, steps: Asking, dies: float) -> None:
+        self.steps, self.dies = steps, dies
+        self.turn = 0
+        self.asked: list[Command] = []
+        self.answers: dict[int, Answer] = {}
+
+
+class Fair(World):
+    """The world of the hand-over, with transactions over its groups.
+
+    Args:
+        expire: Whether sessions expire.
+        deletes: Whether keys are deleted, too: then the lists say nothing about the order.
+        copies: The share of commands that are done, and come again.
+    """
+
+    def __init__(
+        self, seed: str, *, expire: bool = False, deletes: bool = False, copies: float = 0.1
+    ) -> None:
+        super().__init__(seed)
+        self.expires, self.deletes, self.copies = expire, deletes, copies
+        self.now = 0
+        self.letters: list[Letter] = []
+        self.replies: list[Reply] = []
+        self.tasks: dict[int, Task] = {}
+        self.born = 0
+        self.calm = False
+        self.states: dict[bytes, State] = {}
+        self.first: dict[Request, Answer] = {}
+        self.judge = TransactionJudge(self, self, lambda: self.now)  # type: ignore[arg-type]
+        self.steps: dict[str, Step] = {}
+        self.elements = 0
+        self.conditions = Random(f"{seed}/conditions")
+        self.hot = self.rng.sample(KEYS, self.rng.choice((3, 4, len(KEYS))))
+
+    # What the judge asks, and tells
+
+    def broke(self, invariant: str, text: str) -> None:
+        raise AssertionError(f"{invariant}: {text}")
+
+    def probe(self, name: str) -> None:
+        self.saw(name)
+
+    def state_of(self, key: bytes) -> State:
+        return self.states.get(key, (None, 0))
+
+    def serves(self, gid: GroupId, shard: ShardId) -> bool:
+        return self.phase(gid, shard) in SERVES
+
+    def first_answer(self, request: Request) -> Answer | None:
+        return self.first.get(request)
+
+    def answered(self, request: Request, answer: Answer, gid: GroupId, index: Index) -> None:
+        self.first[request] = answer
+
+    def makes(self, gid: GroupId, index: Index, made: Sequence[tuple[Write, State]]) -> None:
+        for write, state in made:
+            self.states[write.key] = state
+
+    # What groups apply
+
+    def check(self, replica: Group, command: Command, overlay: Overlay) -> None:
+        match command:
+            case Commit() | Prepare() | Finish() | Settle() | Forget():
+                keys = self.judge.keys(command)
+                before = self.rows(replica, keys, overlay)
+                answer = self.apply(replica, command, overlay)
+                after = self.rows(replica, keys, overlay)
+                self.judge.applied(
+                    replica.gid, Index(replica.index), command, answer, before, after
+                )
+            case Mutation():
+                self.mutated(replica, command, overlay)
+            case OpenSession() | ExpireSessions() | Raise():
+                self.apply(replica, command, overlay)
+            case _:
+                super().check(replica, command, overlay)
+                self.told = LOST
+
+    def apply(self, replica: Group, command: Command, overlay: Overlay) -> Answer:
+        self.told = replica.machine.apply(Index(replica.index), encode(command), overlay)
+        return self.told
+
+    def rows(
+        self, replica: Group, keys: Mapping[ShardId, Sequence[bytes]], overlay: Overlay
+    ) -> dict[bytes, State]:
+        found: dict[bytes, State] = {}
+        for shard, names in keys.items():
+            prefix = prefix_of(shard, replica.machine.record(shard).generation) + DATA
+            for name in names:
+                row = overlay.get(prefix + name)
+                value, version = (None, 0) if row is None else decode_row(prefix + name, row)
+                found[name] = value, int(version)
+        return found
+
+    def mutated(self, replica: Group, command: Mutation, overlay: Overlay) -> None:
+        """A plain write waits for locks, and leaves no trace until then."""
+        keys = {command.shard: [command.key]}
+        before = self.rows(replica, keys, overlay)
+        served = self.serves(replica.gid, command.shard)
+        answer = self.apply(replica, command, overlay)
+        after = self.rows(replica, keys, overlay)
+        request = (command.shard, command.session, command.seq)
+        first = self.first.get(request)
+        self.saw(f"write {answer.code.name}")
+        assert served or (answer.code in ELSEWHERE and before == after), ("S9", command, answer)
+        if first is not None:
+            assert before == after, ("C3", command, answer)
+            assert answer == first or answer.code is not Code.OK, ("C5", command, answer, first)
+        elif answer == LOCKED:
+            assert before == after, ("X4", command)
+            locked = self.judge.map.locked(command.key, writes=True)
+            assert locked is not None, ("X4", "nobody has locked it", command)
+        elif answer.code is Code.OK:
+            self.judge.map.written(command.key, command)
+            assert before[command.key] == self.state_of(command.key), ("X2", command)
+            self.first[request] = answer
+            self.states[command.key] = after[command.key]
+
+    # Messages
+
+    def deliver(self) -> None:
+        """Some of what is on its way is committed, in one entry of one group."""
+        rng = self.rng
+        ways: list[Letter] = [*self.letters, *[Letter(*proposal) for proposal in self.bag]]
+        if not ways:
+            return
+        gid = rng.choice(ways).gid
+        mine = [way for way in ways if way.gid == gid]
+        chosen = rng.sample(mine, min(len(mine), rng.randint(1, 3)))
+        group = self.groups[gid]
+        group.log.append(tuple([letter.command for letter in chosen]))
+        replica = group.committed
+        replica.index += 1
+        overlay = Overlay(replica.rows)
+        answers = []
+        for letter in chosen:
+            self.check(replica, letter.command, overlay)
+            answers.append(self.told)
+        replica.rows.write(overlay.writes())
+        for letter, answer in zip(chosen, answers, strict=True):
+            if self.calm or rng.random() >= self.copies:
+                if letter.task:
+                    self.letters.remove(letter)
+                else:
+                    self.bag.remove(Proposal(letter.gid, letter.command))
+            if letter.task and (self.calm or rng.random() < 0.95):
+                self.replies.append(Reply(letter, answer))
+
+    def hear(self) -> None:
+        """An answer comes to whoever waits for it."""
+        if not self.replies:
+            return
+        letter, answer = self.replies.pop(self.rng.randrange(len(self.replies)))
+        task = self.tasks.get(letter.task)
+        if task is None or task.turn != letter.turn:
+            return
+        task.answers[letter.at] = answer
+        if len(task.answers) == len(task.asked):
+            self.go_on(letter.task, [task.answers[at] for at in range(len(task.asked))])
+
+    def lose_patience(self) -> None:
+        """Somebody waits no longer for what is still missing."""
+        waiting = [name for name, task in self.tasks.items() if task.asked]
+        if waiting and (not self.letters or self.rng.random() < 0.3):
+            name = self.rng.choice(waiting)
+            task = self.tasks[name]
+            self.go_on(name, [task.answers.get(at, LOST) for at in range(len(task.asked))])
+
+    def lose(self) -> None:
+        if self.letters and not self.calm:
+            self.letters.pop(self.rng.randrange(len(self.letters)))
+
+    def begin(self, steps: Asking, dies: float = 0.0) -> None:
+        self.born += 1
+        self.tasks[self.born] = Task(steps, dies)
+        self.go_on(self.born, None)
+
+    def go_on(self, name: int, answers: list[Answer] | None) -> None:
+        task = self.tasks[name]
+        if not self.calm and self.rng.random() < task.dies:
+            self.saw("somebody died")
+            del self.tasks[name]
+            return
+        try:
+            asked = next(task.steps) if answers is None else task.steps.send(answers)
+        except StopIteration:
+            del self.tasks[name]
+            return
+        task.turn += 1
+        task.asked, task.answers = asked, {}
+        if not asked:  # it waits a moment
+            task.asked = [Raise()]
+        for at, command in enumerate(task.asked):
+            gid = self.knows(command)
+            self.letters.append(Letter(gid, command, name, task.turn, at))
+
+    def knows(self, command: Command) -> GroupId:
+        """Where a client sends it: mostly to who serves the shard."""
+        shard = getattr(command, "shard", SHARDS[0])
+        serving = [gid for gid in GIDS if self.phase(gid, shard) in SERVES]
+        sure = serving and (self.calm or self.rng.random() < 0.9)
+        return serving[0] if sure else self.rng.choice(GIDS)
+
+    # Whoever settles
+
+    def sweep(self) -> None:
+        """A leader finds a part or an outcome, and sees to it, however young it is."""
+        for gid in GIDS:
+            if self.groups[gid].committed.machine.level < 3:
+                self.bag.append(Proposal(gid, Raise(3)))
+        machine = self.groups[self.rng.choice(GIDS)].committed.machine
+        parts = list(machine.parts())
+        if parts and self.rng.random() < 0.6:
+            self.begin(self.resolve(*self.rng.choice(parts)), 0.05)
+        outcomes = list(machine.outcomes())
+        if outcomes and self.rng.random() < 0.5:
+            self.begin(self.collect(*self.rng.choice(outcomes)), 0.05)
+
+    def resolve(self, shard: ShardId, id_: TransactionId, home_floor: int) -> Asking:
+        (said,) = yield from asked([Settle(*id_, home_floor)], 4)
+        if said.code in (Code.OK, Code.GONE):
+            done = said == Answer(Code.OK, (1,))
+            yield from asked([Finish(shard, id_, done)], 4)
+
+    def collect(self, id_: TransactionId, others: Sequence[ShardId]) -> Asking:
+        told = yield from asked([Finish(shard, id_, True) for shard in others], 4)
+        if all(answer.code is Code.OK for answer in told):
+            yield from asked([Forget(id_.home, (id_,))], 2)
+
+    def expire(self) -> None:
+        """A leader takes a session for idle."""
+        if self.expires and not self.calm and self.first:
+            shard, session, _ = self.rng.choice(list(self.first))
+            last = max(seq for s, n, seq in self.first if (s, n) == (shard, session))
+            idle = ((SessionId(session), last),)
+            gid = self.knows(OpenSession(ShardId(shard)))
+            self.bag.append(Proposal(gid, ExpireSessions(ShardId(shard), idle)))
+
+    # The end
+
+    def come_to_rest(self) -> None:
+        self.calm = True
+        for turn in range(20_000):
+            for act in (self.deliver, self.deliver, self.hear, self.hear, self.lose_patience):
+                act()
+            self.lead()
+            if turn % 3 == 0:
+                self.sweep()
+            resting = not (self.tasks or self.letters or self.replies)
+            if resting and not self.judge.map.left():
+                return
+        raise AssertionError(("X5", self.judge.map.left(), len(self.tasks), len(self.letters)))
+
+    def check_end(self) -> None:
+        super().check_end()
+        for key in KEYS:
+            shard = shard_of(key)
+            owner = self.history.configs[-1].shards[shard]
+            row = self.groups[owner].committed.get(key, shard)
+            assert tuple(row) == self.state_of(key), ("X2", key)
+        if not self.deletes:
+            lists = {key: (self.state_of(key)[0] or b"").decode().split(";")[:-1] for key in KEYS}
+            trouble = judge(list(self.steps.values()), lists)
+            assert not trouble, ("X8", trouble)
+
+    def element(self) -> bytes:
+        self.elements += 1
+        return b"%d;" % self.elements
+
+    def tick(self) -> float:
+        self.now += 1
+        return float(self.now)
+
+
+def asked(commands: Sequence[Command], tries: int) -> Told:
+    """The same commands again and again, until each has an answer that says something."""
+    told = [LOST] * len(commands)
+    for _ in range(tries):
+        missing = [at for at, answer in enumerate(told) if answer.code in AGAIN]
+        if not missing:
+            break
+        answers = yield [commands[at] for at in missing]
+        for at, answer in zip(missing, answers, strict=True):
+            told[at] = answer if answer != LOST else told[at]
+    return told
+
+
+class Client:
+    """One clerk, which does one thing after the other."""
+
+    def __init__(self, world: Fair) -> None:
+        self.world, self.rng = world, world.rng
+        self.sessions: dict[ShardId, SessionId] = {}
+        self.last: dict[ShardId, int] = {}
+        self.open: dict[ShardId, set[int]] = {}
+
+    def number(self, shard: ShardId) -> tuple[SessionId, int, int]:
+        """A session has so many numbers open at most: what died beside its client may keep some."""
+        if self.open.get(shard) and self.last[shard] - min(self.open[shard]) > SESSION_WINDOW - 2:
+            self.open[shard].clear()
+        seq = self.last[shard] = self.last.get(shard, 0) + 1
+        self.open.setdefault(shard, set()).add(seq)
+        return self.sessions[shard], seq, min(self.open[shard])
+
+    def answered(self, shard: ShardId, session: SessionId, seq: int) -> None:
+        if self.sessions.get(shard) == session:
+            self.open[shard].discard(seq)
+
+    def forget_session(self, shard: ShardId) -> None:
+        self.sessions.pop(shard, None)
+        self.last.pop(shard, None)
+        self.open.pop(shard, None)
+
+    def sessions_for(self, shards: Iterable[ShardId]) -> Generator[Any, Any, bool]:
+        missing = [shard for shard in shards if shard not in self.sessions]
+        told = yield from asked([OpenSession(shard) for shard in missing], 9)
+        for shard, answer in zip(missing, told, strict=True):
+            if answer.code is Code.OK:
+                self.sessions[shard] = SessionId(answer.facts[0])
+        return all(answer.code is Code.OK for answer in told)
+
+    def live(self, jobs: int) -> Asking:
+        for _ in range(jobs):
+            keys = self.rng.sample(self.world.hot, self.rng.choice((1, 2, 2, 3)))
+            kind = self.rng.random()
+            if kind < 0.25:
+                yield from self.write(keys[0])
+            elif kind < 0.4:
+                yield from self.transact(keys, [])
+            else:
+                cut = self.rng.randrange(len(keys))
+                yield from self.transact(keys[: cut + self.rng.randrange(2)], keys[cut:])
+
+    def value(self, element: bytes, key: bytes) -> tuple[Op, bytes, bytes]:
+        gone = self.world.deletes and self.rng.random() < 0.3
+        return (Op.DELETE, key, b"") if gone else (Op.APPEND, key, element)
+
+    def write(self, key: bytes) -> Asking:
+        world, shard = self.world, shard_of(key)
+        if not (yield from self.sessions_for([shard])):
+            return
+        began, element = world.tick(), world.element()
+        name = element.decode()[:-1]
+        world.steps[name] = Step(name, began, appended=(key,))
+        session, seq, floor = self.number(shard)
+        op, _, value = self.value(element, key)
+        command = Mutation(op, shard, session, seq, floor, key, value)
+        (told,) = yield from asked([command], 9)
+        self.answered(shard, session, seq)
+        if told.code is Code.SESSION_EXPIRED:
+            self.forget_session(shard)
+        if told.code is Code.OK:
+            world.steps[name] = Step(name, began, world.tick(), (key,))
+
+    def read(self, keys: Sequence[bytes]) -> Generator[Any, Any, dict[bytes, State] | None]:
+        """One after the other: what is read may never have stood together."""
+        world = self.world
+        found: dict[bytes, State] = {}
+        for key in keys:
+            for _ in range(9):
+                serving = [gid for gid in GIDS if world.phase(gid, shard_of(key)) in SERVES]
+                if serving:
+                    group = world.groups[serving[0]].committed
+                    row = group.machine.get(group.rows, shard_of(key), key)
+                    if not isinstance(row, Answer):
+                        found[key] = row.value, int(row.version)
+                        assert found[key] == world.state_of(key), ("X4", key, row)
+                        break
+                    world.saw("read that met a lock")
+                yield []
+            else:
+                return None
+            if self.rng.random() < 0.5:
+                yield []
+        return found
+
+    def transact(self, checked: Sequence[bytes], written: Sequence[bytes]) -> Asking:
+        """Read, check that it still stands, and append one element to each list."""
+        world = self.world
+        began, element = world.tick(), world.element()
+        name = element.decode()[:-1]
+        writes = [BatchWrite(*self.value(element, key)) for key in written]
+        if len(writes) > 1 and world.conditions.random() < 0.3:  # refused when others were tried
+            at = world.conditions.choice((0, world.state_of(written[-1])[1]))
+            writes[-1] = writes[-1]._replace(if_version=at)
+        for _ in range(3):
+            seen = yield from self.read(checked)
+            if seen is None:
+                return
+            checks = [Check(CheckKind.VERSION, key, version) for key, (_, version) in seen.items()]
+            world.steps[name] = Step(name, began, appended=tuple(written))  # whoever dies
+            told = yield from self.coordinate(checks, writes)
+            if isinstance(told, Done):
+                read = tuple([(key, lasting(value)) for key, (value, _) in seen.items()])
+                world.steps[name] = Step(name, began, world.tick(), tuple(written), read)
+                return
+            world.saw(f"told {type(told).__name__}")
+            if isinstance(told, OutcomeUnknown):
+                return
+            del world.steps[name]  # it was certainly not done: X8 tells if it was
+
+    def coordinate(
+        self, checks: Sequence[Check], writes: Sequence[BatchWrite]
+    ) -> Generator[Any, Any, Done | ShardKVError]:
+        """The clerk's own coordinator, which asks this world."""
+        world = self.world
+        coordinator = Coordinator(
+            sort(checks, writes, shard_of),
+            writes,
+            clock=lambda: float(world.now),
+            deadline=world.now + self.rng.choice((5.0, 100.0, 1000.0)),
+            rng=self.rng,
+        )
+        told: list[Done | ShardKVError] = []
+        steps = coordinator.run()
+        if self.rng.random() < 0.5:
+            yield from self.carry_out(steps, told)
+            return told[0]
+        # Its caller goes on as soon as it is told; what is left is done beside.
+        world.begin(self.carry_out(steps, told), 0.02)
+        for _ in range(200):
+            if told:
+                return told[0]
+            yield []
+        return OutcomeUnknown("the clerk has died")
+
+    def carry_out(
+        self, steps: Generator[Any, Any, None], told: list[Done | ShardKVError]
+    ) -> Asking:
+        """What `client/txn/transaction_runner.py` does, in small."""
+        world = self.world
+        answer: Any = None
+        while True:
+            world.now += 1
+            try:
+                step = steps.send(answer)
+            except StopIteration:
+                return
+            answer = None
+            match step:
+                case Locate(shards):
+                    answer = {shard: world.knows(Forget(shard)) for shard in shards}
+                case Reach():
+                    answer = ""
+                case Take(home):
+                    has = yield from self.sessions_for([home])
+                    answer = Unavailable("no session")
+                    if has:
+                        session, seq, floor = self.number(home)
+                        answer = Number(TransactionId(home, session, seq), floor)
+                case PrepareAll(number, parts):
+                    answer = yield from self.prepare(number, parts)
+                case Decide(number, parts, others):
+                    (said,) = yield from asked([Commit(*number.id, number.floor, parts, others)], 5)
+                    answer = None if said.code in AGAIN else said
+                    if said.code is Code.SESSION_EXPIRED:
+                        # It may have been done by a copy that came before, here more than anywhere.
+                        self.forget_session(number.id.home)
+                        answer = OutcomeUnknown("the session expired")
+                case AskHome(number):
+                    (said,) = yield from asked([Settle(*number.id, number.floor)], 9)
+                    answer = Unavailable("silent") if said.code in AGAIN else said
+                case Release(number):
+                    self.answered(*number.id)
+                case FinishAll(id_, shards, done):
+                    ends = yield from asked([Finish(shard, id_, done) for shard in shards], 3)
+                    answer = all(end.code is Code.OK for end in ends)
+                case Forgettable(id_):
+                    yield from asked([Forget(id_.home, (id_,))], 2)
+                case Beside(more):
+                    world.begin(self.carry_out(more, []), 0.05)
+                case Tell(outcome):
+                    told.append(outcome)
+                case Pause():
+                    yield []
+                case _:
+                    raise AssertionError(step)
+
+    def prepare(
+        self, number: Number, parts: Sequence[Part]
+    ) -> Generator[Any, Any, list[Answer | ShardKVError]]:
+        if not (yield from self.sessions_for([part.shard for part in parts])):
+            return [Unavailable("no session")] * len(parts)
+        commands: list[Command] = []
+        for part in parts:
+            own = self.number(part.shard)
+            commands.append(
+                Prepare(part.shard, *own, number.id, number.floor, part.checks, part.writes)
+            )
+        told = yield from asked(commands, 4)
+        for command, answer in zip(commands, told, strict=True):
+            assert isinstance(command, Prepare)
+            self.answered(command.shard, command.session, command.seq)
+            if answer.code is Code.SESSION_EXPIRED:
+                self.forget_session(command.shard)
+        return [Unavailable("silent") if answer.code in AGAIN else answer for answer in told]
+
+
+def lasting(value: bytes | None) -> int:
+    """How many elements a list has."""
+    return (value or b"").count(b";")
+
+
+def run(seed: int, events: int = 2500) -> Fair:
+    expire, copies = seed % 4 == 3, 0.4 if seed % 5 == 4 else 0.1
+    world = Fair(f"groups {seed}", expire=expire, deletes=seed % 3 == 2, copies=copies)
+    happenings: list[Callable[[], None]] = [
+        *[world.deliver] * 60,
+        *[world.hear] * 45,
+        *[world.lead] * 10,
+        *[world.lose_patience] * 3,
+        *[world.lose] * 2,
+        *[world.sweep] * 2,
+        *[world.catch_up] * 5,
+        *[world.new_config] * (seed % 2),
+        *[world.restart] * 1,
+        *[world.clean] * 2,
+        *[world.expire] * 3,
+    ]
+    clients = [Client(world) for _ in range(5)]
+    for client in clients:
+        world.begin(client.live(12), 0.002)
+    for _ in range(events):
+        world.rng.choice(happenings)()
+    world.history.then(*[world.rng.choice(GIDS) for _ in SHARDS], groups=GIDS)  # all are served
+    world.come_to_rest()
+    world.settle()
+    world.check_end()
+    return world
+
+
+SEEN = (
+    "transaction over groups", "prepare TAKEN", "commit CHECK_FAILED", "commit SETTLED",
+    "commit TAKEN", "settle OK", "settle GONE", "finish OK", "forget OK", "installed with changes",
+    "read that met a lock", "somebody died", "told CheckFailed", "told OutcomeUnknown",
+)  # fmt: skip
+"""A model that never sees the hard states proves nothing."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seeds", some([range(10), range(10, 300)]))
+def test_transactions_over_groups_are_done_whole_and_once(seeds: Sequence[int]) -> None:
+    """X1 to X5 and X8, whoever dies and wherever shards go."""
+    seen = seen_in(run(seed) for seed in seeds)
+
+    assert [what for what in SEEN if not seen.get(what)] == [], seen
+
+
+def test_a_commit_that_met_a_lock_is_never_done() -> None:
+    """Its client has let all else go by then, and a copy of it may come at any time."""
+    bank = Bank()
+    commit = bank.commit(1)
+    assert bank.a.apply(bank.prepare(1)).code is Code.OK
+    another = TransactionId(S3, SessionId(1), 1)
+    writes = (BatchWrite(Op.PUT, b"c", b"z"),)
+    assert bank.b.apply(Prepare(S2, bank.in_b, 2, 1, another, 1, (), writes)).code is Code.OK
+
+    assert bank.b.apply(commit) == Answer(Code.TAKEN)
+    bank.b.apply(Finish(S2, another, False))
+
+    assert bank.b.apply(commit) == Answer(Code.TAKEN)
+    assert bank.b.apply(Settle(*commit.id, 1)) == ok(0)
+
+
+def test_who_plans_anew_settles_the_old_number_first() -> None:
+    """W3: a shard of a one-group plan has left. It may come back, and then the old commit may be
+    done after all: so nothing else goes out before that can never be."""
+    writes = [BatchWrite(Op.PUT, key, b"x") for key in (b"0a", b"3a")]
+    coordinator = Coordinator(
+        sort((), writes, shard_of), writes, clock=lambda: 0.0, deadline=9.0, rng=Random(1)
+    )
+    number = Number(TransactionId(S3, SessionId(1), 1), 1)
+    steps = coordinator.run()
+
+    assert next(steps) == Locate((S3, ShardId(0)))
+    assert steps.send({S3: GIDS[0], ShardId(0): GIDS[0]}) == Reach(S3)
+    assert steps.send("") == Take(S3)
+    commit = steps.send(number)
+    assert isinstance(commit, Decide) and len(commit.parts) == 2
+    asks = steps.send(Answer(Code.ELSEWHERE, (0,)))
+    assert isinstance(asks, AskHome) and asks.number == number
+    told = []
+    step = steps.send(ok(0))
+    while not isinstance(step, Take):
+        told.append(step)
+        step = steps.send({S3: GIDS[0], ShardId(0): GIDS[1]} if isinstance(step, Locate) else "")
+    assert Release(number) in told and not any(isinstance(one, PrepareAll) for one in told)

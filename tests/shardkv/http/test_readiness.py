@@ -1,0 +1,93 @@
+"""Whoever restarts nodes one by one asks whether the one before is ready."""
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from shardctrler.replication_factor import Wishes
+from shardkv.admin.bootstrap import Complete
+from shardkv.admin.replica_moves import next_wait
+from shardkv.diagnosis.readiness import OLD_MS, reasons_not_ready
+from shardkv.http.status import health_document
+from shardkv.protocol.admin import AGE_MS_MAX, SUPERSEDED, ReplicaStatus
+from tests.shardkv.admin.test_moving_replicas import node, replica, seen
+from tests.support.http import World, with_world
+
+
+def reasons(**what: object) -> list[str]:
+    status = node("n1", replica(1, leader="n2")._replace(**what))  # type: ignore[arg-type]
+    return reasons_not_ready(status._replace(config_number=1))
+
+
+@pytest.mark.parametrize(
+    ("what", "told"),
+    [
+        pytest.param({}, "", id="fresh"),
+        pytest.param({"age_ms": OLD_MS}, "", id="a little old"),
+        pytest.param(
+            {"age_ms": OLD_MS + 1},
+            "yet to catch up with its leader",
+            id="it has applied all that it holds, and holds a part",
+        ),
+        pytest.param(
+            {"age_ms": AGE_MS_MAX}, "yet to catch up with its leader", id="it has yet to hear"
+        ),
+        pytest.param({"leader": ""}, "has no leader", id="nobody leads"),
+        pytest.param({"commit": 9_000}, "8991 entries behind", id="it applies"),
+        pytest.param({"stopped": "broken"}, "has stopped: broken", id="it stopped"),
+    ],
+)
+def test_a_replica_that_catches_up_is_not_ready(what: dict[str, object], told: str) -> None:
+    found = reasons(**what)
+
+    assert (len(found) == 1 and told in found[0]) if told else found == []
+
+
+def test_what_is_left_of_a_former_group_keeps_nobody_waiting() -> None:
+    """A node comes back after its group was abandoned: nobody counts on that replica."""
+    former: ReplicaStatus = replica(2, gid=7, stopped=SUPERSEDED)
+    status = node("n7", former)._replace(config_number=1)
+
+    document = health_document(status)
+
+    assert (document["status"], document["reasons"]) == ("healthy", [])
+    assert "shardkv ctl retire 7 n7" in document["warnings"][0]
+    assert next_wait({**seen(), "n7": status}) == Complete()
+
+
+def test_health_warns_while_there_are_fewer_copies_than_wished_for(tmp_path: Path) -> None:
+    async def story(world: World) -> dict[str, Any]:
+        admin = world.cluster.client()[1]
+        await admin.wish_copies(lambda _: Wishes(5))
+        await asyncio.sleep(1.0)
+        answer = await world.http.get("/health")
+        await admin.close()
+        assert answer.status == 200, "the node is ready all the same"
+        return dict(answer.json())
+
+    assert with_world(tmp_path, story)["warnings"] == [
+        "the controller's group has 3 of 5 copies: add 2 nodes",
+        "group 1 has 3 of 5 copies: add 2 nodes",
+        "group 2 has 3 of 5 copies: add 2 nodes",
+    ]
+
+
+def test_a_group_whose_other_nodes_are_gone_takes_no_node_from_the_load_balancer() -> None:
+    """Each node still serves the keys of all other groups, its own and those of others."""
+    status = node("n1", replica(1, gid=1, leader=""), replica(1, gid=2, leader="n2"))._replace(
+        config_number=1
+    )
+
+    fresh, well = health_document(status), health_document(status, well={1, 2})
+
+    assert fresh["status"] == "unhealthy", "it was started, and has yet to hear its group"
+    assert (well["status"], well["warnings"]) == ("healthy", ["group 1 has no leader"])
+
+
+def test_a_node_that_hears_no_leader_at_all_can_serve_nobody() -> None:
+    alone = node("n1", replica(1, gid=1, leader=""), replica(1, gid=2, leader=""))
+    status = alone._replace(config_number=1)
+
+    assert len(reasons_not_ready(status, (), {1, 2})) == 2

@@ -1,0 +1,180 @@
+"""What `audit.log` is told by the doors, how it is folded, and that nobody waits for it."""
+
+import asyncio
+import json
+import os
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from labrpc.errors import Refused
+from labrpc.grpc.authorization import Partner
+from labrpc.sim.loop import run
+from shardctrler import protocol as ctrl
+from shardctrler.commands import Answer, Code, Request, SetAccess, encode_answer, encode_command
+from shardkv.access.table import Users, encode_table
+from shardkv.access.tokens import Credential
+from shardkv.node.auth.audit import FOLD_SECONDS, KINDS_MAX, Audit, Deed
+from shardkv.node.auth.audited_calls import AuditedCalls
+from shardkv.node.auth.authenticator import Authenticator
+from shardkv.node.auth.rpc_authorizer import Callers
+from shardkv.process import logs
+from shardkv.process.log_writer import WAITING_BYTES_MAX
+from tests.support.http import JSON, World, silent, with_world
+from tests.support.processes import SOON, wait_for
+from tests.support.users import OPS, PASSWORD, TABLE, WRITER, basic, bearer, secret, user
+from tests.support.wire import CLUSTER, echo
+
+WEB = Deed("web", "10.0.0.7", "http", "PUT /kv/{key}")
+
+
+class Lines(list[dict[str, Any]]):
+    """An audit, and what it has written."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.audit = Audit(lambda line: self.append(json.loads(line)))
+
+    def of(self, *fields: str) -> list[tuple[Any, ...]]:
+        return [tuple(line[field] for field in fields) for line in self]
+
+
+def test_refusals_alike_are_one_line_a_minute_and_none_goes_uncounted() -> None:
+    async def main() -> None:
+        lines = Lines()
+        for number in range(500):
+            lines.audit.refusal(WEB, f"key {number}")
+        lines.audit.refusal(WEB._replace(address="10.0.0.8"), "another")
+        assert lines.of("outcome", "count") == [("key 0", 1), ("another", 1)]
+
+        await asyncio.sleep(FOLD_SECONDS + 1)
+        lines.audit.refusal(WEB, "late")
+        assert lines.of("outcome", "count")[2:] == [("key 499", 499)]
+
+        lines.audit.close()
+        assert lines.of("outcome", "count")[3:] == [("late", 1)]
+        assert lines.audit.refusals == {"http": 502}
+
+    run(main())
+
+
+def test_a_flood_from_many_addresses_is_folded_too_and_hides_no_change() -> None:
+    async def main() -> None:
+        lines = Lines()
+        for number in range(3 * KINDS_MAX):
+            lines.audit.refusal(WEB._replace(address=str(number)), "no")
+        lines.audit.done("change", WEB._replace(what="leave 2\n{}"), "ok")
+        lines.audit.close()
+
+        assert len(lines) == KINDS_MAX + 3
+        assert lines.of("what", "count")[-2:] == [("leave 2\\n{}", 1), ("*", 2 * KINDS_MAX - 1)]
+
+    run(main())
+
+
+def test_a_disk_that_takes_nothing_holds_nobody_up(tmp_path: Path) -> None:
+    """The file is a pipe that nobody reads."""
+    os.mkfifo(file := tmp_path / "audit.log")
+    reading = os.open(file, os.O_RDONLY | os.O_NONBLOCK)
+    writer = logs.audit_writer(file, bytes_max=2**30, files=1)
+
+    def lines() -> None:
+        for _ in range(8):
+            writer.put(bytes(WAITING_BYTES_MAX // 4))
+
+    door = threading.Thread(target=lines, daemon=True)
+    door.start()
+    try:
+        wait_for(lambda: not door.is_alive(), "the door to go on", 5)
+        assert writer.lost == 4
+    finally:
+        os.close(reading)
+        writer.close()
+
+
+def test_lines_that_found_no_file_are_counted_in_it_once_there_is_one(tmp_path: Path) -> None:
+    file = tmp_path / "not yet" / "audit.log"
+    writer = logs.audit_writer(file, bytes_max=2**30, files=1)
+    audit = Audit(writer.put)
+    audit.done("change", WEB, "ok")
+    wait_for(lambda: writer.lost, "a lost line")
+
+    file.parent.mkdir()
+    audit.done("backup", WEB, "ok")
+    writer.close(SOON)
+
+    lines = [json.loads(line) for line in file.read_text().splitlines()]
+    assert [(line["event"], line["count"]) for line in lines] == [("lost", 1), ("backup", 1)]
+
+
+def test_http_tells_of_logins_refusals_and_actions_and_of_no_allowed_key(tmp_path: Path) -> None:
+    lines = Lines()
+
+    async def story(world: World) -> None:
+        world.fronts[0].logins.keeper.audit = lines.audit
+        for key in ("web/a", "web/b", "billing/7"):
+            await world.http.put(f"/kv/{key}", "1", **bearer(WRITER))
+        await world.http.get("/status")
+        await world.http.get("/status", **basic("ops", "short"))
+        await world.http.get("/status", **basic(PASSWORD, "ops"))
+        headers = JSON | bearer(OPS) | {"shardkv-confirm": "leave"}
+        await world.http.ask("POST", "/cluster/leave", b'{"gids": [2]}', headers)
+        lines.audit.close()
+
+    with_world(tmp_path, story, table=TABLE)
+
+    assert lines.of("event", "user", "what", "count") == [
+        ("login", "writer", "login", 1),
+        ("refusal", "writer", "PUT /kv/{key}", 1),
+        ("refusal", "anybody", "GET /status", 1),
+        ("refusal", "ops", "login", 1),
+        ("refusal", "", "login", 1),
+        ("login", "ops", "login", 1),
+        ("change", "ops", "POST /cluster/leave", 1),
+        ("login", "writer", "login", 2),
+    ]
+    assert "may not write 'billing/7'" in lines[1]["outcome"]
+    assert PASSWORD not in str(lines)
+
+
+def test_our_protocol_tells_of_the_same_and_of_what_became_of_the_users() -> None:
+    def partner(shown: Credential) -> Partner:
+        return Partner("clerk", "n1:7400", 2, shown.shown, (), "ipv6:%5B::1%5D:9")
+
+    async def done(_: bytes) -> bytes:
+        return ctrl.encode_reply(ctrl.Reply(ctrl.Status.OK, encode_answer(Answer(Code.OK, (2,)))))
+
+    async def elsewhere(_: bytes) -> bytes:
+        return ctrl.encode_reply(ctrl.Reply(ctrl.Status.NOT_LEADER))
+
+    async def main() -> None:
+        lines, keeper = Lines(), Authenticator(Users(1, TABLE), silent)
+        keeper.audit = lines.audit
+        judge = AuditedCalls(Callers(keeper, CLUSTER, b"", None), keeper, "clients")
+        table = TABLE.without_user("other").with_user(user("new", reads=[b"a/"], writes=[b""]))
+        table = table.with_user(WRITER._replace(secrets=()))
+        change = encode_command(Request(1, 1, 0, SetAccess(1, encode_table(table))))
+
+        with pytest.raises(Refused):
+            await judge.meet(partner(Credential("ops", bytes(32))))
+        await judge.meet(partner(secret("ops")))
+        ops, writer = judge.caller(partner(secret("ops"))), judge.caller(partner(secret("writer")))
+        assert ops is not None and writer is not None
+        assert ops.handler("kv", b"", echo) is echo
+        with pytest.raises(Refused):
+            writer.handler(ctrl.CHANGE, change, done)
+        for controller in (elsewhere, done):
+            await ops.handler(ctrl.CHANGE, change, controller)(change)
+        lines.audit.close()
+
+        said = "users: other secrets for writer; add new (write all, read 'a/'); remove other"
+        assert lines.of("event", "user", "address", "what") == [
+            ("refusal", "ops", "::1", "login"),
+            ("login", "ops", "::1", "login"),
+            ("refusal", "writer", "::1", ctrl.CHANGE),
+            ("change", "ops", "::1", said),
+        ]
+
+    run(main())

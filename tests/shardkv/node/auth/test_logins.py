@@ -1,0 +1,213 @@
+"""Passwords that clients send themselves: what they cost, and how long guessing takes."""
+
+import asyncio
+from base64 import b64encode
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from labrpc.sim.loop import run
+from shardkv.access.table import OPEN, Users
+from shardkv.access.tokens import Credential, of_password
+from shardkv.errors import InvalidArgument, NotLoggedIn, Overloaded, TooManyLogins, WrongLogin
+from shardkv.node.auth.authenticator import Authenticator
+from shardkv.node.auth.logins import Logins
+from shardkv.node.auth.passwords import GUESS_SECONDS, GUESSES_MAX, WAITING_MAX
+from tests.support.users import OPS, PASSWORD, SALT, TABLE, secret, with_password
+
+HERE, THERE = "10.0.0.7", "10.0.0.8"
+RIGHT = of_password("ops", PASSWORD, SALT)
+USERS = Users(1, TABLE.with_user(with_password(OPS)))
+WRONG = "wrong horse battery"
+
+
+class Door:
+    """A door in virtual time, where a password takes a fifth of a second."""
+
+    def __init__(self, users: Users = USERS) -> None:
+        self.computed = 0
+        self.keeper = Authenticator(users, self._silent)
+        self.logins = Logins(self.keeper, self._aside, asyncio.get_running_loop().time, bytes)
+
+    async def _silent(self) -> None:
+        """The controller does not answer."""
+
+    async def _aside(self, work: Callable[[], Credential]) -> Credential:
+        self.computed += 1
+        await asyncio.sleep(0.2)
+        return work()
+
+    async def ask(self, password: str = PASSWORD, address: str = HERE, name: str = "ops") -> str:
+        """Who it is; or why not."""
+        try:
+            return (await self.logins.password(name, password, address)).name
+        except (WrongLogin, Overloaded) as error:
+            return type(error).__name__
+
+
+def story(play: Callable[[], Awaitable[None]]) -> None:
+    run(play())
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Passwords by a function that costs nothing: their number counts here."""
+
+    def computed(name: str, password: str, salt: bytes) -> Credential:
+        assert salt == SALT
+        return RIGHT if (name, password) == ("ops", PASSWORD) else Credential(name, bytes(32))
+
+    monkeypatch.setattr("shardkv.access.tokens.of_password", computed)
+
+
+def test_secrets_from_a_file_with_a_bom_and_crlf_are_accepted() -> None:
+    async def play() -> None:
+        door = Door()
+        assert await door.ask(f"\ufeff{PASSWORD}\r") == "ops"
+        assert await door.ask(f"\ufeff{WRONG}\r") == "WrongLogin"
+        header = f"Bearer \ufeff{RIGHT.token}".encode()
+        assert (await door.logins.who([header], HERE)).name == "ops"
+
+    story(play)
+
+
+def test_a_program_pays_for_its_password_once() -> None:
+    async def play() -> None:
+        door = Door()
+        assert await asyncio.gather(*[door.ask() for _ in range(100)]) == ["ops"] * 100
+        assert await door.ask() == "ops"
+        assert door.computed == 1
+
+        door.keeper.replace(Users(2, TABLE))  # without that password
+        assert await door.ask() == "WrongLogin"
+
+    story(play)
+
+
+def test_guessing_a_password_is_slow_and_harms_nobody_else() -> None:
+    async def play() -> None:
+        door = Door()
+        assert await door.ask() == "ops"
+        for number in range(GUESSES_MAX):
+            assert await door.ask(f"{WRONG} {number}") == "WrongLogin"
+        computed = door.computed
+
+        # Even the right one is refused, though it is remembered: else a guess would be free.
+        assert [await door.ask(some) for some in (WRONG, PASSWORD)] == ["TooManyLogins"] * 2
+        assert door.computed == computed
+        assert await door.ask(address=THERE) == "ops"
+        assert await door.ask(secret("ops").token) == "ops", "tokens cannot be guessed"
+
+        await asyncio.sleep(GUESS_SECONDS)
+        assert [await door.ask(WRONG), await door.ask(WRONG)] == ["WrongLogin", "TooManyLogins"]
+
+    story(play)
+
+
+def test_guesses_at_a_time_are_no_more_than_one_after_the_other() -> None:
+    async def play() -> None:
+        door = Door()
+        guesses = [door.ask(f"{WRONG} {number}") for number in range(WAITING_MAX)]
+        said = await asyncio.gather(*guesses)
+        assert said == ["WrongLogin"] * GUESSES_MAX + ["TooManyLogins"] * (
+            WAITING_MAX - GUESSES_MAX
+        )
+
+    story(play)
+
+
+def test_a_flood_of_logins_fills_no_queue() -> None:
+    async def play() -> None:
+        door = Door()
+        flood = [door.ask(WRONG, f"10.0.1.{number}", f"user{number}") for number in range(100)]
+        said = await asyncio.gather(*flood)
+        assert said.count("Overloaded") == 100 - WAITING_MAX - 1
+
+    story(play)
+
+
+def test_a_customer_s_ipv6_addresses_guess_together() -> None:
+    async def play() -> None:
+        door = Door()
+        for number in range(GUESSES_MAX):
+            await door.ask(f"{WRONG} {number}", f"2001:db8:1:2::{number:x}")
+        assert await door.ask(WRONG, "2001:db8:1:2:ffff::1") == "TooManyLogins"
+        assert await door.ask(WRONG, "2001:db8:1:3::1") == "WrongLogin"
+
+    story(play)
+
+
+def test_a_header_says_who_it_is_in_two_ways() -> None:
+    def basic(text: str) -> list[bytes]:
+        return [b"Basic " + b64encode(text.encode())]
+
+    async def play() -> None:
+        door = Door()
+        token = secret("ops").token
+        for shown in (
+            [f"bearer {token}".encode()],
+            basic(f"ops:{PASSWORD}"),
+            basic(f"ops:{token}"),
+        ):
+            assert (await door.logins.who(shown, HERE)).name == "ops"
+        wrong = (basic(f"web:{token}"), basic("ops"), [b"Basic ?"], [b"Bearer x"], basic("A b:x"))
+        for shown in wrong:
+            with pytest.raises(WrongLogin):
+                await door.logins.who(shown, THERE)
+        with pytest.raises(NotLoggedIn):
+            await door.logins.who([b"Digest x"], HERE)
+        with pytest.raises(InvalidArgument):
+            await door.logins.who(basic(f"ops:{PASSWORD}") * 2, HERE)
+
+    story(play)
+
+
+def test_no_password_is_computed_where_nobody_has_one() -> None:
+    async def play() -> None:
+        door = Door(Users(0, OPEN))
+        assert (await door.ask(WRONG), door.computed) == ("anybody", 0)
+
+    story(play)
+
+
+def test_the_refusal_says_when_to_come_again() -> None:
+    error = TooManyLogins("ops", HERE, 6.0)
+
+    assert str(error) == "too many wrong passwords for ops from 10.0.0.7; retry in 6 s"
+
+
+def header(password: str = PASSWORD) -> list[bytes]:
+    return [b"Basic " + b64encode(f"ops:{password}".encode())]
+
+
+def test_a_cached_password_is_refused_while_its_address_is_throttled() -> None:
+    async def play() -> None:
+        door = Door()
+        for address in (HERE, THERE):
+            assert (await door.logins.who(header(), address)).name == "ops"
+        for guess in range(GUESSES_MAX):
+            with pytest.raises(WrongLogin):
+                await door.logins.who(header(f"{WRONG} {guess}"), HERE)
+
+        with pytest.raises(TooManyLogins):
+            await door.logins.who(header(), HERE)
+        assert (await door.logins.who(header(), THERE)).name == "ops"
+
+    story(play)
+
+
+@pytest.mark.parametrize("shown", [header(), [f"Bearer {secret('ops').token}".encode()]])
+def test_a_cached_login_follows_every_change_of_the_users(shown: list[bytes]) -> None:
+    async def play() -> None:
+        door = Door()
+        assert (await door.logins.who(shown, HERE)).operates
+
+        demoted = with_password(OPS)._replace(operates=False)
+        door.keeper.replace(Users(2, TABLE.with_user(demoted)))
+        assert not (await door.logins.who(shown, HERE)).operates
+
+        door.keeper.replace(Users(3, TABLE.without_user("ops")))
+        with pytest.raises(WrongLogin):
+            await door.logins.who(shown, HERE)
+
+    story(play)

@@ -1,0 +1,71 @@
+"""A server's standard output and error: whoever does not read them holds nothing up."""
+
+import os
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[3]
+SOON = 20.0
+
+PROGRAM = """
+import os, sys
+from shardkv.process.standard_streams import never_wait
+
+never_wait()
+for number in range(300):
+    print("x" * 1000, file=sys.stderr)  # as Python does, and `shardkv up`
+    try:
+        os.write(2, b"y" * 1000)  # as gRPC does
+    except BlockingIOError:
+        pass
+print("went on")
+"""
+
+
+@pytest.mark.parametrize("kind", ["pipe", "socket"])
+def test_a_full_standard_error_holds_up_nobody(kind: str) -> None:
+    """It has room for some 64 KiB, and nobody reads it."""
+    if kind == "pipe":
+        reads, writes = os.pipe()
+    else:  # as systemd has it
+        reads, writes = (end.detach() for end in socket.socketpair())
+    try:
+        done = subprocess.run(
+            [sys.executable, "-c", PROGRAM],
+            stdout=subprocess.PIPE, stderr=writes, timeout=2 * SOON, check=False, cwd=ROOT,
+        )  # fmt: skip
+    finally:
+        os.close(reads)
+        os.close(writes)
+
+    assert done.stdout == b"went on\n"
+
+
+def test_a_pipe_that_is_shared_stays_as_it_was_for_the_others() -> None:
+    """Whoever started the server writes to the same pipe, and would lose lines."""
+    reads, writes = os.pipe()
+    program = "from shardkv.process.standard_streams import never_wait; never_wait()"
+    subprocess.run([sys.executable, "-c", program], stderr=writes, check=True, cwd=ROOT)
+
+    assert os.get_blocking(writes)
+    os.close(reads)
+    os.close(writes)
+
+
+def test_what_is_read_is_written_whole() -> None:
+    program = (
+        "import sys; from shardkv.process.standard_streams import never_wait; never_wait()\n"
+        "print('é' * 100_000); print('ü' * 100_000, file=sys.stderr)"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, check=True, cwd=ROOT, timeout=SOON
+    )
+
+    assert done.stdout.decode() == "é" * 100_000 + "\n"
+    assert done.stderr.decode() == "ü" * 100_000 + "\n"

@@ -1,0 +1,685 @@
+"""Rights by prefix on our own protocol, in a simulated cluster."""
+
+import asyncio
+from collections import deque
+from itertools import product
+from random import Random
+from typing import Any, cast
+
+import pytest
+
+from labrpc.errors import Refused
+from shardkv import NotAllowed, NotLoggedIn
+from shardkv.access.permissions import CHANNELS, KeyPermissions, plain
+from shardkv.access.table import ALL, ANYBODY, User
+from shardkv.client.clerk import Clerk
+from shardkv.client.hint_nodes import Keepers
+from shardkv.client.own_writes import OwnWrites
+from shardkv.client.recipes import files
+from shardkv.client.recipes.lock_queue import place_of as claims_of
+from shardkv.errors import OutcomeUnknown
+from shardkv.node.auth.authorized_store import Guarded
+from shardkv.protocol import change_feed, kv, lists, locks, reads
+from shardkv.protocol.causal_tokens import NOTHING
+from shardkv.protocol.command_codec import encode
+from shardkv.protocol.commands import (
+    BatchWrite,
+    Check,
+    CheckKind,
+    Commit,
+    Finish,
+    Forget,
+    Mutation,
+    Op,
+    OpenSession,
+    OpenSessionFor,
+    Part,
+    Prepare,
+    Settle,
+    TransactionId,
+)
+from shardkv.protocol.files import HIDDEN, Record, chunk_key, decode_head, note_key, record_key
+from shardkv.protocol.hinted_handoff import Act, End
+from shardkv.redis.data.list_segments import homes_of
+from shardkv.redis.data.pubsub_messages import beginning, prefix_of
+from shardkv.statemachine.rows import owner_key
+from shardkv.transactions import Add, AtLeast, Value
+from shardkv.types import DONE, KEEP, Answer, Code, Put
+from simulator.node import KEPT
+from tests.support.limited_users import SHARDS, Judged, key_in, shard_of, with_users
+from tests.support.users import OPS, OTHER, READER, WATCHER, WRITER, user
+
+WEB = KeyPermissions("web", (b"web/", b"\xff", b"\0"), (b"web/", b"\xff", b"\0"))
+EXPIRED = Answer(Code.SESSION_EXPIRED)
+DATA = Random(1).randbytes(600_000)
+"""Two chunks."""
+EVERY_SHARD = [key_in(shard, b"web/") for shard in range(SHARDS)]
+
+# Which keys a prefix covers
+
+
+@pytest.mark.parametrize(
+    ("key", "is_covered"),
+    [
+        (b"web/a", True),
+        (b"web", False),
+        (b"website", False),
+        (b"{web/7}name", True),
+        (b"{web}/7", True),
+        (b"{web/7", False),
+        (b"{billing}web/", False),
+        (b"billing{web/7}", False),
+        (claims_of(b"web/jobs") + b"1", True),
+        (claims_of(b"web") + b"1", False),
+        (b"{web/a}/copy/1", True),
+        (b"{web}/copy/1", False),
+        (b"{web/queue}/list/1", True),
+        (b"{web}/list/1", False),
+        (CHANNELS + b"web/news}1", True),
+        (CHANNELS + b"billing}1", False),
+        (CHANNELS + b"web}/1", False),
+        (CHANNELS + b"{web/7}news}1", True),
+        (CHANNELS + b"\0}web/}1", False),
+        (b"\xff\xff", True),
+        (chunk_key("0" * 32, 0), False),
+    ],
+)
+def test_what_is_kept_for_a_name_is_judged_as_that_name(key: bytes, is_covered: bool) -> None:
+    assert WEB.may_write(key) is WEB.may_read(key) is is_covered
+    assert KeyPermissions("all", (ALL,), (ALL,)).may_write(key)
+
+
+def test_a_list_that_is_allowed_has_no_key_that_is_not() -> None:
+    pieces = (b"{", b"}", b"web", b"/", b"l", b"ock/", b"\0", CHANNELS[1:], b"\xff", HIDDEN[1:])
+    keys = [b"".join(some) for count in range(4) for some in product(pieces, repeat=count)]
+    endings = [b"".join(two) for two in product((b"", b"ock/", *pieces), repeat=2)] + [b"/lock/"]
+    for reach in (WEB, KeyPermissions("tags", (b"{web",), ())):
+        for prefix in (*keys, b"{web}/", b"{web}/l", b"{{web}}/", b"{web/}/"):
+            if reach.may_list(prefix):
+                assert all(reach.may_read(prefix + ending) for ending in endings), prefix
+            if prefix.startswith(plain(reach.reads)):
+                assert reach.may_read(prefix), prefix
+    assert all(map(WEB.may_list, (b"web/", b"{web/jobs}/lock/", CHANNELS + b"web/", b"\0\1")))
+
+
+TEXTS = [b"".join(some) for count in range(6) for some in product((b"{", b"}", b"t"), repeat=count)]
+TAGGED = [
+    KeyPermissions("", (right,), (right,))
+    for right in (b"{t}", b"{t}t", b"t{t}", b"t", b"{t", b"t}")
+]
+
+
+def test_a_prefix_with_a_tag_covers_what_is_kept_for_its_names() -> None:
+    for right in (b"{t1}:", b"app:{t1}:"):
+        reach, name = KeyPermissions("t1", (right,), (right,)), right + b"q"
+        assert reach.may_write(homes_of(name) + b"0" * 16 + b"/7")
+        assert reach.may_write(claims_of(name) + b"1") and reach.may_keep(name)
+        assert reach.may_write(prefix_of(name) + b"0a")
+        for prefix in (homes_of(name), claims_of(name), prefix_of(name), beginning(right)):
+            assert reach.may_list(prefix), prefix
+
+
+@pytest.mark.parametrize("reach", TAGGED, ids=lambda reach: reach.reads[0].decode())
+def test_a_prefix_with_a_tag_covers_nothing_of_other_names(reach: KeyPermissions) -> None:
+    for name in TEXTS:
+        is_own = reach.may_read(name)
+        assert reach.may_read(prefix_of(name) + b"0a") is is_own, name
+        if beginning(name) != prefix_of(name) and reach.may_list(beginning(name)):
+            for key in [beginning(name) + end for end in (b"", b"0", b":", b"}0", b"t}0", b"}}0")]:
+                assert reach.may_read(key), key
+        for key in (prefix_of(name) + b":", prefix_of(name) + b"t"):  # its subscribers hear these
+            assert reach.may_write(key) is is_own, key
+        # Without its braces a key may begin with the prefix, whatever follows.
+        place = homes_of(name)
+        if reach.may_write(place + b"0") and not is_own:
+            assert reach.may_write(place[: -len(b"/list/")] + b"/"), name
+        if reach.may_list(place):
+            assert all(reach.may_read(place + end) for end in (b"0", b"}", b"}/list/0")), name
+
+
+# What users can do
+
+
+async def write_file(clerk: Clerk, key: bytes, data: bytes = DATA) -> None:
+    async with clerk.files.open(key, "wb") as file:
+        await file.write(data)
+
+
+async def read_file(clerk: Clerk, key: bytes) -> bytes:
+    async with clerk.files.open(key) as file:
+        return await file.read()
+
+
+@pytest.mark.slow
+def test_a_user_does_all_within_its_prefix_and_nothing_is_left_to_the_leaders() -> None:
+    async def story(world: Judged) -> None:
+        world.change(WRITER._replace(reads=(b"shared/",)))
+        web, reader = world.clerk(WRITER), world.clerk(READER)
+        await world.ops.put("shared/open", "1")
+        await web.txn([AtLeast("shared/open", 1)], [Add(key, 5) for key in EVERY_SHARD])
+        await web.put("web/ends", "1", ttl=0.5)
+        await web.append("web/ends", "2", ttl=KEEP)
+        assert await web.persist("web/ends")
+
+        async def move(transaction: Any) -> None:
+            transaction.put(EVERY_SHARD[0], await transaction.get(EVERY_SHARD[-1]) + b"0")
+
+        await web.transact(move)
+        rows = await reader.snapshot(EVERY_SHARD)
+        assert [row.value for row in rows.values()] == [b"50", b"5", b"5", b"5"]
+        async with reader.watch("web/") as watch, web.lease(5) as lease:
+            await lease.put("web/alive", "1")
+            assert (await anext(watch)).key == b"web/alive"
+            async with web.lock("web/jobs", ttl=5, value="first") as held:
+                second = asyncio.ensure_future(world.clerk(WRITER).lock("web/jobs").acquire())
+                await asyncio.sleep(6)
+                assert (await reader.holder("web/jobs")).value == b"first"
+                await held.put("web/fenced", "1")
+                await write_file(held, b"web/file")
+            await (await second).release()
+            assert await reader.get("web/alive", consistency="stale") == b"1"
+        assert await read_file(reader, b"web/file") == DATA
+        await web.files.delete("web/file")
+        await asyncio.sleep(6)
+        nodes = world.cluster.nodes.values()
+        assert not sum(
+            group.settling.settled for n in nodes for group in n.assembly.groups.values()
+        )
+
+    with_users(story)
+
+
+def test_one_refusal_fails_no_other_operation_of_the_frame() -> None:
+    async def story(world: Judged) -> None:
+        web = world.clerk(WRITER)
+        mine, theirs, session = key_in(0, b"web/"), key_in(0, b"other/"), web.session()
+        await web.txn([], [Put(mine, "0")])
+        await web.put(mine, "0")
+        said = await asyncio.gather(
+            web.put(theirs, "1", session=session),
+            web.append(mine, "1", session=session),
+            web.get(theirs),
+            web.txn([], [Put(key_in(1, b"web/"), "1"), Put(theirs, "1")], session=session),
+            web.txn([], [Add(b"{%s}n" % mine, 7)], session=session),
+            web.get(theirs, consistency="spread"),
+            web.get(b"{%s}none" % mine, b"absent", consistency="spread"),
+            return_exceptions=True,
+        )
+        refused = [isinstance(each, NotAllowed) for each in said]
+        assert refused == [True, False, True, True, False, True, False], said
+        assert str(said[0]).startswith(f"user writer may not write '{theirs.decode()}'")
+        assert (said[4].numbers[0], said[6]) == (7, b"absent")
+        assert await web.get(mine, consistency="stale", session=session) == b"01"
+        assert {*(await world.ops.get_many([theirs, key_in(1, b"web/")])).values()} == {None}
+
+    with_users(story)
+
+
+def test_an_older_client_has_its_whole_frame_refused() -> None:
+    """It does not know the result that refuses one operation."""
+
+    async def story(world: Judged) -> None:
+        older = world.clerk(WRITER, version=1)
+        mine = key_in(0, b"web/")
+        await older.put(mine, "0")
+        both = older.put(mine, "1"), older.get(key_in(0, b"other/"))
+        said = await asyncio.gather(*both, return_exceptions=True)
+        assert [type(each) for each in said] == [NotAllowed, NotAllowed]
+        assert await older.get(mine) == b"0"
+
+    with_users(story)
+
+
+def test_who_has_no_key_logs_nothing_and_who_shows_nothing_is_asked_who_it_is() -> None:
+    async def story(world: Judged) -> None:
+        leader = world.cluster.servers(world.leader_of(0)[0])[0].replica
+        before = leader.applied
+        with pytest.raises(NotAllowed, match="user watcher may not read or write any key"):
+            await world.clerk(WATCHER).put(key_in(0, b"web/"), "1")
+        assert isinstance(await world.ask(WATCHER, Forget(0)), kv.Denied)
+        assert leader.applied == before
+
+        world.change(guest := User(ANYBODY, reads=(b"public/",)))
+        assert await world.clerk(guest).get("public/a") is None
+        with pytest.raises(NotLoggedIn):
+            await world.clerk(guest).put("public/a", "1")
+
+    with_users(story)
+
+
+def test_a_list_stays_within_its_prefix_whatever_place_it_names() -> None:
+    async def story(world: Judged) -> None:
+        keys = [key_in(0, prefix) for prefix in (b"other/", b"web/", b"zoo/")]
+        await world.ops.put_many(dict.fromkeys(keys, "1"))
+        gid, to = world.leader_of(0)
+        for after, listed in ((None, keys[1:2]), (b"a", keys[1:2]), (b"x", [])):
+            starts = (lists.From(0, after, NOTHING),)
+            asked = lists.encode_list(
+                lists.ListFrame(gid, 0, False, 0, b"web/", True, 9, 999, starts)
+            )
+            body = await world.connections(READER).call(to, lists.LIST, asked, timeout=5)
+            assert [row.key for row in lists.decode_list_reply(body).rows] == listed
+
+    with_users(story)
+
+
+# Two users at one shard
+
+
+async def session_of(world: Judged, one: User, shard: int) -> Any:
+    return (await world.ask(one, OpenSession(shard))).facts[0]
+
+
+def shards_apart(world: Judged) -> tuple[int, int]:
+    groups = {world.leader_of(shard)[0]: shard for shard in range(SHARDS)}
+    first, second = groups.values()
+    return first, second
+
+
+async def elect(world: Judged, shard: int) -> None:
+    leader = world.cluster.nodes[world.leader_of(shard)[1]]
+    leader.crash()
+    await asyncio.sleep(5)
+    await leader.start()
+    await asyncio.sleep(5)
+
+
+def test_a_session_is_its_owners_after_an_election_and_in_another_group() -> None:
+    """Its owner's repetition is done once, and nobody else hears its answer or takes its number."""
+
+    async def story(world: Judged) -> None:
+        mine, theirs = key_in(0, b"web/"), key_in(0, b"other/")
+        session, operators = await session_of(world, WRITER, 0), await session_of(world, OPS, 0)
+        append = Mutation(Op.APPEND, 0, session, 1, 1, mine, b"once")
+        first = await world.ask(WRITER, append)
+        await elect(world, 0)
+        for _ in range(2):
+            for number in (session, operators, 999):
+                guess = Mutation(Op.PUT, 0, number, 9, 9, theirs, b"1")
+                assert await world.ask(OTHER, guess) == EXPIRED
+            assert await world.ask(WRITER, append) == first
+            number = await world.controller.move(0, 3 - world.leader_of(0)[0])
+            while not world.cluster.quiet(number):  # noqa: ASYNC110 - nothing announces it
+                await asyncio.sleep(0.1)
+            for node in world.cluster.nodes.values():
+                node.assembly.limited._owners.known.clear()
+        assert await world.ops.get_many([mine, theirs]) == {mine: b"once", theirs: None}
+
+    with_users(story)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("seed", range(2))
+def test_a_user_knows_each_outcome_while_leaders_die_and_shards_move(seed: int) -> None:
+    """As one who may do everything: its sessions and transactions stay its own."""
+
+    async def story(world: Judged) -> None:
+        rng, over = Random(seed), asyncio.Event()
+
+        async def count(clerk: Clerk) -> int:
+            done = 0
+            while not over.is_set():
+                await clerk.txn([], [Add(key, 1) for key in EVERY_SHARD], timeout=60)
+                await clerk.append("web/log", "x", timeout=60)
+                done += 1
+                await asyncio.sleep(0.1)
+            return done
+
+        counting = asyncio.gather(*[count(world.clerk(WRITER)) for _ in range(2)])
+        for _ in range(4):
+            await asyncio.sleep(rng.uniform(0.5, 1))
+            await world.controller.move(rng.randrange(SHARDS), rng.choice(world.cluster.gids))
+            await asyncio.sleep(rng.uniform(0, 0.2))
+            node = rng.choice([*world.cluster.nodes.values()])
+            node.crash()
+            await asyncio.sleep(3)
+            await node.start()
+        over.set()
+        done = sum(await counting)
+        assert done > 20
+        assert {*(await world.ops.get_many(EVERY_SHARD)).values()} == {b"%d" % done}
+        assert await world.ops.get("web/log") == b"x" * done
+
+    with_users(story, seed=seed)
+
+
+def test_nobody_ends_the_transaction_of_another_or_has_a_leader_do_it() -> None:
+    async def story(world: Judged) -> None:
+        home, away = shards_apart(world)
+        here, there = key_in(home, b"web/"), key_in(away, b"web/")
+        id_ = TransactionId(home, await session_of(world, WRITER, home), 1)
+        own, others = await session_of(world, WRITER, away), await session_of(world, OTHER, away)
+        commit = Commit(*id_, 1, (Part(home, (), (BatchWrite(Op.PUT, here, b"1"),)),), (away,))
+        prepare = Prepare(away, own, 1, 1, id_, 1, (), (BatchWrite(Op.PUT, there, b"1"),))
+        assert (await world.ask(WRITER, prepare)).code is Code.OK
+
+        its = (Part(home, (), (BatchWrite(Op.PUT, key_in(home, b"other/"), b"1"),)),)
+        for command in (
+            Finish(away, id_, True),
+            Finish(away, id_, False),
+            Settle(*id_, 1),
+            commit._replace(parts=its),
+        ):
+            assert await world.ask(OTHER, command) == EXPIRED, command
+        # A part that is left lying makes its leader settle the number, and raise the floor.
+        check = Check(CheckKind.VERSION, key_in(away, b"other/"), 0)
+        lure = Prepare(away, others, 1, 1, id_._replace(seq=99), 99, (check,), ())
+        assert await world.ask(OTHER, lure) == Answer(Code.GONE)
+
+        assert (await world.ask(WRITER, commit)).code is Code.OK
+        assert await world.ask(OTHER, Forget(home, (id_,))) == EXPIRED
+        assert await world.ask(WRITER, Finish(away, id_, True)) == DONE
+        assert await world.ops.get_many([here, there]) == {here: b"1", there: b"1"}
+
+    with_users(story)
+
+
+def test_a_node_asks_the_home_whose_session_it_is() -> None:
+    """Where it has no replica of that group."""
+
+    async def story(world: Judged) -> None:
+        session = (0, await session_of(world, WRITER, 0))
+        owners = world.cluster.nodes["n1"].assembly.limited._owners
+        owners._groups = {}
+        assert await owners.of(session) == "writer"
+        assert await owners.of((0, 999)) == await owners.of((SHARDS, 1)) == ""
+        for name in ("n2", "n3"):
+            world.cluster.nodes[name].crash()
+        assert await owners.of((0, 998)) is None
+        assert await owners.of(session) == "writer"
+
+    with_users(story)
+
+
+def test_no_client_names_the_owner_and_its_row_goes_with_the_session() -> None:
+    async def story(world: Judged) -> None:
+        with pytest.raises(Refused, match="OpenSessionFor is no"):
+            await world.ask(OPS, OpenSessionFor(0, "writer"))
+        session = await session_of(world, WRITER, 0)
+        gid, to = world.leader_of(0)
+        group = world.cluster.nodes[to].assembly.groups[gid]
+        key = owner_key(group.server.machine.extent(0)[0], session)
+        assert group.server.replica.store.reader.get(key) is not None
+        await group.sessions.forget_all()
+        assert group.server.replica.store.reader.get(key) is None
+
+    with_users(story)
+
+
+def test_a_program_goes_on_when_its_cluster_is_protected() -> None:
+    """The sessions that it opened before are nobody's."""
+
+    async def story(world: Judged) -> None:
+        web = world.clerk(WRITER)
+        for anybody in (User(ANYBODY, operates=True), User(ANYBODY)):
+            world.change(anybody)
+            await web.txn([], [Add(key, 1) for key in EVERY_SHARD])
+            await web.append("web/a", "1")
+        assert {*(await web.get_many(EVERY_SHARD)).values()} == {b"2"}
+        assert await web.get("web/a") == b"11"
+
+    with_users(story)
+
+
+# Files
+
+
+def test_who_knows_the_id_of_a_file_can_read_it_and_do_it_no_harm() -> None:
+    async def story(world: Judged) -> None:
+        world.change(OTHER._replace(reads=(b"web/",)))
+        await write_file(world.clerk(WRITER), b"web/file")
+        file = decode_head((await world.ops.row_of(b"web/file")).value).id
+        chunk, record = chunk_key(file, 0), record_key(file)
+        before = [await world.ops.row_of(key) for key in (chunk, record)]
+        own, version = Record(b"other/f", 2).encode(), before[1].version
+        other = world.clerk(OTHER)
+        for harm in (
+            lambda: other.give_life({chunk: 0}, 1000),
+            lambda: other.give_life({record: 0}, 1000),
+            lambda: other.put(chunk, "x", ttl=600),
+            lambda: other.put(chunk, "x", ttl=600, if_version=before[0].version),
+            lambda: other.put(chunk_key(file, 7), "x", if_version=0),
+            lambda: other.delete(chunk),
+            lambda: other.delete(record),
+            lambda: other.get(record),
+            lambda: other.put(record, own),
+            lambda: other.put(record, own, if_version=version),
+            lambda: other.put(record_key("0" * 32), Record(b"web/f", 2).encode(), if_version=0),
+            lambda: other.put(note_key(b"n"), "x", ttl=600, if_version=0),
+            lambda: other.list_page(HIDDEN + b"c/"),
+            lambda: world.clerk(READER).give_life({chunk: 0}, 0),
+            lambda: world.clerk(READER).put(chunk_key(file, 7), "x", ttl=600, if_version=0),
+            lambda: world.clerk(WATCHER).row_of(chunk),
+        ):
+            with pytest.raises(NotAllowed):
+                await harm()
+        session = await session_of(world, OTHER, shard := shard_of(record))
+        early = Mutation(Op.PUT, shard, session, 1, 1, record, own, version + 1)
+        assert (await world.ask(OTHER, early)).code is Code.VERSION_MISMATCH
+
+        assert not await world.clerk(READER).give_life({chunk: 0}, None)
+        assert [await world.ops.row_of(key) for key in (chunk, record)] == before
+        assert (await world.ops.life(chunk)).left_ms is None
+        assert await read_file(other, b"web/file") == DATA
+
+    with_users(story)
+
+
+def test_a_head_that_is_made_up_opens_no_other_file_over_http_or_grpc() -> None:
+    """There the node's own clerk reads the chunks."""
+
+    async def story(world: Judged) -> None:
+        await write_file(world.ops, b"web/file")
+        head = (await world.ops.row_of(b"web/file")).value
+        assert head is not None
+        await world.clerk(OTHER).put_newly(b"other/file", head, None, 5)
+
+        with pytest.raises(NotAllowed, match="may not read this file"):
+            await Guarded(world.ops, OTHER.reach).files.open(b"other/file")
+        async with Guarded(world.ops, READER.reach).files.open(b"web/file") as file:
+            assert await file.read() == DATA
+
+    with_users(story)
+
+
+def test_keys_with_copies_are_listed_with_a_right_to_where_these_lie() -> None:
+    async def story(world: Judged) -> None:
+        await world.ops.put(b"{web/7}/copy/" + b"0" * 16, "tea")
+        with pytest.raises(NotAllowed):
+            await world.clerk(READER).with_copies("web/")
+        world.change(READER._replace(reads=(b"web/", b"{web/")))
+        assert await world.clerk(READER).with_copies("web/") == [b"web/7"]
+
+    with_users(story)
+
+
+def test_a_download_ends_with_the_right_to_its_file() -> None:
+    """A chunk of no file is absent, as after the cleaner: its reader is told that it was
+    replaced."""
+
+    async def story(world: Judged) -> None:
+        await write_file(world.ops, b"web/file")
+        reader, unseen = world.clerk(READER), chunk_key("0" * 32, 0)
+        await world.ops.put(unseen, "of a file that is being written")
+        assert (
+            (await reader.row_of(unseen)).value is (await reader.near_row_of(unseen)).value is None
+        )
+        chunk = chunk_key(decode_head((await reader.row_of(b"web/file")).value).id, 0)
+        assert (
+            await reader.row_of(chunk)
+            == await reader.near_row_of(chunk)
+            == await world.ops.row_of(chunk)
+        )
+
+        async with reader.files.open("web/file") as file:
+            world.change(user("reader", reads=[b"else/"]))
+            for read in (
+                file.read,
+                lambda: reader.row_of(chunk),
+                lambda: reader.get_living(chunk),
+                lambda: reader.txn([Value(chunk, "a guess")]),
+            ):
+                with pytest.raises(NotAllowed):
+                    await read()
+
+    with_users(story)
+
+
+def test_a_slow_writer_keeps_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It may give them no other end, so it renews them; and it touches its record."""
+    monkeypatch.setattr(files, "WRITING_SECONDS", 2.0)
+    monkeypatch.setattr(files, "TOUCH_SECONDS", 0.0)
+
+    async def story(world: Judged) -> None:
+        web = world.clerk(WRITER)
+        async with web.files.open("web/file", "wb") as file:
+            await file.write(DATA)
+            await asyncio.sleep(7)
+        assert await read_file(web, b"web/file") == DATA
+
+    with_users(story)
+
+
+# The clock
+
+
+def test_what_waits_is_judged_again_before_it_is_answered() -> None:
+    async def story(world: Judged) -> None:
+        key, claim = key_in(0, b"web/"), b"{%s}/lock/" % key_in(0, b"web/")
+        await world.ops.put_many({claim + b"1": "", key: "secret"})
+        await world.ops.put(claim + b"2", "")
+        (gid, to), ask = world.leader_of(0), world.connections(WRITER).call
+        session = await session_of(world, WRITER, 0)
+        server = world.cluster.nodes[to].assembly.groups[gid].server
+        place = change_feed.Place((0,), lists.Mark(server.machine.epoch(0), server.replica.applied))
+        page = lists.ListFrame(
+            gid, 0, False, 0, b"web/", True, 9, 999, (lists.From(0, None, NOTHING),)
+        )
+        put = encode(Mutation(Op.PUT, 0, session, 1, 1, key, b"new"))
+        asked = {
+            kv.KV: kv.encode_frame(gid, 0, [kv.Get(key), put], marks=True),
+            reads.READ: reads.encode_read(
+                reads.ReadFrame(gid, 0, False, 0, (reads.Question(key, NOTHING),))
+            ),
+            lists.LIST: lists.encode_list(page),
+            change_feed.NEWS: change_feed.encode_news(
+                change_feed.NewsQuestion(gid, 0, 5000, b"web/", False, (place,))
+            ),
+            locks.QUEUE: locks.encode_queue(locks.QueueQuestion(gid, 0, 500, claim, claim + b"2")),
+        }
+        server.holds.begin(0)
+        waiting = asyncio.gather(
+            *[ask(to, method, body, timeout=9) for method, body in asked.items()],
+            return_exceptions=True,
+        )
+        await asyncio.sleep(0.05)
+
+        world.change(user("writer", writes=[b"else/"]))
+        server.holds.end(0)
+
+        frame, read, *others = await waiting
+        unread, written = kv.decode_reply(frame).results
+        assert (unread, written.code) == (kv.Trouble.REPLY_FULL, Code.OK)
+        assert isinstance(reads.decode_read_reply(read).results[0], kv.Denied)
+        assert [getattr(each, "code", each) for each in others] == ["PERMISSION_DENIED"] * 3
+
+    with_users(story)
+
+
+@pytest.mark.parametrize("is_removed", [True, False])
+def test_a_revocation_ends_writes_watches_and_leases(is_removed: bool) -> None:
+    async def story(world: Judged) -> None:
+        web = world.clerk(WRITER)
+        async with web.watch("web/w") as watch, web.lease(5) as lease:
+            await lease.put("web/alive", "1")
+            await asyncio.sleep(0.1)
+            if is_removed:
+                world.change(without="writer")
+            else:
+                world.change(user("writer", writes=[b"else/"]))
+            await world.ops.put("web/w", "secret")
+            async with asyncio.timeout(1):
+                for refused in (
+                    lambda: anext(watch),
+                    lambda: web.put("web/a", "1"),
+                    lambda: web.txn([], [Put(key, "1") for key in EVERY_SHARD]),
+                ):
+                    with pytest.raises(NotAllowed):
+                        await refused()
+            async with asyncio.timeout(3):
+                await lease.lost.wait()
+
+    with_users(story)
+
+
+def test_a_revocation_ends_a_quiet_watch_and_its_cache_and_no_other() -> None:
+    async def story(world: Judged) -> None:
+        web, reader = world.clerk(WRITER), world.clerk(READER)
+        await web.put("web/a", "1")
+        async with web.watch("web/") as ends, reader.watch("web/") as stays:
+            async with web.cache("web/") as cache:
+                assert [await cache.get("web/a") for _ in range(2)] == [b"1"] * 2
+                await asyncio.sleep(1)
+                world.change(user("writer", writes=[b"else/"]))
+                await asyncio.sleep(0.5)
+                for refused in (lambda: cache.get("web/a"), lambda: anext(ends)):
+                    with pytest.raises(NotAllowed):
+                        async with asyncio.timeout(0.2):
+                            await refused()
+            await world.ops.put("web/a", "2")
+            assert (await anext(stays)).value == b"2"
+
+    with_users(story)
+
+
+def test_a_write_that_is_refused_at_its_repetition_may_have_been_done() -> None:
+    async def story(world: Judged) -> None:
+        key, web = key_in(0, b"web/"), world.clerk(WRITER)
+        await web.put(key, "0")
+        transport = web._operations._transport
+        call = transport.call
+
+        async def unanswered(*asked: Any, timeout: float) -> bytes:
+            await call(*asked, timeout=timeout)
+            world.change(user("writer", writes=[b"else/"]))
+            transport.call = call
+            return b"what nobody can read"
+
+        transport.call = unanswered
+        with pytest.raises(OutcomeUnknown, match="may have been done before: user writer"):
+            await web.put(key, "1")
+        assert await world.ops.get(key) == b"1"
+
+    with_users(story)
+
+
+def test_writes_that_a_node_keeps_are_judged_by_their_key() -> None:
+    async def story(judged: Judged) -> None:
+        node = judged.cluster.nodes["n1"]
+        assert node.assembly is not None
+        keeper = node.assembly.keep_writes(node.drive.disk(KEPT), [""], wall_ms=lambda: 0)
+        others = [one.address for one in judged.cluster.nodes.values() if one is not node]
+        judged.cluster.network.isolate(node.address, others)
+        await asyncio.sleep(3)
+        writer, reader = [
+            Keepers(
+                cast(Any, judged.connections(who)),
+                lambda: [node.address],
+                OwnWrites(deque(), Random(who.name)),
+            )
+            for who in (WRITER, READER)
+        ]
+
+        await writer.ask(Act.PUT, b"web/a", b"1", 5)
+        assert (await reader.ask(Act.GET, b"web/a", None, 5))[:5] == (End.DONE, 0, b"1", "n1", "")
+        for asked in (
+            reader.ask(Act.DELETE, b"web/a", None, 5),
+            writer.ask(Act.GET, b"billing", None, 5),
+            writer.ask(Act.PUT, b"billing", b"1", 5),
+            writer.ask(Act.PUT, b"{web}/lock", b"1", 5),  # its copy would be a claim to that lock
+        ):
+            with pytest.raises(NotAllowed):
+                await asked
+        assert keeper.counts["kept"] == 1
+
+    with_users(story)

@@ -1,0 +1,62 @@
+"""Pages of keys beside transactions that are about to write some of them."""
+
+from random import Random
+
+import pytest
+
+from shardctrler.types import ShardId
+from shardkv.protocol.causal_tokens import NOTHING
+from shardkv.protocol.commands import BatchWrite, Finish, Op, Prepare, Raise, TransactionId
+from shardkv.protocol.lists import From, Part
+from shardkv.types import LOCKED, Code, SessionId
+from tests.shardkv.server.test_listing import answered
+from tests.support.stores import S0, S1, S2, S3, A, Group, configures, put
+
+KEYS = [b"k%02d" % number for number in range(24)]
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_a_page_ends_before_the_first_key_that_is_about_to_be_written(seed: int) -> None:
+    rng = Random(seed)
+    group = Group(A)
+    group.apply(configures([A] * 4)[0])
+    group.apply(Raise(3))
+    sessions = {shard: group.open(shard) for shard in (S0, S1, S2)}
+    held: dict[ShardId, list[bytes]] = {shard: [] for shard in sessions}
+    for seq, key in enumerate(KEYS, 1):
+        shard = rng.choice(list(sessions))
+        held[shard].append(key)
+        group.apply(put(sessions[shard], seq, key, b"before", shard=shard, floor=seq))
+    locked: dict[bytes, TransactionId] = {}
+    for number, key in enumerate(rng.sample(KEYS, rng.randint(0, 3)), 1):
+        shard = next(shard for shard, keys in held.items() if key in keys)
+        id_ = locked[key] = TransactionId(S3, SessionId(1), number)
+        write = BatchWrite(Op.PUT, key, b"after")
+        at = (shard, sessions[shard], 100 + number, 99)
+        assert group.apply(Prepare(*at, id_, number, (), (write,))).code is Code.OK
+
+    after: dict[ShardId, bytes | None] = dict.fromkeys(sessions)
+    listed: dict[ShardId, list[bytes]] = {shard: [] for shard in sessions}
+    while after:
+        starts = tuple(From(shard, key, NOTHING) for shard, key in after.items())
+        reply = answered(group, starts=starts, rows_max=rng.choice((1, 4, 1000)))
+        keys = [row.key for row in reply.rows]
+        assert keys == sorted(keys)
+        assert not locked.keys() & set(keys), "nobody knows yet which value it has"
+        for shard, part in zip(list(after), reply.parts, strict=True):
+            before = after[shard] or b""
+            if part == LOCKED:
+                first = next(key for key in held[shard] if key > before)
+                # The client pauses, and the transaction ends.
+                group.apply(Finish(shard, locked.pop(first), rng.random() < 0.5))
+                continue
+            assert isinstance(part, Part)
+            covered = [key for key in held[shard] if key > before]
+            if part.more:
+                covered = [key for key in covered if key <= keys[-1]]
+                after[shard] = max(keys[-1], before)
+            else:
+                del after[shard]
+            assert [key for key in keys if key in held[shard]] == covered
+            listed[shard] += covered
+    assert listed == held

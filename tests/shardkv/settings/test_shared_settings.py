@@ -1,0 +1,133 @@
+"""One file of settings for many nodes: each keeps what is its own."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from shardkv.admin.cluster_init import Plan, founding
+from shardkv.cli.main import run
+from shardkv.process.up import OwnProcess
+from shardkv.settings import sources
+from shardkv.settings.shared import addresses, check_for_all, own_settings
+from shardkv.settings.table import ConfigError
+
+ROOT = Path(__file__).parents[3]
+EXAMPLE = (ROOT / "config.example.yaml").read_text()
+
+
+@pytest.fixture
+def own(tmp_path: Path) -> Path:
+    """The `node.yaml` of a second node."""
+    file = tmp_path / "node.yaml"
+    values = {
+        "node": "n2", "client": "127.0.0.1:9000", "peer": "127.0.0.1:9001", "http": "off",
+        "seeds": ("127.0.0.1:8990", "127.0.0.1:9000"), "shards": 8, "heal": False,
+    }  # fmt: skip
+    file.write_text(sources.render(values, "for a test"))
+    return file
+
+
+@pytest.fixture
+def shared(tmp_path: Path) -> Path:
+    """The example, with one line of it edited."""
+    file = tmp_path / "shared.yaml"
+    file.write_text(EXAMPLE.replace("#heartbeat_ms: 100", "heartbeat_ms: 50"))
+    return file
+
+
+def test_the_edited_example_puts_no_node_on_the_default_ports(own: Path, shared: Path) -> None:
+    """It says `node: n1`, and no address: n2 was refused, and n1 stood at 7400."""
+    flags = own_settings(own, shared, {})
+
+    found = sources.load(flags=flags, file=shared).config
+    assert (found.node, found.client, found.http) == ("n2", "127.0.0.1:9000", "off")
+    assert (found.seeds, found.shards) == (("127.0.0.1:8990", "127.0.0.1:9000"), 8)
+    assert (found.heartbeat_ms, found.heal) == (50, True), "all else is as the shared file has it"
+
+
+def test_what_the_file_or_the_environment_says_counts(own: Path, shared: Path) -> None:
+    shared.write_text(shared.read_text() + "client: 127.0.0.1:1\n")
+    environment = {"SHARDKV_PEER": "127.0.0.1:2"}
+
+    flags = own_settings(own, shared, environment)
+
+    found = sources.load(flags=flags, environment=environment, file=shared).config
+    assert (found.client, found.peer, found.http) == ("127.0.0.1:1", "127.0.0.1:2", "off")
+    assert addresses(shared, environment) == {"client": "127.0.0.1:1"}
+    assert addresses(shared, {"SHARDKV_CLIENT": "h:1"}) == {}
+
+
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [
+        ("client: 127.0.0.1:7400", "client is of one node, and `up` runs several"),
+        ("seeds: ['h:1']", "seeds is of one node"),
+        ("tls_cert: /c", "leave it out, and set SHARDKV_TLS_CERT"),
+        ("heartbeat_ms: 5000", "at least 3 x heartbeat_ms"),
+        ("hartbeat_ms: 5", "did you mean 'heartbeat_ms'?"),
+    ],
+)
+def test_what_several_nodes_cannot_share_is_refused_before_one_starts(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], line: str, said: str
+) -> None:
+    file = tmp_path / "shared.yaml"
+    file.write_text(f"node: n1\n{line}\n")
+
+    assert run(["up", "--data", str(tmp_path / "d"), "--config", str(file)]) == 2
+    assert said in capsys.readouterr().err
+    assert not (tmp_path / "d").exists()
+
+
+def test_the_shards_of_the_file_are_those_of_the_cluster(shared: Path) -> None:
+    assert check_for_all(shared) is None
+    shared.write_text(shared.read_text() + "shards: 128\n")
+    assert check_for_all(shared) == 128
+
+
+def test_up_hands_the_file_to_its_nodes(
+    tmp_path: Path, shared: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """And to whoever starts one of them again."""
+    started: list[list[str]] = []
+    monkeypatch.setattr("subprocess.Popen", lambda words, **_: started.append(words))
+    place = founding(Plan(data=tmp_path, nodes=1), "").nodes["n1"]
+
+    node = OwnProcess("n1", place, shared, 7)
+
+    assert node.command[-2:] == ["--config", str(shared)]
+    assert started[0][-4:] == ["--config", str(shared), "--lifeline", "7"]
+
+
+def test_auto_takes_its_address_from_the_file(
+    tmp_path: Path, shared: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    auto = ["auto", "--data", str(tmp_path / "d"), "--config", str(shared)]
+    assert run(auto) == 2
+    assert "SHARDKV_CLIENT (or --client) is needed" in capsys.readouterr().err
+
+    shared.write_text(shared.read_text() + "client: 127.0.0.1:1\n")
+    assert run(auto) == 2
+    assert "seeds must name" in capsys.readouterr().err
+
+
+def test_a_node_without_its_own_file_is_what_the_shared_one_says(shared: Path) -> None:
+    assert own_settings(shared.with_name("gone.yaml"), shared, {}) == {}
+    with pytest.raises(ConfigError, match="cannot be read"):
+        own_settings(shared, shared.with_name("gone.yaml"), {})
+
+
+def test_settings_may_come_through_a_pipe(own: Path) -> None:
+    """As by `--config <(...)`. They are looked at twice, and nothing was there the second time."""
+    reading, writing = os.pipe()
+    os.write(writing, b"heartbeat_ms: 50")
+    os.close(writing)
+    pipe = Path(f"/dev/fd/{reading}")
+
+    own_settings(own, pipe, {})
+    settings = sources.load(flags={"node": "n2"}, file=pipe).config
+
+    assert settings.heartbeat_ms == 50
+    with pytest.raises(ConfigError, match="name a file that stays"):
+        check_for_all(pipe)
+    os.close(reading)

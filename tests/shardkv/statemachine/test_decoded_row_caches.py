@@ -1,0 +1,92 @@
+"""What a replica keeps decoded beside its rows changes nothing.
+
+One log is applied by several replicas: by one that runs all the time; by one that starts anew after
+each entry, and so has nothing but its rows; and by one that is given commands as a leader is,
+writes late rows, and takes a snapshot now and then. All give the same answers, and end with the
+same rows.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from random import Random
+
+import pytest
+
+from raft.disk.overlay import LateOverlay, Overlay
+from raft.disk.write_buffer import made
+from raft.ports import LateRow, LateWrite
+from raft.types import GroupId, Index
+from shardkv.protocol.command_codec import decode, encode
+from shardkv.protocol.commands import Command
+from shardkv.statemachine.store_machine import StoreMachine
+from tests.shardkv.client.txn.test_cross_group_model import run as over_groups
+from tests.shardkv.migration.test_migration_model import NSHARDS, World
+from tests.shardkv.statemachine.test_transaction_model import run as within_groups
+from tests.support.memory_rows import MemoryRows
+from tests.support.seeds import some
+
+Log = Sequence[Sequence[Command]]
+Outcome = tuple[list[bytes], list[tuple[bytes, bytes | None]]]
+"""Answers, and rows."""
+
+
+class LateRows:
+    """Rows that are put into bytes when somebody reads them, or at the end."""
+
+    def __init__(self) -> None:
+        self.map: dict[bytes, bytes | LateRow] = {}
+
+    def get(self, key: bytes) -> bytes | None:
+        return made(self.map.get(key))
+
+    def range(
+        self, lo: bytes, hi: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        for key in sorted([key for key in self.map if lo <= key < hi], reverse=reverse):
+            row = made(self.map[key])
+            assert row is not None
+            yield key, row
+
+    def write(self, batch: Sequence[LateWrite]) -> None:
+        for key, row in batch:
+            if row is None:
+                self.map.pop(key, None)
+            else:
+                self.map[key] = row
+
+
+def applied(gid: GroupId, log: Log, *, is_fresh: bool) -> Outcome:
+    """By one that runs all the time, or starts anew after each entry."""
+    machine, rows, answers = StoreMachine(gid, NSHARDS), MemoryRows(), []
+    for index, commands in enumerate(log, 1):
+        overlay = Overlay(rows)
+        answers += [machine.apply(Index(index), encode(each), overlay) for each in commands]
+        rows.write(overlay.writes())
+        if is_fresh:
+            machine = StoreMachine(gid, NSHARDS)
+            machine.reload(rows)
+    return [answer.encode() for answer in answers], sorted(rows.map.items())
+
+
+def led(gid: GroupId, log: Log, rng: Random) -> Outcome:
+    """By one that leads, and is overtaken now and then."""
+    machine, rows, answers = StoreMachine(gid, NSHARDS), LateRows(), []
+    for index, commands in enumerate(log, 1):
+        overlay = LateOverlay(rows)
+        read = [decode(encode(each)) for each in commands]
+        answers += [machine.apply(Index(index), each, overlay) for each in read]
+        rows.write(overlay.writes())
+        if rng.random() < 0.02:
+            machine.reload(rows)
+    written = [(key, made(row)) for key, row in sorted(rows.map.items())]
+    return [answer.encode() for answer in answers], written
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", some(range(40), 2))
+@pytest.mark.parametrize("play", [within_groups, over_groups], ids=["one group", "several"])
+def test_replicas_agree_whatever_they_remember(play: Callable[[int], World], seed: int) -> None:
+    for gid, group in play(seed).groups.items():
+        steady = applied(gid, group.log, is_fresh=False)
+
+        assert applied(gid, group.log, is_fresh=True) == steady
+        assert led(gid, group.log, Random(seed)) == steady

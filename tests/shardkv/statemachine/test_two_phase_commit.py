@@ -1,0 +1,346 @@
+"""Parts of transactions over several groups, in the machines of the groups: what happens after a
+loss, at a limit, and to who asks too late. (`test_two_phase_commit_model.py` has the rest.)"""
+
+import sys
+from collections.abc import Callable
+from types import FrameType
+
+import pytest
+
+from raft.disk.overlay import Overlay
+from raft.types import Index
+from shardctrler.types import ShardId
+from shardkv.protocol.command_codec import encode
+from shardkv.protocol.commands import (
+    Addition,
+    At,
+    Batch,
+    BatchWrite,
+    Check,
+    CheckKind,
+    Commit,
+    Expire,
+    ExpireSessions,
+    Finish,
+    Forget,
+    IdempotencyKey,
+    Op,
+    Part,
+    Prepare,
+    Prolong,
+    Raise,
+    Settle,
+    TransactionId,
+)
+from shardkv.statemachine import two_phase_commit
+from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, SessionId, Version
+from tests.shardkv.statemachine.test_machine_recovery import NEW, OLD, given_up, renamed
+from tests.support.stores import (
+    S0,
+    S1,
+    S2,
+    A,
+    B,
+    C,
+    Group,
+    History,
+    append,
+    configure,
+    ok,
+    put,
+    row,
+)
+
+GONE, TAKEN = Answer(Code.GONE), Answer(Code.TAKEN)
+
+
+class Bank:
+    """Group A has shard 0, group B has shard 2, the home of each transaction."""
+
+    def __init__(self) -> None:
+        self.history = History()
+        self.a, self.b = Group(A), Group(B)
+        self.a.machine.be(OLD)
+        config = configure(self.history.then(A, A, B, B))
+        for group in (self.a, self.b):
+            group.apply(config)
+            group.apply(Raise(3))
+        self.in_a, self.in_b = self.a.open(S0), self.b.open(S2)
+
+    def prepare(self, seq: int, key: bytes = b"a", *, floor: int = 1) -> Prepare:
+        write = BatchWrite(Op.APPEND, key, b"x")
+        at = (S0, self.in_a, seq, floor)
+        return Prepare(*at, self.id(seq), floor, (), (write, Addition(b"n" + key, 5)))
+
+    def commit(self, seq: int, *, floor: int = 1) -> Commit:
+        part = Part(S2, (Check(CheckKind.VERSION, b"b", 0),), (BatchWrite(Op.PUT, b"c", b"y"),))
+        return Commit(S2, self.in_b, seq, floor, (part,), (S0,))
+
+    def id(self, seq: int) -> TransactionId:
+        return TransactionId(S2, self.in_b, seq)
+
+
+def test_a_transaction_from_its_beginning_to_its_end() -> None:
+    bank = Bank()
+    a, b = bank.a, bank.b
+    assert a.apply(put(bank.in_a, 9, b"a", b"before")) == ok(1)
+
+    assert a.apply(bank.prepare(1)) == ok(2, 1, 5, 0)
+    assert a.get(b"a") == LOCKED == a.apply(append(bank.in_a, 10, b"a", b"!"))
+    assert a.get(b"other") == ABSENT
+    assert b.apply(bank.commit(1)) == ok(1)
+    assert b.apply(Settle(S2, bank.in_b, 1, 1)) == ok(1)
+    a.restart()
+    a.machine.be(OLD)
+    assert a.apply(Finish(S0, bank.id(1), True)) == DONE == a.apply(Finish(S0, bank.id(1), False))
+
+    assert (a.get(b"a"), a.get(b"na")) == (row(b"beforex", 2), row(b"5", 1))
+    assert a.apply(append(bank.in_a, 10, b"a", b"!")) == ok(3), "it was fresh all the while"
+    assert b.apply(Forget(S2, (bank.id(1),))) == DONE
+    assert list(b.machine.outcomes()) == list(a.machine.parts()) == []
+    assert b.apply(Settle(S2, bank.in_b, 1, 1)) == ok(1), "while its session remembers"
+    assert b.apply(put(bank.in_b, 3, b"d", b"", shard=S2, floor=3)) == ok(2)
+    assert b.apply(Settle(S2, bank.in_b, 1, 1)) == GONE
+
+
+def test_a_home_decides_nothing_for_a_shard_that_there_is_not() -> None:
+    """Its leader would ask that shard for ever whether it has finished."""
+    bank = Bank()
+
+    refused = bank.b.apply(bank.commit(1)._replace(others=(S0, ShardId(4))))
+
+    assert refused == Answer(Code.BAD_COMMAND)
+    assert list(bank.b.machine.outcomes()) == []
+
+
+@pytest.mark.parametrize("has_number", [False, True])
+def test_who_renews_a_key_that_was_just_written_is_not_told_that_it_is_gone(
+    has_number: bool,
+) -> None:
+    """The client has heard from the home that it was done; the other shard has yet to write it."""
+    bank = Bank()
+    assert bank.a.apply(put(bank.in_a, 9, b"k", b"before")) == ok(1)
+    write = BatchWrite(Op.PUT, b"k", b"v", None, 5000)
+    prepare = Prepare(S0, bank.in_a, 1, 1, bank.id(1), 1, (), (write,))
+    assert bank.a.apply(At(((S0, 10),), 0, encode(prepare))) == ok(2)
+    assert bank.b.apply(bank.commit(1)) == ok(1)
+    renewal = Prolong(S0, ((b"k", Version(2)),))
+    if has_number:
+        renewal = renewal._replace(ttls=(9000,), session=bank.in_a, seq=10, floor=1)
+    told = At(((S0, 20),), 0, encode(renewal))
+
+    assert bank.a.apply(told) == LOCKED
+
+    assert bank.a.apply(Finish(S0, bank.id(1), True)) == DONE
+    assert bank.a.apply(told) == ok()
+
+
+def test_a_locked_key_keeps_no_other_from_being_renewed() -> None:
+    bank = Bank()
+    lasting = BatchWrite(Op.PUT, b"o", b"v", None, 5000)
+    alone = Commit(S0, bank.in_a, 2, 1, (Part(S0, (), (lasting,)),))
+    assert bank.a.apply(At(((S0, 10),), 0, encode(alone))) == ok(1)
+    assert bank.a.apply(bank.prepare(1)).code is Code.OK
+    renewal = Prolong(S0, ((b"a", Version(7)), (b"o", Version(1))))
+
+    assert bank.a.apply(At(((S0, 4000),), 0, encode(renewal))) == LOCKED
+
+    assert bank.a.apply(Expire(S0, 8999, 0, 10)) == ok(0)
+    assert bank.a.apply(Expire(S0, 9000, 0, 10)) == ok(1)
+
+
+def test_a_home_that_forgot_a_refusal_does_not_do_what_it_had_refused() -> None:
+    """It was recovered from a survivor that lacks the `Settle`; then the late `Commit` comes."""
+    history = History()
+    survivor = Group(A)
+    survivor.machine.be(OLD)
+    survivor.apply(configure(history.then(A, A, B, B)))
+    survivor.apply(Raise(3))
+    session = survivor.open(S0)
+    assert survivor.apply(put(session, 1, b"k", b"v")) == ok(1)
+    survivor.machine.be(NEW)
+    survivor.apply(configure(renamed(history.configs[-1])))
+
+    part = Part(S0, (), (BatchWrite(Op.PUT, b"k", b"late"),))
+    late = Commit(S0, session, 2, 1, (part,), (S2,))
+    assert survivor.apply(late) == Answer(Code.SESSION_EXPIRED)
+    assert survivor.apply(Settle(S0, session, 2, 1)) == GONE
+    prepare = Prepare(S0, session, 3, 1, TransactionId(S2, session, 1), 1, (), part.writes)
+    assert survivor.apply(prepare) == Answer(Code.SESSION_EXPIRED)
+
+    assert survivor.apply(put(session, 1, b"k", b"v")) == ok(1), "what was answered stays so"
+    assert survivor.apply(late._replace(others=())).code is Code.OK, "alone it needs nobody"
+    newer = survivor.open(S0)
+    assert survivor.apply(late._replace(session=newer)).code is Code.OK
+
+
+def test_a_shard_that_begins_anew_knows_nothing_of_its_transactions() -> None:
+    """Its group was given up, and with it what it had decided. The others drop their parts."""
+    bank = Bank()
+    assert bank.a.apply(bank.prepare(1)).code is Code.OK
+    assert bank.b.apply(bank.commit(1)).code is Code.OK
+    heir = Group(C)
+    heir.apply(configure(bank.history.configs[1]))
+
+    heir.apply(configure(given_up(bank.history.configs[-1], B)))
+    heir.apply(Raise(3))
+
+    assert heir.apply(Settle(*bank.id(1), 1)) == GONE
+    assert heir.apply(bank.commit(1)) == Answer(Code.SESSION_EXPIRED)
+    assert heir.apply(Forget(S2, (bank.id(1),))) == DONE
+    assert bank.a.apply(Finish(S0, bank.id(1), False)) == DONE
+    assert bank.a.get(b"a") == ABSENT
+
+
+def test_a_session_that_expired_decides_nothing_and_what_it_decided_stays() -> None:
+    bank = Bank()
+    for seq in (1, 2):
+        assert bank.a.apply(bank.prepare(seq, b"%d" % seq)).code is Code.OK
+    assert bank.b.apply(bank.commit(1)).code is Code.OK
+
+    assert bank.b.apply(ExpireSessions(S2, ((bank.in_b, 1),))) == ok(1)
+    assert bank.a.apply(ExpireSessions(S0, ((bank.in_a, 2),))) == ok(1)
+
+    assert bank.b.apply(Settle(*bank.id(1), 1)) == ok(1), "the outcome does not go with it"
+    assert bank.b.apply(Settle(*bank.id(2), 1)) == GONE
+    assert bank.b.apply(bank.commit(2)) == Answer(Code.SESSION_EXPIRED)
+    assert [id_ for _, id_, _ in bank.a.machine.parts()] == [bank.id(1), bank.id(2)]
+
+
+def test_parts_and_outcomes_have_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(two_phase_commit, "PARTS_MAX", 2)
+    monkeypatch.setattr(two_phase_commit, "OUTCOMES_MAX", 1)
+    bank = Bank()
+    for seq in (1, 2):
+        assert bank.a.apply(bank.prepare(seq, b"%d" % seq)).code is Code.OK
+    assert bank.a.apply(bank.prepare(3, b"3")) == TAKEN
+    assert bank.b.apply(bank.commit(1)).code is Code.OK
+    assert bank.b.apply(bank.commit(2)) == TAKEN == bank.b.apply(bank.commit(2))
+
+    bank.a.apply(Finish(S0, bank.id(1), True))
+    assert bank.a.apply(bank.prepare(3, b"3")) == TAKEN, "that was its answer"
+    assert bank.a.apply(bank.prepare(4, b"4")).code is Code.OK
+    prefix = bank.a.machine._shards[S0].prefix
+    slots = [key[len(prefix) :] for key, _ in bank.a.rows.range(prefix + b"p", prefix + b"q")]
+    assert slots == [b"p\0\0", b"p\0\1"], "the lowest free one is taken"
+
+
+def test_what_nobody_could_settle_is_refused() -> None:
+    bank = Bank()
+    fields = bank.prepare(1)
+
+    for id_, floor in (
+        (TransactionId(ShardId(4), SessionId(1), 1), 1),
+        (bank.id(65), 1),
+    ):
+        asked = fields._replace(id=id_, home_floor=floor)
+        assert bank.a.apply(asked) == Answer(Code.BAD_COMMAND)
+
+
+def test_a_name_belongs_to_what_a_transaction_does() -> None:
+    """Not to its number: who comes again with the same name has another session."""
+    bank = Bank()
+    name = IdempotencyKey.named(b"order 4711")
+    part = Part(S2, (), (Addition(b"n", 1),))
+    first = Commit(S2, bank.in_b, 1, 1, (part,), once=name)
+    assert bank.b.apply(first) == ok(1, 1, 0)
+    again = first._replace(session=bank.b.open(S2))
+
+    assert bank.b.apply(again) == ok(1, 1, 0)
+    assert bank.b.get(b"n", S2) == row(b"1", 1)
+    other = Part(S2, (), (Addition(b"n", 2),))
+    assert bank.b.apply(again._replace(seq=2, parts=(other,))) == Answer(Code.NAME_REUSED)
+
+
+@pytest.mark.patches
+def test_writes_and_reads_of_other_shards_ask_for_no_lock() -> None:
+    """What they cost is counted: a call more on the hot path would be seen here."""
+    bank = Bank()
+    beside = bank.a.open(S1)
+    rows = Overlay(bank.a.rows)
+    write = put(beside, 1, b"k", b"v", shard=S1)
+
+    def called(work: Callable[[], object]) -> list[str]:
+        names: list[str] = []
+
+        def note(frame: FrameType, event: str, _: object) -> None:
+            if event == "call" and "statemachine" in frame.f_code.co_filename:
+                names.append(frame.f_code.co_qualname)
+
+        sys.setprofile(note)
+        try:
+            work()
+        finally:
+            sys.setprofile(None)
+        return names
+
+    def cost(seq: int) -> tuple[list[str], list[str]]:
+        machine = bank.a.machine
+        return (
+            called(lambda: machine.apply(Index(90 + seq), write._replace(seq=seq), rows)),
+            called(lambda: machine.get(rows, S1, b"k")),
+        )
+
+    cost(1)
+    before = cost(2)
+    assert bank.a.apply(bank.prepare(1)).code is Code.OK
+
+    assert cost(3) == before
+    assert before[0] == [
+        "StoreMachine.apply",
+        "StoreMachine._mutate",
+        "StoreMachine._write",
+        "HeldShard.give",
+        "HeldShard.store_versions",
+        "encode_versions",
+        "encode_row",
+    ]
+    assert before[1] == ["StoreMachine.get", "decode_row"]
+
+
+def test_a_group_that_others_may_run_with_an_older_version_takes_no_part() -> None:
+    """They could not read what it would leave in the log."""
+    group = Group(A)
+    group.apply(configure(History().then(A, A, B, B)))
+    session, id_ = group.open(), TransactionId(S2, SessionId(5), 1)
+    write = BatchWrite(Op.PUT, b"a", b"x")
+    for command in (
+        Commit(S0, session, 1, 1, (Part(S0, (), (write,)),), (S2,)),
+        Prepare(S0, session, 1, 1, id_, 1, (), (write,)),
+        Settle(S0, session, 1, 1),
+        Finish(S0, id_, True),
+        Forget(S2, (id_,)),
+    ):
+        assert group.apply(command) == Answer(Code.TOO_EARLY, (group.machine.level,)), command
+
+
+def test_what_is_locked_is_known_before_anything_is_logged() -> None:
+    """Writes wait at the door, lists say which key they wait for, and what was answered once gets
+    that answer from the log."""
+    bank = Bank()
+    machine, rows = bank.a.machine, bank.a.rows
+    done = put(bank.in_a, 9, b"other", b"")
+    assert machine.is_fresh(rows, done)
+    bank.a.apply(done)
+    bank.a.apply(bank.prepare(1))
+
+    assert not machine.is_fresh(rows, done)
+    assert machine.is_fresh(rows, put(bank.in_a, 10, b"other", b""))
+    for key, is_free in ((b"a", False), (b"na", False), (b"b", True)):
+        write = BatchWrite(Op.PUT, key, b"")
+        part = Part(S0, (), (write,))
+        checked = Part(S0, (Check(CheckKind.VERSION, key, 0),), ())
+        assert machine.is_free(put(bank.in_a, 10, key, b"")) == is_free
+        assert machine.is_free(Batch(S0, bank.in_a, 10, 1, (write,))) == is_free
+        for one in (part, checked):
+            assert machine.is_free(Commit(S0, bank.in_a, 10, 1, (one,))) == is_free
+            assert machine.is_free(Commit(S0, bank.in_a, 10, 1, (one,), (S2,)))
+    for after, prefix, found in (
+        (None, b"", (b"a", 1)),
+        (b"a", b"", (b"na", 1)),
+        (None, b"n", (b"na", 1)),
+        (b"na", b"", None),
+        (None, b"b", None),
+    ):
+        spans = machine.spans([S1, S0], [after, after], prefix)
+        assert machine.first_locked([S1, S0], spans) == found  # type: ignore[arg-type]

@@ -1,0 +1,237 @@
+"""Keys that end, told in steps: each story is about a moment that chance comes to too seldom. The
+judge watches (`simulator/ttl_checker.py`); `tests/scorecard/coordination.py` breaks the rule
+that each is about."""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import pytest
+
+from labrpc.sim.chance import Chance
+from labrpc.sim.loop import run
+from labrpc.sim.network import HEALTHY
+from raft.types import GroupId
+from shardctrler.types import CONTROLLER
+from shardkv.client.clerk import Clerk
+from shardkv.transactions import Version
+from shardkv.types import KEEP, Put
+from simulator.node import SimNode
+from simulator.observer import InvariantBroken
+from simulator.ttl_checker import TimedCluster
+from tests.simulation.test_ttl import ONE, TWO, lived
+from tests.support.seeds import some
+
+Story = Callable[[TimedCluster, Clerk], Coroutine[Any, Any, None]]
+GRACE_SECONDS = 6.0
+
+
+async def scene(cluster: TimedCluster, clerk: Clerk) -> tuple[GroupId, SimNode]:
+    """The group that has `k`, and its leader, long after its election."""
+    await clerk.put(b"{k}", b"warm", ttl=60.0)
+    await asyncio.sleep(GRACE_SECONDS)
+    (shard,) = await clerk.shards_of([b"k"])
+    gid = next(gid for gid in cluster.gids if cluster.machines(gid)[0].serves(shard))
+    leader = cluster.leader(gid)
+    assert leader is not None
+    return gid, leader
+
+
+async def is_gone(clerk: Clerk, seconds: float) -> None:
+    """After so long the key `k` has ended. Raises InvariantBroken: K2."""
+    await asyncio.sleep(seconds)
+    if await clerk.get(b"k", timeout=30.0) is not None:
+        raise InvariantBroken("K2", f"the key is still there after {seconds:g} s")
+
+
+async def a_machine_sleeps_for_an_hour(cluster: TimedCluster, clerk: Clerk) -> None:
+    _, leader = await scene(cluster, clerk)
+    await clerk.put(b"k", b"v", ttl=20.0)
+    leader.jump(3600.0)
+
+
+async def a_shard_goes_and_comes_back(cluster: TimedCluster, clerk: Clerk) -> None:
+    """Meanwhile the clocks run ahead where it was."""
+    here, _ = await scene(cluster, clerk)
+    there = TWO if here == ONE else ONE
+    (shard,) = await clerk.shards_of([b"k"])
+    _, admin = cluster.client()
+    await admin.move(shard, there)
+    await clerk.put(b"k", b"v", ttl=60.0, timeout=30.0)
+    other = cluster.leader(there)
+    for _ in range(60):
+        for node in cluster.nodes.values():
+            if node is not other:
+                node.jump(3600.0)
+        await asyncio.sleep(0.3)
+    await clerk.put(b"k", b"v", ttl=25.0)
+    await admin.move(shard, here)
+
+
+async def a_shard_hears_the_time_all_the_time(cluster: TimedCluster, clerk: Clerk) -> None:
+    """Each time it takes a while until that is applied."""
+    await scene(cluster, clerk)
+    cluster.network.set_faults(HEALTHY.with_(delay_seconds_min=0.02, delay_seconds_max=0.03))
+    await clerk.put(b"k", b"v", ttl=5.0)
+    over = asyncio.get_running_loop().time() + 7.0
+    while asyncio.get_running_loop().time() < over:
+        await clerk.put(b"other {k}", b"v", ttl=60.0)
+    await is_gone(clerk, 0.0)
+
+
+async def a_key_gets_a_shorter_life(cluster: TimedCluster, clerk: Clerk) -> None:
+    await scene(cluster, clerk)
+    await clerk.put(b"k", b"v", ttl=60.0)
+    await clerk.put(b"k", b"w", ttl=2.0)
+    await is_gone(clerk, 5.0)
+
+
+async def a_transaction_over_groups_gives_a_life(cluster: TimedCluster, clerk: Clerk) -> None:
+    """One of its keys lies in the home; all end together."""
+    await scene(cluster, clerk)
+    names = [b"k", *[b"key %d" % number for number in range(12)]]
+    await clerk.txn([], [Put(name, b"v", ttl=2.0) for name in names])
+    await is_gone(clerk, 5.0)
+    assert [row async for row in clerk.list(b"key ")] == [], "K2: some of them stay"
+
+
+async def a_part_is_written_late(cluster: TimedCluster, clerk: Clerk) -> None:
+    """Its client dies, and a leader finishes it two seconds later: then its keys begin to live."""
+    await scene(cluster, clerk)
+    dying, _ = cluster.client()
+    done = asyncio.Event()
+    cluster.oracle.transactions.on_step = lambda step: done.set() if step == "commit" else None
+    writes = [Put(b"key %d" % number, b"v", ttl=2.0) for number in range(12)]
+    asking = asyncio.ensure_future(dying.txn([], writes, timeout=1.0))
+    await done.wait()
+    cluster.network.crash(cluster.client_addresses[-1])
+    await asyncio.gather(asking, return_exceptions=True)
+    found = [row async for row in clerk.list(b"key ", timeout=30.0)]  # as soon as it is finished
+    if len(found) < len(writes):
+        raise InvariantBroken("K1", f"some ended before they could be seen: {found}")
+    await asyncio.sleep(5.0)
+    if left := [row async for row in clerk.list(b"key ", timeout=30.0)]:
+        raise InvariantBroken("K2", f"they have a ttl of two seconds: {left}")
+
+
+async def a_key_is_due_while_it_is_locked(cluster: TimedCluster, clerk: Clerk) -> None:
+    """Whoever has locked it dies."""
+    await scene(cluster, clerk)
+    names = [b"key %d" % number for number in range(12)]
+    for name in names:
+        await clerk.put(name, b"v", ttl=2.0)
+    dying, _ = cluster.client()
+    prepared = asyncio.Event()
+    cluster.oracle.transactions.on_step = lambda step: prepared.set()
+    checks = [Version(name, (await clerk.get_row(name)).version) for name in names]
+    asking = asyncio.ensure_future(dying.txn(checks, [Put(b"x", b"v")], timeout=1.0))
+    await prepared.wait()
+    cluster.network.crash(cluster.client_addresses[-1])
+    await asyncio.gather(asking, return_exceptions=True)
+
+
+async def a_key_ends_and_is_made_anew(cluster: TimedCluster, clerk: Clerk) -> None:
+    await scene(cluster, clerk)
+    first = await clerk.put(b"k", b"v", ttl=1.0)
+    await is_gone(clerk, 4.0)
+    assert await clerk.put(b"k", b"w", if_version=0) > first, "C11: two values of one version"
+
+
+async def a_counter_is_counted_on(cluster: TimedCluster, clerk: Clerk) -> None:
+    """Each addition keeps the end, however many there are: and the next one begins anew."""
+    await scene(cluster, clerk)
+    await clerk.put(b"k", b"0", ttl=2.0)
+    total = 0
+    while (number := await clerk.add(b"k", ttl=KEEP)) > total:
+        total = number
+        if total > 10_000:
+            raise InvariantBroken("K2", "each addition makes it live longer")
+    assert total > 100 and number == 1
+    assert await clerk.remaining(b"k") is None, "an absent key has no end to keep"
+
+
+async def all_start_anew(cluster: TimedCluster, clerk: Clerk) -> None:
+    await scene(cluster, clerk)
+    await clerk.put(b"k", b"v", ttl=4.0)
+    await asyncio.gather(*[node.flush() for node in cluster.nodes.values()])
+    for node in cluster.nodes.values():
+        node.kill()
+    for node in cluster.nodes.values():
+        await node.start()
+    await is_gone(clerk, 20.0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "story",
+    some(
+        [
+            a_machine_sleeps_for_an_hour,
+            a_shard_goes_and_comes_back,
+            a_shard_hears_the_time_all_the_time,
+            a_key_gets_a_shorter_life,
+            a_transaction_over_groups_gives_a_life,
+            a_part_is_written_late,
+            a_key_is_due_while_it_is_locked,
+            a_key_ends_and_is_made_anew,
+            all_start_anew,
+            a_counter_is_counted_on,
+        ],
+        quick=4,
+    ),
+)
+def test_keys_end_when_they_should(story: Story) -> None:
+    lived(story)
+
+
+@pytest.mark.slow
+def test_a_ttl_begins_when_its_transaction_is_finished() -> None:
+    """The home of a transaction stands still for longer than the keys are to live that another
+    group has prepared. Meanwhile they are locked; whoever is told that they are written finds
+    them."""
+
+    async def main() -> None:
+        names = [f"n{number}" for number in range(1, 7)]
+        placement = {CONTROLLER: names[:3], ONE: names[:3], TWO: names[3:]}
+        cluster = TimedCluster(Chance("still"), nodes=6, groups=2, nshards=6, placement=placement)
+        clerk, _ = await cluster.begin()
+        keys = [b"key %d" % number for number in range(12)]
+        await clerk.txn([], [Put(key, b"old", ttl=60.0) for key in keys])
+        home = max(await clerk.shards_of(keys))
+        gid = next(gid for gid in cluster.gids if cluster.machines(gid)[0].serves(home))
+        prepared = asyncio.Event()
+        cluster.oracle.transactions.on_step = lambda step: prepared.set()
+        writes = [Put(key, b"new", ttl=4.0) for key in keys]
+        with cluster.judge.watching():
+            asking = asyncio.ensure_future(clerk.txn([], writes, timeout=60.0))
+            await prepared.wait()
+            for name in placement[gid]:
+                cluster.nodes[name].pause()
+            await asyncio.sleep(6.0)
+            for name in placement[gid]:
+                cluster.nodes[name].resume()
+            await asking
+            await asyncio.sleep(3.8)
+            assert {await clerk.get(key) for key in keys} == {b"new"}
+            await asyncio.sleep(10.0)
+            assert {await clerk.get(key) for key in keys} == {None}
+        cluster.observer.finish()
+
+    run(main(), seed="still")
+
+
+def test_a_key_that_is_due_after_a_move_can_still_be_renewed() -> None:
+    """Its owner may not have been heard while the shard moved."""
+
+    async def story(cluster: TimedCluster, clerk: Clerk) -> None:
+        for number in range(12):  # so the other group's own grace is over, too
+            await clerk.put(b"key %d" % number, b"v", ttl=30.0)
+        here, _ = await scene(cluster, clerk)
+        (shard,) = await clerk.shards_of([b"k"])
+        version = await clerk.put(b"k", b"v", ttl=2.0)
+        await cluster.client()[1].move(shard, TWO if here == ONE else ONE)
+
+        await asyncio.sleep(3.5)
+        assert not await clerk.renew({b"k": version})
+
+    lived(story)

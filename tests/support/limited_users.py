@@ -1,0 +1,138 @@
+"""Users on our own protocol in a simulated cluster, whose network knows nobody.
+
+Each call of such a client passes the judge of a real node's port, as `labrpc/grpc/server_stream.py`
+has it pass: before it is answered, and once more if the users have changed meanwhile. A node that
+serves `stands for METHOD` answers by that in the place of the method's own handler.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from random import Random
+from typing import Any, TypeVar, cast
+
+from labrpc.grpc.authorization import Partner
+from labrpc.sim.chance import Chance
+from labrpc.sim.loop import run
+from labrpc.transport import Address, Transport
+from shardctrler.client import ControllerClient
+from shardkv.access.table import ANYBODY, Table, User, Users
+from shardkv.client.clerk import Clerk
+from shardkv.node.auth.authenticator import Authenticator
+from shardkv.node.auth.rpc_authorizer import Callers
+from shardkv.protocol import kv
+from shardkv.protocol.command_codec import encode
+from shardkv.protocol.commands import Asked
+from shardkv.routing import SlotRouting
+from simulator.cluster import CLUSTER, SimCluster
+from tests.support.http import silent
+from tests.support.users import TABLE, secret
+
+T = TypeVar("T")
+SHARDS = 4
+shard_of = SlotRouting(SHARDS)
+
+
+class Connections:
+    """Those of one program to all nodes: a `Transport` that only calls."""
+
+    def __init__(self, judged: "Judged", name: str, user: User, version: int) -> None:
+        self._judged, self._name = judged, name
+        self._own = judged.cluster.network.transport(Address(name))
+        shown = b"" if user.name == ANYBODY else secret(user.name).shown
+        self._partner = Partner(name, "", version, shown, (), "ipv4:127.0.0.1:9")
+
+    async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
+        node, named = self._judged.cluster.nodes[to], f"{self._name} {method}"
+        if node.transport is not None and node.assembly is not None:
+            node.transport.serve(
+                named, partial(self._answer, node.transport, node.assembly, method)
+            )
+        return await self._own.call(to, named, body, timeout=timeout)
+
+    async def _answer(self, port: Any, assembly: Any, method: str, body: bytes) -> bytes:
+        keeper = self._judged.keeper
+        judge = Callers(keeper, CLUSTER, b"", None, keys=lambda: assembly.limited)
+        users, caller = keeper.users, judge.caller(self._partner)
+        handler = port._handlers.get(f"stands for {method}") or port._handlers[method]
+        if caller is not None:
+            handler = caller.handler(method, body, handler)
+        answer: bytes = await handler(body)
+        if keeper.users is not users and (caller := judge.caller(self._partner)) is not None:
+            return caller.still(method, body, answer)
+        return answer
+
+
+class Judged:
+    """A simulated cluster whose nodes all have one table of users."""
+
+    def __init__(self, cluster: SimCluster, keeper: Authenticator) -> None:
+        self.cluster, self.keeper = cluster, keeper
+        self.closing = AsyncExitStack()
+        self.ops, self.controller = cluster.client()
+        """Who may do everything."""
+        self.closing.push_async_callback(self.controller.close)
+        self.closing.push_async_callback(self.ops.close)
+        self._programs = 0
+
+    def change(self, *users: User, without: str = "") -> None:
+        """Put these in the place of those of their names, at every node at once."""
+        table = self.keeper.users.table.without_user(without)
+        for user in users:
+            table = table.with_user(user)
+        self.keeper.replace(Users(self.keeper.users.version + 1, table))
+        for node in self.cluster.nodes.values():
+            if node.assembly is not None:
+                node.assembly.news.hurry()
+
+    def connections(self, user: User, version: int = 2) -> Connections:
+        self._programs += 1
+        return Connections(self, f"program{self._programs}", user, version)
+
+    def clerk(self, user: User, version: int = 2) -> Clerk:
+        transport = cast(Transport, self.connections(user, version))
+        rng = Random(self._programs)
+        controller = ControllerClient(transport, self.cluster.controllers, rng)
+        clerk = Clerk(transport, controller, rng=rng)
+        self.closing.push_async_callback(controller.close)
+        self.closing.push_async_callback(clerk.close)
+        return clerk
+
+    def leader_of(self, shard: int) -> tuple[int, Address]:
+        """The group that serves a shard, and who leads it."""
+        for gid in self.cluster.gids:
+            leader = self.cluster.leader(gid)
+            if leader is not None and leader.assembly.groups[gid].server.machine.serves(shard):
+                return gid, leader.address
+        raise AssertionError(f"nobody serves shard {shard}")
+
+    async def ask(self, user: User, command: Asked) -> kv.Result:
+        """One command, as no clerk need send it."""
+        gid, to = self.leader_of(command.shard)
+        frame = kv.encode_frame(gid, 0, [encode(command)])
+        method = kv.KV if type(command).__name__ in ("Mutation", "Batch") else kv.KV_4
+        reply = kv.decode_reply(await self.connections(user).call(to, method, frame, timeout=5))
+        (result,) = reply.results
+        return result
+
+
+def with_users(story: Callable[[Judged], Awaitable[T]], table: Table = TABLE, seed: int = 0) -> T:
+    """Play a story on three nodes and two groups that have settled, in virtual time."""
+
+    async def main() -> T:
+        cluster = SimCluster(Chance(f"users {seed}"), nodes=3, groups=2, nshards=SHARDS)
+        await cluster.start()
+        judged = Judged(cluster, Authenticator(Users(1, table), silent))
+        async with judged.closing:
+            number = await judged.controller.join([cluster.joining(gid) for gid in cluster.gids])
+            while not cluster.quiet(number):  # noqa: ASYNC110 - nothing announces it
+                await asyncio.sleep(0.01)
+            return await story(judged)
+
+    return run(main())
+
+
+def key_in(shard: int, prefix: bytes) -> bytes:
+    """A key with this prefix that lies in this shard."""
+    return next(key for n in range(999) if shard_of(key := b"%s%d" % (prefix, n)) == shard)
