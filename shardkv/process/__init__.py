@@ -1,2 +1,5 @@
-"""Processes of the operating system, from start to stop: `node.py` runs one node, `up.py` a whole
-cluster."""
+"""Start, run and stop shardkv's operating system processes.
+
+`node.py` starts and stops one node, `components.py` holds its running components, and `status.py`
+reports on them. `up.py` runs a whole cluster.
+"""

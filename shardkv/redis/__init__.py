@@ -1,6 +1,6 @@
-"""The Redis protocol for the whole store: `shardkv redis`, a gateway that keeps nothing.
+"""A stateless gateway that serves the store over the Redis protocol (`shardkv redis`).
 
-`connection` reads requests and writes answers in their order. `table` lists each command that is
-served: what is not in it does not exist. `quick` asks the store directly for what most programs
-send; `running` carries out all the rest, by running commands on rows that were read.
+`connection` reads requests and writes the replies in order, and `transaction` holds a connection's
+MULTI and WATCH state. `commands.table` lists the supported commands on keys. `fast_path` sends the
+most common commands directly to the store; `executor` runs the others on rows that it has read.
 """

@@ -271,7 +271,7 @@ class Accounts:
                 used = _now()
             elif _now() - used > IDLE_SECONDS:
                 return
-            if account.was_used or any(each.was_served for each in account.connections):
+            if account.was_used or any(each.has_run_commands for each in account.connections):
                 served, account.was_used = _now(), False
             try:
                 who = await account.ask_who(_now() - served < REMEMBERED_SECONDS)
@@ -302,11 +302,11 @@ async def _sent_away(account: Account) -> None:
     """End its connections, as Redis does those of a user who is deleted. Commands under way are
     answered first: clients repeat what a broken connection has left without an answer."""
     for connection in [*account.connections]:
-        connection.send_away()
+        connection.close_gracefully()
     if account.connections:
         await asyncio.sleep(PARTING_SECONDS)
     for connection in [*account.connections]:
-        connection.end()
+        connection.abort()
 
 
 def _now() -> float:

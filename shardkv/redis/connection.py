@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from shardkv.errors import (
     InvalidArgument,
@@ -56,6 +56,7 @@ from shardkv.redis.server_commands import (
     WHILE_LOADING,
     user_name,
 )
+from shardkv.redis.transaction import FAILED_WATCH, KeyspaceQuery, QueuedCommand, TransactionState
 
 if TYPE_CHECKING:
     from shardkv.redis.accounts import Account
@@ -73,43 +74,25 @@ STUCK_SECONDS: Final = 30.0
 has gone."""
 PARSED_BYTES_MAX: Final = 256 * KIB
 """Of what was read ahead, in one turn of the loop."""
-UNDER_WAY_MAX: Final = 256
-UNDER_WAY_MIN: Final = 4
+IN_FLIGHT_MAX: Final = 256
+IN_FLIGHT_MIN: Final = 4
 """Commands of a connection that are begun and not answered: the fewer, the longer the last answers
 were. A few bytes may ask for a megabyte."""
-QUEUED_MAX: Final = 65_536
-QUEUED_BYTES_MAX: Final = 8 * MIB
-"""Of the commands behind MULTI."""
-ALL_QUEUED_BYTES_MAX: Final = 64 * MIB
-OWN_QUEUED_BYTES: Final = 16 * KIB
-"""All connections share the former. A transaction up to the latter needs no room in it."""
-WATCHED_MAX: Final = TRANSACTION_OPERATIONS_MAX
-TOGETHER_MAX: Final = 128
+BATCH_COMMANDS_MAX: Final = 128
 """Commands that go as one transaction because they came at once."""
-TOGETHER_BYTES_MAX: Final = 256 * KIB
-LONG: Final = frozenset({"lrange", "sort_ro"})
+BATCH_BYTES_MAX: Final = 256 * KIB
+LARGE_READS: Final = frozenset({"lrange", "sort_ro"})
 """Reads whose answers may be far longer than a value. Several go together, within one bound."""
 NAME_BYTES_MAX: Final = 64
 """Of a user's name, what is looked at: one more than any has."""
 PLAIN: Final = {(b"GET", 2): "get", (b"get", 2): "get", (b"SET", 3): "set", (b"set", 3): "set"}
 FROM_BROWSERS: Final = frozenset({"post", "host:"})
 """A web page can make its reader's browser send these, and commands behind them."""
-GENERAL: Final = (fast_path.Unsure, VersionMismatch, NotANumber, IsAFile)
+SLOW_PATH_ERRORS: Final = (fast_path.Unsure, VersionMismatch, NotANumber, IsAFile)
 """What a quick way ends in where the general one knows more."""
-NOT_WATCHED: Final = b""
-"""Stands among the watched keys for those of a WATCH that failed. No key has this name."""
 
 
-class Listed(NamedTuple):
-    """`KEYS` or its like behind MULTI. It is answered just before the transaction."""
-
-    answer: Callable[[], Awaitable[Reply]]
-
-
-Queued: TypeAlias = Call | Listed | Callable[[], Reply]
-
-
-class Answer:
+class ReplySlot:
     """A place among the answers, and its bytes once they are there. Protocol 0: nobody wants it."""
 
     __slots__ = ("began", "data", "protocol")
@@ -120,55 +103,53 @@ class Answer:
 
 
 class Connection(asyncio.Protocol):
-    """
+    """One client connection: request dispatch, flow control and reply ordering.
+
     Attributes:
-        name: What the client calls itself.
-        library: What it says of its library.
-        db: The database that it has selected.
-        unanswered: For so many commands it wants no answer.
-        made: When it connected.
-        user: Whom it acts as; None: it has yet to be let in.
-        is_certified: False: it lacks the certificate that is asked for, so it needs a login.
+        name: The name set by CLIENT SETNAME.
+        library: The library name and version set by CLIENT SETINFO.
+        db: The selected database.
+        replies_to_skip: The number of upcoming replies that CLIENT REPLY suppresses.
+        connected_at: When the client connected, according to the gateway's timer.
+        user: The account that commands run as, or None until the client is admitted.
+        passed_cert_check: False if the client lacks a required certificate, so it must log in.
     """
 
     def __init__(self, gateway: "Gateway") -> None:
         self.gateway = gateway
         self.id = 0
         self.user: Account | None = None
-        self.is_certified = False
+        self.passed_cert_check = False
         self.address = b""
         self.name = b""
         self.library: dict[bytes, bytes] = {}
         self.db = 0
         self.protocol = 2
-        self.unanswered = 0
-        self.made = self._heard = gateway.timer()
-        self._last = "NULL"
-        self._subscriber = Subscriber(self._push, self._end_with)
+        self.replies_to_skip = 0
+        self.connected_at = self._last_read_at = gateway.timer()
+        self._last_command = "NULL"
+        self._subscriber = Subscriber(self._push, self._reply_and_close)
         self._transport: asyncio.Transport | None = None
         self._parser = Parser()
-        self._waiting: deque[list[bytes]] = deque()
-        self._ahead = bytearray()  # what has come behind these, and is not parsed
-        self._held = 0  # bytes of that, and those that came since nothing waited
-        self._deadline: asyncio.TimerHandle | None = None  # see `STUCK_SECONDS`
-        self._answers: deque[Answer] = deque()
-        self._window = 16 * UNDER_WAY_MIN  # how many of them there may be
-        self._busy: dict[bytes, int] = {}  # keys: how many reads are under way; -1: a write
-        self._work: asyncio.Task[None] | None = None
-        self._is_full = False  # the client does not read
+        self._requests: deque[list[bytes]] = deque()
+        self._unparsed = bytearray()  # what has come behind these, and is not parsed
+        self._buffered_bytes = 0  # bytes of that, and those that came since nothing waited
+        self._stall_timer: asyncio.TimerHandle | None = None  # see `STUCK_SECONDS`
+        self._replies: deque[ReplySlot] = deque()
+        self._window = 16 * IN_FLIGHT_MIN  # how many of them there may be
+        # The number of reads in flight for each key, or -1 for a write.
+        self._keys_in_flight: dict[bytes, int] = {}
+        self._task: asyncio.Task[None] | None = None
+        self._is_write_paused = False  # the client does not read
         self._drained = asyncio.Event()  # is set when that ends
-        self._is_ending = False  # nothing more is taken
-        self._has_left = False  # nothing more will come
-        self._is_lost = False  # and no answer can be sent
-        self._is_cut = False  # the gateway has ended it
+        self._is_closing = False  # nothing more is taken
+        self._is_eof = False  # nothing more will come
+        self._is_disconnected = False  # and no answer can be sent
+        self._is_aborted = False  # the gateway has ended it
         self._is_blocked = False  # its work is to wait for a key
-        self._flushes = False
-        self._queued: list[Queued] | None = None  # after MULTI
-        self._queued_bytes = 0
-        self._is_spoiled = False
-        self._db_before = 0  # MULTI
-        self._watched: dict[bytes, int] = {}
-        self._trouble = Refused("ERR Protocol error")  # what ends it, where nothing more is read
+        self._is_flush_scheduled = False
+        self._transaction = TransactionState(gateway)
+        self._protocol_error = Refused("ERR Protocol error")  # The final reply after bad input.
 
     # What the transport calls
 
@@ -176,38 +157,40 @@ class Connection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)  # uvloop's are no subclass
         peer = transport.get_extra_info("peername")
         self.address = f"{peer[0]}:{peer[1]}".encode() if isinstance(peer, tuple) else b"unix"
-        self.is_certified = has_certificate(transport)
+        self.passed_cert_check = has_certificate(transport)
         self.id = self.gateway.connected(self)
-        self.act_as(self._anybody)
+        self.set_user(self._default_user)
         if not self.id:
-            self._end_with(Refused("ERR max number of clients reached"))
+            self._reply_and_close(Refused("ERR max number of clients reached"))
 
     def connection_lost(self, error: Exception | None) -> None:
         """What has come is carried out, as in `eof_received`. Until then it counts as connected,
         so that it ends with its user, or with the gateway."""
-        self._is_lost = self._has_left = True
-        self._clear_deadline()
-        if self._is_cut or self._is_blocked:
-            self._forget()
+        self._is_disconnected = self._is_eof = True
+        self._cancel_stall_timer()
+        if self._is_aborted or self._is_blocked:
+            self._release()
             return
-        self._deadline = asyncio.get_running_loop().call_later(STUCK_SECONDS, self._give_up)
+        self._stall_timer = asyncio.get_running_loop().call_later(
+            STUCK_SECONDS, self._drop_pending_commands
+        )
         self.resume_writing()
 
-    def _give_up(self) -> None:
+    def _drop_pending_commands(self) -> None:
         log.warning("commands of %s are dropped: it has long gone", self.address.decode())
-        self._forget()
+        self._release()
 
-    def _forget(self) -> None:
-        self.close_when_answered()
-        self._clear_deadline()
-        self._hold(-self._held)
-        self._end_multi()
-        if self._work is not None:
-            self._work.cancel()
+    def _release(self) -> None:
+        self.close_after_replies()
+        self._cancel_stall_timer()
+        self._add_buffered_bytes(-self._buffered_bytes)
+        self._transaction.clear()
+        if self._task is not None:
+            self._task.cancel()
         self._subscriber.leave()
         if self.user is not None:  # it stays known: commands under way go on in its name
             self.user.connections.pop(self, None)
-            self.user.was_used |= self.was_served
+            self.user.was_used |= self.has_run_commands
         self.gateway.disconnected(self)
 
     def eof_received(self) -> bool:
@@ -216,111 +199,115 @@ class Connection(asyncio.Protocol):
         assert self._transport is not None, "it was connected"
         if self._is_blocked or self._transport.get_extra_info("ssl_object") is not None:
             return False
-        self._has_left = True
-        self._go_on()
+        self._is_eof = True
+        self._process_requests()
         return True
 
     def pause_writing(self) -> None:
-        self._is_full = True
+        self._is_write_paused = True
         self._drained.clear()
-        self._pace()
+        self._update_flow_control()
 
     def resume_writing(self) -> None:
-        self._is_full = False
+        self._is_write_paused = False
         self._drained.set()
-        self._go_on()
+        self._process_requests()
 
     def data_received(self, data: bytes) -> None:
-        if self._is_ending:
+        if self._is_closing:
             return
-        self._heard = self.gateway.timer()
-        self._hold(len(data))
-        if self._has_enough:
-            self._ahead += data
+        self._last_read_at = self.gateway.timer()
+        self._add_buffered_bytes(len(data))
+        if self._is_backlogged:
+            self._unparsed += data
         else:
-            self._take(data)
-        self._go_on()
+            self._parse(data)
+        self._process_requests()
 
-    def _take(self, data: bytes) -> None:
+    def _parse(self, data: bytes) -> None:
         """Add the requests that are whole with this to those that wait."""
         requests: list[list[bytes]] = []
         try:
             if self.gateway.is_overfull:
                 raise Malformed("the gateway holds too many requests")
-            if self._parser.stalled and self.is_strange and not data:
+            if self._parser.stalled and self.needs_auth and not data:
                 raise Malformed(self._parser.stalled)
-            self._parser.is_strange = self.is_strange
+            self._parser.is_strange = self.needs_auth
             self._parser.feed(data, requests)
         except Malformed as error:
-            self._waiting.extend(requests)
-            self._waiting.append([])  # the end
-            self._trouble = Refused(f"ERR Protocol error: {error}")
+            self._requests.extend(requests)
+            self._requests.append([])  # the end
+            self._protocol_error = Refused(f"ERR Protocol error: {error}")
         else:
-            self._waiting.extend(requests)
+            self._requests.extend(requests)
 
-    def _take_ahead(self) -> None:
+    def _parse_buffered(self) -> None:
         """Go on with what was read ahead. No request waits."""
-        self._hold(self._parser.held_bytes + len(self._ahead) - self._held)
-        data = bytes(self._ahead[:PARSED_BYTES_MAX])
-        del self._ahead[:PARSED_BYTES_MAX]
-        self._take(data)
+        self._add_buffered_bytes(
+            self._parser.held_bytes + len(self._unparsed) - self._buffered_bytes
+        )
+        data = bytes(self._unparsed[:PARSED_BYTES_MAX])
+        del self._unparsed[:PARSED_BYTES_MAX]
+        self._parse(data)
 
     @property
-    def _has_enough(self) -> bool:
+    def _is_backlogged(self) -> bool:
         """Whether what comes now is not parsed yet."""
         return bool(
-            self._ahead
-            or len(self._waiting) > WAITING_MAX
-            or (self._waiting and self._held > WAITING_BYTES_MAX)
+            self._unparsed
+            or len(self._requests) > WAITING_MAX
+            or (self._requests and self._buffered_bytes > WAITING_BYTES_MAX)
             or self._parser.stalled
         )
 
     @property
     def _may_read_ahead(self) -> bool:
-        has_room = self._held < AHEAD_BYTES_MAX and self.gateway.held_bytes < ALL_AHEAD_BYTES_MAX
+        has_room = (
+            self._buffered_bytes < AHEAD_BYTES_MAX and self.gateway.held_bytes < ALL_AHEAD_BYTES_MAX
+        )
         return has_room and self.user is not None
 
-    def _pace(self) -> None:
+    def _update_flow_control(self) -> None:
         """Read on, or not."""
         transport = self._transport
-        if transport is None or self._has_left or transport.is_closing():
+        if transport is None or self._is_eof or transport.is_closing():
             return
-        is_stuck = self._is_full or self._is_blocked
-        if not self._has_enough:
-            if is_stuck or not self._waiting:
+        is_stuck = self._is_write_paused or self._is_blocked
+        if not self._is_backlogged:
+            if is_stuck or not self._requests:
                 transport.resume_reading()
         elif is_stuck and self._may_read_ahead:
             transport.resume_reading()
         else:
             transport.pause_reading()
             if is_stuck:
-                self._deadline = self._deadline or asyncio.get_running_loop().call_later(
-                    STUCK_SECONDS, self._end_if_stuck, transport.get_write_buffer_size()
+                self._stall_timer = self._stall_timer or asyncio.get_running_loop().call_later(
+                    STUCK_SECONDS, self._abort_if_stalled, transport.get_write_buffer_size()
                 )
                 return
-        self._clear_deadline()
+        self._cancel_stall_timer()
 
-    def _end_if_stuck(self, unsent: int) -> None:
+    def _abort_if_stalled(self, unsent: int) -> None:
         """No answer was added to so many bytes. If none has left each side waits for the other."""
         assert self._transport is not None, "it was connected"
-        self._deadline = None
+        self._stall_timer = None
         if self._may_read_ahead or self._transport.get_write_buffer_size() != unsent:
-            self._pace()
+            self._update_flow_control()
             return
         log.warning(
             "%s is closed: it has sent %d bytes of requests ahead, and takes no answer",
             self.address.decode(),
-            self._held,
+            self._buffered_bytes,
         )
-        self.end()
+        self.abort()
 
-    def _clear_deadline(self) -> None:
-        if self._deadline is not None:
-            self._deadline.cancel()
-            self._deadline = None
+    def _cancel_stall_timer(self) -> None:
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+            self._stall_timer = None
 
-    def _hold(self, count: int) -> None:
-        self._held += count
+    def _add_buffered_bytes(self, count: int) -> None:
+        self._buffered_bytes += count
         self.gateway.held_bytes += count
 
     # Who it is
@@ -332,22 +319,22 @@ class Connection(asyncio.Protocol):
         return self.user
 
     @property
-    def _anybody(self) -> "Account | None":
-        return self.gateway.accounts.anybody if self.is_certified else None
+    def _default_user(self) -> "Account | None":
+        return self.gateway.accounts.anybody if self.passed_cert_check else None
 
     @property
-    def is_strange(self) -> bool:
+    def needs_auth(self) -> bool:
         """Whether it has to say who it is before anything else."""
-        if self.user is not None or self._anybody is not None:
+        if self.user is not None or self._default_user is not None:
             return False
-        return not self.is_certified or self.gateway.accounts.trouble is None
+        return not self.passed_cert_check or self.gateway.accounts.trouble is None
 
     @property
-    def was_served(self) -> bool:
+    def has_run_commands(self) -> bool:
         """Whether it has asked for more than to be let in."""
-        return self._last not in ("NULL", "auth", "hello")
+        return self._last_command not in ("NULL", "auth", "hello")
 
-    def act_as(self, user: "Account | None") -> None:
+    def set_user(self, user: "Account | None") -> None:
         """Nothing must be under way."""
         if self.user is not None:
             self.user.connections.pop(self, None)
@@ -368,24 +355,24 @@ class Connection(asyncio.Protocol):
             raise
         except Unavailable as error:
             raise loading(error) from None
-        if user is None and not self.is_certified:
+        if user is None and not self.passed_cert_check:
             raise WrongLogin
-        self.act_as(user or self._anybody)
+        self.set_user(user or self._default_user)
 
-    def check_admitted(self, name: str) -> None:
+    def check_authenticated(self, name: str) -> None:
         """Raises Refused where a connection that is no user's may not send this command."""
-        self.act_as(self.user or self._anybody)
+        self.set_user(self.user or self._default_user)
         if self.user is not None or name in FOR_STRANGERS or name not in SERVED:
             return
         trouble = self.gateway.accounts.trouble
-        if trouble is None or not self.is_certified:
+        if trouble is None or not self.passed_cert_check:
             raise Refused(NO_AUTH)
         if name not in WHILE_LOADING:
             raise loading(trouble)
 
-    def send_away(self) -> None:
+    def close_gracefully(self) -> None:
         """End it once what is under way has been answered."""
-        self.close_when_answered()
+        self.close_after_replies()
         self._flush()
 
     # What commands do to it
@@ -397,46 +384,47 @@ class Connection(asyncio.Protocol):
     def reset(self) -> None:
         """As it was when it began."""
         self._subscriber.leave()
-        self.db, self.protocol, self.name, self.unanswered = 0, 2, b"", 0
-        self._end_multi()
-        self.act_as(self._anybody)
+        self.db, self.protocol, self.name, self.replies_to_skip = 0, 2, b"", 0
+        self._transaction.clear()
+        self.set_user(self._default_user)
 
-    def close_when_answered(self) -> None:
-        self._is_ending = True
-        self._waiting.clear()
-        self._ahead.clear()
+    def close_after_replies(self) -> None:
+        self._is_closing = True
+        self._requests.clear()
+        self._unparsed.clear()
 
     def kill(self, killer: "Connection") -> None:
         """End it for another one, or for itself: then after the answer."""
         if killer is self:
-            self.close_when_answered()
+            self.close_after_replies()
         else:
-            self.end()
+            self.abort()
 
-    def end(self) -> None:
+    def abort(self) -> None:
         """At once, as the gateway ends. What waits is not carried out."""
-        self._is_cut = True
-        if self._is_lost:
-            self._forget()
+        self._is_aborted = True
+        if self._is_disconnected:
+            self._release()
         elif self._transport is not None:
             self._transport.abort()
 
-    def described(self) -> bytes:
+    def client_info(self) -> bytes:
         """As `CLIENT LIST` shows it."""
         now = self.gateway.timer()
+        queue = self._transaction.queue
         flags = b"b" * self._is_blocked + b"P" * self.is_subscribed
-        flags += b"x" * (self._queued is not None)
+        flags += b"x" * (queue is not None)
         facts = {
             b"id": b"%d" % self.id,
             b"addr": self.address,
             b"name": self.name,
-            b"age": b"%d" % (now - self.made),
-            b"idle": b"%d" % (now - self._heard),
+            b"age": b"%d" % (now - self.connected_at),
+            b"idle": b"%d" % (now - self._last_read_at),
             b"flags": flags or b"N",
             b"db": b"%d" % self.db,
             b"sub": b"%d" % len(self._subscriber.topics),
-            b"multi": b"%d" % (-1 if self._queued is None else len(self._queued)),
-            b"cmd": self._last.encode(),
+            b"multi": b"%d" % (-1 if queue is None else len(queue)),
+            b"cmd": self._last_command.encode(),
             b"user": user_name(self),
             b"resp": b"%d" % self.protocol,
             **self.library,
@@ -445,214 +433,225 @@ class Connection(asyncio.Protocol):
 
     # Requests, in their order
 
-    def _go_on(self) -> None:
+    def _process_requests(self) -> None:
         """Begin what can begin."""
-        waiting, has_parsed = self._waiting, False
-        while self._work is None and not self._is_full:
+        waiting, has_parsed = self._requests, False
+        while self._task is None and not self._is_write_paused:
             if not waiting:
-                if self._is_ending or not (self._parser.stalled or self._ahead):
+                if self._is_closing or not (self._parser.stalled or self._unparsed):
                     break
                 if self._parser.stalled:
-                    self._take(b"")  # by now it is known who has sent it
+                    self._parse(b"")  # by now it is known who has sent it
                 elif has_parsed:  # others have their turn first
-                    asyncio.get_running_loop().call_soon(self._go_on)
+                    asyncio.get_running_loop().call_soon(self._process_requests)
                     break
                 else:
-                    self._take_ahead()
+                    self._parse_buffered()
                     has_parsed = True
                 continue
-            if len(self._answers) >= self._window:
+            if len(self._replies) >= self._window:
                 self._flush()
-                if self._is_full or len(self._answers) >= self._window:
+                if self._is_write_paused or len(self._replies) >= self._window:
                     break
             words = waiting[0]
             if not words:
                 waiting.clear()
-                self._end_with(self._trouble)
+                self._reply_and_close(self._protocol_error)
                 break
-            if not self._begin(words):
+            if not self._dispatch(words):
                 break
             if waiting and waiting[0] is words:
                 waiting.popleft()
-        if not waiting and self._held:  # but for a request that has come in part
-            self._hold(self._parser.held_bytes + len(self._ahead) - self._held)
-        if self._has_left and not (waiting or self._has_enough):
-            self._is_ending = True
+        if not waiting and self._buffered_bytes:  # but for a request that has come in part
+            self._add_buffered_bytes(
+                self._parser.held_bytes + len(self._unparsed) - self._buffered_bytes
+            )
+        if self._is_eof and not (waiting or self._is_backlogged):
+            self._is_closing = True
         self._flush()
-        self._pace()
-        if self._is_lost and self._is_ending and self._work is None:
-            self._forget()
+        self._update_flow_control()
+        if self._is_disconnected and self._is_closing and self._task is None:
+            self._release()
 
-    def _begin(self, words: list[bytes]) -> bool:
+    def _dispatch(self, words: list[bytes]) -> bool:
         """Begin to answer a request; False: something before it has to end first."""
         name = PLAIN.get((words[0], len(words)))
-        is_begun = name is not None and self._begin_plain(name, words)
+        is_begun = name is not None and self._try_plain_get_or_set(name, words)
         if name is None or not is_begun:
             name = words[0].decode("utf-8", "replace").lower()
-            is_begun = self._begin_named(name, words)
+            is_begun = self._dispatch_by_name(name, words)
         if is_begun and name in SERVED:
-            self._last = name
+            self._last_command = name
             self.gateway.commands[name] += 1
         return is_begun
 
-    def _begin_plain(self, command: str, words: list[bytes]) -> bool:
+    def _try_plain_get_or_set(self, command: str, words: list[bytes]) -> bool:
         """Most requests are a plain GET or SET with nothing in its way. False: this one is not."""
         user = self.user
-        if user is None or self._queued is not None or self._subscriber.topics:
+        if user is None or self._transaction.queue is not None or self._subscriber.topics:
             return False
         value = words[2] if command == "set" else None
         try:
             name = name_of(words[1], self.db)
-            if name in self._busy or user.runner.is_busy(name):
+            if name in self._keys_in_flight or user.runner.is_busy(name):
                 return False
             begun = fast_path.begin_plain(user.kv, name, value, user.runner.remembered)
         except (Refused, ShardKVError):  # nothing was sent; the usual way says why
             return False
         if begun is None:
             return False
-        self._busy[name] = 1 if value is None else -1
+        self._keys_in_flight[name] = 1 if value is None else -1
         call = Call(command, words[1:], self.db)
-        done = partial(self._quickly_done, self._place(), call, name, begun.answer)
+        done = partial(self._on_fast_path_done, self._reserve_reply(), call, name, begun.answer)
         begun.future.add_done_callback(done)
         return True
 
-    def _begin_named(self, name: str, words: list[bytes]) -> bool:
+    def _dispatch_by_name(self, name: str, words: list[bytes]) -> bool:
         try:
             if self.user is None:
-                self.check_admitted(name)
+                self.check_authenticated(name)
             if self._subscriber.topics and self.protocol == 2:
                 check_subscribed(name)
-            if self._queued is not None and name not in ("exec", "discard", "reset", "quit"):
-                self._make_room(words)
+            if self._transaction.queue is not None and name not in (
+                "exec",
+                "discard",
+                "reset",
+                "quit",
+            ):
+                self._transaction.reserve(words)
             if name in COMMANDS:
-                return self._begin_command(name, words)
+                return self._start_key_command(name, words)
             if name in TRANSACTIONS:
                 check_arity(name, TRANSACTIONS[name], len(words))
-                return self._begin_transaction(name, words[1:])
+                return self._start_transaction_command(name, words[1:])
             if name in ABOUT:
-                return self._begin_about(name, words)
+                return self._start_server_command(name, words)
             if name in LOGINS:
-                return self._begin_login(name, words)
+                return self._start_login(name, words)
             if name in SUBSCRIPTIONS:
-                return self._begin_subscription(name, words)
+                return self._start_subscription(name, words)
             if name in WHOLE:
-                return self._begin_whole(name, words)
+                return self._start_keyspace_command(name, words)
             if name in FROM_BROWSERS:
-                self.close_when_answered()
+                self.close_after_replies()
                 return True
-            raise _unknown(words)
+            raise _unknown_command_error(words)
         except Refused as refused:
-            self._is_spoiled = self._is_spoiled or name not in ("multi", "watch")
-            self._say(refused)
+            if name not in ("multi", "watch"):
+                self._transaction.abort()
+            self._reply(refused)
         except ShardKVError as error:
-            self._say(refusal(error))
+            self._reply(refusal(error))
         return True
 
-    def _begin_whole(self, name: str, words: Sequence[bytes]) -> bool:
+    def _start_keyspace_command(self, name: str, words: Sequence[bytes]) -> bool:
         act, arity = WHOLE[name]
         check_arity(name, arity, len(words))
         work = partial(act, self.account.listing, self.db, words[1:])
-        if self._queued is None:
+        if self._transaction.queue is None:
             check_rights(name, self.db, self.account.who)
-            return self._begin_work(lambda: _alone(work()), 1)
+            return self._start_task(lambda: _single_reply(work()), 1)
         if name in ("flushall", "flushdb"):
             raise Refused(f"ERR {name.upper()} is not served after MULTI")
-        self._queued.append(Listed(work))
-        self._say(QUEUED)
+        self._transaction.queue.append(KeyspaceQuery(work))
+        self._reply(QUEUED)
         return True
 
-    def _begin_login(self, name: str, words: Sequence[bytes]) -> bool:
+    def _start_login(self, name: str, words: Sequence[bytes]) -> bool:
         """What is behind it waits, and what is before it ends first: each has its own user."""
         act, arity = LOGINS[name]
         check_arity(name, arity, len(words))
-        if self._queued is not None:
+        if self._transaction.queue is not None:
             raise Refused(f"ERR {name.upper()} is not served after MULTI")
 
         async def work() -> Sequence[Reply]:
             reply = await act(self, words[1:])
-            self._answers[-1].protocol = self._answers[-1].protocol and self.protocol
+            self._replies[-1].protocol = self._replies[-1].protocol and self.protocol
             return [reply]
 
-        return self._begin_work(work, 1)
+        return self._start_task(work, 1)
 
-    def _begin_subscription(self, name: str, words: Sequence[bytes]) -> bool:
+    def _start_subscription(self, name: str, words: Sequence[bytes]) -> bool:
         check_arity(name, SUBSCRIPTIONS[name], len(words))
-        if self._queued is not None:
+        if self._transaction.queue is not None:
             raise Refused(f"ERR {name.upper()} is not served after MULTI")
         work = partial(self._subscriber.answer, self.account.channels, name, words[1:])
-        return self._begin_work(lambda: _alone(work()), 1)
+        return self._start_task(lambda: _single_reply(work()), 1)
 
-    def _begin_about(self, name: str, words: Sequence[bytes]) -> bool:
+    def _start_server_command(self, name: str, words: Sequence[bytes]) -> bool:
         act, arity = ABOUT[name]
         check_arity(name, arity, len(words))
         if name in ("reset", "quit"):
             self._flush()
-            if self._answers:
+            if self._replies:
                 return False
+        queue = self._transaction.queue
         counts = name == "info" and b"keyspace" in map(bytes.lower, words)
-        if counts and self._queued is None and self.user is not None:
-            return self._begin_work(lambda: self._with_keyspace(act(self, words[1:])), 1)
-        if self._queued is None or name in ("reset", "quit"):
-            self._say(act(self, words[1:]))
+        if counts and queue is None and self.user is not None:
+            return self._start_task(lambda: self._info_with_keyspace(act(self, words[1:])), 1)
+        if queue is None or name in ("reset", "quit"):
+            self._reply(act(self, words[1:]))
         elif name == "select":  # for those that are queued behind it
             done = act(self, words[1:])
-            self._queued.append(lambda: done)
-            self._say(QUEUED)
+            queue.append(lambda: done)
+            self._reply(QUEUED)
         else:
-            self._queued.append(lambda: act(self, words[1:]))
-            self._say(QUEUED)
+            queue.append(lambda: act(self, words[1:]))
+            self._reply(QUEUED)
         return True
 
-    async def _with_keyspace(self, info: bytes) -> Sequence[Reply]:
+    async def _info_with_keyspace(self, info: bytes) -> Sequence[Reply]:
         """Its last section lists all keys, so it is filled only for who names it. Many clients
         send a plain INFO when they connect."""
         with suppress(NotAllowed):  # it tells of no keys that this user may not see
             info += await self.account.listing.keyspace()
         return [info]
 
-    def _begin_command(self, name: str, words: Sequence[bytes]) -> bool:
+    def _start_key_command(self, name: str, words: Sequence[bytes]) -> bool:
         check_arity(name, COMMANDS[name].arity, len(words))
         call = Call(name, words[1:], self.db)
-        if self._queued is not None:
-            self._queued.append(call)
-            self._say(QUEUED)
+        if self._transaction.queue is not None:
+            self._transaction.queue.append(call)
+            self._reply(QUEUED)
             return True
         if name in KINDS and may_wait(name, call.args):
-            return self._begin_waiting(call)
+            return self._start_blocking_command(call)
         names = [name_of(key, self.db) for key in call.named()]
-        if len(names) == 1 and not (name in LONG and (self._busy or len(self._waiting) > 1)):
-            busy, reads = self._busy.get(names[0], 0), call.command.flags == "readonly"
+        if len(names) == 1 and not (
+            name in LARGE_READS and (self._keys_in_flight or len(self._requests) > 1)
+        ):
+            busy, reads = self._keys_in_flight.get(names[0], 0), call.command.flags == "readonly"
             if busy and not (reads and busy > 0):
                 return False
-            if begun := self._begin_quickly(call, names[0]):
-                self._busy[names[0]] = busy + 1 if reads else -1
-                answer = self._place()
+            if begun := self._try_fast_path(call, names[0]):
+                self._keys_in_flight[names[0]] = busy + 1 if reads else -1
+                answer = self._reserve_reply()
                 begun.future.add_done_callback(
-                    partial(self._quickly_done, answer, call, names[0], begun.answer)
+                    partial(self._on_fast_path_done, answer, call, names[0], begun.answer)
                 )
                 return True
-        return self._begin_general(call)
+        return self._start_batch(call)
 
-    def _begin_waiting(self, call: Call) -> bool:
-        if self._has_left:
-            self.close_when_answered()
+    def _start_blocking_command(self, call: Call) -> bool:
+        if self._is_eof:
+            self.close_after_replies()
             return True
         waiters = self.account.waiters
-        self._is_blocked = self._begin_work(lambda: _alone(waiters.answer(self.id, call)), 1)
+        self._is_blocked = self._start_task(lambda: _single_reply(waiters.answer(self.id, call)), 1)
         if self._is_blocked:
-            self._answers[-1].began = 0.0
+            self._replies[-1].began = 0.0
         return self._is_blocked
 
-    def _begin_quickly(self, call: Call, name: bytes) -> fast_path.Begun | None:
+    def _try_fast_path(self, call: Call, name: bytes) -> fast_path.Begun | None:
         account = self.account
         runner = account.runner
         if runner.is_busy(name):  # the next round costs it nothing
             return None
         return fast_path.begin(account.kv, call, self.gateway.clock, runner.remembered)
 
-    def _quickly_done(
+    def _on_fast_path_done(
         self,
-        answer: Answer,
+        answer: ReplySlot,
         call: Call,
         name: bytes,
         made: Callable[[Any], Reply],
@@ -660,123 +659,123 @@ class Connection(asyncio.Protocol):
     ) -> None:
         try:
             reply = made(future.result())
-        except GENERAL:
-            task = asyncio.ensure_future(self._once_more(answer, call, name))
+        except SLOW_PATH_ERRORS:
+            task = asyncio.ensure_future(self._retry_on_slow_path(answer, call, name))
             self.gateway.tasks.add(task)
             task.add_done_callback(self.gateway.tasks.discard)
             return
         except Exception as error:
-            reply = told(error)
-        self._free(name)
-        self._fill(answer, reply)
-        if not self._flushes:  # once for all that came in one frame
-            self._flushes = True
-            asyncio.get_running_loop().call_soon(self._go_on)
+            reply = error_reply(error)
+        self._release_key(name)
+        self._set_reply(answer, reply)
+        if not self._is_flush_scheduled:  # once for all that came in one frame
+            self._is_flush_scheduled = True
+            asyncio.get_running_loop().call_soon(self._process_requests)
 
-    async def _once_more(self, answer: Answer, call: Call, name: bytes) -> None:
+    async def _retry_on_slow_path(self, answer: ReplySlot, call: Call, name: bytes) -> None:
         """By the general way, where the quick one did not know the answer."""
-        (reply,) = await self._answered([call])
-        self._free(name)
-        self._fill(answer, reply)
-        self._go_on()
+        (reply,) = await self._execute_calls([call])
+        self._release_key(name)
+        self._set_reply(answer, reply)
+        self._process_requests()
 
-    def _free(self, name: bytes) -> None:
-        busy = self._busy.pop(name)
+    def _release_key(self, name: bytes) -> None:
+        busy = self._keys_in_flight.pop(name)
         if busy > 1:
-            self._busy[name] = busy - 1
+            self._keys_in_flight[name] = busy - 1
 
     # What has no quick way
 
-    def _begin_general(self, call: Call) -> bool:
+    def _start_batch(self, call: Call) -> bool:
         """Carry out this command, and those that follow, when all before have ended."""
-        if self._busy:
+        if self._keys_in_flight:
             return False
         calls = [call]
         size = sum(map(len, call.args))
-        self._waiting.popleft()
-        while self._waiting and len(calls) < TOGETHER_MAX:
-            words = self._waiting[0]
+        self._requests.popleft()
+        while self._requests and len(calls) < BATCH_COMMANDS_MAX:
+            words = self._requests[0]
             name = words[0].decode("utf-8", "replace").lower() if words else ""
             size += sum(map(len, words))
-            if name not in COMMANDS or size > TOGETHER_BYTES_MAX or may_wait(name, words):
+            if name not in COMMANDS or size > BATCH_BYTES_MAX or may_wait(name, words):
                 break
             try:
                 check_arity(name, COMMANDS[name].arity, len(words))
             except Refused:
                 break
-            self._waiting.popleft()
+            self._requests.popleft()
             self.gateway.commands[name] += 1
             calls.append(Call(name, words[1:], self.db))
-        answers = [self._place() for _ in calls]
-        self._work = asyncio.ensure_future(self._carry_out_together(calls, answers))
+        answers = [self._reserve_reply() for _ in calls]
+        self._task = asyncio.ensure_future(self._run_batch(calls, answers))
         return True
 
-    async def _carry_out_together(self, calls: Sequence[Call], answers: Sequence[Answer]) -> None:
+    async def _run_batch(self, calls: Sequence[Call], answers: Sequence[ReplySlot]) -> None:
         """Commands that came at once go together. If that cannot be each goes by itself, once there
         is room for its answer."""
-        if not await self._filled(partial(self._answered, calls), answers):
+        if not await self._run_and_set_replies(partial(self._execute_calls, calls), answers):
             for call, answer in zip(calls, answers, strict=True):
-                self._go_on()
-                if self._is_full:
+                self._process_requests()
+                if self._is_write_paused:
                     await self._drained.wait()
-                await self._filled(partial(self._answered, [call]), [answer])
-        self._work = None
-        self._go_on()
+                await self._run_and_set_replies(partial(self._execute_calls, [call]), [answer])
+        self._task = None
+        self._process_requests()
 
-    def _begin_work(
+    def _start_task(
         self, work: Callable[[], Coroutine[Any, Any, Sequence[Reply]]], count: int
     ) -> bool:
-        if self._busy:
+        if self._keys_in_flight:
             return False
-        answers = [self._place() for _ in range(count)]
-        self._work = asyncio.ensure_future(self._carry_out(work, answers))
+        answers = [self._reserve_reply() for _ in range(count)]
+        self._task = asyncio.ensure_future(self._run_task(work, answers))
         return True
 
-    async def _carry_out(
-        self, work: Callable[[], Awaitable[Sequence[Reply]]], answers: Sequence[Answer]
+    async def _run_task(
+        self, work: Callable[[], Awaitable[Sequence[Reply]]], answers: Sequence[ReplySlot]
     ) -> None:
-        await self._filled(work, answers)
-        self._work, self._is_blocked = None, False
-        self._go_on()
+        await self._run_and_set_replies(work, answers)
+        self._task, self._is_blocked = None, False
+        self._process_requests()
 
-    async def _filled(
-        self, work: Callable[[], Awaitable[Sequence[Reply]]], answers: Sequence[Answer]
+    async def _run_and_set_replies(
+        self, work: Callable[[], Awaitable[Sequence[Reply]]], answers: Sequence[ReplySlot]
     ) -> bool:
         """Put what the work says into these places. False: it said nothing."""
         try:
             replies = await work()
         except Exception as error:
-            replies = [told(error)] * len(answers)
+            replies = [error_reply(error)] * len(answers)
         if not replies:
             return False
         for answer, reply in zip(answers, replies, strict=True):
-            self._fill(answer, reply)
+            self._set_reply(answer, reply)
         return True
 
-    async def _answered(self, calls: Sequence[Call]) -> Sequence[Reply]:
+    async def _execute_calls(self, calls: Sequence[Call]) -> Sequence[Reply]:
         """As one transaction. No answers: they are several, and cannot go together."""
         first = calls[0]
         deletes = len(calls) == 1 and first.name in ("del", "unlink") and len(first.args) > 1
         try:
             if deletes and len(first.args) > TRANSACTION_OPERATIONS_MAX:
-                return [await self._deleted(first, TRANSACTION_OPERATIONS_MAX)]
+                return [await self._delete_in_chunks(first, TRANSACTION_OPERATIONS_MAX)]
             replies = await self.account.runner.run(calls)
         except (Refused, InvalidArgument, NotAllowed) as error:  # nothing was done
             if len(calls) > 1:
                 return []
             if deletes and not isinstance(error, NotAllowed):
-                return [await self._deleted(first, (len(first.args) + 1) // 2)]
-            return [told(error)]
+                return [await self._delete_in_chunks(first, (len(first.args) + 1) // 2)]
+            return [error_reply(error)]
         except ShardKVError as error:
             return [refusal(error)] * len(calls)
         assert replies is not None, "no key was watched"
         return replies
 
-    async def _deleted(self, call: Call, step: int) -> Reply:
+    async def _delete_in_chunks(self, call: Call, step: int) -> Reply:
         """Delete more keys than one transaction can, so many at a time."""
         total = 0
         for at in range(0, len(call.args), step):
-            (count,) = await self._answered([call._replace(args=call.args[at : at + step])])
+            (count,) = await self._execute_calls([call._replace(args=call.args[at : at + step])])
             if isinstance(count, Refused):  # its first word might say that nothing was done
                 return Refused(f"ERR {total} keys were deleted, then: {count}") if total else count
             total += count
@@ -784,84 +783,64 @@ class Connection(asyncio.Protocol):
 
     # Transactions
 
-    def _make_room(self, words: Sequence[bytes]) -> None:
-        """For one more command behind MULTI. Raises Refused."""
-        assert self._queued is not None
-        size, gateway = sum(map(len, words)) + 8 * len(words), self.gateway
-        own = self._queued_bytes + size
-        if own > QUEUED_BYTES_MAX or len(self._queued) >= QUEUED_MAX:
-            raise Refused(
-                f"ERR too much for one transaction: {QUEUED_MAX} commands and {QUEUED_BYTES_MAX} "
-                "bytes at most"
-            )
-        if own > OWN_QUEUED_BYTES and gateway.queued_bytes + size > ALL_QUEUED_BYTES_MAX:
-            raise Refused("TRYAGAIN the gateway holds too many long transactions")
-        self._queued_bytes = own
-        gateway.queued_bytes += size
-
-    def _end_multi(self) -> None:
-        """Forget what was queued and watched."""
-        self.gateway.queued_bytes -= self._queued_bytes
-        self._queued, self._queued_bytes, self._watched = None, 0, {}
-
-    def _begin_transaction(self, name: str, args: Sequence[bytes]) -> bool:
-        queued = self._queued
+    def _start_transaction_command(self, name: str, args: Sequence[bytes]) -> bool:
+        transaction = self._transaction
+        queued = transaction.queue
         if name == "multi":
-            if queued is not None:
-                raise Refused("ERR MULTI calls can not be nested")
-            self._queued, self._is_spoiled, self._db_before = [], False, self.db
-            self._say(OK)
+            transaction.begin(self.db)
+            self._reply(OK)
         elif name == "watch":
             if queued is not None:
                 raise Refused("ERR WATCH inside MULTI is not allowed")
             names = [name_of(key, self.db) for key in args]
-            if len({*names, *self._watched}) > WATCHED_MAX:
-                raise Refused(f"ERR too much for one transaction: {WATCHED_MAX} keys at most")
-            return self._begin_work(lambda: self._watch(names), 1)
+            transaction.check_watch_limit(names)
+            return self._start_task(lambda: self._watch(names), 1)
         elif name == "unwatch":
-            if self._busy:
+            if self._keys_in_flight:
                 return False
             if queued is None:
-                self._watched = {}
-                self._say(OK)
+                transaction.unwatch()
+                self._reply(OK)
             else:
                 queued.append(lambda: OK)
-                self._say(QUEUED)
+                self._reply(QUEUED)
         elif queued is None:
             raise Refused(f"ERR {name.upper()} without MULTI")
         elif name == "discard":
-            self._end_multi()
-            self.db = self._db_before
-            self._say(OK)
+            transaction.clear()
+            self.db = transaction.original_db
+            self._reply(OK)
         else:
-            if self._busy:
+            if self._keys_in_flight:
                 return False
-            watched = self._watched
-            self._end_multi()
-            if self._is_spoiled:
-                self.db = self._db_before
+            watched = transaction.watched
+            transaction.clear()
+            if transaction.is_aborted:
+                self.db = transaction.original_db
                 raise Refused("EXECABORT Transaction discarded because of previous errors.")
-            return self._begin_work(lambda: self._execute(queued, watched), 1)
+            return self._start_task(lambda: self._execute_transaction(queued, watched), 1)
         return True
 
     async def _watch(self, names: Sequence[bytes]) -> Sequence[Reply]:
-        new = [name for name in names if name not in self._watched]
+        new = [name for name in names if name not in self._transaction.watched]
         try:
             lives = await asyncio.gather(*[self.account.kv.life(name) for name in new])
         except ShardKVError:
-            if self._waiting or self._ahead:  # it has gone on: in Redis no WATCH fails
-                self._watched[NOT_WATCHED] = 0
+            if self._requests or self._unparsed:  # it has gone on: in Redis no WATCH fails
+                self._transaction.fail_watch()
             raise
-        self._watched.update({name: life.version for name, life in zip(new, lives, strict=True)})
+        self._transaction.watch({name: life.version for name, life in zip(new, lives, strict=True)})
         return [OK]
 
-    async def _execute(
-        self, queued: Sequence[Queued], watched: dict[bytes, int]
+    async def _execute_transaction(
+        self, queued: Sequence[QueuedCommand], watched: dict[bytes, int]
     ) -> Sequence[Reply]:
-        db, self.db = self.db, self._db_before  # a SELECT counts only if all the rest does
-        if NOT_WATCHED in watched:
+        # A queued SELECT takes effect only if the transaction commits.
+        db, self.db = self.db, self._transaction.original_db
+        if FAILED_WATCH in watched:
             return [NULL_ARRAY]
-        listed = iter(await _listed([each for each in queued if isinstance(each, Listed)]))
+        queries = [each for each in queued if isinstance(each, KeyspaceQuery)]
+        listed = iter(await _run_keyspace_queries(queries))
         calls = [each for each in queued if isinstance(each, Call)]
         replies = await self.account.runner.run(calls, watched)
         if replies is None:
@@ -869,27 +848,27 @@ class Connection(asyncio.Protocol):
         self.db = db
         made, answers = iter(replies), []
         for each in queued:
-            if isinstance(each, Call | Listed):
+            if isinstance(each, Call | KeyspaceQuery):
                 answers.append(next(made if isinstance(each, Call) else listed))
             else:
-                answers.append(_made(each))
+                answers.append(_run_local_command(each))
         return [answers]
 
     # Answers
 
-    def _place(self) -> Answer:
-        answer = Answer(self.protocol, self.gateway.timer())
-        if self.unanswered:
-            self.unanswered -= 1
+    def _reserve_reply(self) -> ReplySlot:
+        answer = ReplySlot(self.protocol, self.gateway.timer())
+        if self.replies_to_skip:
+            self.replies_to_skip -= 1
             answer.protocol = 0
-        self._answers.append(answer)
+        self._replies.append(answer)
         return answer
 
-    def _say(self, reply: Reply) -> None:
-        self._fill(self._place(), reply)
+    def _reply(self, reply: Reply) -> None:
+        self._set_reply(self._reserve_reply(), reply)
 
-    def _fill(self, answer: Answer, reply: Reply) -> None:
-        if not answer.protocol or self._is_lost:
+    def _set_reply(self, answer: ReplySlot, reply: Reply) -> None:
+        if not answer.protocol or self._is_disconnected:
             answer.data = b""
             return
         try:
@@ -907,35 +886,35 @@ class Connection(asyncio.Protocol):
             if transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
                 transport.abort()
 
-    def _end_with(self, reply: Reply) -> None:
-        self._say(reply)
-        self.close_when_answered()
+    def _reply_and_close(self, reply: Reply) -> None:
+        self._reply(reply)
+        self.close_after_replies()
         self._flush()
 
     def _flush(self) -> None:
         """Send the answers that are there, up to the first that is missing."""
-        self._flushes = False
+        self._is_flush_scheduled = False
         ready: list[bytes] = []
-        answers = self._answers
+        answers = self._replies
         now, observe = self.gateway.timer(), self.gateway.latency.observe
         while answers and (data := answers[0].data) is not None:
             ready.append(data)
             if began := answers.popleft().began:  # to wait for a key is not to be slow
                 observe(now - began)
         transport = self._transport
-        if transport is None or self._is_lost or transport.is_closing():
+        if transport is None or self._is_disconnected or transport.is_closing():
             return
         if ready:
-            self._clear_deadline()
+            self._cancel_stall_timer()
             data = b"".join(ready)
             room = WAITING_BYTES_MAX * len(ready) // max(len(data), 1)
-            self._window = max(min(room, 2 * self._window, UNDER_WAY_MAX), UNDER_WAY_MIN)
+            self._window = max(min(room, 2 * self._window, IN_FLIGHT_MAX), IN_FLIGHT_MIN)
             transport.write(data)
-        if self._is_ending and not answers:
+        if self._is_closing and not answers:
             transport.close()
 
 
-def told(error: Exception) -> Refused:
+def error_reply(error: Exception) -> Refused:
     """The answer that stands for an error."""
     if isinstance(error, Refused):
         return error
@@ -945,17 +924,17 @@ def told(error: Exception) -> Refused:
     return Refused("ERR internal error")
 
 
-async def _alone(work: Awaitable[Reply]) -> Sequence[Reply]:
+async def _single_reply(work: Awaitable[Reply]) -> Sequence[Reply]:
     return [await work]
 
 
-async def _listed(questions: Sequence[Listed]) -> list[Reply]:
+async def _run_keyspace_queries(questions: Sequence[KeyspaceQuery]) -> list[Reply]:
     """Raises Refused where the answers are too long."""
     answers: list[Reply] = []
     size = 0
     for each in questions:
         try:
-            answer = await each.answer()
+            answer = await each.run()
             size += len(encode(answer))
         except Refused as refused:
             answer = refused
@@ -965,14 +944,14 @@ async def _listed(questions: Sequence[Listed]) -> list[Reply]:
     return answers
 
 
-def _made(act: Callable[[], Reply]) -> Reply:
+def _run_local_command(act: Callable[[], Reply]) -> Reply:
     try:
         return act()
     except Refused as refused:
         return refused
 
 
-def _unknown(words: Sequence[bytes]) -> Refused:
+def _unknown_command_error(words: Sequence[bytes]) -> Refused:
     shown = [word[:128].decode("utf-8", "replace") for word in words[:20]]
     following = "".join([f"'{word}' " for word in shown[1:]])
     return Refused(f"ERR unknown command '{shown[0]}', with args beginning with: {following}")

@@ -100,12 +100,12 @@ class Gateway:
         """Returns the connection's number; 0: there is no room for it. The oldest one that is no
         user's gives way, so that strangers cannot keep users out."""
         if len(self.connections) >= CONNECTIONS_MAX:
-            stranger = next((each for each in self.connections.values() if each.is_strange), None)
+            stranger = next((each for each in self.connections.values() if each.needs_auth), None)
             self.connections_refused += 1
             if stranger is None:
                 return 0
             self.disconnected(stranger)
-            stranger.end()
+            stranger.abort()
         self.connections_made += 1
         self.connections[self.connections_made] = connection
         return self.connections_made
@@ -166,7 +166,7 @@ async def serving(
     finally:
         server.close()
         for connection in [*gateway.connections.values()]:
-            connection.end()
+            connection.abort()
         await end_tasks(*gateway.tasks)
         await accounts.close()
 

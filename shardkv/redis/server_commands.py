@@ -45,7 +45,7 @@ def select(here: "Connection", args: Args) -> Reply:
 
 
 def quit_(here: "Connection", args: Args) -> Reply:
-    here.close_when_answered()
+    here.close_after_replies()
     return OK
 
 
@@ -74,7 +74,7 @@ async def hello(here: "Connection", args: Args) -> Reply:
             raise Refused(f"ERR Syntax error in HELLO option '{shown}'")
     if login is not None:
         await here.log_in(*login)
-    elif here.is_strange:
+    elif here.needs_auth:
         raise Refused(f"{NO_AUTH[:-1]}: HELLO <proto> AUTH <user> <pass>")
     here.protocol, here.name = protocol, name
     return {
@@ -140,7 +140,7 @@ def client(here: "Connection", args: Args) -> Reply:
             here.library[what.lower()] = _name(text)
             return OK
         case [b"INFO"]:
-            return here.described() + b"\n"
+            return here.client_info() + b"\n"
         case [b"LIST", word, *numbers] if word.upper() == b"ID" and numbers:
             wanted = {integer(number, "ERR Invalid client ID") for number in numbers}
             return _listed([each for each in _peers(here) if each.id in wanted])
@@ -155,8 +155,8 @@ def client(here: "Connection", args: Args) -> Reply:
         case [b"UNBLOCK", *words] if words and here.user is not None:
             return here.user.waiters.unblock(words)
         case [b"REPLY", mode] if mode.upper() in UNANSWERED:
-            if mode.upper() != b"SKIP" or not here.unanswered:
-                here.unanswered = UNANSWERED[mode.upper()]
+            if mode.upper() != b"SKIP" or not here.replies_to_skip:
+                here.replies_to_skip = UNANSWERED[mode.upper()]
             return OK
         case [b"NO-EVICT" | b"NO-TOUCH", mode] if mode.upper() in (b"ON", b"OFF"):
             return OK
@@ -167,7 +167,7 @@ def client(here: "Connection", args: Args) -> Reply:
 
 
 def _listed(connections: Sequence["Connection"]) -> bytes:
-    return b"".join([each.described() + b"\n" for each in connections])
+    return b"".join([each.client_info() + b"\n" for each in connections])
 
 
 def _kill(here: "Connection", connections: Sequence["Connection"]) -> int:

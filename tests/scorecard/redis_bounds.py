@@ -38,7 +38,7 @@ _ROWS = (
         "Q31", "all that a client asks for is read, though it takes no answers",
         Edit(
             "shardkv.redis.connection",
-            "            if len(self._answers) >= self._window:\n",
+            "            if len(self._replies) >= self._window:\n",
             "            if False:\n",
         ),
         GATEWAY + "test_a_client_that_does_not_read_costs_little",

@@ -130,7 +130,7 @@ class World:
     async def end_gateway(self, number: int) -> None:
         gateway = self.gateways[number]
         for connection in [*gateway.connections.values()]:
-            connection.end()
+            connection.abort()
         await asyncio.sleep(0)
         await gateway.accounts.close()
 

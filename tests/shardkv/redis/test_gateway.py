@@ -12,7 +12,7 @@ from redis.exceptions import ResponseError, WatchError
 
 from shardkv import aio
 from shardkv.errors import Unavailable
-from shardkv.redis import connection, keyspace_commands
+from shardkv.redis import keyspace_commands, transaction
 from shardkv.redis.gateway import Gateway, serving
 from shardkv.redis.server_commands import SERVED
 from tests.support.redis_wire import Marked, is_error, wired
@@ -238,7 +238,7 @@ def test_both_versions_of_the_protocol(tmp_path: Path) -> None:
 def test_long_transactions_share_one_bound_and_short_ones_pass_them(
     end: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection, "ALL_QUEUED_BYTES_MAX", 50_000)
+    monkeypatch.setattr(transaction, "ALL_QUEUED_BYTES_MAX", 50_000)
     long = [["MULTI"], ["SET", "a", "x" * 49_970]]
 
     async def use() -> None:

@@ -1,0 +1,117 @@
+"""The MULTI and WATCH state of one Redis connection.
+
+This module tracks the queued commands and the watched keys, and enforces their limits. It performs
+no I/O: `Connection` decides when each command runs and sends the replies.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Final, NamedTuple, Protocol, TypeAlias
+
+from shardkv.limits import KIB, MIB, TRANSACTION_OPERATIONS_MAX
+from shardkv.redis.commands.table import Call
+from shardkv.redis.data.replies import Refused, Reply
+
+QUEUED_MAX: Final = 65_536
+"""Maximum number of commands in one transaction."""
+QUEUED_BYTES_MAX: Final = 8 * MIB
+"""Maximum size of the commands in one transaction."""
+ALL_QUEUED_BYTES_MAX: Final = 64 * MIB
+"""Maximum size of the queued commands of all connections together."""
+SMALL_TRANSACTION_BYTES: Final = 16 * KIB
+"""A transaction up to this size is accepted even if `ALL_QUEUED_BYTES_MAX` has been reached."""
+WATCHED_MAX: Final = TRANSACTION_OPERATIONS_MAX
+"""Maximum number of keys that one connection can watch."""
+FAILED_WATCH: Final = b""
+"""A marker among the watched keys that makes EXEC fail. No stored key has this name."""
+
+
+class KeyspaceQuery(NamedTuple):
+    """A queued command that reads the whole keyspace, such as KEYS.
+
+    It runs just before the transaction and is not part of it.
+    """
+
+    run: Callable[[], Awaitable[Reply]]
+
+
+QueuedCommand: TypeAlias = Call | KeyspaceQuery | Callable[[], Reply]
+"""A command on keys, a keyspace query, or a command that the gateway answers without the store."""
+
+
+class QueueUsage(Protocol):
+    """The total size of the queued commands, which all connections of a gateway update."""
+
+    queued_bytes: int
+
+
+class TransactionState:
+    """The commands that a connection has queued since MULTI, and the keys that it watches.
+
+    Attributes:
+        queue: The queued commands, or None outside MULTI. Call `reserve` before appending.
+        watched: The version that each watched key had when it was first watched.
+        is_aborted: Whether a command was rejected since the last MULTI, so that EXEC must fail.
+        original_db: The database that was selected at the last MULTI. A queued SELECT applies to
+            the commands after it at once, and must be undone unless the transaction commits.
+    """
+
+    __slots__ = ("_queued_bytes", "_usage", "is_aborted", "original_db", "queue", "watched")
+
+    def __init__(self, usage: QueueUsage) -> None:
+        self.queue: list[QueuedCommand] | None = None
+        self.watched: dict[bytes, int] = {}
+        self.is_aborted = False
+        self.original_db = 0
+        self._usage = usage
+        self._queued_bytes = 0
+
+    def begin(self, db: int) -> None:
+        """Start queueing commands. Raises `Refused` if the connection is already inside MULTI."""
+        if self.queue is not None:
+            raise Refused("ERR MULTI calls can not be nested")
+        self.queue, self.is_aborted, self.original_db = [], False, db
+
+    def reserve(self, words: Sequence[bytes]) -> None:
+        """Count one more command against the limits. Raises `Refused` if it does not fit."""
+        assert self.queue is not None
+        size = sum(map(len, words)) + 8 * len(words)
+        total = self._queued_bytes + size
+        if total > QUEUED_BYTES_MAX or len(self.queue) >= QUEUED_MAX:
+            raise Refused(
+                f"ERR too much for one transaction: {QUEUED_MAX} commands and {QUEUED_BYTES_MAX} "
+                "bytes at most"
+            )
+        usage = self._usage
+        if total > SMALL_TRANSACTION_BYTES and usage.queued_bytes + size > ALL_QUEUED_BYTES_MAX:
+            raise Refused("TRYAGAIN the gateway holds too many long transactions")
+        self._queued_bytes = total
+        usage.queued_bytes += size
+
+    def abort(self) -> None:
+        """Make EXEC fail because a command was rejected. The next MULTI resets this."""
+        self.is_aborted = True
+
+    def clear(self) -> None:
+        """Leave MULTI, unwatch all keys and release the reserved bytes.
+
+        EXEC still needs `is_aborted` and `original_db` afterwards, so they keep their values.
+        """
+        self._usage.queued_bytes -= self._queued_bytes
+        self.queue, self._queued_bytes, self.watched = None, 0, {}
+
+    def check_watch_limit(self, keys: Sequence[bytes]) -> None:
+        """Raise `Refused` if watching these keys as well would exceed `WATCHED_MAX`."""
+        if len({*keys, *self.watched}) > WATCHED_MAX:
+            raise Refused(f"ERR too much for one transaction: {WATCHED_MAX} keys at most")
+
+    def watch(self, versions: Mapping[bytes, int]) -> None:
+        """Record the current versions of newly watched keys."""
+        self.watched.update(versions)
+
+    def fail_watch(self) -> None:
+        """Make EXEC fail as if a watched key had changed, because a version could not be read."""
+        self.watched[FAILED_WATCH] = 0
+
+    def unwatch(self) -> None:
+        """Forget all watched keys."""
+        self.watched = {}
