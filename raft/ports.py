@@ -28,7 +28,7 @@ class Reader(Protocol):
 
 
 @runtime_checkable
-class Measured(Protocol):
+class SizeEstimator(Protocol):
     """A map that can say how much it holds, if it is cheap to say."""
 
     def size(self, lo: bytes, hi: bytes) -> int:

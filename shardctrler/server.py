@@ -22,7 +22,7 @@ from raft.errors import (
     StopReplica,
     Unavailable,
 )
-from raft.host.background import end_tasks, keep_up
+from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.rsm import ReplicatedStateMachine
 from raft.types import Member
 from shardctrler.codec import BadConfig, encode_access, encode_view
@@ -102,13 +102,15 @@ class ControllerServer:
         self._transport.serve(WATCH, self._watch)
         self._transport.serve(NEWS, self._news)
         self._transport.serve(ACCESS, self._access)
-        self._expiry = keep_up(self._expire_idle_sessions, "sessions that nobody uses stay")
+        self._expiry = start_supervised_task(
+            self._expire_idle_sessions, "sessions that nobody uses stay"
+        )
 
     async def close(self) -> None:
         """End every watch, and expire no more sessions. The transport stays open."""
         self._closed = True
         self._wake_watches()
-        await end_tasks(self._expiry)
+        await cancel_and_wait(self._expiry)
 
     # The calls
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 import raft.core.election
 import raft.core.replication
 from raft.core.messages import RequestVote
-from raft.core.quorum import Electorate
+from raft.core.quorum import VoterConfig
 from raft.core.reads import LeaderReads, Read, answer
 from raft.core.state import State
 from raft.disk.log_store import LogStore
@@ -57,16 +57,16 @@ def _two_votes(put: Put) -> None:
             group.hard_state = HardState(group.hard_state.term, NOBODY)
         return save(self, gid, hard_state, entries)
 
-    put(raft.core.election, "would_vote", broken)
+    put(raft.core.election, "can_grant_vote", broken)
     put(LogStore, "save", careless)
 
 
 def _half_is_enough(put: Put) -> None:
-    def committed(self: Electorate, acked: Callable[[ReplicaId], int]) -> int:
+    def committed(self: VoterConfig, acked: Callable[[ReplicaId], int]) -> int:
         ordered = sorted((acked(voter) for voter in self.voters), reverse=True)
         return ordered[max(1, len(ordered) // 2) - 1]
 
-    put(Electorate, "committed", committed)
+    put(VoterConfig, "committed", committed)
 
 
 def _stale_reads(put: Put) -> None:

@@ -50,10 +50,10 @@ from raft.core.messages import (
     VoteReply,
 )
 from raft.core.progress import Progress
-from raft.core.quorum import Electorate
+from raft.core.quorum import VoterConfig
 from raft.core.state import State
 from raft.core.trace import message_text
-from raft.disk.promise import Vow, decode_promise
+from raft.disk.promise import ReplicaPromise, decode_promise
 from raft.disk.records import (
     HARD_STATE,
     REPLICA,
@@ -400,7 +400,7 @@ class RaftInvariants:
                 durable.applied = progress.applied.index
                 durable.incarnation = progress.incarnation
 
-    def vow_durable(self, node: str, vow: Vow) -> None:
+    def vow_durable(self, node: str, vow: ReplicaPromise) -> None:
         """A promise names this group's replica on a node."""
         durable = self._durable[node]
         if vow.replica == durable.vow_of and vow.hard_state == durable.vow:
@@ -710,8 +710,8 @@ class RaftInvariants:
             if not (not before.voters or quorums_meet(before, after)):
                 self._broke(
                     "R11",
-                    f"{node}: a majority of {Electorate.of(before)} and one of "
-                    f"{Electorate.of(after)}, at {index}, need not meet",
+                    f"{node}: a majority of {VoterConfig.of(before)} and one of "
+                    f"{VoterConfig.of(after)}, at {index}, need not meet",
                 )
 
     def _look_at_transfer(self, node: str, life: _Life, target: ReplicaId) -> None:
@@ -758,7 +758,7 @@ class RaftInvariants:
                 # In this turn, after the commit was counted by the one before.
                 memberships.append(log.membership_at(Index(log.membership_index - 1)))
             holds = partial(self._holds, commit, term)
-            agreed = max(Electorate.of(one).committed(holds) for one in memberships)
+            agreed = max(VoterConfig.of(one).committed(holds) for one in memberships)
             if not (agreed >= commit):
                 self._broke("R10", f"{node} commits {commit}, which no majority holds durably")
         canonical = self._canonical
@@ -946,11 +946,11 @@ def _entries(log: Log, lo: Index, hi: Index) -> Sequence[Entry]:
 
 def quorums_meet(before: Membership, after: Membership) -> bool:
     """Whether every quorum of the one shares a replica with every quorum of the other (R11)."""
-    return _electorates_meet(Electorate.of(before), Electorate.of(after))
+    return _electorates_meet(VoterConfig.of(before), VoterConfig.of(after))
 
 
 @lru_cache(maxsize=256)
-def _electorates_meet(one: Electorate, other: Electorate) -> bool:
+def _electorates_meet(one: VoterConfig, other: VoterConfig) -> bool:
     if one == other:
         return True
     halves = (one.voters, one.outgoing, other.voters, other.outgoing)

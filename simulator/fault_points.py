@@ -19,7 +19,7 @@ from labrpc.sim.disk import SimDisk
 from labrpc.sim.network import _Call
 from raft.core.leader import Leader
 from raft.core.messages import RequestVote
-from raft.core.progress import Progress, Sending
+from raft.core.progress import Progress, ProgressState
 from raft.core.replication import Replication
 from raft.core.state import State
 from raft.errors import Overloaded
@@ -107,7 +107,7 @@ class Points:
                 State, "restart_election_timer", self._together(State.restart_election_timer)
             ),
             "a vote is refused": (
-                raft.core.election, "answer", self._refuses(raft.core.election.answer)
+                raft.core.election, "handle_vote_request", self._refuses(raft.core.election.handle_vote_request)
             ),
             "overloaded": (Replica, "propose", self._overloaded(Replica.propose)),
             # disks and processes
@@ -147,7 +147,7 @@ class Points:
 
     def _snapshot(self, usual: Callable[..., EntryId | None]) -> object:
         def id_before(replication: Replication, progress: Progress) -> EntryId | None:
-            probing = progress.sending is Sending.PROBE
+            probing = progress.sending is ProgressState.PROBE
             # A log is cut only up to what is applied: who has applied nothing has all of it.
             some = replication._state.applied > 0
             if probing and some and self.fires("a snapshot instead of the log"):
@@ -199,7 +199,7 @@ class Points:
     def _refuses(self, usual: Callable[..., None]) -> object:
         def answer(state: State, request: RequestVote, now: float) -> None:
             if self.fires("a vote is refused"):
-                raft.core.election.refuse(state, request)
+                raft.core.election.reject_vote_request(state, request)
             else:
                 usual(state, request, now)
 

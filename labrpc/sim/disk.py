@@ -9,7 +9,7 @@ A `SimDrive` outlives the processes of its node. A process opens `SimDisk`s (ord
   writes its tables when it likes, and its write-ahead log is never trusted for such rows;
 - a slot under way as it was, as it was to become, or torn in the middle.
 
-`end_process()` is the gentler end: what was handed to the disk lands.
+`abort_process()` is the gentler end: what was handed to the disk lands.
 
 A sync costs virtual time, and its rows become visible only when it is done: the latest moment that
 the port allows. A failed write is the end of the node: `on_failure` is told, the drive's handles

@@ -16,7 +16,7 @@ HALF_LIFE_SECONDS: Final = 5.0
 """In this time a long wait of the others comes to count for half."""
 
 
-class OwnDisk:
+class LeaderDiskWait:
     """Samples of (last index, time), one each time the log was longer than at the last look.
 
     While an entry of a sample is not durable, it has waited at least since the sample was taken: so
@@ -48,7 +48,7 @@ class OwnDisk:
         return now - samples[0][1] if samples else 0.0
 
 
-class OtherDisks:
+class FollowerDiskWait:
     """How long a majority of the others lately kept an entry waiting: what the own disk is measured
     by. Where all are slow, whoever looks at one moment finds the others ahead now and then.
 
@@ -57,11 +57,11 @@ class OtherDisks:
     """
 
     def __init__(self, seconds_max: float) -> None:
-        self._disk, self._seconds_max = OwnDisk(), seconds_max
+        self._disk, self._seconds_max = LeaderDiskWait(), seconds_max
         self._longest = self._at = 0.0
 
     def waited(self, durable: Index, last: Index, now: float) -> float:
-        """Look; arguments as of `OwnDisk.waited`, of a majority of the others."""
+        """Look; arguments as of `LeaderDiskWait.waited`, of a majority of the others."""
         faded = self._longest * 0.5 ** ((now - self._at) / HALF_LIFE_SECONDS)
         waited = min(self._disk.waited(durable, last, now), self._seconds_max)
         self._longest, self._at = max(faded, waited), now

@@ -6,7 +6,7 @@ only learns whether a campaign could be won.
 """
 
 from raft.core.messages import RequestVote, VoteReply
-from raft.core.quorum import Verdict
+from raft.core.quorum import VoteResult
 from raft.core.state import State
 from raft.types import NOBODY, ReplicaId, Role, Term
 
@@ -38,7 +38,7 @@ class Candidacy:
                 request = RequestVote(state.id, voter, state.term, last, False, self.transfer)
                 state.messages.append(request)
 
-    def count(self, state: State, reply: VoteReply) -> Verdict:
+    def count(self, state: State, reply: VoteReply) -> VoteResult:
         """Record an answer and judge. Only voters of the membership in force count.
 
         A refused pre-vote may be left of an earlier round in this term, which was given up: the
@@ -51,7 +51,7 @@ class Candidacy:
         return state.electorate.tally(self.votes)
 
 
-def ask_for_votes(state: State, *, pre: bool, transfer: bool) -> None:
+def request_votes(state: State, *, pre: bool, transfer: bool) -> None:
     """Ask every other voter, of both electorates during a joint change, in order of ids.
 
     The candidate's vote for itself goes to itself through `messages`: like everybody's vote it
@@ -66,7 +66,7 @@ def ask_for_votes(state: State, *, pre: bool, transfer: bool) -> None:
             state.messages.append(VoteReply(state.id, state.id, term, granted=True))
 
 
-def hears_leader(state: State, now: float) -> bool:
+def has_live_leader(state: State, now: float) -> bool:
     """Whether this replica knows of a leader that is alive (dissertation, section 4.2.3).
 
     A leader itself counts: CheckQuorum makes it step down when it is not one any more. A
@@ -79,7 +79,7 @@ def hears_leader(state: State, now: float) -> bool:
     return now - state.heard_at < state.config.election_seconds_min
 
 
-def would_vote(state: State, request: RequestVote) -> bool:
+def can_grant_vote(state: State, request: RequestVote) -> bool:
     """Whether the rules allow this vote in `request.term`, which is not below ours.
 
     A vote is given whether or not this replica, or the candidate, is a voter in its own view:
@@ -92,9 +92,9 @@ def would_vote(state: State, request: RequestVote) -> bool:
     return free and request.last.is_up_to_date_with(state.log.last)
 
 
-def answer(state: State, request: RequestVote, now: float) -> None:
+def handle_vote_request(state: State, request: RequestVote, now: float) -> None:
     """Answer a request whose term is settled: equal to ours, or above it for a pre-vote."""
-    granted = would_vote(state, request)
+    granted = can_grant_vote(state, request)
     if request.pre:
         # A grant echoes the term asked about; a refusal tells ours, which the asker adopts if
         # it is higher, so that a term cannot stay unknown for ever (openraft#1796).
@@ -109,6 +109,6 @@ def answer(state: State, request: RequestVote, now: float) -> None:
     state.messages.append(VoteReply(state.id, request.source, state.term, granted))
 
 
-def refuse(state: State, request: RequestVote) -> None:
+def reject_vote_request(state: State, request: RequestVote) -> None:
     """Answer a request of a lower term, or a pre-vote while a leader is heard, with our term."""
     state.messages.append(VoteReply(state.id, request.source, state.term, False, request.pre))

@@ -14,7 +14,7 @@ KEPT: Final = 3 / 4
 """
 
 
-class Forgetful(Protocol):
+class EvictableLog(Protocol):
     """A log, as far as this is concerned."""
 
     def forget(self, bytes_: int) -> None:
@@ -38,10 +38,10 @@ class EntryCache:
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.used = 0
-        self._logs: dict[Forgetful, None] = {}  # the one that has not grown for longest first
-        self._latest: Forgetful | None = None
+        self._logs: dict[EvictableLog, None] = {}  # the one that has not grown for longest first
+        self._latest: EvictableLog | None = None
 
-    def grown(self, log: Forgetful, bytes_: int) -> None:
+    def grown(self, log: EvictableLog, bytes_: int) -> None:
         """`log` keeps so many bytes more."""
         self.used += bytes_
         if log is not self._latest:
@@ -55,7 +55,7 @@ class EntryCache:
         """Some log keeps so many bytes less."""
         self.used -= bytes_
 
-    def left(self, log: Forgetful) -> None:
+    def left(self, log: EvictableLog) -> None:
         """`log` is let go: what it keeps counts no more."""
         self.used -= log.cached_bytes
         self._logs.pop(log, None)

@@ -29,7 +29,7 @@ def members(membership: Membership) -> dict[ReplicaId, Member]:
     return {member.id: member for member in sorted(everyone)}
 
 
-def in_change(membership: Membership) -> bool:
+def is_change_in_progress(membership: Membership) -> bool:
     """Whether an operator's wish is still being carried out."""
     return bool(membership.outgoing or membership.promote or membership.leaving)
 
@@ -50,7 +50,7 @@ def begin(
     Raises:
         MembershipRefused: one change is under way, or this one makes no sense; says why.
     """
-    if in_change(membership):
+    if is_change_in_progress(membership):
         return _cancel(membership, add, remove)
     known = members(membership)
     _refuse_unknown(known, remove)

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from raft.types import Index, ReplicaId
 
 
-class Sending(Enum):
+class ProgressState(Enum):
     """See the module's text."""
 
     PROBE = "probe"
@@ -24,7 +24,7 @@ class Sending(Enum):
     SNAPSHOT = "snapshot"
 
 
-class Flight(NamedTuple):
+class InflightAppend(NamedTuple):
     """An `AppendEntries` that carries entries and is not answered."""
 
     prev: Index
@@ -59,11 +59,11 @@ class Progress:
         self.id = replica
         self.match = Index(0)
         self.next = next_
-        self.sending = Sending.PROBE
+        self.sending = ProgressState.PROBE
         self.heard = now
         self.token = 0
         self.lost = False
-        self.flights: deque[Flight] = deque()
+        self.flights: deque[InflightAppend] = deque()
         self.flight_bytes = 0
         self.waiting = False  # PROBE: the probe is not answered
         self.waiting_round = 0  # PROBE: the heartbeat round after which it was sent
@@ -86,7 +86,7 @@ class Progress:
         """Whether a member is known to have all up to `last`, and nothing is to be sent to it."""
         return (
             self.match == last
-            and self.sending is Sending.REPLICATE
+            and self.sending is ProgressState.REPLICATE
             and self.removed_at is None
             and not (self.flights or self.recheck or self.lost)
         )
@@ -95,7 +95,7 @@ class Progress:
 
     def become_probe(self, next_: Index) -> None:
         assert next_ > self.match
-        self.sending = Sending.PROBE
+        self.sending = ProgressState.PROBE
         self.next = next_
         self._forget_flights()
         self.waiting = False
@@ -103,14 +103,14 @@ class Progress:
         self.staged_round = None
 
     def become_replicate(self) -> None:
-        self.sending = Sending.REPLICATE
+        self.sending = ProgressState.REPLICATE
         self.next = Index(self.match + 1)
         self._forget_flights()
         self.waiting = False
         self.staged_round = None
 
     def become_snapshot(self) -> None:
-        self.sending = Sending.SNAPSHOT
+        self.sending = ProgressState.SNAPSHOT
         self._forget_flights()
         self.waiting = False
         self.staged_round = None
@@ -128,7 +128,7 @@ class Progress:
         self.waiting = True
         self.waiting_round = heartbeat_round
 
-    def flown(self, flight: Flight) -> None:
+    def flown(self, flight: InflightAppend) -> None:
         """REPLICATE: entries up to `flight.last` were sent."""
         self.flights.append(flight)
         self.flight_bytes += flight.size
@@ -142,7 +142,7 @@ class Progress:
         if news:
             self.match = match
         # A late "your term is old" says nothing of the log, and looks like a match of 0.
-        if self.sending is Sending.PROBE and match >= self.next - 1:
+        if self.sending is ProgressState.PROBE and match >= self.next - 1:
             self.become_replicate()
         elif self.next <= self.match:
             self.next = Index(self.match + 1)
@@ -156,15 +156,19 @@ class Progress:
         """
         if prev <= self.match:
             return False
-        if self.sending is Sending.PROBE:
+        if self.sending is ProgressState.PROBE:
             return self.waiting and prev == self.next - 1
-        if self.sending is Sending.REPLICATE:
+        if self.sending is ProgressState.REPLICATE:
             return prev == self.recheck_prev or any(f.prev == prev for f in self.flights)
         return False
 
     def answered_heartbeat(self, heartbeat_round: int) -> None:
         """An answer to a heartbeat overtook what was sent before it: that may be lost."""
-        if self.sending is Sending.PROBE and self.waiting and self.waiting_round < heartbeat_round:
+        if (
+            self.sending is ProgressState.PROBE
+            and self.waiting
+            and self.waiting_round < heartbeat_round
+        ):
             self.waiting = False
             self.bare = True
         elif self.flights and self.flights[0].round < heartbeat_round:

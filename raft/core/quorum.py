@@ -12,7 +12,7 @@ from typing import NamedTuple
 from raft.types import Membership, ReplicaId
 
 
-class Verdict(Enum):
+class VoteResult(Enum):
     """What an election says so far."""
 
     PENDING = "pending"
@@ -34,7 +34,7 @@ def committed_index(acked: Iterable[int]) -> int:
     return ordered[len(ordered) // 2]  # that many others and this one: a strict majority
 
 
-def tally(voters: Iterable[ReplicaId], votes: Mapping[ReplicaId, bool]) -> Verdict:
+def tally(voters: Iterable[ReplicaId], votes: Mapping[ReplicaId, bool]) -> VoteResult:
     """Judge an election among `voters`; votes of anybody else do not count."""
     yes = no = size = 0
     for voter in voters:
@@ -44,18 +44,18 @@ def tally(voters: Iterable[ReplicaId], votes: Mapping[ReplicaId, bool]) -> Verdi
         no += vote is False
     majority = size // 2 + 1
     if yes >= majority:
-        return Verdict.WON
-    return Verdict.LOST if size - no < majority else Verdict.PENDING
+        return VoteResult.WON
+    return VoteResult.LOST if size - no < majority else VoteResult.PENDING
 
 
-class Electorate(NamedTuple):
+class VoterConfig(NamedTuple):
     """Who is counted: one set of voters, or two while a change of members is under way."""
 
     voters: tuple[ReplicaId, ...]
     outgoing: tuple[ReplicaId, ...] = ()
 
     @classmethod
-    def of(cls, membership: Membership) -> "Electorate":
+    def of(cls, membership: Membership) -> "VoterConfig":
         return cls(
             tuple(member.id for member in membership.voters),
             tuple(member.id for member in membership.outgoing),
@@ -79,17 +79,17 @@ class Electorate(NamedTuple):
             agreed = min(agreed, committed_index([acked(voter) for voter in self.outgoing]))
         return agreed
 
-    def tally(self, votes: Mapping[ReplicaId, bool]) -> Verdict:
+    def tally(self, votes: Mapping[ReplicaId, bool]) -> VoteResult:
         """Won with a majority of each set, lost once either cannot be won any more."""
         if not self.voters:
-            return Verdict.LOST
+            return VoteResult.LOST
         verdicts = {tally(self.voters, votes)}
         if self.outgoing:
             verdicts.add(tally(self.outgoing, votes))
-        if Verdict.LOST in verdicts:
-            return Verdict.LOST
-        return Verdict.PENDING if Verdict.PENDING in verdicts else Verdict.WON
+        if VoteResult.LOST in verdicts:
+            return VoteResult.LOST
+        return VoteResult.PENDING if VoteResult.PENDING in verdicts else VoteResult.WON
 
     def agrees(self, holds: Callable[[ReplicaId], bool]) -> bool:
         """Whether `holds` is true for a majority of each set."""
-        return self.tally({voter: holds(voter) for voter in self.everyone}) is Verdict.WON
+        return self.tally({voter: holds(voter) for voter in self.everyone}) is VoteResult.WON

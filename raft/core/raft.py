@@ -39,13 +39,13 @@ from raft.core.messages import (
     TimeoutNow,
     VoteReply,
 )
-from raft.core.quorum import Verdict
+from raft.core.quorum import VoteResult
 from raft.core.reads import ForwardedReads, Read, answer
 from raft.core.ready import NOTHING, Ready
-from raft.core.replication import take_append
+from raft.core.replication import handle_append_entries
 from raft.core.snapshots import handle_install_snapshot
 from raft.core.state import State
-from raft.core.status import Facts
+from raft.core.status import RaftStatus
 from raft.errors import NotLeader
 from raft.types import (
     NOBODY,
@@ -64,7 +64,7 @@ TERM_JUMP_MAX: Final = 2**32
 """No group gets through more terms while a replica is away; a larger jump is a damaged message."""
 
 
-class Raft(Facts):
+class Raft(RaftStatus):
     """One replica of one group.
 
     Args:
@@ -210,24 +210,24 @@ class Raft(Facts):
     def _on_request_vote(self, request: RequestVote, now: float) -> None:
         state = self._state
         if request.term < state.term:
-            election.refuse(state, request)
+            election.reject_vote_request(state, request)
             return
         if request.term - state.term > TERM_JUMP_MAX:
             self.dropped["implausible term"] += 1
             return
-        if not request.transfer and election.hears_leader(state, now):
+        if not request.transfer and election.has_live_leader(state, now):
             # Neither its vote nor its term counts while a leader lives (section 4.2.3).
             if request.pre:
-                election.refuse(state, request)
+                election.reject_vote_request(state, request)
             return
         if request.term > state.term and not request.pre:
             self._become_follower(request.term, NOBODY, now)
         if state.role is Role.LEADER and not request.pre:
-            election.refuse(state, request)
+            election.reject_vote_request(state, request)
             return
-        election.answer(state, request, now)
+        election.handle_vote_request(state, request, now)
         failover = state.failover_at(now)
-        if failover is not None and request.pre and election.would_vote(state, request):
+        if failover is not None and request.pre and election.can_grant_vote(state, request):
             # The rival may win, so do not compete with it.
             state.election_at = max(state.election_at, failover.attempt_after_grant(now))
             if failover.yields_to(request, state.log.last):
@@ -240,14 +240,14 @@ class Raft(Facts):
         if reply.pre and reply.granted and reply.term != state.term + 1:
             return
         match candidacy.count(state, reply):
-            case Verdict.WON:
+            case VoteResult.WON:
                 if candidacy.pre:
                     self._become_candidate(now, transfer=False)
                 else:
                     self._become_leader(now)
-            case Verdict.LOST:
+            case VoteResult.LOST:
                 self._become_follower(state.term, NOBODY, now)
-            case Verdict.PENDING:
+            case VoteResult.PENDING:
                 pass
 
     def _hear(self, leader: ReplicaId, now: float) -> None:
@@ -263,7 +263,7 @@ class Raft(Facts):
     def _on_append_entries(self, append: AppendEntries, now: float) -> None:
         self._hear(append.source, now)
         if self._state.installing is None:  # else unanswered: the log is being replaced
-            take_append(self._state, append)
+            handle_append_entries(self._state, append)
 
     def _on_append_reply(self, reply: AppendReply, now: float) -> None:
         if self._leader is None:
@@ -470,7 +470,7 @@ class Raft(Facts):
         if (failover := state.failover_at(now)) is not None:
             state.election_at = min(state.election_at, failover.next_attempt(now))
         self._candidacy = Candidacy(pre=True)
-        election.ask_for_votes(state, pre=True, transfer=False)
+        election.request_votes(state, pre=True, transfer=False)
         own = VoteReply(state.id, state.id, Term(state.term + 1), granted=True, pre=True)
         self._on_vote_reply(own, now)
 
@@ -485,7 +485,7 @@ class Raft(Facts):
         state.role, state.leader = Role.CANDIDATE, NOBODY
         state.restart_election_timer(now)
         self._candidacy = Candidacy(pre=False, transfer=transfer)
-        election.ask_for_votes(state, pre=False, transfer=transfer)
+        election.request_votes(state, pre=False, transfer=transfer)
 
     def _become_leader(self, now: float) -> None:
         """Lead this term; the empty entry commits what earlier terms left (section 5.4.2)."""

@@ -7,7 +7,7 @@ tail contradicts it (hashicorp/raft#697, openraft#1808).
 """
 
 from raft.core.messages import AppendReply, InstallSnapshot
-from raft.core.progress import Progress, Sending
+from raft.core.progress import Progress, ProgressState
 from raft.core.state import State
 from raft.types import Index
 
@@ -37,7 +37,7 @@ def handle_install_snapshot(state: State, install: InstallSnapshot) -> bool:
 def stream_ended(progress: Progress, *, complete: bool, heartbeat_round: int) -> None:
     """The driver's stream to a follower ended. An incomplete one is tried again after the next
     sign of life, not at once: a follower that cannot take it must not be flooded."""
-    if progress.sending is not Sending.SNAPSHOT:
+    if progress.sending is not ProgressState.SNAPSHOT:
         return
     if complete:
         progress.staged_round = heartbeat_round

@@ -9,7 +9,7 @@ from raft.core.election_timeout import SharedElectionTimeout
 from raft.core.failover import Failover
 from raft.core.log import Log, entry_bytes
 from raft.core.messages import AnyMessage, AppendEntries, Heartbeat
-from raft.core.quorum import Electorate
+from raft.core.quorum import VoterConfig
 from raft.core.ready import ReadState
 from raft.types import (
     NOBODY,
@@ -98,16 +98,16 @@ class State:
         self._unapplied: deque[tuple[Index, int]] = deque()  # (last index, bytes) a batch
         self._unapplied_bytes = 0
         self._counted: Membership | None = None
-        self._electorate = Electorate(())
+        self._electorate = VoterConfig(())
         self._is_counted = False
 
     @property
-    def electorate(self) -> Electorate:
+    def electorate(self) -> VoterConfig:
         """Who is counted now: the membership in force is the last in the log."""
         membership = self.log.membership
         if membership is not self._counted:
             self._counted = membership
-            self._electorate = Electorate.of(membership)
+            self._electorate = VoterConfig.of(membership)
             self._is_counted = self._electorate.includes(self.id)
         return self._electorate
 
@@ -131,7 +131,7 @@ class State:
         if at <= self.commit:
             return False
         before = self.log.membership_at(Index(at - 1))
-        return Electorate.of(before).includes(self.id)
+        return VoterConfig.of(before).includes(self.id)
 
     def wait_for_leader(self, now: float) -> None:
         """It was just heard. All replicas of a node wait equally long (`election_timeout.py`)."""

@@ -11,7 +11,7 @@ from raft.core.state import NEVER, State
 from raft.types import NOBODY, Index, Membership, NodeId, ReplicaId, Role, Term
 
 
-class Facts:
+class RaftStatus:
     """The base of `raft.core.raft.Raft`, which alone changes what is shown here."""
 
     __slots__ = ("_leader", "_state", "id", "log")

@@ -39,7 +39,7 @@ from raft.disk.state_rows import (
 )
 from raft.disk.state_snapshots import Capture, Staging
 from raft.errors import DataUnusable
-from raft.ports import Disk, LateWrite, Measured, Reader, TakesLateRows, Write
+from raft.ports import Disk, LateWrite, Reader, SizeEstimator, TakesLateRows, Write
 from raft.types import (
     ZERO,
     EntryId,
@@ -117,7 +117,7 @@ class ReplicaData:
 
     def size(self, lo: bytes, hi: bytes) -> int:
         """About how many bytes these rows take on the disk; 0: not known."""
-        if not isinstance(self._disk, Measured):
+        if not isinstance(self._disk, SizeEstimator):
             return 0
         return self._disk.size(self._prefix + lo, self._prefix + hi)
 

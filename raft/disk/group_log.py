@@ -86,7 +86,7 @@ class GroupLog:
         self.loaded = True
 
 
-class Grave(NamedTuple):
+class DroppedLogRange(NamedTuple):
     """Entries in `[lo, end)` of a replica that was dropped."""
 
     lo: int
@@ -113,9 +113,9 @@ def read_groups(disk: Disk) -> dict[GroupId, GroupLog]:
     return groups
 
 
-def read_graves(disk: Disk) -> dict[GroupId, Grave]:
+def read_dropped_ranges(disk: Disk) -> dict[GroupId, DroppedLogRange]:
     """The graves that earlier processes of this node did not finish, in the order of the gids."""
-    graves: dict[GroupId, Grave] = {}
+    graves: dict[GroupId, DroppedLogRange] = {}
     for key, raw in disk.range(GRAVE, bytes([GRAVE[0] + 1])):
         gid = group_of(key)
         end = decode_number(f"log database, group {gid}, grave", key, raw)
@@ -123,7 +123,7 @@ def read_graves(disk: Disk) -> dict[GroupId, Grave]:
         for row, _ in disk.range(group_key(ENTRY, gid), entry_key(gid, Index(end))):
             lo = index_of(row)
             break
-        graves[gid] = Grave(lo, end)
+        graves[gid] = DroppedLogRange(lo, end)
     return graves
 
 

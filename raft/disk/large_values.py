@@ -6,8 +6,8 @@ is written to `large/NUMBER` in the database's directory, and LevelDB is given a
 in its place. Readers see the value, and nothing above knows of this.
 
 The data database holds what came through the log. It takes a hard link of the file that the log has
-written (`Written`), and writes no byte of it again. The file system counts the links: each database
-deletes its own name, and nobody needs to know of the other's.
+written (`ValueFile`), and writes no byte of it again. The file system counts the links: each
+database deletes its own name, and nobody needs to know of the other's.
 
 What must hold: *a reference that is read has its file, whole*.
 
@@ -102,7 +102,7 @@ class ValueDamaged(Exception):
     """The file of a value is gone or holds something else."""
 
 
-class Written(NamedTuple):
+class ValueFile(NamedTuple):
     """A file that the log has written."""
 
     file: Path
@@ -111,13 +111,13 @@ class Written(NamedTuple):
     """Its last bytes."""
 
 
-class LatelyWritten:
+class RecentValueFiles:
     """What a node's log has written to files lately, for its data database to link."""
 
     def __init__(self) -> None:
-        self._files: deque[Written] = deque(maxlen=1024)  # two threads use it, in whole steps
+        self._files: deque[ValueFile] = deque(maxlen=1024)  # two threads use it, in whole steps
 
-    def note(self, written: Written) -> None:
+    def note(self, written: ValueFile) -> None:
         """The file is synced."""
         self._files.append(written)
 
@@ -162,8 +162,8 @@ class LargeValues:
         path: Path,
         index: Iterator[tuple[bytes, bytes]],
         *,
-        source: LatelyWritten | None,
-        sink: LatelyWritten | None,
+        source: RecentValueFiles | None,
+        sink: RecentValueFiles | None,
         least: int,
     ) -> None:
         self._directory = path / DIRECTORY
@@ -182,7 +182,7 @@ class LargeValues:
         self.dead_bytes = 0
         """The size of their values."""
         self._next = 1 + self._find({number for number, _ in self.held.values()})
-        self._open: list[tuple[int, Written]] = []  # files that are to be synced
+        self._open: list[tuple[int, ValueFile]] = []  # files that are to be synced
         self._unsettled = False  # whether there are new names
         self._ended: deque[int] = deque()  # files of dead rows that no crash brings back
         self._views: dict[int, None] = {}  # the oldest first
@@ -427,8 +427,8 @@ class _Rows:
         self._large.close_view(self._view)
 
 
-def _written(file: Path, value: bytes) -> Written:
-    return Written(file, len(value), value[-END_BYTES:])
+def _written(file: Path, value: bytes) -> ValueFile:
+    return ValueFile(file, len(value), value[-END_BYTES:])
 
 
 def _link(file: Path, to: Path) -> bool:

@@ -48,16 +48,16 @@ from raft.disk.large_values import (
     DEAD_SECONDS,
     MARK,
     LargeValues,
-    LatelyWritten,
+    RecentValueFiles,
     ValueDamaged,
 )
 from raft.disk.leveldb_files import (
     NOTES,
     OWNER,
-    cut_notes,
+    allow_info_log_rotation,
     is_data,
-    keep_short,
     lock,
+    rotate_info_log,
     set_logs_aside,
     without_torn_end,
 )
@@ -71,16 +71,16 @@ from raft.disk.leveldb_rows import (
     rows_between,
     rows_from,
 )
-from raft.disk.preallocation import RECORD_BYTES, LogRoom, newest_log
+from raft.disk.preallocation import RECORD_BYTES, WalPreallocator, newest_log
 from raft.disk.process import (
     OnFailure,
-    advice,
-    end_process,
+    abort_process,
+    error_text,
     failure,
-    let_go,
-    said,
+    lower_thread_priority,
+    open_files_hint,
+    release_lock,
     sync_directory,
-    yield_to_others,
 )
 from raft.disk.range_heads import Head, Range, first_rows
 from raft.disk.records import START_AGAIN
@@ -138,8 +138,8 @@ class LevelDB:
         owner: int,
         on_failure: OnFailure,
         create: bool,
-        source: LatelyWritten | None = None,
-        sink: LatelyWritten | None = None,
+        source: RecentValueFiles | None = None,
+        sink: RecentValueFiles | None = None,
     ) -> None:
         """Use `open` or `create`, which check the directory and lock it first."""
         self.path = path
@@ -161,7 +161,7 @@ class LevelDB:
         )
         try:
             sync_directory(path)  # LevelDB does not, after it has renamed CURRENT
-            keep_short(path / NOTES)
+            allow_info_log_rotation(path / NOTES)
             self._large = LargeValues(
                 path,
                 index_rows(self._db, path),
@@ -179,7 +179,7 @@ class LevelDB:
         self._counted_from = self._busy_at = perf_counter()  # see `_count_rows`
         self._counted = 0
         self._worker = Worker(f"leveldb-{path.name}")
-        self._room = LogRoom(path)
+        self._room = WalPreallocator(path)
         self._buffer = WriteBuffer()
         self._yields = False
         self._behind = 0  # bytes of the batches on their way to LevelDB
@@ -209,7 +209,7 @@ class LevelDB:
         path: Path,
         options: LevelDBOptions = DATA_OPTIONS,
         *,
-        on_failure: OnFailure = end_process,
+        on_failure: OnFailure = abort_process,
     ) -> "LevelDB":
         """Create an empty database in a directory that is new or holds none.
 
@@ -222,7 +222,7 @@ class LevelDB:
             sync_directory(path.parent)
             held = [file.name for file in sorted(path.iterdir()) if is_data(file)]
         except OSError as error:
-            raise DataUnusable(f"{path}: cannot be created: {said(error)}") from error
+            raise DataUnusable(f"{path}: cannot be created: {error_text(error)}") from error
         if held:
             raise DataUnusable(
                 f"{path}: holds a database already ({held[0]}); nothing was changed. Choose an "
@@ -237,8 +237,8 @@ class LevelDB:
         options: LevelDBOptions = DATA_OPTIONS,
         *,
         trust_log: bool,
-        on_failure: OnFailure = end_process,
-        written: LatelyWritten | None = None,
+        on_failure: OnFailure = abort_process,
+        written: RecentValueFiles | None = None,
     ) -> "LevelDB":
         """Open a database that was created before; never creates one.
 
@@ -272,7 +272,7 @@ class LevelDB:
         *,
         create: bool,
         trust_log: bool = True,
-        written: LatelyWritten | None = None,
+        written: RecentValueFiles | None = None,
     ) -> "LevelDB":
         owner = lock(path / OWNER)
         source, sink = (None, written) if trust_log else (written, None)
@@ -290,16 +290,16 @@ class LevelDB:
                 with without_torn_end(path, damage):
                     return cls(path, options, owner, on_failure, create, source, sink)
         except (plyvel.Error, OSError) as error:
-            let_go(owner)
-            reason = advice(error) or (
+            release_lock(owner)
+            reason = open_files_hint(error) or (
                 "Is there space, and the right to write? If files are damaged or gone: "
                 f"{START_AGAIN}"
             )
             raise DataUnusable(
-                f"{path}: LevelDB cannot open it: {said(error)}. {reason}"
+                f"{path}: LevelDB cannot open it: {error_text(error)}. {reason}"
             ) from error
         except BaseException:
-            let_go(owner)
+            release_lock(owner)
             raise
 
     @property
@@ -525,7 +525,7 @@ class LevelDB:
         self._room.give_back()
         self._large.close()
         self._db.close()
-        let_go(self._owner)
+        release_lock(self._owner)
 
     # One batch at a time, in the thread
 
@@ -665,11 +665,11 @@ class LevelDB:
             os.close(os.open(self.path, os.O_RDONLY | os.O_CLOEXEC))  # if that fails, it says why
             raise OSError("LevelDB could not begin another log: is there room for it?")
         self._large.ended()
-        cut_notes(self.path / NOTES)
+        rotate_info_log(self.path / NOTES)
         if not self._yields:  # not earlier: LevelDB starts its thread when it has work for it
             self._yields = True
             with contextlib.suppress(OSError):  # this is no failure of the storage
-                yield_to_others()
+                lower_thread_priority()
 
     def _flushed(self, error: BaseException | None) -> None:
         done, self._flush = self._flush, None

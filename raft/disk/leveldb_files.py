@@ -9,11 +9,11 @@
   others out. So we first take an flock on a file of our own, which refuses a second handle of this
   process, too.
 
-**The torn end of a log**, and how it is told from other damage (`torn_from`). LevelDB forgives a
-log that ends early. But a power cut may also leave zeros in the middle or at the end of the last
-record, since a disk writes its sectors in any order. That happens where there is room ahead in the
-file (`preallocation.py`), or where the file system records the new length before all pages are
-written (google/leveldb#251). LevelDB then takes the whole database for damaged.
+**The torn end of a log**, and how it is told from other damage (`torn_tail_offset`). LevelDB
+forgives a log that ends early. But a power cut may also leave zeros in the middle or at the end of
+the last record, since a disk writes its sectors in any order. That happens where there is room
+ahead in the file (`preallocation.py`), or where the file system records the new length before all
+pages are written (google/leveldb#251). LevelDB then takes the whole database for damaged.
 
 The last record was still being written, and nobody was told that it is durable. So it may be cut
 off, as if the log had ended before it. Any earlier record was synced before the next one was begun,
@@ -36,7 +36,7 @@ from typing import Final
 import plyvel
 
 from raft.disk.preallocation import newest_log
-from raft.disk.process import hold, holder, said, sync_directory
+from raft.disk.process import error_text, holder, register_lock, sync_directory
 from raft.errors import DataInUse, DataUnusable
 
 log = logging.getLogger("raft.disk.leveldb")
@@ -48,7 +48,7 @@ NOTES: Final = "LOG"
 NOTES_BYTES_MAX: Final = 1024 * 1024
 
 
-def keep_short(notes: Path) -> None:
+def allow_info_log_rotation(notes: Path) -> None:
     """Let the file `LOG`, in which LevelDB notes what it does, be cut while it is open.
 
     It gets a kilobyte with each flush, and only the next start begins another one. LevelDB does not
@@ -64,7 +64,7 @@ def keep_short(notes: Path) -> None:
                     fcntl.fcntl(number, fcntl.F_SETFL, flags | os.O_APPEND)
 
 
-def cut_notes(notes: Path) -> None:
+def rotate_info_log(notes: Path) -> None:
     """Begin `LOG` anew if it is long; what it said is in `LOG.old`, as after a start."""
     with contextlib.suppress(OSError):  # it is for people, who may have moved it
         if notes.stat().st_size > NOTES_BYTES_MAX:
@@ -81,16 +81,16 @@ def lock(path: Path) -> int:
     try:
         owner = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
-        raise DataUnusable(f"{path}: cannot be opened: {said(error)}") from error
+        raise DataUnusable(f"{path}: cannot be opened: {error_text(error)}") from error
     try:
         fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         by = holder(owner)
         os.close(owner)
         if not isinstance(error, BlockingIOError):
-            raise DataUnusable(f"{path}: cannot be locked: {said(error)}") from error
+            raise DataUnusable(f"{path}: cannot be locked: {error_text(error)}") from error
         raise DataInUse(f"{path.parent}: in use by {by}; stop that one first") from error
-    hold(owner)
+    register_lock(owner)
     return owner
 
 
@@ -115,7 +115,7 @@ def without_torn_end(path: Path, damage: "plyvel.CorruptionError") -> Iterator[N
     """
     newest = newest_log(path)
     whole = newest.read_bytes() if newest is not None else b""
-    end = torn_from(whole)
+    end = torn_tail_offset(whole)
     if newest is None or end is None:
         raise damage
     aside = path / SET_ASIDE
@@ -169,7 +169,7 @@ _HEAD: Final = Struct("<IHB")
 _WHOLE, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4
 
 
-def torn_from(log: bytes) -> int | None:
+def torn_tail_offset(log: bytes) -> int | None:
     """Where to cut a log that LevelDB calls damaged; None: a power cut does not explain that."""
     at = 0
     begun: int | None = None  # where a record begins whose last part was not met yet

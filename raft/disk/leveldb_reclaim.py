@@ -20,7 +20,7 @@ import plyvel
 
 from raft.disk.delete_runs import RUN_PAUSE_SECONDS, DeleteRuns
 from raft.disk.leveldb_options import MIB
-from raft.disk.range_splitting import pieces
+from raft.disk.range_splitting import split_range
 from raft.disk.worker import Job, Worker
 from raft.ports import LateWrite
 
@@ -160,7 +160,7 @@ class Reclaimer:
         return not self.snapshots and shutil.disk_usage(self._path).free >= needed
 
     def _compact_all(self) -> None:
-        for lo, hi in pieces(b"", LAST, self.size, PIECE_BYTES):
+        for lo, hi in split_range(b"", LAST, self.size, PIECE_BYTES):
             if self._closing or not self._may_rewrite():
                 break
             self._db.compact_range(start=lo, stop=hi)

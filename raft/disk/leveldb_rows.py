@@ -7,7 +7,7 @@ from typing import Final, NoReturn
 import plyvel
 
 from raft.disk.large_values import INDEX, LargeValues, ValueDamaged
-from raft.disk.process import said
+from raft.disk.process import error_text
 from raft.disk.range_heads import Head
 from raft.disk.records import START_AGAIN
 from raft.disk.write_buffer import MISSING, Batch, find, merged, written
@@ -81,8 +81,8 @@ def index_rows(db: "plyvel.DB", path: Path) -> Iterator[tuple[bytes, bytes]]:
         yield from rows_from(raw, INDEX, BEYOND)
     except plyvel.CorruptionError as damage:
         raise DataUnusable(
-            f"{path}: the rows are damaged that say which large values there are: {said(damage)}. "
-            f"No file was changed. {START_AGAIN}"
+            f"{path}: the rows are damaged that say which large values there are: "
+            f"{error_text(damage)}. No file was changed. {START_AGAIN}"
         ) from damage
     finally:
         raw.close()

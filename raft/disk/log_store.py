@@ -29,18 +29,18 @@ from typing import Final, NamedTuple
 
 from raft.core.codec import encode_membership
 from raft.disk.group_log import (
-    Grave,
+    DroppedLogRange,
     GroupLog,
-    read_graves,
+    read_dropped_ranges,
     read_groups,
     tombstone,
 )
 from raft.disk.leveldb_options import LARGE_BYTES
 from raft.disk.promise import (
-    Found,
     Promise,
-    PromiseKeeper,
-    Vow,
+    PromiseSlots,
+    PromiseWriter,
+    ReplicaPromise,
     find_promise,
     no_promise,
 )
@@ -127,7 +127,7 @@ class LogStore:
     def __init__(
         self,
         disk: Disk,
-        keeper: PromiseKeeper,
+        keeper: PromiseWriter,
         identity: NodeIdentity,
         groups: dict[GroupId, GroupLog],
         write_number: int,
@@ -144,7 +144,7 @@ class LogStore:
         self._outstanding: dict[asyncio.Future[None], asyncio.Future[None]] = {}
         """The futures of saves that are not over, each with the sync that it waits for."""
         self._dropped: dict[GroupId, ReplicaId] = {}  # tombstones that may not be on the disk yet
-        self._graves = read_graves(disk)
+        self._graves = read_dropped_ranges(disk)
         self._sign = sign_of(disk.get(IDENTITY_KEY) or bytes(5))
         self._flags = flags_of(disk.get(IDENTITY_KEY) or bytes(5))
 
@@ -170,7 +170,7 @@ class LogStore:
             (WRITE_NUMBER_KEY, encode_number(WRITE_NUMBER_KEY, 1)),
         ]
         await disk.sync(rows)
-        keeper = PromiseKeeper(slots, identity, found, 1)
+        keeper = PromiseWriter(slots, identity, found, 1)
         for _ in slots:
             await keeper.write_now()
         return cls(disk, keeper, identity, {}, 1, 1)
@@ -332,7 +332,7 @@ class LogStore:
         end = group.tail.last.index + 1
         rows: list[Write] = [(key, encode_number(key, highest)), (grave, encode_number(grave, end))]
         rows += [(group_key(kind, gid), None) for kind in (REPLICA, HARD_STATE, START, TAIL)]
-        self._graves[gid] = Grave(group.swept, end)
+        self._graves[gid] = DroppedLogRange(group.swept, end)
         return self._sync(group, rows, None, dropped=True)
 
     def sweep(self, rows_max: int) -> bool:
@@ -365,7 +365,7 @@ class LogStore:
         hi = end if rows_max is None else min(end, lo + rows_max)
         rows: list[Write] = list(_deletes(gid, lo, hi))
         if hi < end:
-            self._graves[gid] = Grave(hi, end)
+            self._graves[gid] = DroppedLogRange(hi, end)
         else:
             del self._graves[gid]
             rows.append((group_key(GRAVE, gid), None))
@@ -745,13 +745,14 @@ def _check_vows(disk: Disk, groups: dict[GroupId, GroupLog], promise: Promise) -
 
 def _keeper(
     slots: Slots,
-    found: Found,
+    found: PromiseSlots,
     identity: NodeIdentity,
     groups: dict[GroupId, GroupLog],
     write_number: int,
-) -> PromiseKeeper:
-    keeper = PromiseKeeper(slots, identity, found, write_number)
+) -> PromiseWriter:
+    keeper = PromiseWriter(slots, identity, found, write_number)
     keeper.restore(
-        Vow(gid, groups[gid].record.replica, groups[gid].hard_state) for gid in sorted(groups)
+        ReplicaPromise(gid, groups[gid].record.replica, groups[gid].hard_state)
+        for gid in sorted(groups)
     )
     return keeper

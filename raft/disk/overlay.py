@@ -7,7 +7,7 @@ second of two appends to one key builds on the first (safeguard H07).
 from collections.abc import Iterator, Sequence
 from typing import cast
 
-from raft.disk.write_buffer import MISSING, made, merged
+from raft.disk.write_buffer import MISSING, materialize, merged
 from raft.ports import LateRow, LateWrite, Reader, Write
 
 
@@ -23,7 +23,7 @@ class LateOverlay:
 
     def get(self, key: bytes) -> bytes | None:
         value = self._rows.get(key, MISSING)
-        return self._get(key) if value is MISSING else made(value)
+        return self._get(key) if value is MISSING else materialize(value)
 
     def put(self, key: bytes, value: bytes) -> None:
         self._rows[key] = value
@@ -43,7 +43,7 @@ class LateOverlay:
         if not keys:
             return stored
         keys.sort(reverse=reverse)
-        return merged(stored, [(key, made(self._rows[key])) for key in keys], reverse)
+        return merged(stored, [(key, materialize(self._rows[key])) for key in keys], reverse)
 
     def writes(self) -> Sequence[LateWrite]:
         """The last write of each key. They belong into one atomic batch, so their order is free."""

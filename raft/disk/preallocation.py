@@ -44,7 +44,7 @@ def newest_log(path: Path) -> Path | None:
     return max(path.glob("*.log"), key=lambda file: int(file.stem), default=None)
 
 
-class LogRoom:
+class WalPreallocator:
     """The room ahead in the log of one database whose writes are all synced."""
 
     def __init__(self, path: Path) -> None:

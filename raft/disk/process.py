@@ -1,7 +1,7 @@
 """What the disk needs of the process: how a failure is told, and locks on directories.
 
 A disk that fails ends the process, which must not write any more. One that may open no more files
-is no such disk: the data is whole then (`advice`).
+is no such disk: the data is whole then (`open_files_hint`).
 
 *Locks* end with the process that took them. An flock belongs to the open file, and a forked child
 has the same file open. A child that outlives its parent would keep the next process from the
@@ -29,7 +29,7 @@ TELL_SECONDS: Final = 1.0
 OnFailure = Callable[[BaseException], None]
 
 
-def end_process(error: BaseException) -> NoReturn:
+def abort_process(error: BaseException) -> NoReturn:
     """Print the reason in one line, and end the process at once: it must not write any more."""
     text = str(error) if isinstance(error, StorageFailed) else f"{type(error).__name__}: {error}"
     line = f"storage failed, the process ends: {text}\n".encode(errors="backslashreplace")
@@ -46,7 +46,7 @@ def end_process(error: BaseException) -> NoReturn:
     os._exit(error.exit_status if isinstance(error, StorageFailed) else EXIT_STATUS)
 
 
-def said(error: BaseException) -> str:
+def error_text(error: BaseException) -> str:
     """What LevelDB or the system said. plyvel hands LevelDB's reasons on as bytes."""
     if error.args and isinstance(error.args[0], bytes):
         return error.args[0].decode(errors="replace")
@@ -57,8 +57,8 @@ def said(error: BaseException) -> str:
 
 def failure(path: Path, error: BaseException) -> StorageFailed:
     """The error to raise: which file or database, what LevelDB or the system said, what to do."""
-    text = f"{path}: {type(error).__name__}: {said(error)}"
-    if reason := advice(error):
+    text = f"{path}: {type(error).__name__}: {error_text(error)}"
+    if reason := open_files_hint(error):
         return OutOfFiles(f"{text}. {reason}")
     return StorageFailed(
         f"{text}. Is the disk full or failing? Then mend that and "
@@ -70,7 +70,7 @@ _OF_THIS_PROCESS: Final = os.strerror(errno.EMFILE)
 _OF_THE_SYSTEM: Final = os.strerror(errno.ENFILE)
 
 
-def advice(error: BaseException) -> str:
+def open_files_hint(error: BaseException) -> str:
     """What to do if no file could be opened; "" if that is not why `error` was raised.
 
     LevelDB gives no number, only the system's words.
@@ -96,12 +96,12 @@ _held: Final[set[int]] = set()
 _LOCKS: Final = Path("/proc/locks")
 
 
-def hold(handle: int) -> None:
+def register_lock(handle: int) -> None:
     """Note that this descriptor has a lock, so that forked children close it."""
     _held.add(handle)
 
 
-def let_go(handle: int) -> None:
+def release_lock(handle: int) -> None:
     """Unlock and close a descriptor. In a forked child it is closed already: nothing is done."""
     if handle in _held:
         _held.remove(handle)
@@ -142,7 +142,7 @@ is enough for all that a node can write."""
 _TASKS: Final = Path("/proc/self/task")
 
 
-def yield_to_others() -> None:
+def lower_thread_priority() -> None:
     """Lower the priority of LevelDB's thread. Only on Linux, where each thread has its own.
 
     LevelDB's was not started by Python, and has the name of the thread that started it: gRPC gives

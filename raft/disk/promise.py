@@ -41,7 +41,7 @@ _MAGIC: Final = b"vow\n"
 _VOW: Final = Struct(">4Q")  # gid, replica id, term, vote
 
 
-class Vow(NamedTuple):
+class ReplicaPromise(NamedTuple):
     """What one replica of this node told its group."""
 
     gid: GroupId
@@ -55,7 +55,7 @@ class Promise(NamedTuple):
     sequence: int  # numbers the promises of this node, from 1
     identity: NodeIdentity
     write_number: int
-    vows: tuple[Vow, ...]
+    vows: tuple[ReplicaPromise, ...]
 
 
 def encode_promise(
@@ -105,13 +105,13 @@ def decode_promise(raw: bytes) -> Promise | None:
         NodeIdentity(cluster, NodeId(node)),
         write_number,
         tuple(
-            Vow(GroupId(gid), ReplicaId(replica), HardState(Term(term), ReplicaId(vote)))
+            ReplicaPromise(GroupId(gid), ReplicaId(replica), HardState(Term(term), ReplicaId(vote)))
             for gid, replica, term, vote in _VOW.iter_unpack(vows)
         ),
     )
 
 
-class Found(NamedTuple):
+class PromiseSlots(NamedTuple):
     """What the two slots hold."""
 
     promise: Promise | None  # the newer valid one; None: neither slot holds any
@@ -125,7 +125,7 @@ class Found(NamedTuple):
         return self.whole + self.damaged > 0
 
 
-def find_promise(slots: Sequence[Slot]) -> Found:
+def find_promise(slots: Sequence[Slot]) -> PromiseSlots:
     """Read both slots and choose the newer valid promise."""
     raws = [slot.read() for slot in slots]
     best, at, whole = None, 1, 0
@@ -135,7 +135,7 @@ def find_promise(slots: Sequence[Slot]) -> Found:
             whole += 1
             if best is None or promise.sequence > best.sequence:
                 best, at = promise, number
-    return Found(best, at, whole, sum(1 for raw in raws if raw) - whole)
+    return PromiseSlots(best, at, whole, sum(1 for raw in raws if raw) - whole)
 
 
 def no_promise() -> DataUnusable:
@@ -145,7 +145,7 @@ def no_promise() -> DataUnusable:
     )
 
 
-class PromiseKeeper:
+class PromiseWriter:
     """Writes promises as the log moves on, one at a time.
 
     A promise's number is its `ticket`. A replica's messages wait for the ticket of the promise that
@@ -158,7 +158,11 @@ class PromiseKeeper:
     """
 
     def __init__(
-        self, slots: tuple[Slot, Slot], identity: NodeIdentity, found: Found, write_number: int
+        self,
+        slots: tuple[Slot, Slot],
+        identity: NodeIdentity,
+        found: PromiseSlots,
+        write_number: int,
     ) -> None:
         self._slots, self._identity = slots, identity
         self._slot = found.slot
@@ -201,7 +205,7 @@ class PromiseKeeper:
         self._vows.pop(gid, None)
         return self._next()
 
-    def restore(self, vows: Iterable[Vow]) -> None:
+    def restore(self, vows: Iterable[ReplicaPromise]) -> None:
         """Take over the terms and votes that the log holds at the start, for every promise."""
         for vow in vows:
             self._vows[vow.gid] = encode_vow(*vow)

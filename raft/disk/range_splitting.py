@@ -7,7 +7,7 @@ KEY_BYTES: Final = 48
 """Only this many bytes of a key are looked at: no piece begins between two keys that share them."""
 
 
-def pieces(
+def split_range(
     lo: bytes, hi: bytes, size: Callable[[bytes, bytes], int], bytes_max: int
 ) -> Iterator[tuple[bytes, bytes]]:
     """Halve `[lo, hi)` until no piece holds more than `bytes_max`; give those that hold anything.

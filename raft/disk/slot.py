@@ -4,7 +4,14 @@ import asyncio
 import os
 from pathlib import Path
 
-from raft.disk.process import OnFailure, advice, end_process, failure, said, sync_directory
+from raft.disk.process import (
+    OnFailure,
+    abort_process,
+    error_text,
+    failure,
+    open_files_hint,
+    sync_directory,
+)
 from raft.disk.records import START_AGAIN
 from raft.disk.worker import Worker, settle
 from raft.errors import DataUnusable, StorageFailed
@@ -17,7 +24,9 @@ class FileSlot:
     it is. The first write makes the file. The slots of a node share a worker.
     """
 
-    def __init__(self, path: Path, worker: Worker, *, on_failure: OnFailure = end_process) -> None:
+    def __init__(
+        self, path: Path, worker: Worker, *, on_failure: OnFailure = abort_process
+    ) -> None:
         self.path = path
         self._worker = worker
         self._on_failure = on_failure
@@ -35,8 +44,10 @@ class FileSlot:
         except FileNotFoundError:
             return b""
         except OSError as error:
-            reason = advice(error) or START_AGAIN
-            raise DataUnusable(f"{self.path}: cannot be read: {said(error)}. {reason}") from error
+            reason = open_files_hint(error) or START_AGAIN
+            raise DataUnusable(
+                f"{self.path}: cannot be read: {error_text(error)}. {reason}"
+            ) from error
 
     def write(self, record: bytes) -> "asyncio.Future[None]":
         """Replace the record. The worker carries out one write after the other."""

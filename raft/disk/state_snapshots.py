@@ -43,7 +43,7 @@ class Capture:
     @property
     def reader(self) -> Reader:
         """The rows, by the state machine's own keys; until `close`."""
-        return _Below(self._rows, self._lo)
+        return _PrefixReader(self._rows, self._lo)
 
     def chunks(self, bytes_max: int) -> Iterator[bytes]:
         """The rows in chunks of about `bytes_max`, but at least one row each."""
@@ -71,7 +71,7 @@ class Capture:
         return crc32(rest).to_bytes(4, "big") + rest
 
 
-class _Below:
+class _PrefixReader:
     """The rows of a map that lie below a prefix, without it."""
 
     def __init__(self, rows: Reader, prefix: bytes) -> None:

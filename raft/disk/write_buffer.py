@@ -49,21 +49,23 @@ class Batch:
 
     def get(self, key: bytes) -> bytes | None:
         """The row's value; None if it is deleted, `MISSING` if the batch does not have it."""
-        return made(self._rows.get(key, MISSING))
+        return materialize(self._rows.get(key, MISSING))
 
     def items(self) -> Iterator[tuple[bytes, bytes | None]]:
         for key, value in self._rows.items():
-            yield key, value if value is None or type(value) is bytes else made(value)
+            yield key, value if value is None or type(value) is bytes else materialize(value)
 
     def written(self, lo: bytes, hi: bytes) -> dict[bytes, bytes | None]:
         """The rows with `lo <= key < hi`, in any order."""
         if self._keys is None:
             self._looks += 1
             if self._looks < LOOKS_UNSORTED:
-                return {key: made(value) for key, value in self._rows.items() if lo <= key < hi}
+                return {
+                    key: materialize(value) for key, value in self._rows.items() if lo <= key < hi
+                }
             self._keys = sorted(self._rows)
         keys = self._keys[bisect_left(self._keys, lo) : bisect_left(self._keys, hi)]
-        return {key: made(self._rows[key]) for key in keys}
+        return {key: materialize(self._rows[key]) for key in keys}
 
 
 class WriteBuffer:
@@ -115,12 +117,12 @@ class WriteBuffer:
         value = self._rows.get(key, MISSING)
         if value is MISSING and self._batches:
             value = find(self._batches, key)
-        return value if type(value) is bytes else made(value)
+        return value if type(value) is bytes else materialize(value)
 
     def written(self, lo: bytes, hi: bytes) -> list[Write]:
         """The rows held here with `lo <= key < hi`, ascending, in a new list."""
         found = written(self._batches, lo, hi) if self._batches else {}
-        found.update((key, made(row)) for key, row in self._rows.items() if lo <= key < hi)
+        found.update((key, materialize(row)) for key, row in self._rows.items() if lo <= key < hi)
         return [(key, found[key]) for key in sorted(found)]
 
     def freeze(self) -> Batch | None:
@@ -139,7 +141,7 @@ class WriteBuffer:
         self._batches = self._batches[:-1]
 
 
-def made(value: bytes | LateRow | None) -> bytes | None:
+def materialize(value: bytes | LateRow | None) -> bytes | None:
     """A value as bytes."""
     if value is None or type(value) is bytes:
         return value

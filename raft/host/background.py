@@ -12,7 +12,7 @@ PAUSE_SECONDS: Final = 1.0
 PAUSE_SECONDS_MAX: Final = 60.0
 
 
-def begin_chore(work: Work, without_it: str) -> "asyncio.Task[None]":
+def start_background_task(work: Work, without_it: str) -> "asyncio.Task[None]":
     """Start it in a task of its own; whoever does keeps the task, and cancels it at the end.
 
     A task that fails keeps its exception for whoever looks at it, and nobody ever looks at these:
@@ -27,17 +27,17 @@ def begin_chore(work: Work, without_it: str) -> "asyncio.Task[None]":
     return task
 
 
-def keep_up(begin: Callable[[], Work], without_it: str) -> "asyncio.Task[None]":
+def start_supervised_task(begin: Callable[[], Work], without_it: str) -> "asyncio.Task[None]":
     """The same for what goes on for as long as the node runs: it is begun anew after a failure, and
     a while. One look that goes wrong must not be the last one: a log that is never cut again fills
     the disk days later."""
     work = _kept_up(begin, without_it)
     with contextlib.suppress(AttributeError):  # a compiled one keeps its name
         setattr(work, "__qualname__", begin.__qualname__)  # noqa: B010  (no coroutine's type has it)
-    return begin_chore(work, without_it)
+    return start_background_task(work, without_it)
 
 
-async def end_tasks(*tasks: "asyncio.Task[Any] | None") -> None:
+async def cancel_and_wait(*tasks: "asyncio.Task[Any] | None") -> None:
     """Cancel them, and return when they are over. None: one that never began."""
     begun = [task for task in tasks if task is not None]
     for task in begun:

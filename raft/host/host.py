@@ -20,12 +20,12 @@ from raft.core.election_timeout import SharedElectionTimeout
 from raft.core.entry_cache import EntryCache
 from raft.core.log import Log
 from raft.core.membership import IDS_SKIPPED, members
-from raft.core.quorum import Electorate
+from raft.core.quorum import VoterConfig
 from raft.disk.data_store import OrphanSweep, ReplicaData, reconcile
 from raft.disk.leveldb_options import LARGE_BYTES
 from raft.disk.log_store import LogStore, ReplicaRecord
 from raft.errors import BadMessage, DataUnusable
-from raft.host.background import keep_up
+from raft.host.background import start_supervised_task
 from raft.host.deadlines import NEVER, Deadlines
 from raft.host.envelope import Envelope
 from raft.host.frames import FrameCodec
@@ -149,7 +149,7 @@ class Host:
         self._cramped: dict[NodeId, None] = {}  # nodes that said last that their disks are full
         self._orphans = True  # rows of dropped replicas may lie on the data disk
         self._sweep = OrphanSweep(data_disk)
-        self._housekeeper = keep_up(
+        self._housekeeper = start_supervised_task(
             self._keep_house, "logs are no longer cut on this node, and grow for ever"
         )
 
@@ -384,7 +384,7 @@ class Host:
             or (member.node == self.node and not self._codec.roomy())
         }
         now = self._loop.time()
-        return Electorate.of(core.membership).agrees(
+        return VoterConfig.of(core.membership).agrees(
             lambda voter: voter not in cramped and core.hears(voter, now)
         )
 

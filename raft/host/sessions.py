@@ -72,7 +72,7 @@ class Verdict(Enum):
 _FRESH: Final = Verdict.FRESH  # to look it up in the enum takes 60 ns
 
 
-class Digested(Protocol):
+class Digestible(Protocol):
     """A command that can say by what it is known."""
 
     @property
@@ -89,7 +89,7 @@ class Encodable(Protocol):
         ...
 
 
-Command = bytes | Digested
+Command = bytes | Digestible
 """A command's digest, or the command itself, to be asked for it if need be. It is kept in memory
 until its client has acknowledged it: a long one had better be given as its digest."""
 Answer = bytes | Encodable

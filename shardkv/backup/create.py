@@ -31,7 +31,7 @@ from typing import Final, NamedTuple, Protocol
 
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.transport import Address, Transport
-from raft.host.background import end_tasks
+from raft.host.background import cancel_and_wait
 from raft.types import EntryId, GroupId, Index, Term
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER, View
@@ -280,7 +280,7 @@ class Taker:
         try:
             return dict(zip(sources, await asyncio.gather(*reading), strict=True))
         finally:
-            await end_tasks(*reading)
+            await cancel_and_wait(*reading)
 
     async def _read(
         self, view: View, sources: dict[GroupId, Source], gid: GroupId, sink: Sink

@@ -10,7 +10,7 @@ from typing import Final
 
 import click
 
-from raft.host.background import end_tasks
+from raft.host.background import cancel_and_wait
 from raft.types import GroupId
 from shardkv.admin.cluster_init import BASE_PORT_DEFAULT, NODES_MAX, REPLICAS_MAX
 from shardkv.backup import files
@@ -102,7 +102,7 @@ async def _take(request: Request, writer: files.BackupWriter, rate: int, wait: f
             made = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
             return writer.finish(cut, cluster=reached.cluster, made=made, settings=settings)
         finally:
-            await end_tasks(watch)
+            await cancel_and_wait(watch)
 
 
 async def _settings_of(reached: Reached) -> Carried | None:

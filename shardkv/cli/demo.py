@@ -32,7 +32,7 @@ from typing import Any, Final, Protocol, TypeVar
 import click
 
 from labrpc.grpc.transport import GrpcTransport
-from raft.host.background import end_tasks
+from raft.host.background import cancel_and_wait
 from shardkv import aio
 from shardkv.admin.operator import Operator
 from shardkv.cli.failures import Exit
@@ -373,7 +373,7 @@ class Load:
 
     async def abort(self) -> None:
         """End without looking."""
-        await end_tasks(*self._tasks)
+        await cancel_and_wait(*self._tasks)
 
     def check(self) -> None:
         """Raise what a task has raised."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from raft.host.background import begin_chore, end_tasks
+from raft.host.background import cancel_and_wait, start_background_task
 from shardkv.cli.fenced_by_env import named
 from shardkv.cli.options import RunsCommand, escaped_option, key_bytes
 from shardkv.cli.request import LOCK, Request, Seconds, Whole, print_json, run, talks, text_fields
@@ -236,12 +236,14 @@ async def _leased(
             async with request.store(writes=True) as store, store.lease(ttl) as lease:
                 await lease.put(key, value)
                 signals.wait()  # from here on they are for the command
-                keeping = begin_chore(_keep(store, lease, key, value), "a lost key stays away")
+                keeping = start_background_task(
+                    _keep(store, lease, key, value), "a lost key stays away"
+                )
                 code = await run_while(
                     for_ever, command, request.for_commands(), signals, patience=ttl / 4
                 )
                 signals.cancel()  # nobody has to wait until a silent cluster answers
-                await end_tasks(keeping)
+                await cancel_and_wait(keeping)
                 assert code is not None, "it may go on for ever"
                 return code
         except asyncio.CancelledError:

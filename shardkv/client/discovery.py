@@ -8,7 +8,7 @@ from labrpc.errors import Refused, RpcError
 from labrpc.grpc.discovery import Found, cluster_at
 from labrpc.grpc.tls import Tls
 from labrpc.transport import Address
-from raft.host.background import end_tasks
+from raft.host.background import cancel_and_wait
 from shardkv.errors import ShardKVError, nobody_answers
 
 GRACE_SECONDS: Final = 0.5
@@ -80,7 +80,7 @@ async def find_cluster(
         if found and unheard:
             await asyncio.wait(unheard, timeout=GRACE_SECONDS)
     finally:
-        await end_tasks(*asks.values())
+        await cancel_and_wait(*asks.values())
     if not found:
         # In the order given: whoever tries again shall see whether anything has changed.
         raise nobody_answers({address: troubles[address] for address in asks})

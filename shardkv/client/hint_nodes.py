@@ -14,7 +14,7 @@ from typing import Final
 
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.transport import Address, Transport
-from raft.host.background import begin_chore, end_tasks
+from raft.host.background import cancel_and_wait, start_background_task
 from shardkv.access.rules import refusal_of
 from shardkv.client.own_writes import OwnWrite, OwnWrites
 from shardkv.diagnosis.ask_nodes import answer_of
@@ -154,13 +154,15 @@ class Keepers:
         await asyncio.sleep(PAUSE_SECONDS)  # it may be found again at once, and refuse again
 
     async def close(self) -> None:
-        await end_tasks(self._looking)
+        await cancel_and_wait(self._looking)
 
     async def _look(self, seconds: float) -> None:
         """Find a node that is there: the same one, if it still is. One search at a time, however
         many wait for it. Where nothing was kept the last time nobody waits."""
         if self._looking is None or self._looking.done():
-            self._looking = begin_chore(self._find(), "no node was found that keeps writes")
+            self._looking = start_background_task(
+                self._find(), "no node was found that keeps writes"
+            )
         if self._home is not None or self._heard_at == -inf:
             ended = asyncio.Event()
             self._looking.add_done_callback(lambda _: ended.set())
@@ -201,7 +203,9 @@ class Keepers:
             heard = (said.get(node) or NOBODY for node in takewhile(said.__contains__, nodes))
             return any(node not in said for node in nodes) and not any(a.prefixes for a in heard)
 
-        asks = [begin_chore(ask(node), "a node was not asked what it keeps") for node in nodes]
+        asks = [
+            start_background_task(ask(node), "a node was not asked what it keeps") for node in nodes
+        ]
         until = self._loop.time() + seconds
         try:
             with suppress(TimeoutError):
@@ -212,7 +216,7 @@ class Keepers:
                         await news.wait()
                     news.clear()
         finally:
-            await end_tasks(*asks)
+            await cancel_and_wait(*asks)
         return {node: about for node in nodes if (about := said.get(node)) is not None}
 
     async def _about_of(self, node: Address, seconds: float) -> About | None:

@@ -18,7 +18,7 @@ from typing import Any, Final, Generic, ParamSpec, TypeVar
 from weakref import WeakSet
 
 from labrpc.grpc import green_threads
-from raft.host.background import end_tasks
+from raft.host.background import cancel_and_wait
 from shardkv.errors import Closed, Forked, InvalidArgument
 from shardkv.util import forks
 
@@ -394,7 +394,7 @@ class Running(Generic[Own]):
                 await asyncio.wait(whole, timeout=CLOSE_SECONDS)
             await self._leave()  # the store may have opened just when its caller gave up
             tasks = self._tasks if self._is_client else asyncio.all_tasks()
-            await end_tasks(*(task for task in tasks if task is not asyncio.current_task()))
+            await cancel_and_wait(*(task for task in tasks if task is not asyncio.current_task()))
 
         if not self._is_client and not self._thread.forgo():
             return

@@ -23,7 +23,7 @@ from math import inf
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raft.host.background import end_tasks, keep_up
+from raft.host.background import cancel_and_wait, start_supervised_task
 from shardkv.limits import MIB
 from shardkv.util import portable
 
@@ -87,10 +87,10 @@ class DiskSpace:
 
     def start(self) -> None:
         self.look()
-        self._task = keep_up(self._run, "how full the disk is is no longer looked at")
+        self._task = start_supervised_task(self._run, "how full the disk is is no longer looked at")
 
     async def close(self) -> None:
-        await end_tasks(self._task)
+        await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
         while True:

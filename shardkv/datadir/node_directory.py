@@ -32,10 +32,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from raft.disk.large_values import LatelyWritten
+from raft.disk.large_values import RecentValueFiles
 from raft.disk.leveldb import DATA_OPTIONS, LOG_OPTIONS, LevelDB
 from raft.disk.log_store import LogStore
-from raft.disk.process import OnFailure, end_process, hold, holder, let_go
+from raft.disk.process import OnFailure, abort_process, holder, register_lock, release_lock
 from raft.disk.promise import find_promise
 from raft.disk.records import SIGN_LARGE, START_AGAIN, NodeIdentity
 from raft.disk.slot import FileSlot
@@ -272,7 +272,7 @@ async def _fill(directory: Path, identity: NodeIdentity) -> None:
 class Promises:
     """The two copies of a node's promise, and the thread that writes them."""
 
-    def __init__(self, directory: Path, on_failure: OnFailure = end_process) -> None:
+    def __init__(self, directory: Path, on_failure: OnFailure = abort_process) -> None:
         self._worker = worker = Worker("promise")
         first, second = (
             FileSlot(directory / name, worker, on_failure=on_failure) for name in PROMISES
@@ -347,12 +347,12 @@ class NodeLock:
                 if error.errno != errno.EWOULDBLOCK:
                     raise
                 raise DataInUse(f"{directory}: in use by {by}: a node runs there") from error
-        hold(self._handle)
+        register_lock(self._handle)
         os.ftruncate(self._handle, 0)
         os.write(self._handle, b"%d\n" % os.getpid())
 
     def release(self) -> None:
-        let_go(self._handle)
+        release_lock(self._handle)
 
 
 def runner(directory: Path) -> int | None:
@@ -451,7 +451,7 @@ async def open_databases(
     *,
     compression: str = table.NO_COMPRESSION,
     bloom_filter_bits: int = 0,
-    on_failure: OnFailure = end_process,
+    on_failure: OnFailure = abort_process,
 ) -> Opened:
     """Open both databases and check them against the promise.
 
@@ -471,7 +471,7 @@ async def open_databases(
                 f"{directory / database}: gone, and the node has been there. Put it back, if it is "
                 f"somewhere. Otherwise: {START_AGAIN}"
             )
-    written = LatelyWritten()
+    written = RecentValueFiles()
     log_disk = LevelDB.open(
         directory / LOG_DATABASE,
         LOG_OPTIONS,

@@ -29,7 +29,7 @@ from typing import Final
 
 from labrpc.errors import Refused, RpcError
 from labrpc.transport import Transport
-from raft.host.background import end_tasks, keep_up
+from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
@@ -141,10 +141,12 @@ class Healer:
         transport.serve(SILENT, answering(SilentNodes, self._hear))
 
     def start(self) -> None:
-        self._task = keep_up(self._run, "the cluster is no longer mended from this node")
+        self._task = start_supervised_task(
+            self._run, "the cluster is no longer mended from this node"
+        )
 
     async def close(self) -> None:
-        await end_tasks(self._task)
+        await cancel_and_wait(self._task)
 
     @property
     def leads(self) -> bool:

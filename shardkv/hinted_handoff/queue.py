@@ -20,7 +20,7 @@ from random import Random
 from typing import Final
 
 from raft.disk.records import KEPT
-from raft.host.background import begin_chore, end_tasks, keep_up
+from raft.host.background import cancel_and_wait, start_background_task, start_supervised_task
 from raft.ports import Disk, Write
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
@@ -142,8 +142,12 @@ class HintedWriteQueue:
         self._warn()
         if self.prefixes:
             self._chores = [
-                keep_up(self._replicas.stay_durable, "replicas are flushed less often"),
-                keep_up(self._track, "shards do not track the prefixes of keep_writes"),
+                start_supervised_task(
+                    self._replicas.stay_durable, "replicas are flushed less often"
+                ),
+                start_supervised_task(
+                    self._track, "shards do not track the prefixes of keep_writes"
+                ),
             ]
 
     async def _track(self) -> None:
@@ -162,7 +166,7 @@ class HintedWriteQueue:
                 await asyncio.wait_for(self._no_turns.wait(), PATIENCE_SECONDS + LOOK_SECONDS)
         self._closed = True
         self._warn()
-        await end_tasks(*self._chores, *self._handing.values())
+        await cancel_and_wait(*self._chores, *self._handing.values())
         await self._deliveries.close()
         await self._clerk.close()
 
@@ -408,7 +412,7 @@ class HintedWriteQueue:
         self._shards.setdefault(shard, {})[key] = None
         if shard not in self._handing and not self._closed:
             problem = f"the hinted writes of shard {shard} are not delivered"
-            self._handing[shard] = begin_chore(self._empty(shard), problem)
+            self._handing[shard] = start_background_task(self._empty(shard), problem)
 
     # Delivery
 

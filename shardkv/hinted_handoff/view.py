@@ -12,7 +12,7 @@ from typing import Final
 
 from labrpc.errors import RpcError
 from labrpc.transport import Address
-from raft.host.background import end_tasks
+from raft.host.background import cancel_and_wait
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.group_calls import Network
 from shardkv.errors import ShardKVError, Unavailable
@@ -128,7 +128,7 @@ class NodeView:
                 if found := (await ended.get()).result():
                     return found
         finally:
-            await end_tasks(*peeks)
+            await cancel_and_wait(*peeks)
         return None
 
     async def _peek(self, node: Address, key: bytes, reader: Stamp, delay: float) -> Seen | None:

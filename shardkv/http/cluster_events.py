@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from typing import Any, Final, NamedTuple, Protocol
 
 from labrpc.transport import Transport
-from raft.host.background import end_tasks, keep_up
+from raft.host.background import cancel_and_wait, start_supervised_task
 from shardctrler.types import CONTROLLER, View
 from shardkv.diagnosis.ask_nodes import ask
 from shardkv.diagnosis.data_directories import Home
@@ -108,12 +108,14 @@ class Watching:
         self._closed = False
 
     def start(self) -> None:
-        self._task = keep_up(self._run, "the cluster is no longer watched by this node")
+        self._task = start_supervised_task(
+            self._run, "the cluster is no longer watched by this node"
+        )
 
     async def close(self) -> None:
         self._closed = True
         self._tell()
-        await end_tasks(self._task, self._looking)
+        await cancel_and_wait(self._task, self._looking)
 
     async def document(self) -> dict[str, Any]:
         """The cluster's document, at most `FRESH_SECONDS` old."""

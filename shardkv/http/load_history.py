@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
-from raft.host.background import end_tasks, keep_up
+from raft.host.background import cancel_and_wait, start_supervised_task
 from shardkv.diagnosis.ask_nodes import ask
 from shardkv.http.cluster_events import Surroundings
 from shardkv.protocol import admin
@@ -55,10 +55,12 @@ class LoadHistory:
             return admin.encode(self.notes())
 
         self._around.transport.serve(PAST, answer)
-        self._task = keep_up(self._run, "the node remembers no longer how busy it was")
+        self._task = start_supervised_task(
+            self._run, "the node remembers no longer how busy it was"
+        )
 
     async def close(self) -> None:
-        await end_tasks(self._task)
+        await cancel_and_wait(self._task)
 
     def notes(self) -> Notes:
         step = self._step()

@@ -24,7 +24,7 @@ from typing import Final, TypeAlias
 from labrpc.errors import RpcError
 from labrpc.transport import Transport
 from raft.errors import RaftError
-from raft.host.background import end_tasks
+from raft.host.background import cancel_and_wait
 from raft.types import GroupId
 from shardctrler.codec import encode_config
 from shardctrler.types import NO_GROUP, ConfigNumber, ShardId
@@ -168,7 +168,7 @@ class MigrationDriver:
             self._closed = True
             self._feed.unlisten(self.look)
         self._stop_timer()
-        await end_tasks(*[task for _, task in (*self._steps.values(), *self._ahead.values())])
+        await cancel_and_wait(*[task for _, task in (*self._steps.values(), *self._ahead.values())])
 
     def look(self) -> None:
         """Begin every step that is due and not under way; end them all where this replica does

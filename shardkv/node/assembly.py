@@ -18,7 +18,7 @@ from labrpc.transport import Address, Transport
 from raft.core.membership import members
 from raft.disk.records import FLAG_LEVEL_5
 from raft.errors import ReplicaStopped
-from raft.host.background import begin_chore
+from raft.host.background import start_background_task
 from raft.host.host import Host
 from raft.host.rsm import ReplicatedStateMachine
 from raft.ports import Disk
@@ -307,7 +307,7 @@ class Assembly:
             self._signed_level = machine.level
             flags = FLAG_LEVEL_5 if machine.level >= hinted_codec.FORMAT else 0
             without = "an older program will not say why it stops"
-            self._sign = begin_chore(self.host.put_up_sign(flags), without)
+            self._sign = start_background_task(self.host.put_up_sign(flags), without)
 
     async def _start_controller(self) -> None:
         rsm = ReplicatedStateMachine(ControllerMachine(self.nshards), late_seconds=LATE_SECONDS)

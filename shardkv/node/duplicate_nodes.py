@@ -23,7 +23,7 @@ from typing import Final
 
 from labrpc.transport import Transport
 from raft.errors import DataInUse
-from raft.host.background import end_tasks, keep_up
+from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.types import NodeId
 from shardkv.diagnosis.ask_nodes import ask
 from shardkv.protocol import admin
@@ -96,12 +96,14 @@ class Namesakes:
 
     def start(self) -> None:
         self._feed.listen(self._heard)
-        self._task = keep_up(self._run, "a copy of this node beside it is not noticed")
+        self._task = start_supervised_task(
+            self._run, "a copy of this node beside it is not noticed"
+        )
 
     async def close(self) -> None:
         if self._task is not None:
             self._feed.unlisten(self._heard)
-            await end_tasks(self._task)
+            await cancel_and_wait(self._task)
 
     def _heard(self) -> None:
         """Each registers again as soon as it hears of the other, so only the news shows both."""

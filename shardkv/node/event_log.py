@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 
 from labrpc.errors import RpcError
 from labrpc.transport import Address, Transport
-from raft.host.background import end_tasks, keep_up
+from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
 from shardctrler.types import View
@@ -145,10 +145,10 @@ class Noticing:
         self._around.transport.serve(EVENTS, answering(Nothing, events))
 
     def start(self) -> None:
-        self._task = keep_up(self._run, "nothing is noted by this node any more")
+        self._task = start_supervised_task(self._run, "nothing is noted by this node any more")
 
     async def close(self) -> None:
-        await end_tasks(self._task)
+        await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
         while True:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from labrpc.transport import Transport
-from raft.host.background import end_tasks, keep_up
+from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.types import NodeId
 from shardkv.diagnosis.ask_nodes import ask
@@ -44,10 +44,10 @@ class Rediscovery:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._task = keep_up(self._run, "nodes that have moved are not found again")
+        self._task = start_supervised_task(self._run, "nodes that have moved are not found again")
 
     async def close(self) -> None:
-        await end_tasks(self._task)
+        await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
         while True:

@@ -8,7 +8,7 @@ import asyncio
 import logging
 from typing import Final
 
-from raft.host.background import end_tasks, keep_up
+from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
 from raft.types import GroupId
@@ -42,10 +42,10 @@ class Registrar:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._task = keep_up(self._run, "the controller is told no more of this node")
+        self._task = start_supervised_task(self._run, "the controller is told no more of this node")
 
     async def close(self) -> None:
-        await end_tasks(self._task)
+        await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
         while self._feed.view is None:  # noqa: ASYNC110 - the first view, and no other news

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from labrpc.transport import Transport
-from raft.host.background import end_tasks, keep_up
+from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
 from raft.types import GroupId
@@ -62,10 +62,10 @@ class ReplicaRemoval:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._task = keep_up(self._run, "removed replicas stay on this node")
+        self._task = start_supervised_task(self._run, "removed replicas stay on this node")
 
     async def close(self) -> None:
-        await end_tasks(self._task)
+        await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
         while True:

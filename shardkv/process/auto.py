@@ -29,7 +29,7 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from raft.disk.process import holder
 from raft.errors import DataInUse
-from raft.host.background import end_tasks
+from raft.host.background import cancel_and_wait
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardkv.admin.auth_setup import admin_password, check_joining, protect_new
@@ -226,7 +226,7 @@ class _Blank:
             if work.done():
                 work.result()
         finally:
-            await end_tasks(work, stop)
+            await cancel_and_wait(work, stop)
 
     async def _work(self) -> None:
         settings = self._config

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from raft.disk.records import NodeIdentity
-from raft.host.background import end_tasks
+from raft.host.background import cancel_and_wait
 from shardkv import __version__
 from shardkv.datadir import node_directory, shard_count
 from shardkv.process import logs, restored
@@ -204,7 +204,7 @@ async def _beside(work: Beside | None) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        await end_tasks(task)
+        await cancel_and_wait(task)
 
 
 async def _unless(stopping: "asyncio.Future[str]", work: Awaitable[None]) -> None:

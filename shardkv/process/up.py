@@ -38,7 +38,7 @@ from typing import Any, Final
 from labrpc.errors import RpcError
 from labrpc.grpc.transport import GrpcTransport
 from raft.errors import DataInUse
-from raft.host.background import end_tasks
+from raft.host.background import cancel_and_wait
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardkv.admin.auth_setup import admin_password, protect_new
@@ -317,7 +317,7 @@ class Launcher:
             self._warn(f"not ready: {error}")
             return 3
         finally:
-            await end_tasks(work, stopped, died)
+            await cancel_and_wait(work, stopped, died)
             await transport.close()
 
     def _secret(self) -> bytes:

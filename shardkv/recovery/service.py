@@ -15,7 +15,7 @@ from typing import Final, Protocol
 from labrpc.errors import Refused
 from labrpc.transport import Address, Transport
 from raft.errors import StopReplica
-from raft.host.background import begin_chore, end_tasks, keep_up
+from raft.host.background import cancel_and_wait, start_background_task, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
 from raft.types import NOBODY, GroupId, GroupUuid
@@ -108,10 +108,12 @@ class RecoveryService:
         transport.serve(REBIRTH, answering(Rebirth, self._rebirth))
         transport.serve(RETIRE, answering(Retire, self._retire))
         self._feed.listen(self._look)
-        self._asking = keep_up(self._ask_for_successors, "a former controller goes on")
+        self._asking = start_supervised_task(
+            self._ask_for_successors, "a former controller goes on"
+        )
 
     async def close(self) -> None:
-        await end_tasks(self._looking, self._asking)
+        await cancel_and_wait(self._looking, self._asking)
 
     # What is here
 
@@ -256,7 +258,9 @@ class RecoveryService:
         """At news: does a gid mean another group than the replica here is of?"""
         under_way = self._looking is not None and not self._looking.done()
         if not under_way and any(self._differs(gid) for gid in self._host.replicas):
-            self._looking = begin_chore(self._silence(), "replicas of former groups go on")
+            self._looking = start_background_task(
+                self._silence(), "replicas of former groups go on"
+            )
 
     def _differs(self, gid: GroupId) -> bool:
         replica, view = self._host.replicas[gid], self._feed.view

@@ -19,7 +19,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from random import Random
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from raft.host.background import begin_chore, end_tasks
+from raft.host.background import cancel_and_wait, start_background_task
 from shardkv.access import tokens
 from shardkv.access.table import ANYBODY
 from shardkv.access.tokens import Credential
@@ -98,7 +98,9 @@ class Account:
         self.runner = Rounds(runner)
         self.waiters = Waiters(self.kv, self.runner)
         self.channels = Channels(self.kv, audience)
-        self._sweeping = begin_chore(keep_sweeping(self.kv), "pieces of lists are swept no more")
+        self._sweeping = start_background_task(
+            keep_sweeping(self.kv), "pieces of lists are swept no more"
+        )
         self.listing = Listing(self.kv, rng)
         runner.listed = self.listing.row
         self.connections: dict[Connection, None] = {}
@@ -106,7 +108,7 @@ class Account:
         self.hints: dict[bytes, bytes] = {}
 
     async def close(self) -> None:
-        await end_tasks(self._sweeping)
+        await cancel_and_wait(self._sweeping)
         await self.channels.close()
         await self.waiters.close()
         await self.runner.close()

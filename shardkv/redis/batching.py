@@ -14,7 +14,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from raft.host.background import end_tasks
+from raft.host.background import cancel_and_wait
 from shardkv.errors import InvalidArgument, NotAllowed
 from shardkv.limits import KIB
 from shardkv.redis.commands.blocking import keys_of
@@ -161,7 +161,7 @@ class Rounds:
             await self._carry_out(half, deque())
 
     async def close(self) -> None:
-        await end_tasks(*self._tasks)
+        await cancel_and_wait(*self._tasks)
         await self.runner.close()
 
 

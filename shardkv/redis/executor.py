@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, S
 from contextlib import suppress
 from typing import Any, Final
 
-from raft.host.background import end_tasks
+from raft.host.background import cancel_and_wait
 from shardkv.client.clerk import Clerk
 from shardkv.client.txn.optimistic import Trials, next_turn
 from shardkv.errors import CheckFailed, ShardKVError, VersionMismatch
@@ -249,7 +249,7 @@ class Runner:
         return rows.ran(carried_out(calls, rows), watched or {})
 
     async def close(self) -> None:
-        await end_tasks(*self._chores)
+        await cancel_and_wait(*self._chores)
         await self._scripts.close()
 
     def _at_hand(self, calls: Sequence[Call]) -> dict[bytes, Seen]:

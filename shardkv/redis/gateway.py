@@ -16,7 +16,7 @@ from typing import Any, Final
 from labrpc.errors import AddressInUse, CannotListen
 from labrpc.grpc.tls_port import TlsPort
 from raft.histogram import Histogram
-from raft.host.background import end_tasks
+from raft.host.background import cancel_and_wait
 from shardkv.access.table import ANYBODY
 from shardkv.access.tokens import Credential
 from shardkv.access.who import Who
@@ -167,7 +167,7 @@ async def serving(
         server.close()
         for connection in [*gateway.connections.values()]:
             connection.abort()
-        await end_tasks(*gateway.tasks)
+        await cancel_and_wait(*gateway.tasks)
         await accounts.close()
 
 

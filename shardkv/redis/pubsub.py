@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from os.path import commonprefix
 from typing import Any, Final, NamedTuple
 
-from raft.host.background import end_tasks
+from raft.host.background import cancel_and_wait
 from shardkv.client.clerk import Clerk
 from shardkv.errors import Closed, NotAllowed, ShardKVError
 from shardkv.limits import MIB
@@ -236,7 +236,7 @@ class Channels:
         raise Refused("ERR PUBSUB serves CHANNELS [pattern], NUMSUB [channel ...] and NUMPAT")
 
     async def close(self) -> None:
-        await end_tasks(*self._tasks)
+        await cancel_and_wait(*self._tasks)
 
     def _count(self, topic: Topic) -> int:
         source = self._topics.get(topic)

@@ -22,7 +22,7 @@ from collections.abc import Coroutine, Iterable
 from itertools import count, islice
 from typing import Any, Final
 
-from raft.host.background import end_tasks
+from raft.host.background import cancel_and_wait
 from shardkv.client.clerk import Clerk
 from shardkv.errors import Closed, Overloaded, ShardKVError, Unavailable
 from shardkv.redis.batching import Request, Rounds, names_of
@@ -137,7 +137,7 @@ class Waiters:
             if line.lingers is not None:
                 line.lingers.cancel()
         self._lines.clear()
-        await end_tasks(*self._tasks)
+        await cancel_and_wait(*self._tasks)
 
     def _begin(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
         task = self._loop.create_task(work)

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeAlias
 
-from raft.host.background import Work, begin_chore, end_tasks
+from raft.host.background import Work, cancel_and_wait, start_background_task
 from shardctrler.types import ShardId
 from shardkv.client.txn.transaction import Errand, Unnumbered
 from shardkv.client.txn.transaction_runner import Errands
@@ -100,7 +100,7 @@ class Settling:
     async def close(self) -> None:
         """End it; the replica may go on."""
         await self._task.close()
-        await end_tasks(*self._under_way.values())
+        await cancel_and_wait(*self._under_way.values())
 
     async def _settle_old(self) -> None:
         machine = self._server.machine
@@ -131,7 +131,9 @@ class Settling:
         if left in self._under_way or len(self._under_way) >= AT_ONCE:
             return
         self._begun[left] = self._loop.time()
-        task = self._under_way[left] = begin_chore(work(), "keys of a dead client stay locked")
+        task = self._under_way[left] = start_background_task(
+            work(), "keys of a dead client stay locked"
+        )
         task.add_done_callback(lambda _: self._under_way.pop(left, None))
 
     async def _settle(self, shard: ShardId, id_: TransactionId, floor: int) -> None:

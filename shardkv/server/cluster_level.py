@@ -21,7 +21,7 @@ from typing import Final
 
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.transport import Address, Transport
-from raft.host.background import end_tasks, keep_up
+from raft.host.background import cancel_and_wait, start_supervised_task
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ConfigChanged, ShardCtrlerError
 from shardctrler.feature_level import cluster_level, raising
@@ -208,7 +208,7 @@ class ClusterLevel:
 
     async def close(self) -> None:
         self._closed = True
-        await end_tasks(self._task)
+        await cancel_and_wait(self._task)
 
     async def reach(self, level: int) -> str:
         """Try once to raise the cluster's level. Return why it is below `level`, or ""."""
@@ -226,7 +226,9 @@ class ClusterLevel:
     def _start_if_behind(self) -> None:
         idle = not self._closed and (self._task is None or self._task.done())
         if idle and self.feed.number > 0 and self.level < NEWEST_FORMAT:
-            self._task = keep_up(self._run, "the cluster's feature level does not rise")
+            self._task = start_supervised_task(
+                self._run, "the cluster's feature level does not rise"
+            )
 
     async def _run(self) -> None:
         while self.level < NEWEST_FORMAT:

@@ -13,7 +13,7 @@ from random import Random
 from typing import Final, Protocol
 
 from labrpc.transport import Address
-from raft.host.background import begin_chore, end_tasks, keep_up
+from raft.host.background import cancel_and_wait, start_background_task, start_supervised_task
 from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId, NodeId
 from shardctrler.errors import ShardCtrlerError
@@ -73,10 +73,10 @@ class ConfigFeed:
         return asyncio.get_running_loop().time() - self.heard_at < SILENT_SECONDS
 
     def start(self) -> None:
-        self._following = keep_up(self._follow, "this node follows no configurations")
+        self._following = start_supervised_task(self._follow, "this node follows no configurations")
 
     async def close(self) -> None:
-        await end_tasks(self._following, self._looking)
+        await cancel_and_wait(self._following, self._looking)
 
     def listen(self, listener: Callable[[], None]) -> None:
         """Call `listener` at each news."""
@@ -89,7 +89,9 @@ class ConfigFeed:
     def look(self) -> None:
         """Ask at once: somebody knows a configuration that this node does not."""
         if self._looking is None or self._looking.done():
-            self._looking = begin_chore(self._look(), "the newest configuration was not asked for")
+            self._looking = start_background_task(
+                self._look(), "the newest configuration was not asked for"
+            )
 
     async def config(self, number: ConfigNumber) -> ShardConfig | None:
         """One configuration of the history; None while the controller does not answer."""

@@ -26,7 +26,7 @@ from typing import Final
 
 from labrpc.errors import Refused
 from raft.core.membership import members
-from raft.host.background import begin_chore, end_tasks, keep_up
+from raft.host.background import cancel_and_wait, start_background_task, start_supervised_task
 from raft.host.replica import Replica
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Raise
@@ -117,7 +117,7 @@ class Levels:
         if not self._closed:
             self._closed = True
             self._cluster.feed.unlisten(self._follow_if_behind)
-        await end_tasks(self._following, *self._raising.values())
+        await cancel_and_wait(self._following, *self._raising.values())
 
     def _is_behind(self) -> bool:
         machine = self._machine
@@ -128,7 +128,9 @@ class Levels:
     def _follow_if_behind(self) -> None:
         idle = not self._closed and (self._following is None or self._following.done())
         if idle and self._is_behind():
-            self._following = keep_up(self._follow, "the group's feature level does not rise")
+            self._following = start_supervised_task(
+                self._follow, "the group's feature level does not rise"
+            )
 
     async def _follow(self) -> None:
         while self._is_behind():
@@ -141,7 +143,7 @@ class Levels:
         """Start an attempt to reach `level`, unless the same attempt is in progress."""
         attempt = self._raising.get((level, is_known))
         if attempt is None or attempt.done():
-            attempt = self._raising[level, is_known] = begin_chore(
+            attempt = self._raising[level, is_known] = start_background_task(
                 self._try(level, is_known), f"the group does not reach feature level {level}"
             )
         return attempt

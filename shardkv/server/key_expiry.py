@@ -48,7 +48,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from raft.errors import NotLeader, RaftError
-from raft.host.background import begin_chore
+from raft.host.background import start_background_task
 from raft.host.replica import Replica
 from raft.types import Term
 from shardctrler.types import ShardId
@@ -266,7 +266,9 @@ class KeyExpirer:
             if not self._rsm.leads:
                 raise NotLeader(self._replica.leader)
             if self._beginning is None or self._beginning.done():
-                self._beginning = begin_chore(self._begin(), "no key with a ttl is written or ends")
+                self._beginning = start_background_task(
+                    self._begin(), "no key with a ttl is written or ends"
+                )
             await asyncio.shield(self._beginning)
             if not self._may_tell:
                 raise NotLeader(self._replica.leader)
@@ -387,13 +389,15 @@ class KeyExpirer:
             return
         if not self._may_tell:
             if self._beginning is None or self._beginning.done():
-                self._beginning = begin_chore(self._begin(), "no key with a ttl is written or ends")
+                self._beginning = start_background_task(
+                    self._begin(), "no key with a ttl is written or ends"
+                )
         elif self._work is None or self._work.done():
             if self._due():
-                self._work = begin_chore(self._end_due(), "keys with a ttl stay")
+                self._work = start_background_task(self._end_due(), "keys with a ttl stay")
             elif steady - self._said >= SAY_SECONDS:
                 self._said = steady
-                self._work = begin_chore(self.say(), "nobody says the time")
+                self._work = start_background_task(self.say(), "nobody says the time")
 
     def _due(self) -> list[ShardId]:
         """Shards in which a key has to be looked at, those first that wait longest."""

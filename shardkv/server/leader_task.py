@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
-from raft.host.background import Work, end_tasks, keep_up
+from raft.host.background import Work, cancel_and_wait, start_supervised_task
 from shardkv.server.group_machine import GroupStateMachine
 
 
@@ -44,7 +44,7 @@ class LeaderTask:
     def _look(self) -> None:
         leads = self._rsm.leads and not self._closed
         if leads and self._task is None:
-            self._task = keep_up(self._begin, self._without_it)
+            self._task = start_supervised_task(self._begin, self._without_it)
         elif not leads and self._task is not None:
             self._task.cancel()
             self._task = None
@@ -55,4 +55,4 @@ class LeaderTask:
         self._closed = True
         task = self._task
         self._look()
-        await end_tasks(task)
+        await cancel_and_wait(task)

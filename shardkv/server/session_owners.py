@@ -24,7 +24,7 @@ from typing import Final, TypeAlias
 from labrpc.errors import Refused, RpcError
 from labrpc.transport import Address, Transport
 from raft.errors import RaftError
-from raft.host.background import end_tasks
+from raft.host.background import cancel_and_wait
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardId, View
 from shardkv.client.engine.cluster_view import members_of
@@ -117,7 +117,7 @@ class SessionOwners:
                     return owner
             return None
         finally:
-            await end_tasks(*asked)
+            await cancel_and_wait(*asked)
 
     async def _ask(self, to: Address, session: Session, said: "asyncio.Queue[str | None]") -> None:
         try:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 from raft.errors import RaftError
 from raft.host.replica import Replica
 from raft.host.rsm import ReplicatedStateMachine
-from raft.ports import Measured
+from raft.ports import SizeEstimator
 from shardctrler.types import ShardId
 from shardkv.limits import (
     CHANGE_ROWS_MAX,
@@ -139,7 +139,7 @@ class CopySource:
         if isinstance(pulled, Answer):
             return PullReply(code=pulled.code, leader=leader)
         chunk, end, left = pulled
-        size = rows.size(*machine.extent(request.shard)) if isinstance(rows, Measured) else 0
+        size = rows.size(*machine.extent(request.shard)) if isinstance(rows, SizeEstimator) else 0
         return PullReply(chunk, end=end, changes_left=left, shard_bytes=size, leader=leader)
 
     async def _freeze(self, request: PullRequest) -> None:

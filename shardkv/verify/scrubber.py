@@ -29,7 +29,7 @@ from typing import Final
 
 from labrpc.errors import RpcError
 from labrpc.transport import Transport
-from raft.host.background import end_tasks, keep_up
+from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
 from raft.types import GroupId
@@ -90,10 +90,12 @@ class Inspector:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._task = keep_up(self._run, "replicas of groups led here are no longer compared")
+        self._task = start_supervised_task(
+            self._run, "replicas of groups led here are no longer compared"
+        )
 
     async def close(self) -> None:
-        await end_tasks(self._task)
+        await cancel_and_wait(self._task)
 
     @property
     def warnings(self) -> tuple[str, ...]:

@@ -30,7 +30,7 @@ from typing import Final
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.errors import Overloaded
-from raft.host.background import begin_chore
+from raft.host.background import start_background_task
 from raft.host.host import Host
 from raft.host.replica import Replica
 from raft.host.rsm import NO_COMMANDS
@@ -91,7 +91,7 @@ class _Reading:
     def _captured(self, capture: Capture) -> None:
         self.capture, self.state = capture, READING
         self.index, self.term = capture.meta.last
-        self.task = begin_chore(self._read(capture), "a state was not hashed")
+        self.task = start_background_task(self._read(capture), "a state was not hashed")
 
     async def _read(self, capture: Capture) -> None:
         try:
@@ -215,7 +215,9 @@ class VerifyService:
             replica.stop(reason)
         if gid not in self._dropping:
             places = dict(zip(question.others, question.places, strict=False))
-            work = begin_chore(self._drop(replica, places), "a replica whose state differs stays")
+            work = start_background_task(
+                self._drop(replica, places), "a replica whose state differs stays"
+            )
             self._dropping[gid] = work
             work.add_done_callback(lambda _: self._dropping.pop(gid, None))
         return Condemned()

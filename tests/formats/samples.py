@@ -479,7 +479,7 @@ def _on_disk() -> dict[str, Sample]:
     link = records.link(CHAIN, ENTRY)
     start, tail = records.Start(META, CHAIN), records.Tail(LAST, CHAIN)
     key = records.group_key(records.REPLICA, G1)
-    vow = promise.Vow(G1, R1, state)
+    vow = promise.ReplicaPromise(G1, R1, state)
     whole = promise.Promise(8, identity, 42, (vow,))
     reference = large_values.Reference(7, 64, 1 << 20, 0xCAFE, b"head")
     shard = rows.ShardRecord(

@@ -5,7 +5,12 @@ import asyncio
 import pytest
 
 from labrpc.sim.loop import Unhandled, VirtualLoop, run
-from raft.host.background import PAUSE_SECONDS, begin_chore, end_tasks, keep_up
+from raft.host.background import (
+    PAUSE_SECONDS,
+    cancel_and_wait,
+    start_background_task,
+    start_supervised_task,
+)
 
 
 async def fails() -> None:
@@ -24,7 +29,7 @@ def test_a_chore_that_fails_is_told_at_once_with_what_is_lost() -> None:
         loop.set_exception_handler(
             lambda _, context: told.append((context["message"], context["exception"]))
         )
-        chore = begin_chore(fails(), "nothing is swept")
+        chore = start_background_task(fails(), "nothing is swept")
         await asyncio.sleep(2.0)
         assert chore.done()
         return told
@@ -36,7 +41,7 @@ def test_a_chore_that_fails_is_told_at_once_with_what_is_lost() -> None:
 
 def test_a_simulated_run_fails_by_it() -> None:
     async def main() -> None:
-        begin_chore(fails(), "nothing is swept")
+        start_background_task(fails(), "nothing is swept")
         await asyncio.sleep(2.0)
 
     with pytest.raises(Unhandled, match="nothing is swept"):
@@ -45,7 +50,7 @@ def test_a_simulated_run_fails_by_it() -> None:
 
 def test_one_that_is_cancelled_at_the_end_says_nothing() -> None:
     async def main() -> None:
-        chore = begin_chore(never_ends(), "nothing is swept")
+        chore = start_background_task(never_ends(), "nothing is swept")
         await asyncio.sleep(2.0)
         chore.cancel()
         await asyncio.sleep(1.0)
@@ -69,7 +74,7 @@ def test_what_goes_on_for_ever_is_begun_anew_after_a_failure() -> None:
                 raise ValueError("one look too many")
             await never_ends()
 
-        chore = keep_up(fails_twice, "nothing is swept")
+        chore = start_supervised_task(fails_twice, "nothing is swept")
         await asyncio.sleep(10 * PAUSE_SECONDS)
         chore.cancel()
         await asyncio.gather(chore, return_exceptions=True)
@@ -99,7 +104,7 @@ def test_tasks_are_over_when_they_were_ended() -> None:
 
         tasks = [asyncio.ensure_future(work()) for work in (puts_away, fails)]
         await asyncio.sleep(2.0)
-        await end_tasks(*tasks, None)
+        await cancel_and_wait(*tasks, None)
         assert [task.cancelled() for task in tasks] == [True, False]
         return over
 

@@ -23,7 +23,7 @@ from raft.core.log import Log
 from raft.core.membership import leave_joint
 from raft.core.messages import AppendReply, HeartbeatReply, RequestVote, VoteReply
 from raft.core.progress import Progress
-from raft.core.quorum import Electorate, Verdict
+from raft.core.quorum import VoterConfig, VoteResult
 from raft.core.raft import Raft
 from raft.core.reads import ForwardedReads
 from raft.core.ready import ReadState, Ready
@@ -50,7 +50,7 @@ NOTICED = (AssertionError, SimulationError, LookupError, ValueError, TypeError, 
 
 def small_terms_say_nothing(patch: Patch) -> None:
     """A request of a low term is ignored, and a pre-vote is granted in the voter's own term."""
-    answer = raft.core.election.answer
+    answer = raft.core.election.handle_vote_request
 
     def broken(state: State, request: RequestVote, now: float) -> None:
         answer(state, request, now)
@@ -58,8 +58,8 @@ def small_terms_say_nothing(patch: Patch) -> None:
         if request.pre and isinstance(said, VoteReply) and said.granted:
             state.messages[-1] = said._replace(term=state.term)
 
-    patch.setattr(raft.core.election, "answer", broken)
-    patch.setattr(raft.core.election, "refuse", lambda state, request: None)
+    patch.setattr(raft.core.election, "handle_vote_request", broken)
+    patch.setattr(raft.core.election, "reject_vote_request", lambda state, request: None)
 
 
 def old_leaders_hear_nothing(patch: Patch) -> None:
@@ -85,10 +85,10 @@ def a_step_down_leaves_the_leader_at_work(patch: Patch) -> None:
 def no_vote_for_oneself_when_leaving(patch: Patch) -> None:
     counts = Candidacy.count
 
-    def broken(self: Candidacy, state: State, reply: VoteReply) -> Verdict:
+    def broken(self: Candidacy, state: State, reply: VoteReply) -> VoteResult:
         voters = [member.id for member in state.log.membership.voters]
         if reply.source == state.id and state.id not in voters:
-            return Verdict.PENDING
+            return VoteResult.PENDING
         return counts(self, state, reply)
 
     patch.setattr(Candidacy, "count", broken)
@@ -99,10 +99,10 @@ def no_prevote_and_no_check_of_the_quorum(patch: Patch) -> None:
 
 
 def everybody_must_agree(patch: Patch) -> None:
-    def broken(self: Electorate, acked: Callable[[ReplicaId], int]) -> int:
+    def broken(self: VoterConfig, acked: Callable[[ReplicaId], int]) -> int:
         return min((acked(voter) for voter in self.everyone), default=0)
 
-    patch.setattr(Electorate, "committed", broken)
+    patch.setattr(VoterConfig, "committed", broken)
 
 
 def a_blank_node_gets_its_old_name(patch: Patch) -> None:

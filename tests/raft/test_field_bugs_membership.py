@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import pytest
 
-from raft.core.membership import in_change
+from raft.core.membership import is_change_in_progress
 from raft.core.messages import AnyMessage, AppendEntries, AppendReply, TimeoutNow, VoteReply
 from raft.core.raft import Raft
 from raft.errors import MembershipBusy, MembershipRefused, NotLeader, TransferRefused
@@ -51,7 +51,7 @@ def settled(cluster: Scripted, voters: list[int], seconds: float = 40 * E) -> No
         core = core_of(lead[-1])
         return (
             voters_of(core.membership) == voters
-            and not in_change(core.membership)
+            and not is_change_in_progress(core.membership)
             and core.log.membership_index <= core.commit
         )
 
@@ -153,7 +153,9 @@ def test_two_of_three_replaced_by_one_change_when_a_partition_comes(until_joint:
     cluster.mend()
     cluster.agree((1, 2, 3))
     lead = cluster.led()
-    if voters_of(core_of(lead).membership) == [1, 2, 3] and not in_change(core_of(lead).membership):
+    if voters_of(core_of(lead).membership) == [1, 2, 3] and not is_change_in_progress(
+        core_of(lead).membership
+    ):
         change(cluster, led_by(cluster, 1), add=(4, 5), remove=(2, 3))
     settled(cluster, [1, 4, 5])
 
@@ -292,11 +294,11 @@ def test_openraft_1796_six_voters_in_a_joint_change_elect_somebody() -> None:
 
 
 def _appended(core: Raft) -> bool:
-    return in_change(core.membership)
+    return is_change_in_progress(core.membership)
 
 
 def _left_joint(core: Raft) -> bool:
-    return voters_of(core.membership) == [1, 3, 4] and not in_change(core.membership)
+    return voters_of(core.membership) == [1, 3, 4] and not is_change_in_progress(core.membership)
 
 
 CRASHES: list[tuple[str, Callable[[Raft], bool]]] = [
@@ -342,7 +344,7 @@ def test_a_leader_that_dies_around_its_change(
     cluster.run(2 * E)
     lead = cluster.led()
     now = core_of(lead).membership
-    if voters_of(now) == [1, 2, 3] and not in_change(now):
+    if voters_of(now) == [1, 2, 3] and not is_change_in_progress(now):
         assert core_of(lead).membership.next_id == 4, "the id was not given"
         change(cluster, lead, add=(4,), remove=(2,))
     settled(cluster, [1, 3, 4])
@@ -411,7 +413,9 @@ def test_a_transfer_a_change_and_a_crash_at_once(seed: int) -> None:
     cluster.commits(b"meanwhile")
     cluster.start(victim)
     lead = cluster.led()
-    if voters_of(core_of(lead).membership) == [1, 2, 3] and not in_change(core_of(lead).membership):
+    if voters_of(core_of(lead).membership) == [1, 2, 3] and not is_change_in_progress(
+        core_of(lead).membership
+    ):
         cluster.until(lambda: core_of(lead).commit == core_of(lead).log.last.index, E, "commit")
         change(cluster, lead, add=(4,), remove=(2,))
     settled(cluster, [1, 3, 4])

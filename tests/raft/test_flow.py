@@ -9,7 +9,7 @@ import pytest
 
 from raft.core.config import Mode, RaftConfig
 from raft.core.messages import AppendEntries, AppendReply, Heartbeat
-from raft.core.progress import Sending
+from raft.core.progress import ProgressState
 from raft.core.raft import Raft
 from raft.core.ready import Ready
 from raft.errors import Overloaded
@@ -160,7 +160,7 @@ def test_a_rejection_that_comes_seconds_late_changes_nothing() -> None:
         replica.step(rejection, NOW + 12)
 
     progress = replica.progress[N2]
-    assert (progress.match, progress.next, progress.sending) == (3, 5, Sending.REPLICATE)
+    assert (progress.match, progress.next, progress.sending) == (3, 5, ProgressState.REPLICATE)
     assert appends(effects(replica)) == []
 
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft.core.membership import begin, enter_joint, in_change, leave_joint, members
+from raft.core.membership import begin, enter_joint, is_change_in_progress, leave_joint, members
 from raft.errors import MembershipRefused
 from raft.types import Member, Membership, NodeId, ReplicaId
 from tests.support.builders import member, membership
@@ -128,7 +128,7 @@ def test_random_walks_keep_the_shape(data: st.DataObject) -> None:
         try:
             if at.outgoing:
                 at = leave_joint(at)
-            elif in_change(at) and data.draw(st.booleans()):
+            elif is_change_in_progress(at) and data.draw(st.booleans()):
                 at = enter_joint(at)
             else:
                 nodes = data.draw(st.lists(st.sampled_from("abcdefgh"), max_size=2))

@@ -9,7 +9,7 @@ from raft.core.messages import (
     HeartbeatReply,
     InstallSnapshot,
 )
-from raft.core.progress import Sending
+from raft.core.progress import ProgressState
 from raft.core.raft import Raft
 from raft.core.ready import Ready
 from raft.errors import Compacted
@@ -185,7 +185,7 @@ def test_a_follower_whose_next_entries_are_compacted_gets_a_snapshot() -> None:
     replica = lagging()
 
     done = effects(replica)
-    assert (done.send_snapshot, replica.progress[N2].sending) == ((N2,), Sending.SNAPSHOT)
+    assert (done.send_snapshot, replica.progress[N2].sending) == ((N2,), ProgressState.SNAPSHOT)
 
     replica.propose(b"5/2")
     for now in (NOW + 10.2, NOW + 10.3):
@@ -204,7 +204,7 @@ def test_a_late_acknowledgement_of_less_begins_no_stream_anew() -> None:
     replica.step(ack(2, replica, 2), NOW + 10)
 
     assert effects(replica).send_snapshot == ()
-    assert replica.progress[N2].sending is Sending.SNAPSHOT
+    assert replica.progress[N2].sending is ProgressState.SNAPSHOT
 
 
 def test_replication_goes_on_when_the_follower_acknowledges_the_snapshot() -> None:
@@ -262,4 +262,4 @@ def test_reports_about_strangers_change_nothing() -> None:
     replica.report_snapshot(Index(9), False)  # type: ignore[arg-type]
     core(1).report_snapshot(N2, True)
 
-    assert replica.progress[N2].sending is Sending.REPLICATE
+    assert replica.progress[N2].sending is ProgressState.REPLICATE

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft.core.quorum import Electorate, Verdict, committed_index, tally
+from raft.core.quorum import VoterConfig, VoteResult, committed_index, tally
 from raft.types import ReplicaId
 from tests.support.builders import membership
 
@@ -46,18 +46,18 @@ def test_tally_is_won_or_lost_only_when_no_later_vote_could_change_it(size: int)
         verdict = tally(voters, votes)
 
         if 2 * yes > size:
-            assert verdict is Verdict.WON
+            assert verdict is VoteResult.WON
         elif 2 * (yes + silent) <= size:
-            assert verdict is Verdict.LOST
+            assert verdict is VoteResult.LOST
         else:
-            assert verdict is Verdict.PENDING
+            assert verdict is VoteResult.PENDING
 
 
 def test_votes_of_others_do_not_count() -> None:
     """Learners and strangers may answer; they are not voters (octo-im#43)."""
     votes = {ReplicaId(n): True for n in (3, 4, 5, 6)}
 
-    assert tally([ReplicaId(1), ReplicaId(2), ReplicaId(3)], votes) is Verdict.PENDING
+    assert tally([ReplicaId(1), ReplicaId(2), ReplicaId(3)], votes) is VoteResult.PENDING
 
 
 def test_any_two_majorities_share_a_voter() -> None:
@@ -68,7 +68,7 @@ def test_any_two_majorities_share_a_voter() -> None:
             set(some)
             for count in range(size + 1)
             for some in combinations(voters, count)
-            if tally(map(ReplicaId, voters), {ReplicaId(v): True for v in some}) is Verdict.WON
+            if tally(map(ReplicaId, voters), {ReplicaId(v): True for v in some}) is VoteResult.WON
         ]
         assert all(a & b for a in majorities for b in majorities)
 
@@ -76,21 +76,21 @@ def test_any_two_majorities_share_a_voter() -> None:
 def test_joint_decisions_need_both_majorities_each_counted_by_itself() -> None:
     """Raft (extended), section 6. Of {1,2,3} and {3,4,5}, the old majority 1,2,3 is a majority of
     the union too: a single counter would let it decide alone (safeguard E05, async-raft#62)."""
-    joint = Electorate.of(membership(3, 4, 5, outgoing=(1, 2, 3)))
+    joint = VoterConfig.of(membership(3, 4, 5, outgoing=(1, 2, 3)))
     old = {ReplicaId(n): True for n in (1, 2, 3)}
 
-    assert joint.tally(old) is Verdict.PENDING
-    assert joint.tally({**old, ReplicaId(4): True}) is Verdict.WON
-    assert joint.tally({ReplicaId(4): False, ReplicaId(5): False}) is Verdict.LOST
+    assert joint.tally(old) is VoteResult.PENDING
+    assert joint.tally({**old, ReplicaId(4): True}) is VoteResult.WON
+    assert joint.tally({ReplicaId(4): False, ReplicaId(5): False}) is VoteResult.LOST
     acked = {1: 9, 2: 9, 3: 9, 4: 4, 5: 2}
     assert joint.committed(lambda replica: acked[replica]) == 4
 
 
 def test_nobody_decides_without_voters() -> None:
     """A blank replica knows no members yet: it must not elect itself by a vacuous majority."""
-    nobody = Electorate(())
+    nobody = VoterConfig(())
 
-    assert nobody.tally({ReplicaId(1): True}) is Verdict.LOST
+    assert nobody.tally({ReplicaId(1): True}) is VoteResult.LOST
     assert nobody.committed(lambda _: 9) == 0
     assert not nobody.agrees(lambda _: True)
 
@@ -105,8 +105,11 @@ def test_joint_and_settled_quorums_intersect(
     old: set[int], new: set[int], some: set[int], others: set[int]
 ) -> None:
     """Invariant R11: a quorum of the joint electorate meets each quorum before and after it."""
-    joint = Electorate.of(membership(*sorted(new), outgoing=sorted(old)))
-    before, after = Electorate.of(membership(*sorted(old))), Electorate.of(membership(*sorted(new)))
+    joint = VoterConfig.of(membership(*sorted(new), outgoing=sorted(old)))
+    before, after = (
+        VoterConfig.of(membership(*sorted(old))),
+        VoterConfig.of(membership(*sorted(new))),
+    )
 
     if joint.agrees(lambda replica: replica in some):
         for settled in (before, after):

@@ -33,7 +33,7 @@ from raft.core.messages import (
     InstallSnapshot,
     VoteReply,
 )
-from raft.core.quorum import Electorate, Verdict
+from raft.core.quorum import VoterConfig, VoteResult
 from raft.core.raft import Raft
 from raft.core.reads import LeaderReads, Read, answer
 from raft.core.ready import Ready
@@ -111,7 +111,7 @@ def vote_twice(patch: pytest.MonkeyPatch) -> None:
     def broken(state: State, request: Any) -> bool:
         return bool(request.last.is_up_to_date_with(state.log.last))
 
-    patch.setattr(raft.core.election, "would_vote", broken)
+    patch.setattr(raft.core.election, "can_grant_vote", broken)
 
 
 def compare_by(patch: pytest.MonkeyPatch, key: Callable[[EntryId], Any]) -> None:
@@ -119,20 +119,20 @@ def compare_by(patch: pytest.MonkeyPatch, key: Callable[[EntryId], Any]) -> None
 
 
 def count_a_vote_twice(patch: pytest.MonkeyPatch) -> None:
-    def broken(self: Candidacy, state: State, reply: VoteReply) -> Verdict:
+    def broken(self: Candidacy, state: State, reply: VoteReply) -> VoteResult:
         self.votes[reply.source] = reply.granted
         grants = getattr(self, "grants", 0) + reply.granted
         self.grants = grants  # type: ignore[attr-defined]
         won = 2 * grants > len(state.electorate.voters)
-        return Verdict.WON if won else state.electorate.tally(self.votes)
+        return VoteResult.WON if won else state.electorate.tally(self.votes)
 
     patch.setattr(Candidacy, "count", broken)
 
 
 def half_is_a_majority(patch: pytest.MonkeyPatch) -> None:
-    def tally(voters: Sequence[ReplicaId], votes: dict[ReplicaId, bool]) -> Verdict:
+    def tally(voters: Sequence[ReplicaId], votes: dict[ReplicaId, bool]) -> VoteResult:
         yes = sum(votes.get(voter, False) for voter in voters)
-        return Verdict.WON if yes >= max(1, len(voters) // 2) else Verdict.PENDING
+        return VoteResult.WON if yes >= max(1, len(voters) // 2) else VoteResult.PENDING
 
     def committed(acked: Sequence[int]) -> int:
         ordered = sorted(acked, reverse=True)
@@ -190,10 +190,10 @@ def commit_at_append(patch: pytest.MonkeyPatch) -> None:
 
 
 def commit_the_highest(patch: pytest.MonkeyPatch) -> None:
-    def broken(self: Electorate, acked: Callable[[ReplicaId], int]) -> int:
+    def broken(self: VoterConfig, acked: Callable[[ReplicaId], int]) -> int:
         return max((acked(voter) for voter in self.everyone), default=0)
 
-    patch.setattr(Electorate, "committed", broken)
+    patch.setattr(VoterConfig, "committed", broken)
 
 
 def count_oneself_early(patch: pytest.MonkeyPatch) -> None:
@@ -207,13 +207,13 @@ def count_oneself_early(patch: pytest.MonkeyPatch) -> None:
 
 
 def commit_an_unverified_tail(patch: pytest.MonkeyPatch) -> None:
-    take = raft.core.raft.take_append  # type: ignore[attr-defined]
+    take = raft.core.raft.handle_append_entries  # type: ignore[attr-defined]
 
     def broken(state: State, append: AppendEntries) -> None:
         take(state, append)
         state.commit_to(min(append.commit, state.log.last.index))
 
-    patch.setattr(raft.core.raft, "take_append", broken)
+    patch.setattr(raft.core.raft, "handle_append_entries", broken)
 
 
 def truncate_always(patch: pytest.MonkeyPatch) -> None:
@@ -388,15 +388,15 @@ def change_before_an_own_commit(patch: pytest.MonkeyPatch) -> None:
 
 
 def one_counter_for_both(patch: pytest.MonkeyPatch) -> None:
-    def committed(self: Electorate, acked: Callable[[ReplicaId], int]) -> int:
+    def committed(self: VoterConfig, acked: Callable[[ReplicaId], int]) -> int:
         everyone = self.everyone
         return raft.core.quorum.committed_index([acked(v) for v in everyone]) if everyone else 0
 
-    def tally(self: Electorate, votes: dict[ReplicaId, bool]) -> Verdict:
-        return raft.core.quorum.tally(self.everyone, votes) if self.voters else Verdict.LOST
+    def tally(self: VoterConfig, votes: dict[ReplicaId, bool]) -> VoteResult:
+        return raft.core.quorum.tally(self.everyone, votes) if self.voters else VoteResult.LOST
 
-    patch.setattr(Electorate, "committed", committed)
-    patch.setattr(Electorate, "tally", tally)
+    patch.setattr(VoterConfig, "committed", committed)
+    patch.setattr(VoterConfig, "tally", tally)
 
 
 # H. Of this design

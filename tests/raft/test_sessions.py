@@ -13,7 +13,7 @@ from hypothesis.stateful import (
 )
 
 from raft.disk.overlay import LateOverlay
-from raft.disk.write_buffer import made
+from raft.disk.write_buffer import materialize
 from raft.host import sessions
 from raft.host.sessions import (
     ANSWER_BYTES_MAX,
@@ -279,7 +279,7 @@ def test_a_row_that_is_made_late_says_what_it_said_then(rows: MemoryRows) -> Non
         key = theirs._key(1)
         said.append((dict(late.writes())[key], rows.get(key)))
 
-    assert [made(row) for row, _ in said] == [row for _, row in said]
+    assert [materialize(row) for row, _ in said] == [row for _, row in said]
     assert len({row for _, row in said}) == len(said)
     assert list(late.range(b"", b"\xff")) == list(rows.range(b"", b"\xff"))
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from raft.core.disk_wait import OtherDisks, OwnDisk
+from raft.core.disk_wait import FollowerDiskWait, LeaderDiskWait
 from raft.core.messages import AnyMessage, HeartbeatReply, TimeoutNow
 from raft.core.raft import Raft
 from raft.types import Index, ReplicaId, Role
@@ -18,7 +18,7 @@ START = NOW + 10
 
 
 def test_the_oldest_waiting_entry_counts_although_the_disk_moves() -> None:
-    disk = OwnDisk()
+    disk = LeaderDiskWait()
 
     waited = [
         disk.waited(Index(durable), Index(last), now)
@@ -36,7 +36,7 @@ def test_the_oldest_waiting_entry_counts_although_the_disk_moves() -> None:
 
 
 def test_what_was_truncated_waits_no_more() -> None:
-    disk = OwnDisk()
+    disk = LeaderDiskWait()
     disk.waited(Index(0), Index(9), 0.0)
 
     assert disk.waited(Index(0), Index(4), 5.0) == 0.0
@@ -44,7 +44,7 @@ def test_what_was_truncated_waits_no_more() -> None:
 
 def test_what_waits_for_long_is_counted_in_bounded_memory() -> None:
     """Of one voter no others are ever ahead, and of three with one dead nobody gets further."""
-    disk = OtherDisks(5.0)
+    disk = FollowerDiskWait(5.0)
     for beat in range(10_000):
         assert disk.waited(Index(0), Index(beat), beat / 10) <= 5.0
     assert len(disk._disk._samples) < 100

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from raft.core.election_timeout import SharedElectionTimeout
-from raft.core.status import Facts
+from raft.core.status import RaftStatus
 from shardkv.admin import replication_factor
 from shardkv.healing import growth, leader_placement
 from shardkv.healing.growth import Begun
@@ -46,7 +46,7 @@ def rows() -> list[Row]:
             tests("tests/simulation/test_leader_placement.py::"
                   "test_when_their_home_dies_groups_find_the_same_new_one")),
         Row("V04", "a node that stops hands each group to whoever is furthest",
-            lambda p: p.setattr(Facts, "successors", lambda self, now: {}), ("test",),
+            lambda p: p.setattr(RaftStatus, "successors", lambda self, now: {}), ("test",),
             tests("tests/simulation/test_leader_placement.py::"
                   "test_a_node_that_stops_hands_all_its_groups_to_one")),
         Row("V05", "a replica moves for gain while another one lags",

@@ -104,7 +104,7 @@ def create_at_a_start(patch: Patch) -> None:
     def broken(path: Any, options: Any = leveldb.DATA_OPTIONS, **more: Any) -> Any:
         path.mkdir(exist_ok=True)
         trust = more.pop("trust_log")
-        failed = more.pop("on_failure", leveldb.end_process)
+        failed = more.pop("on_failure", leveldb.abort_process)
         return leveldb.LevelDB._locked(path, options, failed, create=False, trust_log=trust)
 
     leveldb_with(patch, create_if_missing=True)

@@ -17,7 +17,7 @@ import raft.disk.log_store
 from labrpc.sim.loop import run
 from raft.core.leader import Leader
 from raft.core.messages import AppendReply, Heartbeat, RequestVote
-from raft.core.quorum import Electorate
+from raft.core.quorum import VoterConfig
 from raft.disk.log_store import ReplicaRefused
 from raft.disk.records import ReplicaRecord
 from raft.disk.state_snapshots import Capture
@@ -330,17 +330,17 @@ def _checked(packed: bytes) -> bytes:
 
 
 def votes_while_a_leader_lives(patch: Patch) -> None:
-    patch.setattr(raft.core.election, "hears_leader", lambda state, now: False)
+    patch.setattr(raft.core.election, "has_live_leader", lambda state, now: False)
     no_prevote_and_no_check_of_the_quorum(patch)
 
 
 def learners_count(patch: Patch) -> None:
-    of = Electorate.of
+    of = VoterConfig.of
 
-    def broken(at: Any) -> Electorate:
+    def broken(at: Any) -> VoterConfig:
         return of(at._replace(voters=(*at.voters, *at.learners), learners=()))
 
-    patch.setattr(Electorate, "of", staticmethod(broken))
+    patch.setattr(VoterConfig, "of", staticmethod(broken))
 
 
 def the_promise_is_not_compared(patch: Patch) -> None:

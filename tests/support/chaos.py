@@ -16,7 +16,7 @@ from labrpc.sim.disk import DiskFailed
 from labrpc.sim.loop import run
 from labrpc.sim.network import HEALTHY, Faults
 from raft.core.config import KIB, MIB, Mode, RaftConfig
-from raft.core.membership import in_change, members
+from raft.core.membership import is_change_in_progress, members
 from raft.disk.log_store import ReplicaRefused
 from raft.disk.records import ReplicaRecord
 from raft.errors import (
@@ -267,7 +267,9 @@ class ChaosWorld(World):
         if leader is None:
             return False
         core = leader.replica.core
-        return core.log.membership_index <= core.commit and not in_change(core.membership)
+        return core.log.membership_index <= core.commit and not is_change_in_progress(
+            core.membership
+        )
 
     # Clients
 
@@ -561,7 +563,7 @@ class ChaosWorld(World):
 
     def _agrees(self) -> bool:
         leader = self.leading()
-        if leader is None or in_change(leader.replica.core.membership):
+        if leader is None or is_change_in_progress(leader.replica.core.membership):
             return False
         nodes = {node.name: node for node in self.all}
         applied = leader.replica.applied

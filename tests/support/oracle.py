@@ -25,7 +25,7 @@ from raft.core.messages import (
     RequestVote,
     VoteReply,
 )
-from raft.core.quorum import Electorate
+from raft.core.quorum import VoterConfig
 from raft.disk.promise import find_promise
 from raft.disk.records import (
     ENTRY,
@@ -510,8 +510,8 @@ def _majority(voters: Sequence[object], holders: set[ReplicaId]) -> bool:
     return 2 * held > len(voters)
 
 
-def _ids(membership: Membership) -> Electorate:
-    return Electorate.of(membership)
+def _ids(membership: Membership) -> VoterConfig:
+    return VoterConfig.of(membership)
 
 
 def _follows(before: Membership, after: Membership) -> bool:

@@ -27,7 +27,7 @@ from raft.core.messages import (
     RequestVote,
     VoteReply,
 )
-from raft.core.quorum import Electorate
+from raft.core.quorum import VoterConfig
 from raft.core.raft import Raft
 from raft.core.ready import Ready
 from raft.errors import MembershipRefused, Overloaded, TransferRefused
@@ -577,8 +577,8 @@ class Cluster:
         def durable(replica: ReplicaId) -> bool:
             return self.nodes[replica].image.holds(at)
 
-        now = Electorate.of(core.membership)
-        before = Electorate.of(core.log.membership_at(Index(core.log.membership_index - 1)))
+        now = VoterConfig.of(core.membership)
+        before = VoterConfig.of(core.log.membership_at(Index(core.log.membership_index - 1)))
         assert now.agrees(durable) or before.agrees(durable), "R10: no majority holds it"
 
     def check_promise(self, message: AnyMessage) -> None:

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.transport import Address, Transport
-from raft.host.background import begin_chore
+from raft.host.background import start_background_task
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.protocol.change_feed import NEWS, NewsQuestion, Place, decode_news_reply, encode_news
@@ -148,7 +148,7 @@ class LeaderMonitor:
         node.timer = self._loop.call_later(delay, self._check, node)
 
     def _start(self, node: _Node, gid: GroupId | None, work: Coroutine[Any, Any, None]) -> None:
-        task = node.tasks[gid] = begin_chore(work, "a hung leader may be noticed late")
+        task = node.tasks[gid] = start_background_task(work, "a hung leader may be noticed late")
         task.add_done_callback(lambda _: node.tasks.pop(gid))
 
     async def _ping(self, node: _Node, target: Target) -> None:

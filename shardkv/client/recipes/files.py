@@ -66,7 +66,7 @@ from statistics import median
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeVar, overload
 
-from raft.host.background import begin_chore
+from raft.host.background import start_background_task
 from shardkv.client.engine.arguments import key_of, octets
 from shardkv.client.engine.arguments import version as version_of
 from shardkv.errors import (
@@ -502,7 +502,7 @@ class FileWriter:
         work = self._put_chunk(number, key, value)
         self._under_way[number] = self._loop.create_task(work)
         if self._renewing is None:
-            self._renewing = begin_chore(self._renew(), "the chunks of a slow writer end")
+            self._renewing = start_background_task(self._renew(), "the chunks of a slow writer end")
 
     async def _one_done(self) -> None:
         """Wait for the oldest chunk. Raises why it was not written."""
@@ -817,7 +817,9 @@ class FileReader:
                 task.add_done_callback(_look_at)
         if loop.time() - self._looked > LOOK_SECONDS:
             self._looked = loop.time()
-            self._renewing = begin_chore(self._renew(), "the old content of an open file ends")
+            self._renewing = start_background_task(
+                self._renew(), "the old content of an open file ends"
+            )
         try:
             return await asyncio.shield(self._chunks[number])
         except ShardKVError:

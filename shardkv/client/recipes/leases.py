@@ -16,7 +16,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Final
 
-from raft.host.background import begin_chore, end_tasks
+from raft.host.background import cancel_and_wait, start_background_task
 from shardctrler.types import ShardId
 from shardkv.client.blocking import Ask, blocking
 from shardkv.client.engine.arguments import ttl_ms
@@ -121,7 +121,7 @@ class Lease:
     async def __aenter__(self) -> "Lease":
         if self._renewing is not None or self._closed:
             raise InvalidArgument("a lease is entered once; make another by lease()")
-        self._renewing = begin_chore(self._renew(), "the keys of a lease end")
+        self._renewing = start_background_task(self._renew(), "the keys of a lease end")
         return self
 
     async def __aexit__(
@@ -167,7 +167,7 @@ class Lease:
         if self._closed:
             return
         self._closed = True
-        await end_tasks(self._renewing, *self._under_way.values())
+        await cancel_and_wait(self._renewing, *self._under_way.values())
         left = iter(list(self._held.versions.items()))
         silent: set[ShardId] = set()
 
@@ -197,7 +197,7 @@ class Lease:
             for place, keys in self._held.renewals(self._clerk.shard_of).items():
                 under_way = self._under_way.get(place)
                 if under_way is None or under_way.done():  # one shard holds up no other
-                    work = begin_chore(self._prolong(keys), "some keys of a lease end")
+                    work = start_background_task(self._prolong(keys), "some keys of a lease end")
                     self._under_way[place] = work
 
     async def _prolong(self, keys: dict[bytes, Version]) -> None:
@@ -264,7 +264,7 @@ class BlockingLease:
     async def _begin(self) -> None:
         self._lease = self._make()
         await self._lease.__aenter__()
-        self._telling = begin_chore(self._tell(self._lease), "nobody hears of lost keys")
+        self._telling = start_background_task(self._tell(self._lease), "nobody hears of lost keys")
 
     async def _tell(self, lease: Lease) -> None:
         while True:  # whoever clears it, and writes its key again, hears of the next time, too

@@ -25,7 +25,7 @@ from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
-from raft.host.background import Work, begin_chore
+from raft.host.background import Work, start_background_task
 from shardkv.client.blocking import Ask, Transaction, blocking, blocking_on_several, transact
 from shardkv.client.engine.arguments import no_time, octets, seconds_of
 from shardkv.client.recipes.fenced import Fenced
@@ -345,7 +345,7 @@ class Claim:
         self._ttl = ttl
         self._tenure = Tenure(ttl, sent)
         self._patience: asyncio.Timeout | None = None
-        self._renewing = begin_chore(self._renew(), "a lock is lost")
+        self._renewing = start_background_task(self._renew(), "a lock is lost")
         self._asking: set[asyncio.Task[None]] = set()
 
     @property
@@ -400,7 +400,7 @@ class Claim:
                 self.lose()
             elif clock() >= due:
                 asked = clock()
-                asking = begin_chore(self._prolong(2 * period), "a lock was not renewed")
+                asking = start_background_task(self._prolong(2 * period), "a lock was not renewed")
                 self._asking.add(asking)
                 asking.add_done_callback(self._asking.discard)
 
@@ -444,7 +444,7 @@ class Claim:
 async def _begun(work: Work) -> None:
     """Do it, beside what follows if it takes long. Not at once: who gives up often closes the store
     next, and nothing more would be sent."""
-    task = begin_chore(work, "a claim ends by itself")
+    task = start_background_task(work, "a claim ends by itself")
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(PARTING_SECONDS):
             await asyncio.shield(task)
@@ -530,7 +530,7 @@ class _Inside:
         self._task = task
         self._cancelling = task.cancelling()
         self._struck = False
-        self._waiting = begin_chore(self._wait(held), "nobody hears that a lock is lost")
+        self._waiting = start_background_task(self._wait(held), "nobody hears that a lock is lost")
 
     async def _wait(self, held: Held) -> None:
         await held.lost.wait()
@@ -672,7 +672,7 @@ class BlockingLock:
             await held.lost.wait()
             found.lost.set()
 
-        self._telling = begin_chore(tell(), "nobody hears that a lock is lost")
+        self._telling = start_background_task(tell(), "nobody hears that a lock is lost")
         return found
 
     async def _end(self, is_failing: bool) -> None:

@@ -20,7 +20,7 @@ from types import FrameType
 from typing import Final, Protocol
 from weakref import WeakKeyDictionary
 
-from raft.host.background import begin_chore
+from raft.host.background import start_background_task
 from shardkv.errors import LockTimeout
 
 log = logging.getLogger("shardkv.locks")
@@ -97,7 +97,9 @@ class Block:
         """
         try:
             async with asyncio.timeout(None) as patience:
-                watching = begin_chore(self._watch(patience), "who waits for itself is not told")
+                watching = start_background_task(
+                    self._watch(patience), "who waits for itself is not told"
+                )
                 try:
                     yield
                 finally:

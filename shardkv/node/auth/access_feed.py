@@ -22,7 +22,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from raft.host.background import end_tasks, keep_up
+from raft.host.background import cancel_and_wait, start_supervised_task
 from shardctrler.client import ControllerClient
 from shardctrler.errors import NotAllowed, ShardCtrlerError
 from shardctrler.types import NO_ACCESS, Access
@@ -124,10 +124,12 @@ class AccessFeed:
         feed.listen(self._on_news)
         self._judge_age()
         self._on_news()  # some may have come before; and a node that is refused shall say why
-        self._following = keep_up(self._follow, "this node does not hear who may do what")
+        self._following = start_supervised_task(
+            self._follow, "this node does not hear who may do what"
+        )
 
     async def close(self) -> None:
-        await end_tasks(self._following, self._next)
+        await cancel_and_wait(self._following, self._next)
 
     def _on_news(self) -> None:
         assert self._feed is not None

@@ -79,7 +79,7 @@ def vote_for_a_shorter_log(patch: pytest.MonkeyPatch) -> None:
     def generous(state: State, request: RequestVote) -> bool:
         return request.term > state.term or state.vote in (0, request.source)
 
-    patch.setattr(election, "would_vote", generous)
+    patch.setattr(election, "can_grant_vote", generous)
 
 
 def cut_the_log_at_every_append(patch: pytest.MonkeyPatch) -> None:
@@ -93,7 +93,7 @@ def cut_the_log_at_every_append(patch: pytest.MonkeyPatch) -> None:
 
 
 def believe_every_previous_entry(patch: pytest.MonkeyPatch) -> None:
-    take = replication.take_append
+    take = replication.handle_append_entries
 
     def credulous(state: State, append: AppendEntries) -> None:
         known = min(append.prev.index, state.log.last.index)
@@ -101,7 +101,7 @@ def believe_every_previous_entry(patch: pytest.MonkeyPatch) -> None:
             append = append._replace(prev=state.log.id_at(known))
         take(state, append)
 
-    patch.setattr("raft.core.raft.take_append", credulous)
+    patch.setattr("raft.core.raft.handle_append_entries", credulous)
 
 
 def count_what_is_not_on_disk(patch: pytest.MonkeyPatch) -> None:

@@ -20,7 +20,7 @@ from raft.disk.large_values import (
     INDEX,
     MARK,
     OPEN_MAX,
-    LatelyWritten,
+    RecentValueFiles,
 )
 from raft.disk.leveldb import LevelDB, LevelDBOptions
 from raft.disk.leveldb_options import LARGE_BYTES
@@ -187,7 +187,7 @@ def test_what_leveldb_refers_to_is_on_the_disk(tmp_path: Path, synced: dict[int,
     """A power cut right after LevelDB was told of a row: the row's file must be there, whole."""
 
     async def main() -> None:
-        written = LatelyWritten()
+        written = RecentValueFiles()
         for name in ("log", "data"):
             await LevelDB.create(tmp_path / name).close()
         told: list[BaseException] = []  # else the process would end here
@@ -240,7 +240,7 @@ def test_the_data_takes_a_link_of_what_the_log_wrote(tmp_path: Path) -> None:
     """Each byte is written once. The log's end of it takes nothing from the data."""
 
     async def main() -> None:
-        written = LatelyWritten()
+        written = RecentValueFiles()
         for name in ("log", "data"):
             await LevelDB.create(tmp_path / name).close()
         log = LevelDB.open(tmp_path / "log", trust_log=True, written=written)
@@ -488,7 +488,7 @@ def test_a_link_keeps_little_that_nobody_needs(tmp_path: Path) -> None:
     """The last value of a batch ends as the log's file does, which holds the whole batch."""
 
     async def main() -> None:
-        written = LatelyWritten()
+        written = RecentValueFiles()
         for name in ("log", "data"):
             await LevelDB.create(tmp_path / name).close()
         log = LevelDB.open(tmp_path / "log", trust_log=True, written=written)
@@ -525,8 +525,8 @@ def test_values_that_end_alike_are_told_apart_cheaply(
     def value(begin: bytes, middle: bytes) -> bytes:
         return (bytes(64) + begin + bytes(1000) + middle).ljust(size, b"\0")
 
-    def written(begin: bytes, middle: bytes) -> LatelyWritten:
-        lately = LatelyWritten()
+    def written(begin: bytes, middle: bytes) -> RecentValueFiles:
+        lately = RecentValueFiles()
         for number in range(count):
             one, file = b"%06d" % number, tmp_path / f"{number}"
             file.write_bytes(value(begin and one, middle and one))

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import pytest
 
-from raft.disk.large_values import DIRECTORY, MARK, LatelyWritten
+from raft.disk.large_values import DIRECTORY, MARK, RecentValueFiles
 from raft.disk.leveldb import LevelDB, LevelDBOptions
 from tests.support.seeds import some
 
@@ -84,7 +84,7 @@ class Life:
 
     async def run(self) -> None:
         """From one start to the next. What no flush has covered is lost in between."""
-        rng, written = self._rng, LatelyWritten()
+        rng, written = self._rng, RecentValueFiles()
         log = LevelDB.open(self.live / "log", SHORT, trust_log=True, written=written)
         data = LevelDB.open(self.live / "data", SHORT, trust_log=False, written=written)
         logs, datas = self.states["log"], self.states["data"]

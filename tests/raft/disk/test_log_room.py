@@ -9,7 +9,7 @@ import pytest
 
 from raft.disk import preallocation
 from raft.disk.leveldb import LOG_OPTIONS, LevelDB
-from raft.disk.preallocation import ROOM_BYTES, LogRoom, newest_log
+from raft.disk.preallocation import ROOM_BYTES, WalPreallocator, newest_log
 from tests.support.storage import rows_in
 
 
@@ -62,7 +62,7 @@ def test_no_room_is_made_where_the_log_is_appended_to(
     handle = os.open(log, os.O_WRONLY | os.O_CREAT | flags)
     os.write(handle, b"record")
 
-    LogRoom(tmp_path).take(1)
+    WalPreallocator(tmp_path).take(1)
     os.write(handle, b" and another")
     os.close(handle)
 
@@ -74,7 +74,7 @@ def test_a_log_that_nobody_here_has_open_is_left_alone(tmp_path: Path) -> None:
     log = tmp_path / "000003.log"
     log.write_bytes(b"record")
 
-    LogRoom(tmp_path).take(1)
+    WalPreallocator(tmp_path).take(1)
 
     assert log.read_bytes() == b"record"
 
@@ -87,4 +87,4 @@ def test_on_a_full_disk_there_is_no_room_ahead_and_no_failure(
 
     with (tmp_path / "000003.log").open("wb"):  # as LevelDB has it
         monkeypatch.setattr(preallocation.os, "pwrite", full)
-        LogRoom(tmp_path).take(1)
+        WalPreallocator(tmp_path).take(1)

@@ -12,7 +12,7 @@ import plyvel
 import pytest
 
 from raft.disk.leveldb import LevelDB
-from raft.disk.process import advice
+from raft.disk.process import open_files_hint
 from raft.disk.records import START_AGAIN
 from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
@@ -49,7 +49,7 @@ def no_file_left() -> Iterator[None]:
     ],
 )
 def test_only_a_lack_of_files_is_taken_for_one(error: Exception, said: str | None) -> None:
-    assert (said in advice(error)) if said else advice(error) == ""
+    assert (said in open_files_hint(error)) if said else open_files_hint(error) == ""
 
 
 def test_a_node_that_ran_out_of_files_is_not_told_to_throw_its_data_away(tmp_path: Path) -> None:

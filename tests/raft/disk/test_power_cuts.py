@@ -17,7 +17,7 @@ from labrpc.sim.disk import SimDrive
 from labrpc.sim.loop import run
 from raft.disk.data_store import ReplicaData, reconcile
 from raft.disk.log_store import LogStore
-from raft.disk.promise import PromiseKeeper
+from raft.disk.promise import PromiseWriter
 from raft.disk.records import ReplicaRecord
 from raft.errors import DataUnusable
 from raft.types import (
@@ -319,11 +319,11 @@ def test_a_suffix_left_behind_breaks_the_chain(monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.slow
 def test_one_slot_written_over_itself_loses_the_promise(monkeypatch: pytest.MonkeyPatch) -> None:
     """The newest valid promise is never written over: a torn slot leaves the other one."""
-    begin = PromiseKeeper._begin
+    begin = PromiseWriter._begin
 
-    def same(self: PromiseKeeper) -> None:
+    def same(self: PromiseWriter) -> None:
         self._slot = 1
         begin(self)
 
-    monkeypatch.setattr(PromiseKeeper, "_begin", same)
+    monkeypatch.setattr(PromiseWriter, "_begin", same)
     run(lives_until(DataUnusable))

@@ -9,8 +9,8 @@ from labrpc.sim.disk import SimDrive
 from labrpc.sim.loop import run
 from raft.disk.promise import (
     Promise,
-    PromiseKeeper,
-    Vow,
+    PromiseWriter,
+    ReplicaPromise,
     decode_promise,
     encode_promise,
     encode_vow,
@@ -21,7 +21,10 @@ from raft.ports import Slot
 from raft.types import ReplicaId
 from tests.support.storage import G1, G2, IDENTITY, Storage, vote
 
-VOWS = (Vow(G1, ReplicaId(1), vote(3, 2)), Vow(G2, ReplicaId(4), vote(2**63 - 1, 0)))
+VOWS = (
+    ReplicaPromise(G1, ReplicaId(1), vote(3, 2)),
+    ReplicaPromise(G2, ReplicaId(4), vote(2**63 - 1, 0)),
+)
 
 
 def packed(sequence: int = 5, number: int = 40) -> bytes:
@@ -98,7 +101,7 @@ def test_a_vow_made_while_a_promise_is_written_waits_for_the_next_one() -> None:
     async def main() -> None:
         drive: SimDrive = Storage().drive
         slots: tuple[Slot, Slot] = (drive.slot("0"), drive.slot("1"))
-        keeper = PromiseKeeper(slots, IDENTITY, find_promise(slots), 1)
+        keeper = PromiseWriter(slots, IDENTITY, find_promise(slots), 1)
         loop = asyncio.get_running_loop()
         done = [loop.create_future() for _ in range(3)]
 
@@ -114,6 +117,9 @@ def test_a_vow_made_while_a_promise_is_written_waits_for_the_next_one() -> None:
         assert drive.syncs == 2
         promise = find_promise(slots).promise
         assert promise is not None
-        assert promise.vows == (Vow(G1, ReplicaId(1), vote(2)), Vow(G2, ReplicaId(1), vote(1)))
+        assert promise.vows == (
+            ReplicaPromise(G1, ReplicaId(1), vote(2)),
+            ReplicaPromise(G2, ReplicaId(1), vote(1)),
+        )
 
     run(main())

@@ -3,7 +3,7 @@
 from bisect import bisect_left
 from itertools import pairwise
 
-from raft.disk.range_splitting import pieces
+from raft.disk.range_splitting import split_range
 
 
 def test_pieces_are_small_in_order_and_leave_out_no_row() -> None:
@@ -13,7 +13,7 @@ def test_pieces_are_small_in_order_and_leave_out_no_row() -> None:
     def size(lo: bytes, hi: bytes) -> int:
         return bisect_left(keys, hi) - bisect_left(keys, lo)
 
-    parts = list(pieces(b"", b"\xff" * 8, size, 100))
+    parts = list(split_range(b"", b"\xff" * 8, size, 100))
 
     assert sum(size(lo, hi) for lo, hi in parts) == len(keys)
     assert all(0 < size(lo, hi) <= 100 for lo, hi in parts)
@@ -23,5 +23,5 @@ def test_pieces_are_small_in_order_and_leave_out_no_row() -> None:
 
 def test_keys_that_are_not_told_apart_stay_together() -> None:
     size = {False: 1000, True: 0}
-    parts = list(pieces(b"", b"b", lambda lo, hi: size[not lo <= b"a" * 60 < hi], 10))
+    parts = list(split_range(b"", b"b", lambda lo, hi: size[not lo <= b"a" * 60 < hi], 10))
     assert len(parts) == 1

@@ -12,7 +12,7 @@ import pytest
 
 from raft.disk import leveldb_files
 from raft.disk.leveldb import LOG_OPTIONS, LevelDB
-from raft.disk.leveldb_files import PART_BYTES_MIN, SECTOR_BYTES, SET_ASIDE, torn_from
+from raft.disk.leveldb_files import PART_BYTES_MIN, SECTOR_BYTES, SET_ASIDE, torn_tail_offset
 from raft.errors import DataUnusable
 from tests.support.storage import rows_in
 
@@ -126,7 +126,7 @@ def test_a_hole_before_a_whole_record_is_no_torn_end(tmp_path: Path) -> None:
     (log,) = tmp_path.glob("*.log")
     lose(log, 3)
 
-    assert torn_from(log.read_bytes()) is None
+    assert torn_tail_offset(log.read_bytes()) is None
     with pytest.raises(DataUnusable):
         rows_in(tmp_path)
 
@@ -141,7 +141,7 @@ def test_a_small_record_may_lack_any_of_its_sectors(tmp_path: Path) -> None:
         data = bytearray(whole)
         data[sector * SECTOR_BYTES : (sector + 1) * SECTOR_BYTES] = bytes(SECTOR_BYTES)
         log.write_bytes(data)
-        assert torn_from(bytes(data)) == before, sector
+        assert torn_tail_offset(bytes(data)) == before, sector
     assert rows_in(tmp_path) == SMALL
 
 
@@ -152,7 +152,7 @@ def test_a_record_may_end_anywhere(tmp_path: Path) -> None:
 
     for written in range(before, len(whole) - PART_BYTES_MIN, 7):
         data = whole[:written] + bytes(100_000)
-        assert torn_from(data) in (before, None if written == before else before), written
+        assert torn_tail_offset(data) in (before, None if written == before else before), written
         log.write_bytes(data)
         if written % 11 == 0:
             assert rows_in(tmp_path) == SMALL

@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from raft.disk.overlay import LateOverlay, Overlay
-from raft.disk.write_buffer import made
+from raft.disk.write_buffer import materialize
 from raft.ports import LateRow, LateWrite
 from raft.types import GroupId, Index
 from shardkv.protocol.command_codec import decode, encode
@@ -36,13 +36,13 @@ class LateRows:
         self.map: dict[bytes, bytes | LateRow] = {}
 
     def get(self, key: bytes) -> bytes | None:
-        return made(self.map.get(key))
+        return materialize(self.map.get(key))
 
     def range(
         self, lo: bytes, hi: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         for key in sorted([key for key in self.map if lo <= key < hi], reverse=reverse):
-            row = made(self.map[key])
+            row = materialize(self.map[key])
             assert row is not None
             yield key, row
 
@@ -77,7 +77,7 @@ def led(gid: GroupId, log: Log, rng: Random) -> Outcome:
         rows.write(overlay.writes())
         if rng.random() < 0.02:
             machine.reload(rows)
-    written = [(key, made(row)) for key, row in sorted(rows.map.items())]
+    written = [(key, materialize(row)) for key, row in sorted(rows.map.items())]
     return [answer.encode() for answer in answers], written
 
 
