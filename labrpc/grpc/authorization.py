@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 from labrpc.transport import CallHandler
 
 
-class Partner(NamedTuple):
+class PeerInfo(NamedTuple):
     """Somebody who has connected, and has said hello."""
 
     sender: str
@@ -31,7 +31,7 @@ class Partner(NamedTuple):
         return f"Partner({self.sender!r:.64}, {self.address})"
 
 
-Connected = Collection[tuple[Partner, float]]
+Connected = Collection[tuple[PeerInfo, float]]
 """Who is connected for calls at the moment, each with the time when he or she came, by the loop."""
 
 
@@ -57,18 +57,18 @@ class Caller(Protocol):
 class Authorizer(Protocol):
     """Says what partners may do, from the moment that they connect."""
 
-    async def meet(self, partner: Partner) -> None:
+    async def meet(self, partner: PeerInfo) -> None:
         """Find out who somebody is that has just connected. Raises Refused."""
         ...
 
-    def caller(self, partner: Partner) -> Caller | None:
+    def caller(self, partner: PeerInfo) -> Caller | None:
         """What judges the partner's calls, as things stand now; None: it may ask for everything.
 
         Raises Refused: the partner has no business here, and is to be disconnected.
         """
         ...
 
-    def own(self, partner: Partner, connected: Connected) -> Mapping[str, CallHandler]:
+    def own(self, partner: PeerInfo, connected: Connected) -> Mapping[str, CallHandler]:
         """Methods that are about who is connected, by their names, to answer them to this partner.
         They are looked for where no other handler has the name."""
         ...

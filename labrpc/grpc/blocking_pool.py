@@ -23,7 +23,7 @@ from google.protobuf.message import DecodeError
 
 from labrpc.grpc import green_threads
 from labrpc.grpc.blocking import BlockingConnection
-from labrpc.grpc.dialer import END_SECONDS, Opener, Stream, StreamLost
+from labrpc.grpc.dialer import END_SECONDS, Stream, StreamLost, StreamOpener
 from labrpc.grpc.direct import NoDirectWay
 
 CONNECTIONS_MAX: Final = 8
@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 class _Node:
     """The connections to one address."""
 
-    def __init__(self, opener: Opener) -> None:
+    def __init__(self, opener: StreamOpener) -> None:
         self.opener = opener
         self.idle: list[BlockingConnection] = []  # the most recently used is last
         self.streams: dict[Stream, weakref.ref[BlockingConnection]] = {}  # idle or lent
@@ -69,7 +69,7 @@ class BlockingPool:
         opener: Returns what opens streams of calls to an address.
     """
 
-    def __init__(self, opener: Callable[[str], Opener]) -> None:
+    def __init__(self, opener: Callable[[str], StreamOpener]) -> None:
         self._opener = opener
         self._nodes: dict[str, _Node] = {}
         self._process = os.getpid()
@@ -112,7 +112,8 @@ class BlockingPool:
             and node.dialling is None
             and monotonic() >= node.paused_until
             and not self._closed
-            and not green_threads.is_here()  # the program may have been patched since it connected
+            # The program may have been patched since it connected.
+            and not green_threads.is_monkey_patched()
         ):
             node.dialling = asyncio.get_running_loop().create_task(self._dial(node))
 
@@ -132,7 +133,10 @@ class BlockingPool:
         for node in self._nodes.values():
             node.misses = 0
             for connection in list(node.idle):
-                if monotonic() - connection.used_at > IDLE_SECONDS or green_threads.is_here():
+                if (
+                    monotonic() - connection.used_at > IDLE_SECONDS
+                    or green_threads.is_monkey_patched()
+                ):
                     node.retire(connection)
 
     async def close(self) -> None:

@@ -10,8 +10,8 @@ from google.protobuf.message import DecodeError
 
 from labrpc.errors import Unreachable
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.companion_task import done_beside
-from labrpc.grpc.dialer import Kind, Opener, Stream, StreamLost
+from labrpc.grpc.companion_task import run_then_cancel
+from labrpc.grpc.dialer import Stream, StreamKind, StreamLost, StreamOpener
 from labrpc.grpc.direct import LARGE_BYTES
 from labrpc.grpc.large_fields import FRAMES, large_field
 from labrpc.limits import (
@@ -24,7 +24,7 @@ from labrpc.limits import (
     RECONNECT_MAX_MILLISECONDS,
 )
 
-FEED: Final = Kind(
+FEED: Final = StreamKind(
     "/labrpc.v1.Channels/Feed",
     lambda hello: wire.Frames(hello=hello).SerializeToString(),
     wire.Hello.FromString,
@@ -46,7 +46,7 @@ class PeerChannel:
 
     def __init__(
         self,
-        opener: Opener,
+        opener: StreamOpener,
         *,
         queued_bytes_max: int = CHANNEL_QUEUED_BYTES_MAX,
         closed: bool = False,
@@ -181,7 +181,7 @@ class PeerChannel:
         ended = asyncio.create_task(stream.read())
         ended.add_done_callback(lambda _: self._gathered.set())
         try:
-            await done_beside(ended, self._send_until(ended, stream))
+            await run_then_cancel(ended, self._send_until(ended, stream))
         finally:
             stream.cancel()
             if self._on_lost is not None:

@@ -17,14 +17,14 @@ from google.protobuf.message import DecodeError
 
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.companion_task import done_beside
-from labrpc.grpc.dialer import Kind, Opener, Stream, StreamLost
+from labrpc.grpc.companion_task import run_then_cancel
+from labrpc.grpc.dialer import Stream, StreamKind, StreamLost, StreamOpener
 from labrpc.grpc.direct import LARGE_BYTES
 from labrpc.grpc.handshake import Violation
 from labrpc.grpc.large_fields import REQUEST_BODY, REQUESTS, large_head
 from labrpc.limits import BODY_BYTES_MAX, METHOD_BYTES_MAX, PACK_BYTES_MAX, PACK_ITEMS_MAX
 
-EXCHANGE: Final = Kind(
+EXCHANGE: Final = StreamKind(
     "/labrpc.v1.Calls/Exchange",
     lambda hello: wire.Requests(hello=hello).SerializeToString(),
     lambda message: wire.Answers.FromString(message).hello,
@@ -52,7 +52,7 @@ class _Unsent(NamedTuple):
 class CallStream:
     """Calls to one address. It connects for the first call, and then stays connected."""
 
-    def __init__(self, opener: Opener) -> None:
+    def __init__(self, opener: StreamOpener) -> None:
         self._opener = opener
         self._address = opener.address
         self._ids = itertools.count(1)
@@ -170,7 +170,7 @@ class CallStream:
         self._stream = stream
         writer = asyncio.create_task(self._write(stream))
         try:
-            await done_beside(writer, self._read(stream))
+            await run_then_cancel(writer, self._read(stream))
         finally:
             stream.cancel()
 

@@ -12,7 +12,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-async def done_beside(task: "asyncio.Task[object]", work: Awaitable[T]) -> T:
+async def run_then_cancel(task: "asyncio.Task[object]", work: Awaitable[T]) -> T:
     """Wait for `work`; then cancel `task`, and wait until that has ended, too."""
     try:
         return await work

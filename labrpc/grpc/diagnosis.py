@@ -43,7 +43,7 @@ _SYSTEM: Final = re.compile(r"to remote host: (?:connect: )?([^:()]+)(?: \(\d+\)
 """Finds what the operating system said, at the end of gRPC's long text."""
 
 
-def in_short(code: str, details: str) -> str:
+def short_reason(code: str, details: str) -> str:
     """Why there is no connection, from what gRPC says: only the operating system's words, such as
     `Connection refused`, if they are in it; else all of it."""
     if "Expected SETTINGS frame" in details:
@@ -97,7 +97,7 @@ async def _handshake(host: str, port: int, tls: Tls) -> str:
         finally:
             writer.transport.abort()
     except ssl.SSLCertVerificationError as error:
-        return f"its certificate {fault(error)}"
+        return f"its certificate {certificate_problem(error)}"
     except ssl.SSLError as error:
         reason = error.reason or "the handshake failed"
         if reason == "WRONG_VERSION_NUMBER":
@@ -106,13 +106,13 @@ async def _handshake(host: str, port: int, tls: Tls) -> str:
     return ""
 
 
-def fault(error: ssl.SSLCertVerificationError) -> str:
+def certificate_problem(error: ssl.SSLCertVerificationError) -> str:
     """What is wrong with a certificate, to follow "its certificate": `has expired`, for example."""
     said = error.verify_message
     return next((meaning for part, meaning in _FAULTS if part in said), f"is no good: {said}")
 
 
-class Doctor:
+class ConnectionDiagnoser:
     """Logs why partners of a transport are not connected: each reason once, until it changes.
 
     Args:

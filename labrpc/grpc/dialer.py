@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, TypeAlias
 from labrpc.address_book import AddressBook, Peer, is_host_name
 from labrpc.errors import Refused, RpcError, Unreachable
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.diagnosis import in_short
+from labrpc.grpc.diagnosis import short_reason
 from labrpc.grpc.direct import DirectConnection, NoDirectWay, Take, connect
 from labrpc.grpc.handshake import NO_CLUSTER, Identity
 from labrpc.grpc.status import call_errors
@@ -79,7 +79,7 @@ class WrongPeer(StreamLost):
     """Another node answered, or a process of another cluster or protocol version."""
 
 
-class Kind(NamedTuple):
+class StreamKind(NamedTuple):
     """One of the services of `wire.proto`: its method, and how its messages carry a hello."""
 
     method: str
@@ -97,7 +97,11 @@ class Stream:
         """The process that answered the hello."""
 
     async def greet(
-        self, kind: Kind, identity: Identity, book: AddressBook, direct: "DirectWay | None"
+        self,
+        kind: StreamKind,
+        identity: Identity,
+        book: AddressBook,
+        direct: "DirectConnector | None",
     ) -> None:
         """Exchange hellos, and take the direct way if it is wanted and offered.
 
@@ -113,7 +117,7 @@ class Stream:
             self._call.add_done_callback(self._ended)
 
     async def exchange_hellos(
-        self, kind: Kind, identity: Identity, book: AddressBook, *, direct: bool
+        self, kind: StreamKind, identity: Identity, book: AddressBook, *, direct: bool
     ) -> wire.Hello:
         """Log in, check the peer, and return its hello. Raises WrongPeer and StreamLost."""
         hello = identity.hello(self._address)
@@ -236,11 +240,11 @@ class Stream:
             return StreamLost(Refused(code, details))
         if code == "OK":
             return StreamLost(Unreachable(f"{self._address} ended the connection"))
-        why = in_short(code, details)
+        why = short_reason(code, details)
         return StreamLost(Unreachable(f"{self._address} cannot be reached: {why}"))
 
 
-class DirectWay:
+class DirectConnector:
     """Makes direct connections to one address.
 
     Args:
@@ -274,7 +278,7 @@ class DirectWay:
             raise NoDirectWay(f"TLS: {error}") from error
 
 
-class Opener:
+class StreamOpener:
     """Opens streams of one kind to one address.
 
     Args:
@@ -287,11 +291,11 @@ class Opener:
 
     def __init__(
         self,
-        kind: Kind,
+        kind: StreamKind,
         address: Address,
         identity: Identity,
         connection: Callable[[], "grpc.aio.Channel"],
-        direct: DirectWay | None,
+        direct: DirectConnector | None,
         hang_up: Callable[["grpc.aio.Channel"], None],
         book: AddressBook,
     ) -> None:
@@ -445,7 +449,7 @@ class Opener:
         log.info("%s is spoken to by gRPC alone: %s", self.address, why)
         return stream
 
-    async def _greeted(self, direct: DirectWay | None, patient: bool) -> Stream:
+    async def _greeted(self, direct: DirectConnector | None, patient: bool) -> Stream:
         method = self._kind.method
         connection = self._connection()
         self._dialled = weakref.ref(connection)

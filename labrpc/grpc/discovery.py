@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 from labrpc.errors import Refused, Unreachable
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc import options
-from labrpc.grpc.diagnosis import HANDSHAKE_SECONDS, SPEAKS_HTTP_1, diagnose, in_short
+from labrpc.grpc.diagnosis import HANDSHAKE_SECONDS, SPEAKS_HTTP_1, diagnose, short_reason
 from labrpc.grpc.status import call_errors
 from labrpc.grpc.tls import Tls, dial
 from labrpc.transport import Address
@@ -13,7 +13,7 @@ from labrpc.transport import Address
 _STATUS: Final = f"/{kv.DESCRIPTOR.services_by_name['Kv'].full_name}/Status"
 
 
-class Found(NamedTuple):
+class ClusterInfo(NamedTuple):
     """What a node tells everybody of its cluster."""
 
     cluster: bytes
@@ -24,7 +24,7 @@ class Found(NamedTuple):
     """Whether it answers nobody who does not say who he or she is."""
 
 
-async def cluster_at(address: Address, *, timeout: float, tls: Tls | None = None) -> Found:
+async def cluster_at(address: Address, *, timeout: float, tls: Tls | None = None) -> ClusterInfo:
     """The cluster whose node listens for clients at `address`.
 
     Raises:
@@ -45,10 +45,10 @@ async def cluster_at(address: Address, *, timeout: float, tls: Tls | None = None
                 patience = min(timeout, HANDSHAKE_SECONDS)
                 if reason := await diagnose(address, tls, seconds=patience):
                     raise Refused("UNAUTHENTICATED", reason) from None
-                if (why := in_short(code, details)) == SPEAKS_HTTP_1:
+                if (why := short_reason(code, details)) == SPEAKS_HTTP_1:
                     raise Refused("UNIMPLEMENTED", why) from None
                 raise Unreachable(f"{address} cannot be reached: {why}") from None
             if code == "UNIMPLEMENTED":
                 details = "what listens there has no service for clients: another port of the node?"
             raise Refused(code, details) from None
-    return Found(reply.cluster, reply.salt, reply.protected)
+    return ClusterInfo(reply.cluster, reply.salt, reply.protected)

@@ -19,7 +19,7 @@ from typing import Any, Final
 _EXCHANGED: Final = ("thread", "threading", "select", "socket")
 
 
-def is_here() -> bool:
+def is_monkey_patched() -> bool:
     """Whether what we need of the standard library was exchanged."""
     if (gevent := sys.modules.get("gevent.monkey")) is not None:
         return any(map(gevent.is_module_patched, _EXCHANGED))
@@ -40,7 +40,7 @@ def start_thread(run: Callable[[], object]) -> None:
     _original("_thread", "start_new_thread")(run, ())
 
 
-class Bell:
+class OneShotEvent:
     """A lock that is taken until another thread releases it, once. Green threads wait for it."""
 
     def __init__(self) -> None:

@@ -26,7 +26,7 @@ class Stopping(Exception):
         super().__init__("this node is stopping")
 
 
-class Share:
+class ConnectionInFlight:
     """What is in flight for one connection."""
 
     def __init__(self) -> None:
@@ -34,14 +34,14 @@ class Share:
         self.bytes = 0  # of request bodies, and of answers' bodies until they are written
 
 
-class Work:
+class PortInFlight:
     """All that is in flight at one port, and the bounds that it must keep."""
 
     def __init__(self, limits: PortLimits) -> None:
         self._limits = limits
         self._tasks: set[asyncio.Task[None]] = set()
         self.operations = 0
-        self.bytes = 0  # as `Share.bytes`, of all connections
+        self.bytes = 0  # as `ConnectionInFlight.bytes`, of all connections
         self.refused = 0
         self.closing = False
         self.clients = 0
@@ -73,7 +73,7 @@ class Work:
         finally:
             self.clients -= is_client
 
-    def admit(self, share: Share, size: int) -> None:
+    def admit(self, share: ConnectionInFlight, size: int) -> None:
         """Accept an operation of `size` bytes; it counts until `release`.
 
         Raises:
@@ -100,7 +100,7 @@ class Work:
         self.refused += 1
         raise Refused("RESOURCE_EXHAUSTED", f"{bound} are in flight; {RETRY_HINT}")
 
-    def keep(self, share: Share, size: int) -> None:
+    def keep(self, share: ConnectionInFlight, size: int) -> None:
         """Count an answer of `size` bytes, too, until `release`.
 
         Raises:
@@ -119,7 +119,7 @@ class Work:
         self.refused += 1
         raise Refused("INTERNAL", bound)
 
-    def release(self, share: Share, size: int) -> None:
+    def release(self, share: ConnectionInFlight, size: int) -> None:
         """Stop counting an operation. `size` is what was admitted and kept for it."""
         self.operations -= 1
         self.bytes -= size

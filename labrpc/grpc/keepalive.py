@@ -23,7 +23,7 @@ _INFO: Final = Struct("=2x2B20x I 28x I 60x Q 16x I")
 """Of Linux's `tcp_info`: retransmits, probes; unacked; last_ack_recv; bytes_acked; notsent."""
 
 
-class UnderWay(NamedTuple):
+class UnackedData(NamedTuple):
     """What was sent on a connection and has not arrived."""
 
     asked: int
@@ -55,7 +55,7 @@ def socket_of(transport: asyncio.BaseTransport) -> socket.socket | None:
     return None if connection is None or connection.fileno() < 0 else connection
 
 
-def under_way(connection: socket.socket | None) -> UnderWay | None:
+def unacked_data(connection: socket.socket | None) -> UnackedData | None:
     """Return what is in flight on a connection.
 
     Returns None if nothing is, if there is no socket, or if the system does not report it.
@@ -70,7 +70,7 @@ def under_way(connection: socket.socket | None) -> UnderWay | None:
     retransmits, probes, unacknowledged, silent_ms, arrived, unsent = _INFO.unpack(info)
     if not unacknowledged and not unsent:
         return None
-    return UnderWay(max(retransmits, probes), silent_ms / 1000, arrived)
+    return UnackedData(max(retransmits, probes), silent_ms / 1000, arrived)
 
 
 def keep_alive(connection: socket.socket | None, seconds: int = 1) -> None:

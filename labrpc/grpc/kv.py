@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError, Message
 
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc import kv_pb2 as kv
-from labrpc.grpc.in_flight import Share, Stopping, Work, internal_error
+from labrpc.grpc.in_flight import ConnectionInFlight, PortInFlight, Stopping, internal_error
 from labrpc.grpc.tls import names_of
 from labrpc.limits import BODY_BYTES_MAX, STREAM_PAUSE_SECONDS, STREAM_RATE_MIN, UNARY_SECONDS_MAX
 
@@ -27,7 +27,7 @@ Context = grpc.aio.ServicerContext[bytes, bytes]
 Request = TypeVar("Request", bound=Message)
 
 
-class Asking:
+class CallerInfo:
     """Who makes a call, as far as this layer knows. It is worked out only if somebody asks."""
 
     __slots__ = ("_address", "_context")
@@ -57,10 +57,10 @@ class Asking:
         return self._address
 
 
-class KvDoor(Protocol):
+class KvAuthorizer(Protocol):
     """Says who may make which call."""
 
-    async def admitted(self, method: str, asking: Asking) -> "KvHandler":
+    async def admitted(self, method: str, asking: CallerInfo) -> "KvHandler":
         """What carries out a call of this method for whoever makes it. Raises what the handler
         may."""
         ...
@@ -121,7 +121,7 @@ class KvHandler(Protocol):
     async def status(self, request: kv.StatusRequest, timeout: float) -> kv.StatusReply: ...
 
 
-def kv_service(door: KvDoor, work: Work) -> grpc.GenericRpcHandler:
+def kv_service(door: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler:
     """The service, for a grpc server whose operations in flight are counted by `work`."""
 
     def method(
@@ -139,7 +139,9 @@ def kv_service(door: KvDoor, work: Work) -> grpc.GenericRpcHandler:
             if timeout <= 0:  # nobody waits for it any more, and this node has too much to do
                 text = "no time was left when its turn came: nothing was done"
                 await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, text)
-            share = Share()  # one for each call: gRPC bounds the calls of a connection itself
+            share = (
+                ConnectionInFlight()
+            )  # one for each call: gRPC bounds the calls of a connection itself
             try:
                 work.admit(share, len(raw))
             except Stopping as stopping:
@@ -152,7 +154,7 @@ def kv_service(door: KvDoor, work: Work) -> grpc.GenericRpcHandler:
             async def job() -> None:
                 """Carry the operation out, in a task that goes on even if the client leaves."""
                 try:
-                    handler = await door.admitted(name, Asking(context))
+                    handler = await door.admitted(name, CallerInfo(context))
                     seconds = max(timeout - ANSWER_SECONDS, timeout / 2)
                     reply = await carry_out(handler)(request, seconds)
                     _settle(outcome, reply.SerializeToString())
@@ -183,7 +185,7 @@ def kv_service(door: KvDoor, work: Work) -> grpc.GenericRpcHandler:
     ) -> "grpc.RpcMethodHandler[bytes, bytes]":
         async def answer(raw: bytes, context: Context) -> None:
             try:
-                handler = await door.admitted(name, Asking(context))
+                handler = await door.admitted(name, CallerInfo(context))
                 # Closed before the client is told of an error: it may not listen.
                 found = cast(AsyncGenerator[Message, None], replies(handler)(decode(raw)))
                 async with aclosing(found) as messages:
@@ -208,7 +210,7 @@ def kv_service(door: KvDoor, work: Work) -> grpc.GenericRpcHandler:
                 yield kv.PutFileRequest.FromString(raw)
 
         try:
-            handler = await door.admitted("PutFile", Asking(context))
+            handler = await door.admitted("PutFile", CallerInfo(context))
             return (await handler.put_file(requests())).SerializeToString()
         except Exception as error:
             code, text = _said(error)

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Collection
 
 from labrpc.errors import Refused, Unknown, Unreachable
-from labrpc.grpc.in_flight import Share, Stopping, internal_error
+from labrpc.grpc.in_flight import ConnectionInFlight, Stopping, internal_error
 from labrpc.grpc.server import GrpcServer
 from labrpc.transport import (
     Address,
@@ -43,7 +43,7 @@ class LocalFirst:
             return await self._remote.call(to, method, body, timeout=timeout)
         if timeout <= 0:
             raise Unreachable(f"no time left to call {to}")
-        share = Share()
+        share = ConnectionInFlight()
         try:
             port.work.admit(share, len(body))
         except Stopping as stopping:

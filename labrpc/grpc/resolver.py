@@ -22,7 +22,7 @@ async def resolve(host: str) -> list[str]:
         return [str(ip_address(host))]
     except ValueError:
         pass  # It is a name.
-    if green_threads.is_here():
+    if green_threads.is_monkey_patched():
         found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
     else:
         found = await asyncio.wrap_future(_look_up(host))

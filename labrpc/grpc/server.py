@@ -13,8 +13,8 @@ from labrpc.grpc import addresses, options, wire_pb2
 from labrpc.grpc.authorization import Authorizer
 from labrpc.grpc.direct import DirectPort
 from labrpc.grpc.handshake import Identity
-from labrpc.grpc.in_flight import Work
-from labrpc.grpc.kv import KV_SERVICE, KvDoor, kv_service
+from labrpc.grpc.in_flight import PortInFlight
+from labrpc.grpc.kv import KV_SERVICE, KvAuthorizer, kv_service
 from labrpc.grpc.servicers import WireServices
 from labrpc.grpc.tls import Tls, open_port
 from labrpc.limits import STREAMS_A_CONNECTION_MAX, PortLimits
@@ -58,10 +58,10 @@ class GrpcServer:
         self.address = address
         self._bind, self._tls, self._direct = bind or address, tls, direct
         self._limits = limits or PortLimits()
-        self.work = Work(self._limits)
+        self.work = PortInFlight(self._limits)
         """Counts the calls in flight against the port's limits."""
         self._wire = WireServices(identity, self.work, tls, judge, book)
-        self._kv: KvDoor | None = None
+        self._kv: KvAuthorizer | None = None
         self._health = health.aio.HealthServicer()
         self._server: grpc.aio.Server | None = None
 
@@ -90,7 +90,7 @@ class GrpcServer:
         """See `WireServices.check_feeds`."""
         self._wire.check_feeds()
 
-    def serve_kv(self, door: KvDoor) -> None:
+    def serve_kv(self, door: KvAuthorizer) -> None:
         """Offer the typed service of `kv.proto`. Only before `start`."""
         assert self._server is None, "services are fixed when the port opens"
         self._kv = door

@@ -11,10 +11,10 @@ import grpc.aio
 from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.authorization import Caller
-from labrpc.grpc.companion_task import done_beside
+from labrpc.grpc.companion_task import run_then_cancel
 from labrpc.grpc.direct import LARGE_BYTES, Take
 from labrpc.grpc.handshake import Violation
-from labrpc.grpc.in_flight import Share, Stopping, Work, internal_error
+from labrpc.grpc.in_flight import ConnectionInFlight, PortInFlight, Stopping, internal_error
 from labrpc.grpc.large_fields import ANSWER_BODY, ANSWERS, large_head
 from labrpc.limits import (
     ANSWER_SECONDS_MAX,
@@ -54,7 +54,7 @@ class Messages(Protocol):
     async def write(self, message: bytes, head: bytes = b"") -> None: ...
 
 
-class ByGrpc:
+class GrpcMessages:
     """Messages that take gRPC's own stream, one at a time."""
 
     has_room = False
@@ -75,14 +75,14 @@ class ByGrpc:
         await self._context.write(head + message)
 
 
-class Exchange:
+class ServerStream:
     """One stream of calls: takes requests, and sends the answers in the order they are ready."""
 
     def __init__(
         self,
         messages: Messages,
         handlers: dict[str, CallHandler],
-        work: Work,
+        work: PortInFlight,
         own: Mapping[str, CallHandler],
     ) -> None:
         """
@@ -95,7 +95,7 @@ class Exchange:
         self.caller: Caller | None = None
         """Judges each request by who has connected; None: all may be asked. It may change at any
         time, also for requests that are being answered."""
-        self._share = Share()
+        self._share = ConnectionInFlight()
         # Each with the bytes to release once it is sent, as for `_queue`.
         self._answers: deque[tuple[Said, int | None]] = deque()
         self._gathered = asyncio.Event()  # the writer's task has something to do
@@ -110,7 +110,7 @@ class Exchange:
         self._reader = asyncio.current_task()
         writer = asyncio.create_task(self._write())
         try:
-            await done_beside(writer, self._listen())
+            await run_then_cancel(writer, self._listen())
         finally:
             while self._answers:
                 self._give_back(self._answers.popleft()[1])
@@ -205,7 +205,8 @@ class Exchange:
         """Send an answer, together with the others that become ready in this loop iteration.
 
         Args:
-            size: What the operation holds of the port's `Work`, to be released once the answer is
+            size: What the operation holds of the port's `PortInFlight`, to be released once the
+            answer is
                 out; None: it was never admitted.
         """
         if size is not None and self._share.operations == 1 and self._send_alone(answer):

@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError, Message
 from labrpc.address_book import AddressBook, Peer
 from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.authorization import Authorizer, Partner
+from labrpc.grpc.authorization import Authorizer, PeerInfo
 from labrpc.grpc.direct import LARGE_BYTES, DirectPort
 from labrpc.grpc.handshake import (
     CREDENTIAL_BYTES_MAX,
@@ -21,10 +21,10 @@ from labrpc.grpc.handshake import (
     Identity,
     Violation,
 )
-from labrpc.grpc.in_flight import Work, internal_error
+from labrpc.grpc.in_flight import PortInFlight, internal_error
 from labrpc.grpc.large_fields import FRAMES, only_field
-from labrpc.grpc.server_stream import LOST, ByGrpc, Context, Exchange, Messages
-from labrpc.grpc.stream_limits import ClientPlaces, Place
+from labrpc.grpc.server_stream import LOST, Context, GrpcMessages, Messages, ServerStream
+from labrpc.grpc.stream_limits import StreamSlot, StreamSlots
 from labrpc.grpc.tls import NOT_YET, Tls, names_of, refusal
 from labrpc.limits import HANDSHAKE_SECONDS, PACK_ITEMS_MAX
 from labrpc.transport import CallHandler, FrameHandler, NamedFrameHandler
@@ -37,11 +37,11 @@ REFUSALS_KEPT_MAX: Final = 64
 log = logging.getLogger("labrpc.grpc.answering")
 
 
-class _Met(NamedTuple):
+class _AdmittedPeer(NamedTuple):
     """Somebody who has said hello, and is let in."""
 
     hello: wire.Hello
-    partner: Partner
+    partner: PeerInfo
 
 
 class WireServices:
@@ -56,20 +56,20 @@ class WireServices:
     def __init__(
         self,
         identity: Identity,
-        work: Work,
+        work: PortInFlight,
         tls: Tls | None = None,
         judge: Authorizer | None = None,
         book: AddressBook | None = None,
     ) -> None:
         self._book = book or AddressBook()
         self._identity, self._work, self._tls, self._judge = identity, work, tls, judge
-        self._places = ClientPlaces(work)
-        self._exchanges: list[Exchange] = []
+        self._places = StreamSlots(work)
+        self._exchanges: list[ServerStream] = []
         self._readers: list[asyncio.Task[None]] = []
         self._feed_checks: dict[asyncio.Task[None], Callable[[], None]] = {}  # by reader
         self._feed_senders: list[str] = []  # one name for each open stream of frames
         self._refusals: dict[str, None] = {}  # that were logged
-        self._partners: dict[object, tuple[Partner, float]] = {}
+        self._partners: dict[object, tuple[PeerInfo, float]] = {}
         """Who is connected for calls, and since when, in loop seconds."""
         self.direct: DirectPort | None = None
         """Where partners may connect directly; None: they may not."""
@@ -128,12 +128,12 @@ class WireServices:
         except Refused as refused:
             await _refuse(context, refused)
 
-    async def _answer_calls(self, context: Context, met: _Met, place: Place) -> None:
+    async def _answer_calls(self, context: Context, met: _AdmittedPeer, place: StreamSlot) -> None:
         async with self._way(context, met.hello, lambda hello: wire.Answers(hello=hello)) as way:
             own: Mapping[str, CallHandler] = {}
             if self._judge is not None:
                 own = self._judge.own(met.partner, self._partners.values())
-            exchange = Exchange(way, self.call_handlers, self._work, own)
+            exchange = ServerStream(way, self.call_handlers, self._work, own)
             self._exchanges.append(exchange)
             self._partners[exchange] = met.partner, asyncio.get_running_loop().time()
 
@@ -183,7 +183,7 @@ class WireServices:
             hello.direct_port, hello.direct_key = offer.number, offer.key
         try:
             await context.write(wrap(hello).SerializeToString())
-            yield ByGrpc(context) if offer is None else await offer.connection()
+            yield GrpcMessages(context) if offer is None else await offer.connection()
         except TimeoutError:
             # A partner that cannot connect has ended this stream itself, and dials again without
             # asking for a direct way. This one did neither.
@@ -222,7 +222,7 @@ class WireServices:
             self.frames_failed += 1
             log.exception("a frame of %d bytes could not be handled", len(frame))
 
-    async def _greeted(self, context: Context, decode: Callable[[bytes], First]) -> _Met:
+    async def _greeted(self, context: Context, decode: Callable[[bytes], First]) -> _AdmittedPeer:
         """Who opens a stream, if that is a partner; anybody else is refused."""
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
@@ -247,13 +247,13 @@ class WireServices:
         if reason:
             self._tell_refusal(context.peer(), reason)
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, reason)
-        return _Met(first.hello, await self._judged(context, first.hello))
+        return _AdmittedPeer(first.hello, await self._judged(context, first.hello))
 
-    async def _judged(self, context: Context, hello: wire.Hello) -> Partner:
+    async def _judged(self, context: Context, hello: wire.Hello) -> PeerInfo:
         """Who somebody is who has said hello, if that may do anything here."""
         if len(hello.credential) > CREDENTIAL_BYTES_MAX:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the credential is too long")
-        partner = Partner(
+        partner = PeerInfo(
             hello.sender,
             hello.target,
             min(hello.version, PROTOCOL_VERSION),
@@ -282,7 +282,7 @@ class WireServices:
     async def _until_closed(
         self,
         context: Context,
-        partner: Partner,
+        partner: PeerInfo,
         read: Callable[[], Coroutine[Any, Any, None]],
         judge: Callable[[], None],
         *,

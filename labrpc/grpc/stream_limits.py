@@ -12,14 +12,14 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from labrpc.errors import Refused
-from labrpc.grpc.in_flight import Work
+from labrpc.grpc.in_flight import PortInFlight
 from labrpc.limits import CLIENT
 
 ADDITIONAL_SHARE_MAX: Final = 0.75
 """Additional streams are accepted only while less than this share of the limit is in use."""
 
 
-class Place:
+class StreamSlot:
     """One stream's place at the port."""
 
     def __init__(self) -> None:
@@ -32,22 +32,22 @@ class Place:
         await read()
 
 
-class ClientPlaces:
+class StreamSlots:
     """The streams of calls at one port."""
 
-    def __init__(self, work: Work) -> None:
+    def __init__(self, work: PortInFlight) -> None:
         self._work = work
-        self._first: dict[str, Place] = {}  # by the remote address of the gRPC connection
-        self._additional: dict[Place, None] = {}  # oldest first
+        self._first: dict[str, StreamSlot] = {}  # by the remote address of the gRPC connection
+        self._additional: dict[StreamSlot, None] = {}  # oldest first
 
     @asynccontextmanager
-    async def take(self, sender: str, remote: str, *, is_direct: bool) -> AsyncIterator[Place]:
+    async def take(self, sender: str, remote: str, *, is_direct: bool) -> AsyncIterator[StreamSlot]:
         """Hold a place for a stream during the block. Raises Refused if there is none.
 
         Args:
             is_direct: Whether the stream asks for a direct connection, as additional ones do.
         """
-        place = Place()
+        place = StreamSlot()
         try:
             if sender == CLIENT and is_direct and remote in self._first:
                 if self._work.client_share >= ADDITIONAL_SHARE_MAX:

@@ -104,14 +104,14 @@ def _shown(material: Material, ask: bool) -> "grpc.ServerCertificateConfiguratio
 _process: int | None = None  # the process that has dialled first
 
 
-def is_library_s() -> bool:
+def can_use_grpcio() -> bool:
     """Whether gRPC's library can dial here.
 
     A forked process lacks the library's threads: it would wait for them for ever, or crash. Green
     threads would wait for each other.
     """
     global _process
-    if green_threads.is_here():
+    if green_threads.is_monkey_patched():
         return False
     if _process is None:
         _process = os.getpid()
@@ -130,7 +130,7 @@ def dial(
     """
     if tls is not None:
         return dial_with(address, tls, tls.current(), options)
-    if not is_library_s() or (calls_only and not address.startswith(UNIX)):
+    if not can_use_grpcio() or (calls_only and not address.startswith(UNIX)):
         return cast("grpc.aio.Channel", http2.Channel(address, None))
     import grpc.aio
 
@@ -141,7 +141,7 @@ def dial_with(
     address: Address, tls: Tls, material: Material, options: Options
 ) -> "grpc.aio.Channel":
     """A connection with these certificates, which are those of `tls` by now."""
-    if not is_library_s():
+    if not can_use_grpcio():
         assert tls.context is not None, "a process that can only ask has such settings"
         return cast("grpc.aio.Channel", http2.Channel(address, tls.context))
     import grpc.aio

@@ -355,7 +355,9 @@ class VirtualLoop(base_events.BaseEventLoop):
         if self.failures:
             message, cause = self.failures[0]
             more = f" (and {len(self.failures) - 1} more)" if len(self.failures) > 1 else ""
-            raise Unhandled(f"at {self._now:.6f} s: {told(message, cause)}{more}") from cause
+            raise Unhandled(
+                f"at {self._now:.6f} s: {describe_failure(message, cause)}{more}"
+            ) from cause
 
     def _cancel_the_rest(self) -> None:
         for process in list(self._standing):
@@ -395,7 +397,7 @@ def run(main: Coroutine[Any, Any, T], *, seed: Seed | None = None) -> T:
         loop.raise_failure()
         return result
     except BaseException as error:
-        note_besides(error, loop.failures)
+        add_failure_notes(error, loop.failures)
         if seed is not None:
             error.add_note(f"seed: {seed}")
         raise
@@ -405,16 +407,16 @@ def run(main: Coroutine[Any, Any, T], *, seed: Seed | None = None) -> T:
         gc.unfreeze()
 
 
-def note_besides(
+def add_failure_notes(
     error: BaseException, failures: Sequence[tuple[str, BaseException | None]]
 ) -> None:
     """Note on what a run has failed with what else went wrong in it: it may be the reason."""
     for message, cause in failures[:NAMED_FAILURES_MAX]:
         if cause is not None and cause is not error.__cause__:
-            error.add_note(f"besides: {told(message, cause)}")
+            error.add_note(f"besides: {describe_failure(message, cause)}")
 
 
-def told(message: str, cause: BaseException | None) -> str:
+def describe_failure(message: str, cause: BaseException | None) -> str:
     """A failure that nobody handled: what it was, where, and what the loop says of it."""
     return message if cause is None else f"{cause!r}{_place_of(cause)}: {message}"
 

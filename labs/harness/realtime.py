@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-from labrpc.sim.loop import note_besides, told
+from labrpc.sim.loop import add_failure_notes, describe_failure
 
 
 def run_really(main: Coroutine[Any, Any, None]) -> None:
@@ -35,8 +35,8 @@ def run_really(main: Coroutine[Any, Any, None]) -> None:
         if not unseen:
             raise
     except Exception as error:
-        note_besides(error, [(one["message"], one.get("exception")) for one in unseen])
+        add_failure_notes(error, [(one["message"], one.get("exception")) for one in unseen])
         raise
     if unseen:
         cause = unseen[0].get("exception")
-        raise RuntimeError(told(unseen[0]["message"], cause)) from cause
+        raise RuntimeError(describe_failure(unseen[0]["message"], cause)) from cause

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from labrpc.errors import Refused, RpcError
-from labrpc.grpc.discovery import Found
+from labrpc.grpc.discovery import ClusterInfo
 from labrpc.transport import Address, Transport
 from shardctrler.client import ControllerClient
 from shardctrler.errors import AccessChanged
@@ -75,7 +75,9 @@ async def protect_new(
         await client.set_access(encode_table(table), expected=0, timeout=deadline - loop.time())
 
 
-async def check_joining(transport: Transport, address: str, found: Found, *, proves: bool) -> None:
+async def check_joining(
+    transport: Transport, address: str, found: ClusterInfo, *, proves: bool
+) -> None:
     """Refuse a new node whom the cluster will not take for one. Its silence refuses nothing.
 
     Args:

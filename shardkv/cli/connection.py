@@ -12,7 +12,7 @@ from random import SystemRandom
 from typing import NamedTuple
 
 from labrpc.errors import Refused, RpcError
-from labrpc.grpc.discovery import Found
+from labrpc.grpc.discovery import ClusterInfo
 from labrpc.grpc.tls import Tls
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
@@ -104,7 +104,7 @@ def _as_node(request: Request, directory: Path) -> _Asker:
     return _Asker(settings.node, addresses, files_of(settings) or request.tls(), None, secret)
 
 
-def _secret_instead(login: Login, found: Found) -> bytes:
+def _secret_instead(login: Login, found: ClusterInfo) -> bytes:
     """The nodes' secret, if the environment names its file and nobody is logged in; else nothing.
     So operators' commands work in a node's container, and where nobody but nodes is let in.
 
@@ -116,7 +116,7 @@ def _secret_instead(login: Login, found: Found) -> bytes:
     return node_secret.read(Path(), Path(file))
 
 
-async def _found(request: Request, addresses: Sequence[str], tls: Tls | None) -> Found:
+async def _found(request: Request, addresses: Sequence[str], tls: Tls | None) -> ClusterInfo:
     try:
         return await find_cluster(
             addresses, timeout=request.timeout, tls=tls, again=request.is_patient
@@ -125,7 +125,7 @@ async def _found(request: Request, addresses: Sequence[str], tls: Tls | None) ->
         raise all_down(addresses, error) from error
 
 
-async def find(request: Request) -> Found:
+async def find(request: Request) -> ClusterInfo:
     """What a cluster tells everybody of itself."""
     files = request.tls()
     return await _found(request, request.addresses(), files.dialling() if files else None)

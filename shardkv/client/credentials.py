@@ -20,7 +20,7 @@ from typing import Any, Final, NoReturn, TypeVar
 from urllib.parse import unquote
 
 from labrpc.errors import Refused, RpcError
-from labrpc.grpc.discovery import Found
+from labrpc.grpc.discovery import ClusterInfo
 from labrpc.grpc.tls import Tls
 from labrpc.transport import Transport
 from shardkv.access.rules import refusal_of, refused
@@ -91,7 +91,7 @@ class Login:
         near = to.startswith("unix:") or is_loopback(host_of(to))
         return near or tls is not None or self.may_be_seen
 
-    async def shown(self, found: Found, tls: Tls | None) -> Callable[[str], bytes]:
+    async def shown(self, found: ClusterInfo, tls: Tls | None) -> Callable[[str], bytes]:
         """What to show to the nodes of a cluster, by their addresses. Raises ConfigError."""
         file = self.kept(found.cluster) if self.kept is not None else self.file
         if self.kept is not None and file is not None and not file.exists():
@@ -122,7 +122,7 @@ def _made(login: Login, salt: bytes) -> Credential:
 
 
 async def with_stored_spelling(
-    login: Login, found: Found, tls: Tls | None, addresses: Sequence[str], seconds: float
+    login: Login, found: ClusterInfo, tls: Tls | None, addresses: Sequence[str], seconds: float
 ) -> Login:
     """Return the login with the form of its password that the cluster knows.
 
@@ -152,7 +152,7 @@ async def with_stored_spelling(
 
 
 async def shown_by(
-    login: Login | None, found: Found, tls: Tls | None
+    login: Login | None, found: ClusterInfo, tls: Tls | None
 ) -> Callable[[str], bytes] | None:
     """What a client shows to the nodes of a cluster; None: nothing.
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from labrpc.errors import Refused, RpcError
-from labrpc.grpc.discovery import Found, cluster_at
+from labrpc.grpc.discovery import ClusterInfo, cluster_at
 from labrpc.grpc.tls import Tls
 from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
@@ -31,7 +31,7 @@ class ClusterMismatch(ShardKVError):
 
 async def find_cluster(
     addresses: Sequence[str], *, timeout: float, tls: Tls | None = None, again: bool = True
-) -> Found:
+) -> ClusterInfo:
     """The cluster that all addresses that answer belong to; dead ones are skipped.
 
     Args:
@@ -44,7 +44,7 @@ async def find_cluster(
     """
     loop = asyncio.get_running_loop()
     until = loop.time() + timeout
-    found: dict[str, Found] = {}
+    found: dict[str, ClusterInfo] = {}
     troubles: dict[str, str] = {}
 
     async def ask(address: str) -> None:

@@ -192,7 +192,7 @@ class LoopThread(threading.Thread):
 
     def begin(self) -> None:
         """Start the thread; returns once there is its loop, or raises why there is none."""
-        if green_threads.is_here():
+        if green_threads.is_monkey_patched():
             green_threads.start_thread(self.run)
         else:
             self.start()
@@ -203,7 +203,9 @@ class LoopThread(threading.Thread):
     def run(self) -> None:
         try:
             loop = (
-                green_threads.SystemLoop() if green_threads.is_here() else asyncio.new_event_loop()
+                green_threads.SystemLoop()
+                if green_threads.is_monkey_patched()
+                else asyncio.new_event_loop()
             )
         except Exception as error:  # such as no more files
             self._failure = error
@@ -233,10 +235,10 @@ class LoopThread(threading.Thread):
             self.join(seconds)
 
 
-def _taken() -> "threading.Lock | green_threads.Bell":
+def _taken() -> "threading.Lock | green_threads.OneShotEvent":
     """A lock that the loop's thread will release."""
-    if green_threads.is_here():
-        return green_threads.Bell()
+    if green_threads.is_monkey_patched():
+        return green_threads.OneShotEvent()
     lock = threading.Lock()
     lock.acquire()
     return lock
@@ -297,7 +299,7 @@ class Running(Generic[Own]):
         self._entered = False
         self._tasks: Tasks = WeakSet()
         self._is_client = is_client
-        if not is_client and green_threads.is_here():
+        if not is_client and green_threads.is_monkey_patched():
             raise InvalidArgument(
                 "a store cannot be open inside a process with gevent or eventlet, which have "
                 "exchanged its threads: run it by `shardkv up`, and use shardkv.connect"

@@ -34,7 +34,7 @@ from httptools import (
     parse_url,
 )
 
-from labrpc.grpc.keepalive import ASKED_MIN, keep_alive, socket_of, under_way
+from labrpc.grpc.keepalive import ASKED_MIN, keep_alive, socket_of, unacked_data
 from labrpc.grpc.tls_port import TlsPort
 from shardkv.http.app import PROBES
 from shardkv.http.limits import (
@@ -554,7 +554,7 @@ class HttpConnection(asyncio.Protocol):
             self._taken_at = None
             return
         connection = socket_of(cast(asyncio.Transport, self._transport))
-        sent = under_way(connection)
+        sent = unacked_data(connection)
         if not waiting and sent is None:
             self._taken_at = None
             return

@@ -20,7 +20,7 @@ from typing import Any, Concatenate, Final, NoReturn, ParamSpec, TypedDict, Type
 
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc import kv_pb2 as kv
-from labrpc.grpc.kv import Asking
+from labrpc.grpc.kv import CallerInfo
 from shardkv.access.rules import Rule
 from shardkv.access.table import User
 from shardkv.client.clerk import Clerk
@@ -110,7 +110,7 @@ class Places:
 
 
 class TypedDoor:
-    """Says who makes a typed call, and what serves it; a `labrpc.grpc.kv.KvDoor`.
+    """Says who makes a typed call, and what serves it; a `labrpc.grpc.kv.KvAuthorizer`.
 
     Args:
         clerk: Gives the node's clerk; None while the node is starting.
@@ -126,7 +126,7 @@ class TypedDoor:
         self._clerk, self._status, self._logins = clerk, status, logins
         self._places = Places()
 
-    async def admitted(self, method: str, asking: Asking) -> "TypedService":
+    async def admitted(self, method: str, asking: CallerInfo) -> "TypedService":
         rule = METHODS.get(method)
         who, deed = partial(self._who, asking), partial(_deed, asking, method)
         # Everybody is told which cluster this is; who is a user hears more of it.
@@ -145,13 +145,13 @@ class TypedDoor:
 
         return TypedService(store, self._status, self._places, by)
 
-    def _who(self, asking: Asking) -> Awaitable[User]:
+    def _who(self, asking: CallerInfo) -> Awaitable[User]:
         # A credential overrides the certificate, whose names are expensive to get.
         shown = asking.authorization
         return self._logins.who(shown, asking.address, () if shown else asking.names)
 
 
-def _deed(asking: Asking, method: str, name: str, action: str) -> Deed:
+def _deed(asking: CallerInfo, method: str, name: str, action: str) -> Deed:
     return Deed(name, asking.address, "grpc", action or method)
 
 

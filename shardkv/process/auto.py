@@ -197,7 +197,7 @@ class _Blank:
         self._waits_for = "starting"
         self._told_at = float("-inf")
         self._silences: dict[str, str] = {}
-        self._found: dict[str, discovery.Found] = {}  # what seeds have said of their cluster
+        self._found: dict[str, discovery.ClusterInfo] = {}  # what seeds have said of their cluster
         files = files_of(self._config)
         self._guard = files and NodeTls(
             files,

@@ -16,7 +16,7 @@ from prometheus_client import CollectorRegistry, ProcessCollector, generate_late
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.registry import Collector
 
-from labrpc.grpc.discovery import Found
+from labrpc.grpc.discovery import ClusterInfo
 from labrpc.grpc.transport import GrpcTransport
 from shardkv import aio
 from shardkv.access.tokens import NOBODY, Credential
@@ -94,11 +94,11 @@ class Cluster:
     def __init__(self, config: GatewayConfig) -> None:
         self._config = config
         self._tls = None if config.files is None else config.files.dialling(time.monotonic)
-        self._found: Found | None = None
+        self._found: ClusterInfo | None = None
         self._found_at = 0.0
         self._finding = asyncio.Lock()
 
-    async def _find(self) -> Found:
+    async def _find(self) -> ClusterInfo:
         async with self._finding:
             if self._found is None or time.monotonic() - self._found_at > FOUND_SECONDS:
                 self._found = await find_cluster(

@@ -10,7 +10,7 @@ from ipaddress import ip_address
 from math import inf
 from typing import Any, Final
 
-from labrpc.grpc.diagnosis import fault
+from labrpc.grpc.diagnosis import certificate_problem
 from labrpc.grpc.tls import Material
 from shardkv.util.portable import private_file
 
@@ -60,7 +60,7 @@ def flaw(material: Material) -> str:
     try:
         _shown_to(judge, material)
     except ssl.SSLCertVerificationError as error:
-        return f"the certificate that this end shows {fault(error)}"
+        return f"the certificate that this end shows {certificate_problem(error)}"
     except ssl.SSLError as error:
         return f"the certificate that this end shows cannot be used: {error.reason}"
     return ""

@@ -10,7 +10,7 @@ import pytest
 from labrpc.errors import Refused, Unknown
 from labrpc.grpc import servicers
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.authorization import Caller, Connected, Partner
+from labrpc.grpc.authorization import Caller, Connected, PeerInfo
 from labrpc.grpc.handshake import Identity
 from labrpc.grpc.tls import Tls
 from labrpc.grpc.transport import GrpcTransport
@@ -38,20 +38,20 @@ class Judge:
 
     def __init__(self, **rights: Caller | None) -> None:
         self.rights = rights
-        self.met: list[Partner] = []
+        self.met: list[PeerInfo] = []
         self._listeners: dict[Callable[[], None], None] = {}
 
-    async def meet(self, partner: Partner) -> None:
+    async def meet(self, partner: PeerInfo) -> None:
         await asyncio.sleep(0)
         self.met.append(partner)
 
-    def caller(self, partner: Partner) -> Caller | None:
+    def caller(self, partner: PeerInfo) -> Caller | None:
         name = partner.credential.decode()
         if name not in self.rights:
             raise Refused("UNAUTHENTICATED", "nobody knows you")
         return self.rights[name]
 
-    def own(self, partner: Partner, connected: Connected) -> Mapping[str, CallHandler]:
+    def own(self, partner: PeerInfo, connected: Connected) -> Mapping[str, CallHandler]:
         async def who(_: bytes) -> bytes:
             assert partner in [each for each, _ in connected]
             return partner.credential

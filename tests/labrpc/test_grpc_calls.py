@@ -14,7 +14,7 @@ import uvloop
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc import tls
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.diagnosis import in_short
+from labrpc.grpc.diagnosis import short_reason
 from labrpc.limits import BODY_BYTES_MAX
 from tests.support.wire import (
     CLUSTER,
@@ -41,7 +41,7 @@ Run = Callable[[Coroutine[Any, Any, None]], None]
 def go(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Run:
     """Runs a scenario; `http2`: its clients dial without gRPC's library, as in a forked process."""
     if request.param == "http2":
-        monkeypatch.setattr(tls, "is_library_s", lambda: False)
+        monkeypatch.setattr(tls, "can_use_grpcio", lambda: False)
     return lambda scenario: run(
         scenario, uvloop.new_event_loop if request.param == "uvloop" else None
     )
@@ -112,8 +112,8 @@ def test_who_is_not_there_is_told_in_the_systems_words(go: Run) -> None:
     go(scenario())
     other = "last error: UNKNOWN: ipv4:10.0.0.1:7400: Failed to connect to remote host: connect: "
     other += "No route to host (113)"
-    assert in_short("UNAVAILABLE", other) == "No route to host"
-    assert in_short("UNAVAILABLE", "Socket closed") == "UNAVAILABLE: Socket closed"
+    assert short_reason("UNAVAILABLE", other) == "No route to host"
+    assert short_reason("UNAVAILABLE", "Socket closed") == "UNAVAILABLE: Socket closed"
 
 
 @pytest.mark.slow

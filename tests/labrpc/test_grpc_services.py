@@ -14,7 +14,7 @@ from grpc_reflection.v1alpha import reflection_pb2
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc import kv as typed
 from labrpc.grpc import kv_pb2 as kv
-from labrpc.grpc.in_flight import Work
+from labrpc.grpc.in_flight import PortInFlight
 from labrpc.grpc.kv import ANSWER_SECONDS, KV_SERVICE, KvHandler, kv_service
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import STREAMS_A_CONNECTION_MAX, UNARY_SECONDS_MAX, PortLimits
@@ -57,7 +57,7 @@ class Shelf(KvHandler):
         self.rows[request.key] = request.value, version + 1
         return kv.PutReply(version=version + 1)
 
-    async def admitted(self, method: str, asking: typed.Asking) -> "Shelf":
+    async def admitted(self, method: str, asking: typed.CallerInfo) -> "Shelf":
         self.asked = (method, asking.authorization, asking.address)
         return self
 
@@ -248,7 +248,7 @@ def test_a_call_whose_deadline_has_passed_is_not_begun() -> None:
 
     async def scenario() -> None:
         shelf, context = Shelf(), Late()
-        service: Any = kv_service(shelf, Work(PortLimits()))
+        service: Any = kv_service(shelf, PortInFlight(PortLimits()))
         put = service.service(SimpleNamespace(method=f"/{KV_SERVICE}/Put")).unary_unary
 
         with pytest.raises(grpc.aio.AbortError):

@@ -25,7 +25,7 @@ from tests.support.wire import CLUSTER, LOOPBACK, SOON, Wire, client, echo, run,
 
 @pytest.fixture(autouse=True)
 def _without_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tls, "is_library_s", lambda: False)
+    monkeypatch.setattr(tls, "can_use_grpcio", lambda: False)
 
 
 @pytest.mark.slow

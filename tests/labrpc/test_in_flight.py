@@ -7,15 +7,15 @@ import pytest
 from labrpc.errors import Refused
 from labrpc.grpc import wire_pb2 as wire
 from labrpc.grpc.direct import Take
-from labrpc.grpc.in_flight import UNREAD_ANSWERS, Share, Work
-from labrpc.grpc.server_stream import _ANSWERS_QUEUED_MAX, Exchange
+from labrpc.grpc.in_flight import UNREAD_ANSWERS, ConnectionInFlight, PortInFlight
+from labrpc.grpc.server_stream import _ANSWERS_QUEUED_MAX, ServerStream
 from labrpc.limits import ANSWER_SECONDS_MAX, PACK_ITEMS_MAX, PortLimits
 from labrpc.sim import loop as virtual
 
 
 def test_what_is_over_takes_no_room_any_more() -> None:
-    work = Work(PortLimits(connection_bytes_max=100, connection_operations_max=2))
-    share = Share()
+    work = PortInFlight(PortLimits(connection_bytes_max=100, connection_operations_max=2))
+    share = ConnectionInFlight()
 
     for _ in range(10):
         work.admit(share, 60)
@@ -53,7 +53,7 @@ def test_who_does_not_read_its_answers_is_not_read_any_more() -> None:
 
     async def main() -> int:
         deaf = Deaf()
-        exchange = Exchange(deaf, {}, Work(PortLimits()), {})
+        exchange = ServerStream(deaf, {}, PortInFlight(PortLimits()), {})
         reading = asyncio.ensure_future(exchange.read())
         for _ in range(300):
             await asyncio.sleep(0)
@@ -84,8 +84,8 @@ def test_answers_that_nobody_reads_take_no_more_than_their_bound() -> None:
         return bytes(1000)
 
     async def main() -> tuple[int, int]:
-        work = Work(PortLimits(connection_bytes_max=5_000))
-        exchange = Exchange(Deaf(), {"read": read}, work, {})
+        work = PortInFlight(PortLimits(connection_bytes_max=5_000))
+        exchange = ServerStream(Deaf(), {"read": read}, work, {})
         reading = asyncio.ensure_future(exchange.read())
         for _ in range(10):
             await asyncio.sleep(0)
@@ -102,8 +102,8 @@ def test_answers_that_nobody_reads_take_no_more_than_their_bound() -> None:
 
 def test_all_connections_together_take_no_more_than_the_nodes_bound() -> None:
     """One connection's bound is no bound on a crowd of them."""
-    work = Work(PortLimits(node_bytes_max=100))
-    shares = [Share() for _ in range(3)]
+    work = PortInFlight(PortLimits(node_bytes_max=100))
+    shares = [ConnectionInFlight() for _ in range(3)]
 
     work.admit(shares[0], 60)
     with pytest.raises(Refused, match="100 bytes of this node") as refused:
@@ -142,8 +142,8 @@ def test_who_takes_none_of_its_answers_is_sent_away() -> None:
         return bytes(1000)
 
     async def main() -> float:
-        work = Work(PortLimits())
-        reading = asyncio.ensure_future(Exchange(Deaf(), {"read": read}, work, {}).read())
+        work = PortInFlight(PortLimits())
+        reading = asyncio.ensure_future(ServerStream(Deaf(), {"read": read}, work, {}).read())
         await asyncio.wait([reading], timeout=10 * ANSWER_SECONDS_MAX)
         assert reading.cancelled()
         assert (work.operations, work.bytes) == (0, 0)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from labrpc.grpc.keepalive import UnderWay, under_way
+from labrpc.grpc.keepalive import UnackedData, unacked_data
 from labrpc.transport import Address
 from tests.support.wire import client, run, server
 
@@ -33,7 +33,7 @@ COMPUTES_SECONDS = 4.5
     ],
 )
 def test_only_a_machine_that_says_nothing_is_gone(asked: int, silent: float, gone: bool) -> None:
-    assert UnderWay(asked, silent).is_in_vain is gone
+    assert UnackedData(asked, silent).is_in_vain is gone
 
 
 @pytest.fixture
@@ -51,14 +51,14 @@ def test_what_is_under_way_is_read_from_the_kernel(
     here, there = ends
     here.send(b"read")
     assert there.recv(4) == b"read"
-    assert under_way(here) is None
+    assert unacked_data(here) is None
 
     here.setblocking(False)
     with pytest.raises(BlockingIOError):
         while True:
             here.send(bytes(MIB))  # and nobody reads it
 
-    sent = under_way(here)
+    sent = unacked_data(here)
     assert sent is not None
     assert sent.silent_seconds < 2
     assert not sent.is_in_vain

@@ -12,7 +12,7 @@ from functools import partial
 from random import Random
 from typing import Any, TypeVar, cast
 
-from labrpc.grpc.authorization import Partner
+from labrpc.grpc.authorization import PeerInfo
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from labrpc.transport import Address, Transport
@@ -41,7 +41,7 @@ class Connections:
         self._judged, self._name = judged, name
         self._own = judged.cluster.network.transport(Address(name))
         shown = b"" if user.name == ANYBODY else secret(user.name).shown
-        self._partner = Partner(name, "", version, shown, (), "ipv4:127.0.0.1:9")
+        self._partner = PeerInfo(name, "", version, shown, (), "ipv4:127.0.0.1:9")
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         node, named = self._judged.cluster.nodes[to], f"{self._name} {method}"

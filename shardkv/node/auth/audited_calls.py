@@ -10,7 +10,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from labrpc.errors import Refused
-from labrpc.grpc.authorization import Caller, Connected, Partner
+from labrpc.grpc.authorization import Caller, Connected, PeerInfo
 from labrpc.transport import CallHandler
 from raft.errors import StopReplica
 from shardctrler import commands
@@ -53,10 +53,10 @@ class AuditedCalls:
         self.listen = callers.listen
         callers.denied = self._denied
 
-    def own(self, partner: Partner, connected: Connected) -> Mapping[str, CallHandler]:
+    def own(self, partner: PeerInfo, connected: Connected) -> Mapping[str, CallHandler]:
         return self._callers.own(partner, connected)
 
-    async def meet(self, partner: Partner) -> None:
+    async def meet(self, partner: PeerInfo) -> None:
         try:
             await self._callers.meet(partner)
             self._callers.caller(partner)
@@ -67,7 +67,7 @@ class AuditedCalls:
         if deed.user not in ("", ANYBODY) and not deed.user.startswith(NODE):
             self._keeper.audit.login(deed)
 
-    def caller(self, partner: Partner) -> Caller | None:
+    def caller(self, partner: PeerInfo) -> Caller | None:
         deed = self._deed(partner, "stay connected")
         try:
             return _Noting(self._callers.caller(partner), self._keeper, deed)
@@ -75,15 +75,15 @@ class AuditedCalls:
             _note_refusal(self._keeper, deed, refused)
             raise
 
-    def _denied(self, partner: Partner, error: NotAllowed) -> None:
+    def _denied(self, partner: PeerInfo, error: NotAllowed) -> None:
         self._keeper.audit.refusal(self._deed(partner, "kv"), str(error))
 
-    def _deed(self, partner: Partner, what: str) -> Deed:
+    def _deed(self, partner: PeerInfo, what: str) -> Deed:
         # gRPC names it `ipv4:10.0.0.7:51234`, or `ipv6:%5B::1%5D:51234`.
         host = unquote(partner.address).partition(":")[2].rpartition(":")[0].strip("[]")
         return Deed(self._name(partner), host, self._door, what)
 
-    def _name(self, partner: Partner) -> str:
+    def _name(self, partner: PeerInfo) -> str:
         """Who the partner says that it is, if there is such a user."""
         if self._callers.is_node(partner):
             return NODE + shown(partner.sender)

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from labrpc.errors import Refused
-from labrpc.grpc.authorization import Authorizer, Caller, Connected, Partner
+from labrpc.grpc.authorization import Authorizer, Caller, Connected, PeerInfo
 from labrpc.transport import CallHandler
 from shardkv.node.auth.authenticator import Authenticator
 
@@ -35,11 +35,11 @@ class WithoutOlderNodes:
         self._inner, self._keeper, self._only_nodes = inner, keeper, only_nodes
         self.listen = keeper.listen if inner is None else inner.listen
 
-    async def meet(self, partner: Partner) -> None:
+    async def meet(self, partner: PeerInfo) -> None:
         if self._inner is not None:
             await self._inner.meet(partner)
 
-    def caller(self, partner: Partner) -> Caller | None:
+    def caller(self, partner: PeerInfo) -> Caller | None:
         is_node = self._only_nodes or partner.sender not in OLDER_CLIENTS
         has_users = self._keeper.is_heard and self._keeper.users.version > 0
         if partner.version < USERS_SINCE and is_node and has_users:
@@ -50,5 +50,5 @@ class WithoutOlderNodes:
             )
         return None if self._inner is None else self._inner.caller(partner)
 
-    def own(self, partner: Partner, connected: Connected) -> Mapping[str, CallHandler]:
+    def own(self, partner: PeerInfo, connected: Connected) -> Mapping[str, CallHandler]:
         return {} if self._inner is None else self._inner.own(partner, connected)

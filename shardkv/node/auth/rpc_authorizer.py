@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from labrpc.grpc import authorization
-from labrpc.grpc.authorization import Caller, Partner
+from labrpc.grpc.authorization import Caller, PeerInfo
 from labrpc.transport import CallHandler
 from shardkv.access import tokens
 from shardkv.access.rules import METHODS, Rule, check, refused
@@ -95,11 +95,11 @@ class Callers:
         self._spellings = tokens.node_secret_spellings(secret)
         self._known, self._only_nodes, self._keys = known, only_nodes, keys
         self.listen = doorkeeper.listen
-        self.denied: Callable[[Partner, NotAllowed], None] = lambda *_: None
+        self.denied: Callable[[PeerInfo, NotAllowed], None] = lambda *_: None
         """Is told of each single operation that is refused within a call."""
 
     def own(
-        self, partner: Partner, connected: authorization.Connected
+        self, partner: PeerInfo, connected: authorization.Connected
     ) -> Mapping[str, CallHandler]:
         """See `shardkv/access/who.py`."""
 
@@ -119,7 +119,7 @@ class Callers:
 
         return {WHO: answering(Nothing, who), CALLERS: answering(Nothing, all_)}
 
-    def _seen(self, partner: Partner, seconds: float) -> Connected:
+    def _seen(self, partner: PeerInfo, seconds: float) -> Connected:
         is_node = self.is_node(partner)
         try:
             name = "" if is_node else self._user(partner).name
@@ -128,10 +128,10 @@ class Callers:
         stays = is_node or name != ANYBODY
         return Connected(name, partner.address, shown(partner.sender), int(seconds), int(stays))
 
-    def _user(self, partner: Partner) -> User:
+    def _user(self, partner: PeerInfo) -> User:
         return self._doorkeeper.known(_shown(partner), partner.names)
 
-    async def meet(self, partner: Partner) -> None:
+    async def meet(self, partner: PeerInfo) -> None:
         shown = partner.credential.startswith(tokens.TOKEN_SHOWN)
         if self._only_nodes or not shown or self._doorkeeper.is_founding:
             return  # nobody needs to be asked about this one
@@ -140,7 +140,7 @@ class Callers:
         except (NotAllowed, Unavailable) as error:
             raise refused(error, partner.version) from None
 
-    def caller(self, partner: Partner) -> Caller | None:
+    def caller(self, partner: PeerInfo) -> Caller | None:
         guard = None
         if self._known is not None and not self._only_nodes:
             guard = NodeGuard(partner.sender, partner.names, self._known)
@@ -160,7 +160,7 @@ class Callers:
             raise refused(error, partner.version) from None
         return Limited(user, partner.version, self._keys, partial(self.denied, partner))
 
-    def _refuse_strangers(self, partner: Partner) -> None:
+    def _refuse_strangers(self, partner: PeerInfo) -> None:
         """Somebody speaks as a node who has not shown to be one. Until the cluster has users, that
         is enough where no certificates are asked for."""
         if self._doorkeeper.has_users:
@@ -169,7 +169,7 @@ class Callers:
                 "file `node.secret` of another node"
             )
 
-    def is_node(self, partner: Partner) -> bool:
+    def is_node(self, partner: PeerInfo) -> bool:
         """Whether a partner has proved to be a node."""
         shown = partner.credential
         if shown.startswith(tokens.TOKEN_SHOWN):
@@ -182,7 +182,7 @@ class Callers:
         return self._known is not None and is_node(partner.sender, partner.names, self._known)
 
 
-def _shown(partner: Partner) -> Credential | None:
+def _shown(partner: PeerInfo) -> Credential | None:
     """The token that a partner has shown, if it has shown anything. Raises WrongLogin."""
     if not partner.credential.startswith(tokens.TOKEN_SHOWN):
         return None

@@ -10,7 +10,7 @@ import pytest
 
 import shardkv
 from labrpc.errors import Refused
-from labrpc.grpc.discovery import Found
+from labrpc.grpc.discovery import ClusterInfo
 from labrpc.grpc.tls import Material, Tls
 from shardkv import aio
 from shardkv.access.tokens import Credential, of_password
@@ -21,7 +21,7 @@ from shardkv.settings.values import ConfigError
 WEB = Credential("web", bytes(range(32)))
 PASSWORD = "correct horse battery"
 SALT = bytes(16)
-OPEN = Found(bytes(16), SALT)
+OPEN = ClusterInfo(bytes(16), SALT)
 NEAR, FAR = "127.0.0.1:7400", "10.0.0.7:7400"
 SECURED = Tls(lambda: Material(b"the CA"))
 

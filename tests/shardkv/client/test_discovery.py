@@ -14,7 +14,7 @@ import pytest
 import shardkv
 from labrpc.errors import Refused, Unreachable
 from labrpc.grpc import kv_pb2 as kv
-from labrpc.grpc.discovery import Found
+from labrpc.grpc.discovery import ClusterInfo
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.sim.loop import run
 from labrpc.transport import Address
@@ -60,7 +60,7 @@ async def node_of(cluster: bytes) -> AsyncIterator[Address]:
 def test_dead_addresses_are_skipped() -> None:
     async def scenario() -> None:
         async with node_of(ONE) as node:
-            assert await find_cluster([DEAD, node], timeout=5) == Found(ONE)
+            assert await find_cluster([DEAD, node], timeout=5) == ClusterInfo(ONE)
 
     asyncio.run(scenario())
 
@@ -94,21 +94,21 @@ class Starts:
         self.asked = 0
         monkeypatch.setattr(discovery, "cluster_at", self.cluster_at)
 
-    async def cluster_at(self, address: Address, *, timeout: float, tls: object) -> Found:
+    async def cluster_at(self, address: Address, *, timeout: float, tls: object) -> ClusterInfo:
         self.asked += 1
         now = asyncio.get_running_loop().time()
         if now < self._after[address.partition(":")[0]]:
             raise Unreachable(f"{address} cannot be reached: Connection refused")
         async with asyncio.timeout(timeout):
             await asyncio.sleep(0.5)
-        return Found(ONE)
+        return ClusterInfo(ONE)
 
 
 def test_nodes_that_start_later_are_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """As in a container that is ready before the store is: it gave up within a second."""
 
     async def main() -> float:
-        assert await find_cluster(["a:1", "b:1"], timeout=60) == Found(ONE)
+        assert await find_cluster(["a:1", "b:1"], timeout=60) == ClusterInfo(ONE)
         return asyncio.get_running_loop().time()
 
     nodes = Starts(monkeypatch, a=50.0, b=math.inf)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from labrpc.errors import Refused
-from labrpc.grpc.authorization import Partner
+from labrpc.grpc.authorization import PeerInfo
 from labrpc.sim.loop import run
 from shardctrler import protocol as ctrl
 from shardctrler.commands import Answer, Code, Request, SetAccess, encode_answer, encode_command
@@ -140,8 +140,8 @@ def test_http_tells_of_logins_refusals_and_actions_and_of_no_allowed_key(tmp_pat
 
 
 def test_our_protocol_tells_of_the_same_and_of_what_became_of_the_users() -> None:
-    def partner(shown: Credential) -> Partner:
-        return Partner("clerk", "n1:7400", 2, shown.shown, (), "ipv6:%5B::1%5D:9")
+    def partner(shown: Credential) -> PeerInfo:
+        return PeerInfo("clerk", "n1:7400", 2, shown.shown, (), "ipv6:%5B::1%5D:9")
 
     async def done(_: bytes) -> bytes:
         return ctrl.encode_reply(ctrl.Reply(ctrl.Status.OK, encode_answer(Answer(Code.OK, (2,)))))

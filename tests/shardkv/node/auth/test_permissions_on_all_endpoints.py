@@ -20,7 +20,7 @@ import pytest
 
 from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as typed
-from labrpc.grpc.authorization import Partner
+from labrpc.grpc.authorization import PeerInfo
 from shardkv.access.rules import METHODS, Rule
 from shardkv.access.table import User
 from shardkv.client.clerk import Clerk
@@ -56,7 +56,7 @@ def test_each_method_that_a_node_serves_has_a_rule(tmp_path: Path) -> None:
         try:
             await node.start()
             wire = node._client_transport.server._wire
-            return {*wire.call_handlers, *wire._judge.own(Partner("", "", 2, b"", (), ""), ())}
+            return {*wire.call_handlers, *wire._judge.own(PeerInfo("", "", 2, b"", (), ""), ())}
         finally:
             await node.stop(hand_over=False)
 

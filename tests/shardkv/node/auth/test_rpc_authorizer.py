@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from labrpc.errors import Refused
-from labrpc.grpc.authorization import Partner
+from labrpc.grpc.authorization import PeerInfo
 from shardkv.access.rules import METHODS, Rule
 from shardkv.access.table import ALL, ANYBODY, OPEN, StoredSecret, Table, User, Users
 from shardkv.access.table import SecretKind as Kind
@@ -36,8 +36,8 @@ async def asks_nobody() -> None:
     """The controller knows no more than this node."""
 
 
-def partner(credential: bytes = b"", *names: str, sender: str = "clerk") -> Partner:
-    return Partner(sender, "n1:7400", 2, credential, names, "ipv4:127.0.0.1:9")
+def partner(credential: bytes = b"", *names: str, sender: str = "clerk") -> PeerInfo:
+    return PeerInfo(sender, "n1:7400", 2, credential, names, "ipv4:127.0.0.1:9")
 
 
 def callers(users: Users | None = PROTECTED, **options: Any) -> Callers:
