@@ -50,8 +50,8 @@ from shardctrler.errors import (
     Unavailable,
     error_of,
 )
-from shardctrler.growth import letting_grow
-from shardctrler.node_states import NodeState, setting_states
+from shardctrler.growth import set_auto_grow_command
+from shardctrler.node_states import NodeState, set_states_command
 from shardctrler.protocol import (
     ACCESS,
     CHANGE,
@@ -69,7 +69,11 @@ from shardctrler.protocol import (
     encode_watch,
 )
 from shardctrler.rejections import Rejections
-from shardctrler.replication_factor import Wishes, remembering, wishes_in
+from shardctrler.replication_factor import (
+    ReplicationFactors,
+    replication_factors_in,
+    set_replication_factors_command,
+)
 from shardctrler.types import (
     NO_ACCESS,
     Access,
@@ -322,13 +326,16 @@ class ControllerClient:
         """
 
         def differs(view: View) -> Adopt | None:
-            return setting_states(view, decide(view.directory), migrated=migrated)
+            return set_states_command(view, decide(view.directory), migrated=migrated)
 
         return (await self._remembered(differs, timeout)).directory
 
     async def wish_copies(
-        self, decide: Callable[[Wishes], Wishes], *, timeout: float | None = None
-    ) -> Wishes:
+        self,
+        decide: Callable[[ReplicationFactors], ReplicationFactors],
+        *,
+        timeout: float | None = None,
+    ) -> ReplicationFactors:
         """Have the controller remember how many copies groups are to have; see
         `replication_factor.py`.
 
@@ -337,16 +344,16 @@ class ControllerClient:
         """
 
         def differs(view: View) -> Adopt | None:
-            before = wishes_in(view.directory)
+            before = replication_factors_in(view.directory)
             after = decide(before)
-            return None if after == before else remembering(view, after)
+            return None if after == before else set_replication_factors_command(view, after)
 
-        return wishes_in((await self._remembered(differs, timeout)).directory)
+        return replication_factors_in((await self._remembered(differs, timeout)).directory)
 
     async def let_grow(self, by_itself: bool, *, timeout: float | None = None) -> None:
         """Have the controller remember whether new nodes are given work by themselves; see
         `growth.py`."""
-        await self._remembered(lambda view: letting_grow(view, by_itself), timeout)
+        await self._remembered(lambda view: set_auto_grow_command(view, by_itself), timeout)
 
     async def _remembered(
         self, differs: Callable[[View], Adopt | None], timeout: float | None

@@ -22,7 +22,7 @@ def cluster_level(directory: Directory) -> int:
     return _LOWEST if record is None else record.version
 
 
-def raising(view: View, level: int) -> Adopt:
+def raise_level_command(view: View, level: int) -> Adopt:
     """Return the next command on the way to `level`. Read the view again to see its effect.
 
     The level must not rise if a node has registered since `view` was read. `Adopt` replaces an

@@ -17,13 +17,13 @@ _GROWTH: Final = GroupId(NOTE + 1)
 _BY_ITSELF, _BY_HAND = 1, 2
 
 
-def grows(directory: Directory) -> bool:
+def auto_grow_enabled(directory: Directory) -> bool:
     """Whether the cluster founds groups on new nodes by itself."""
     note = directory.groups.get(_GROWTH)
     return note is not None and note.version == _BY_ITSELF
 
 
-def letting_grow(view: View, by_itself: bool) -> Adopt | None:
+def set_auto_grow_command(view: View, by_itself: bool) -> Adopt | None:
     """The command by which the controller remembers it; None if it does."""
     number = _BY_ITSELF if by_itself else _BY_HAND
     config, directory = view

@@ -67,7 +67,7 @@ from shardctrler.commands import (
 )
 from shardctrler.rebalance import balance, move
 from shardctrler.recovery_marker import VERSIONS_SKIPPED as VERSIONS_SKIPPED
-from shardctrler.replication_factor import NOTE, is_wish
+from shardctrler.replication_factor import NOTE, is_metadata_record
 from shardctrler.types import (
     NO_ACCESS,
     NO_GROUP,
@@ -503,7 +503,7 @@ def count_of_rows(rows: Reader) -> int | None:
     return nshards
 
 
-def foreseen(view: View, change: Change) -> Answer | View:
+def dry_run(view: View, change: Change) -> Answer | View:
     """What would become of a change if the controller were asked now: a refusal, or the next view.
 
     The controller decides by the view alone, so anybody who has that can tell.
@@ -513,7 +513,7 @@ def foreseen(view: View, change: Change) -> Answer | View:
     return machine._outcome(change)
 
 
-def rehome(
+def rewrite_restored_rows(
     rows: Rows, groups: Mapping[GroupId, GroupInfo], nodes: Mapping[NodeId, NodeAddresses]
 ) -> ShardConfig | None:
     """Make the rows of a restored controller name the groups and nodes of the new cluster.
@@ -554,7 +554,7 @@ def rehome(
     rows.put(_META, _META_ROW.pack(form, number, version + 1, nshards))
     for key, row in list(rows.range(b"g", b"h")):
         record, gid = decode_group(row), GroupId(_NUMBER.unpack(key[1:])[0])
-        if is_wish(gid):  # whoever restores says anew how many copies there are to be
+        if is_metadata_record(gid):  # whoever restores says anew how many copies there are to be
             rows.delete(key)
             # They had skipped versions, so those do not say what this controller was taught.
             rows.put(b"g" + _NUMBER.pack(NOTE), encode_group(GroupRecord(RETIRED, 0, ())))

@@ -86,7 +86,7 @@ def is_migrated(directory: Directory) -> bool:
     return _MIGRATED in directory.groups
 
 
-def setting_states(
+def set_states_command(
     view: View, states: Mapping[str, NodeState], *, migrated: bool = False
 ) -> Adopt | None:
     """Return the command that records these states, or None if there is nothing to change.
@@ -118,7 +118,7 @@ def setting_states(
 
 def states_set_by(command: Adopt) -> dict[str, NodeState] | None:
     """Return the states that a command gives to registered nodes, or None if it has another
-    purpose than `setting_states`."""
+    purpose than `set_states_command`."""
     directory = command.view.directory
     if not directory.groups or min(directory.groups) < _MIGRATED:
         return None

@@ -13,7 +13,7 @@ That skips a few more numbers, of which there are enough.
 
 from typing import Final
 
-from shardctrler.replication_factor import NOTE, is_wish
+from shardctrler.replication_factor import NOTE, is_metadata_record
 from shardctrler.types import RETIRED, Directory, GroupRecord
 
 VERSIONS_SKIPPED: Final = 2**20
@@ -21,20 +21,20 @@ VERSIONS_SKIPPED: Final = 2**20
 whoever knows a later one would not believe an earlier."""
 
 
-def noted(directory: Directory, births: int) -> Directory:
+def with_recovery_marker(directory: Directory, births: int) -> Directory:
     """The directory with the note that the group was taught after so many births."""
     note = {NOTE: GroupRecord(RETIRED, births, ())}
     return Directory(directory.version, {**directory.groups, **note}, directory.nodes)
 
 
-def was_taught(directory: Directory, births: int) -> bool:
+def has_recovery_marker(directory: Directory, births: int) -> bool:
     """Whether the group was taught after the last of its births; False if nobody can say."""
     if births == 0:
         return True
     note = directory.groups.get(NOTE)
     if note is not None:
         return note.version >= births
-    wished = any(map(is_wish, directory.groups))
+    wished = any(map(is_metadata_record, directory.groups))
     return not wished and directory.version // VERSIONS_SKIPPED >= births
 
 

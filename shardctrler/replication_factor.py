@@ -29,7 +29,7 @@ NOTE: Final = GroupId(2**34)
 """Beyond them all: the record of `recovery_marker.py`."""
 
 
-class Wishes(NamedTuple):
+class ReplicationFactors(NamedTuple):
     """How many copies are wished for; 0 where nobody has said."""
 
     every: int = 0
@@ -41,7 +41,7 @@ class Wishes(NamedTuple):
         return self.own.get(gid, 0) or self.every
 
 
-def wishes_in(directory: Directory) -> Wishes:
+def replication_factors_in(directory: Directory) -> ReplicationFactors:
     """What the controller remembers."""
     every = directory.groups.get(_EVERY)
     own = {
@@ -49,17 +49,17 @@ def wishes_in(directory: Directory) -> Wishes:
         for gid, record in directory.groups.items()
         if _EVERY < gid < NOTE and record.version
     }
-    return Wishes(every.version if every is not None else 0, own)
+    return ReplicationFactors(every.version if every is not None else 0, own)
 
 
-def is_wish(gid: GroupId) -> bool:
+def is_metadata_record(gid: GroupId) -> bool:
     """Whether a record of the directory is a wish or a note, and no group's."""
     return gid >= _EVERY
 
 
-def remembering(view: View, wishes: Wishes) -> Adopt:
+def set_replication_factors_command(view: View, wishes: ReplicationFactors) -> Adopt:
     """The command by which the controller remembers these wishes instead of those in the view."""
-    before = wishes_in(view.directory)
+    before = replication_factors_in(view.directory)
     numbers = {_EVERY: wishes.every} | {
         GroupId(_EVERY + 1 + gid): wishes.own.get(gid, 0) for gid in (*before.own, *wishes.own)
     }

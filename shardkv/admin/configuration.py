@@ -12,7 +12,7 @@ from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.client import ControllerClient
 from shardctrler.commands import Answer, Change, Code, Join, JoiningGroup, Leave
 from shardctrler.errors import ChangeRefused, ConfigChanged, error_of
-from shardctrler.machine import foreseen
+from shardctrler.machine import dry_run
 from shardctrler.types import (
     CONTROLLER,
     ConfigNumber,
@@ -347,7 +347,7 @@ def previewed(view: View, change: Change) -> ShardConfig:
     """
     if change in (Join(()), Leave(())):
         return view.config
-    outcome = foreseen(view, change)
+    outcome = dry_run(view, change)
     if isinstance(outcome, Answer):
         error = error_of(outcome)
         assert error is not None, outcome

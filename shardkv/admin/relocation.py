@@ -16,7 +16,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.commands import Code
 from shardctrler.errors import ChangeRefused
 from shardctrler.errors import Unavailable as ControllerUnavailable
-from shardctrler.replication_factor import Wishes, wishes_in
+from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
 from shardctrler.types import CONTROLLER, RETIRED, Directory
 from shardkv.admin import replication_factor
 from shardkv.admin.bootstrap import Complete
@@ -74,7 +74,7 @@ class Relocation:
         *,
         deadline: float,
         progress: Say,
-        wishes: Wishes = Wishes(),  # noqa: B008  (a value)
+        wishes: ReplicationFactors = ReplicationFactors(),  # noqa: B008  (a value)
         directory: Directory = Directory(),  # noqa: B008  (a value)
     ) -> None:
         self._client = client
@@ -117,7 +117,7 @@ class Relocation:
             recorded,
             deadline=deadline,
             progress=progress,
-            wishes=wishes_in(directory),
+            wishes=replication_factors_in(directory),
             directory=directory,
         )
 
@@ -172,7 +172,9 @@ class Relocation:
                     ),
                 )
 
-    async def _wish(self, gid: int, decide: Callable[[ReplicaStatus, Wishes], Wishes]) -> None:
+    async def _wish(
+        self, gid: int, decide: Callable[[ReplicaStatus, ReplicationFactors], ReplicationFactors]
+    ) -> None:
         """Have the controller wish for what an operator does to a group, or healing would undo it.
 
         Args:

@@ -17,8 +17,12 @@ that grows by itself is to have three copies (`wished_in`).
 from collections.abc import Iterable, Mapping, Sequence
 
 from shardctrler.client import ControllerClient
-from shardctrler.growth import grows
-from shardctrler.replication_factor import Wishes, is_wish, wishes_in
+from shardctrler.growth import auto_grow_enabled
+from shardctrler.replication_factor import (
+    ReplicationFactors,
+    is_metadata_record,
+    replication_factors_in,
+)
 from shardctrler.types import CONTROLLER, Directory, View
 from shardkv.admin.bootstrap import shortage
 from shardkv.admin.cordons import out_of_service
@@ -29,11 +33,11 @@ from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen, leader_of
 from shardkv.util.text import named
 
 
-def wished_in(directory: Directory) -> Wishes:
+def wished_in(directory: Directory) -> ReplicationFactors:
     """How many copies groups are to have: what somebody said, or else what growth makes of it. One
     node alone is what somebody wanted who began so: nothing is missing there."""
-    said = wishes_in(directory)
-    unsaid = not said.every and grows(directory) and len(directory.nodes) > 1
+    said = replication_factors_in(directory)
+    unsaid = not said.every and auto_grow_enabled(directory) and len(directory.nodes) > 1
     return said._replace(every=COPIES) if unsaid else said
 
 
@@ -72,11 +76,11 @@ def spare(view: View | None, statuses: Sequence[NodeStatus]) -> str:
         return ""
     others = sorted((one for one in statuses if one.replicas), key=lambda one: len(one.replicas))
     nodes = sorted([*idle, *(one.node for one in others)][:COPIES])
-    by_itself = grows(view.directory)
+    by_itself = auto_grow_enabled(view.directory)
     if by_itself and len(idle) >= COPIES:
         how = "holds nothing; it soon gets", "hold nothing; they soon get"
         return f"{named(idle, *how)} a group, as `shardkv ctl plan` says"
-    taken = [gid for gid in view.directory.groups if not is_wish(gid)]
+    taken = [gid for gid in view.directory.groups if not is_metadata_record(gid)]
     example = f"{max(taken, default=0) + 1}={','.join(nodes)}"
     share = ", or gets a share once another is full" if by_itself else ""
     return (
@@ -86,7 +90,7 @@ def spare(view: View | None, statuses: Sequence[NodeStatus]) -> str:
     )
 
 
-def as_founded(copies: Mapping[int, int], asked: int, founders: int) -> Wishes:
+def as_founded(copies: Mapping[int, int], asked: int, founders: int) -> ReplicationFactors:
     """What a cluster was wished to have that was founded by a version which did not remember it.
 
     Args:
@@ -97,7 +101,7 @@ def as_founded(copies: Mapping[int, int], asked: int, founders: int) -> Wishes:
     # With that many nodes a group got as many copies as were asked for. If it has fewer, then an
     # operator took them away, or insisted on few.
     given = min(asked, founders)
-    return Wishes(asked, {gid: count for gid, count in copies.items() if count < given})
+    return ReplicationFactors(asked, {gid: count for gid, count in copies.items() if count < given})
 
 
 async def remember_founding(
@@ -113,7 +117,7 @@ async def remember_founding(
         shardctrler.errors.ShardCtrlerError: the controller does not answer, or refuses.
     """
     view = await client.newest(timeout=timeout)
-    if wishes_in(view.directory).every:
+    if replication_factors_in(view.directory).every:
         return True
     nodes = {str(node): found.client for node, found in view.directory.nodes.items()}
     seen = await operator.with_nodes(nodes).observe()
@@ -122,7 +126,7 @@ async def remember_founding(
         return False
     founded = as_founded(copies, asked, founders)
     await client.wish_copies(
-        lambda said: said if said.every else Wishes(asked, {**founded.own, **said.own}),
+        lambda said: said if said.every else ReplicationFactors(asked, {**founded.own, **said.own}),
         timeout=timeout,
     )
     return True
@@ -139,7 +143,7 @@ def copies_of(gids: Iterable[int], seen: Seen) -> dict[int, int] | None:
     return copies
 
 
-def before(change: Change, group: ReplicaStatus, wishes: Wishes) -> Wishes:
+def before(change: Change, group: ReplicaStatus, wishes: ReplicationFactors) -> ReplicationFactors:
     """The wishes with which healing leaves alone what a change takes away."""
     members = {member.node for member in group.voters}
     members |= {member.node for member in group.learners if member.replica in group.promote}
@@ -149,7 +153,7 @@ def before(change: Change, group: ReplicaStatus, wishes: Wishes) -> Wishes:
     return wishes if 0 < wishes.of(change.gid) <= left else _told(wishes, change.gid, left)
 
 
-def after(gid: int, copies: int, wishes: Wishes) -> Wishes:
+def after(gid: int, copies: int, wishes: ReplicationFactors) -> ReplicationFactors:
     """The wishes once a group was given copies: no fewer than it has, and its own number is
     forgotten when it has what all are to have."""
     if not 0 < wishes.own.get(gid, 0) < copies:
@@ -159,5 +163,5 @@ def after(gid: int, copies: int, wishes: Wishes) -> Wishes:
     return wishes._replace(own={of: count for of, count in wishes.own.items() if of != gid})
 
 
-def _told(wishes: Wishes, gid: int, copies: int) -> Wishes:
+def _told(wishes: ReplicationFactors, gid: int, copies: int) -> ReplicationFactors:
     return wishes._replace(own={**wishes.own, gid: copies})

@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from shardctrler.replication_factor import wishes_in
+from shardctrler.replication_factor import replication_factors_in
 from shardctrler.types import RETIRED, Directory
 from shardkv.admin.bootstrap import Complete, Wait
 from shardkv.admin.replica_moves import Refuse, groups_of, groups_on, next_wait, title
@@ -102,7 +102,7 @@ def check_health(target: StatefulSet, found: Observation) -> Wait | Complete:
     step = next_wait(rest)
     if isinstance(step, Wait):
         return step
-    if found.directory is not None and not wishes_in(found.directory).every:
+    if found.directory is not None and not replication_factors_in(found.directory).every:
         # The replication factor is recorded as the last step of a bootstrap or a restore.
         for gid in groups_of(rest):
             leader = leader_of(gid, rest)

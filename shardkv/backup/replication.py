@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from labrpc.transport import Transport
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
-from shardctrler.replication_factor import Wishes
+from shardctrler.replication_factor import ReplicationFactors
 from shardkv.admin.bootstrap import Wish
 from shardkv.admin.operator import Operator
 from shardkv.admin.replica_moves import groups_of
@@ -106,5 +106,7 @@ async def _attempt(plan: RestorePlan, client: ControllerClient, transport: Trans
         if gid not in running:
             raise Unfinished(f"waiting for {nodes[0]}, whose directory has the data of group {gid}")
     await operator.grow(groups, deadline=asyncio.get_running_loop().time() + ATTEMPT_SECONDS)
-    await client.wish_copies(lambda _: Wishes(plan.replication_factor), timeout=ATTEMPT_SECONDS)
+    await client.wish_copies(
+        lambda _: ReplicationFactors(plan.replication_factor), timeout=ATTEMPT_SECONDS
+    )
     await client.let_grow(plan.grows, timeout=ATTEMPT_SECONDS)

@@ -59,9 +59,9 @@ from raft.types import (
     Term,
 )
 from shardctrler.codec import encode_config
-from shardctrler.growth import grows
-from shardctrler.machine import SESSIONS_SKIPPED, rehome
-from shardctrler.replication_factor import wishes_in
+from shardctrler.growth import auto_grow_enabled
+from shardctrler.machine import SESSIONS_SKIPPED, rewrite_restored_rows
+from shardctrler.replication_factor import replication_factors_in
 from shardctrler.types import (
     CONTROLLER,
     Access,
@@ -160,7 +160,7 @@ def restore_to(
     lock = _made_aside(aside)
     try:
         _fill(directory, manifest, file, aside, settings, progress)
-        plan = RestorePlan(wishes_of(file), file.copies, grows(old))
+        plan = RestorePlan(wishes_of(file), file.copies, auto_grow_enabled(old))
         plan.write(aside / file.controller[0])
         if access.version:
             for name in file.nodes:
@@ -225,7 +225,7 @@ def _planned(
     """Lay out the new cluster, following the old one wherever `shape` leaves a choice."""
     gids = [group.gid for group in manifest.groups if group.gid]
     names = _names(manifest, shape, old)
-    factor = shape.replicas or wishes_in(old).every or REPLICAS_DEFAULT
+    factor = shape.replicas or replication_factors_in(old).every or REPLICAS_DEFAULT
     plan = Plan(
         data=data,
         nodes=len(names),
@@ -339,7 +339,7 @@ def _fill(
         def rewrite(rows: Rows, gid: int = group.gid) -> None:
             nonlocal newest
             if gid == CONTROLLER:
-                newest = rehome(rows, infos, nodes)
+                newest = rewrite_restored_rows(rows, infos, nodes)
             else:
                 assert newest is not None, "a cut with groups has a configuration"
                 rewrite_group(rows, newest)

@@ -10,8 +10,8 @@ import click
 from raft.core.membership import VOTERS_MAX
 from raft.types import GroupId
 from shardctrler.commands import Change, Leave, Move
-from shardctrler.growth import grows
-from shardctrler.replication_factor import Wishes, wishes_in
+from shardctrler.growth import auto_grow_enabled
+from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
 from shardctrler.types import CONTROLLER, ConfigNumber, ShardConfig, ShardId, View
 from shardkv.admin import configuration
 from shardkv.admin.bootstrap import Wish
@@ -276,7 +276,7 @@ def copies(request: Request, number: int | None, group: int | None, dry_run: boo
     takes a copy away: `remove-replica` does.
     """
 
-    async def work() -> tuple[Wishes, dict[int, int | None]]:
+    async def work() -> tuple[ReplicationFactors, dict[int, int | None]]:
         async with controller(request, "ctl") as (client, reached):
             if number is not None and not dry_run:
                 await client.wish_copies(
@@ -286,7 +286,9 @@ def copies(request: Request, number: int | None, group: int | None, dry_run: boo
             if number is None:
                 wishes = wished_in(view.directory)
             else:
-                wishes = told(wishes_in(view.directory), number, group)  # what it is, or would be
+                wishes = told(
+                    replication_factors_in(view.directory), number, group
+                )  # what it is, or would be
             seen = (await reached.survey()).seen
             gids = [gid for gid in (CONTROLLER, *view.config.groups) if group in (None, gid)]
             leaders = {int(gid): leader_of(gid, seen) for gid in gids}
@@ -307,10 +309,10 @@ def copies(request: Request, number: int | None, group: int | None, dry_run: boo
         sys.stdout.write(f"{name_of(gid)} {has}, {words}\n")
 
 
-def told(said: Wishes, number: int, group: int | None) -> Wishes:
+def told(said: ReplicationFactors, number: int, group: int | None) -> ReplicationFactors:
     """The wishes after an operator's word. Pure."""
     if group is None:
-        return Wishes(number)
+        return ReplicationFactors(number)
     return said._replace(own={**said.own, group: number})
 
 
@@ -338,7 +340,7 @@ def growth(request: Request, when: str | None, dry_run: bool) -> None:
             if when is not None and not dry_run:
                 await client.let_grow(when == "auto", timeout=request.timeout)
             view = await client.newest(timeout=request.timeout)
-            return grows(view.directory) if when is None else when == "auto"
+            return auto_grow_enabled(view.directory) if when is None else when == "auto"
 
     said = "auto" if run(work(), write=when is not None and not dry_run) else "off"
     if request.as_json:

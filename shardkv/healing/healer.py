@@ -33,9 +33,9 @@ from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
-from shardctrler.growth import grows
-from shardctrler.node_states import NodeState, is_migrated, record_of, setting_states, states_in
-from shardctrler.replication_factor import is_wish
+from shardctrler.growth import auto_grow_enabled
+from shardctrler.node_states import NodeState, is_migrated, record_of, set_states_command, states_in
+from shardctrler.replication_factor import is_metadata_record
 from shardctrler.types import CONTROLLER, Directory, View
 from shardkv.admin.cordons import migrating, out_of_service
 from shardkv.admin.operator import is_mismatch
@@ -202,7 +202,7 @@ class Healer:
         known = {int(gid): bytes(record.uuid) for gid, record in directory.groups.items()}
         wishes = wished_in(directory)
         wished = {gid: wishes.of(gid) for gid in (CONTROLLER, *view.config.groups)}
-        growth = _growth(view, wishes.every) if grows(directory) else None
+        growth = _growth(view, wishes.every) if auto_grow_enabled(directory) else None
         emptied = [name for name, found in full.items() if not (found.new or found.beat.replicas)]
         inferred = migrating(directory, emptied)
         states = states_in(directory) | inferred
@@ -264,7 +264,7 @@ class Healer:
             or planner.health(node, seen, policy) is planner.Health.DEAD
             for node in seen.nodes
         )
-        if setting_states(view, updates, migrated=migrated) is None:
+        if set_states_command(view, updates, migrated=migrated) is None:
             return
 
         def decide(directory: Directory) -> dict[str, NodeState]:
@@ -391,7 +391,7 @@ class Healer:
 
 
 def _growth(view: View, copies: int) -> Growth:
-    known = frozenset([int(gid) for gid in view.directory.groups if not is_wish(gid)])
+    known = frozenset([int(gid) for gid in view.directory.groups if not is_metadata_record(gid)])
     config = view.config
     taking_part = frozenset(map(int, config.groups))
     return Growth(copies or COPIES, config.number, len(config.shards), taking_part, known)

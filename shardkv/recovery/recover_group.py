@@ -16,7 +16,7 @@ from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.client import ControllerClient
 from shardctrler.commands import Adopt, Recover
 from shardctrler.errors import ShardCtrlerError
-from shardctrler.recovery_marker import noted, skips_lost, was_taught
+from shardctrler.recovery_marker import has_recovery_marker, skips_lost, with_recovery_marker
 from shardctrler.types import (
     CONTROLLER,
     RETIRED,
@@ -173,7 +173,7 @@ class Recoverer(Survivors):
         births = born.replica // IDS_SKIPPED if born is not None else 0
         kept, heard = await client.access(), await newest_users(self._transport, self._addresses)
         knows_all = not lacks and kept.version >= heard.version
-        if knows_all and leader is not None and was_taught(view.directory, births):
+        if knows_all and leader is not None and has_recovery_marker(view.directory, births):
             return False
         directory = view.directory if lacks.directory is None else lacks.directory
         configs = lacks.configs or (view.config,)
@@ -189,7 +189,9 @@ class Recoverer(Survivors):
             await client.set_access(users.table, expected=kept.version)
             self._progress(f"the users are those of version {users.version}, the newest known")
         view = await client.newest()
-        await client.change(Adopt(View(view.config, noted(view.directory, births))))  # it is done
+        await client.change(
+            Adopt(View(view.config, with_recovery_marker(view.directory, births)))
+        )  # it is done
         return True
 
     async def _be_born(self, choice: Left, uuid: GroupUuid) -> None:

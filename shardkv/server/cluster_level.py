@@ -24,7 +24,7 @@ from labrpc.transport import Address, Transport
 from raft.host.background import cancel_and_wait, start_supervised_task
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ConfigChanged, ShardCtrlerError
-from shardctrler.feature_level import cluster_level, raising
+from shardctrler.feature_level import cluster_level, raise_level_command
 from shardctrler.types import View
 from shardkv.diagnosis.ask_nodes import ask
 from shardkv.protocol.admin import STATUS, NodeStatus
@@ -140,7 +140,7 @@ async def raise_cluster_level(
         if level <= recorded:
             return view, formats
         try:
-            await client.change(raising(view, level))
+            await client.change(raise_level_command(view, level))
         except ConfigChanged as changed:
             log.debug("retrying the feature level after a configuration change: %s", changed)
 

@@ -46,7 +46,7 @@ from raft.types import (
 )
 from shardctrler import codec
 from shardctrler import commands as controller
-from shardctrler.node_states import NodeState, is_migrated, setting_states, state_of
+from shardctrler.node_states import NodeState, is_migrated, set_states_command, state_of
 from shardctrler.types import (
     Access,
     ConfigNumber,
@@ -443,7 +443,7 @@ def _node_states() -> dict[str, Sample]:
 
     found: dict[str, Sample] = {}
     for state in NodeState:
-        change = setting_states(VIEW, {"n1": state}, migrated=True)
+        change = set_states_command(VIEW, {"n1": state}, migrated=True)
         assert change is not None
         raw = controller.encode_command(controller.Request(1, 2, 1, change))
         found[f"log: node state {state.name}"] = (raw, read, (state, True))

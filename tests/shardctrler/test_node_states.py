@@ -20,16 +20,16 @@ from shardctrler.commands import (
     Request,
     encode_command,
 )
-from shardctrler.machine import rehome
+from shardctrler.machine import rewrite_restored_rows
 from shardctrler.node_states import (
     NodeState,
     is_migrated,
     record_of,
-    setting_states,
+    set_states_command,
     state_of,
     states_in,
 )
-from shardctrler.replication_factor import Wishes, wishes_in
+from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
 from shardctrler.types import Directory, NodeAddresses
 from shardkv.admin.cordons import migrating
 from tests.shardctrler.test_machine import NSHARDS, Controller, ok
@@ -53,7 +53,7 @@ def controller() -> Controller:
 
 
 def setting(controller: Controller, *, migrated: bool = False, **states: NodeState) -> Adopt:
-    command = setting_states(controller.machine.view, states, migrated=migrated)
+    command = set_states_command(controller.machine.view, states, migrated=migrated)
     assert command is not None
     return command
 
@@ -74,8 +74,8 @@ def test_a_state_is_stored_and_changes_nothing_else(
     assert states_in(view.directory) == {"a": state, "b": ACTIVE}
     assert (view.config, view.directory.nodes) == (config, before.nodes)
     assert view.directory.groups.items() >= before.groups.items()
-    assert wishes_in(view.directory) == Wishes()
-    assert setting_states(view, {"a": state}) is None
+    assert replication_factors_in(view.directory) == ReplicationFactors()
+    assert set_states_command(view, {"a": state}) is None
 
 
 def test_a_stale_command_does_not_overwrite_a_newer_state(controller: Controller) -> None:
@@ -130,7 +130,7 @@ def test_the_nodes_of_a_restored_cluster_are_active(controller: Controller) -> N
     config, directory = controller.machine.view
     overlay = Overlay(controller.rows)
 
-    rehome(overlay, config.groups, directory.nodes)
+    rewrite_restored_rows(overlay, config.groups, directory.nodes)
 
     controller.rows.write(overlay.writes())
     assert states_in(controller.restarted().view.directory) == {"a": ACTIVE, "b": ACTIVE}

@@ -26,7 +26,7 @@ from shardctrler.commands import (
     decode_command,
     encode_command,
 )
-from shardctrler.machine import SESSIONS_SKIPPED, rehome
+from shardctrler.machine import SESSIONS_SKIPPED, rewrite_restored_rows
 from shardctrler.types import (
     NO_GROUP,
     RETIRED,
@@ -341,7 +341,7 @@ def test_a_controller_put_back_names_the_groups_of_today_and_keeps_its_history(
     born, here = GroupInfo(NEW, (HERE,)), {new: NodeAddresses("b:1", "b:2")}
 
     overlay = Overlay(controller.rows)
-    newest = rehome(overlay, {G1: born}, here)
+    newest = rewrite_restored_rows(overlay, {G1: born}, here)
     controller.rows.write(overlay.writes())
     controller.machine = controller.restarted()
 

@@ -8,14 +8,18 @@ from labrpc.sim.loop import run
 from raft.types import GroupId, NodeId
 from shardctrler.codec import decode_view, encode_view
 from shardctrler.commands import Abandon, Code, RegisterNode, UpdateMembers
-from shardctrler.machine import rehome
-from shardctrler.replication_factor import Wishes, remembering, wishes_in
+from shardctrler.machine import rewrite_restored_rows
+from shardctrler.replication_factor import (
+    ReplicationFactors,
+    replication_factors_in,
+    set_replication_factors_command,
+)
 from shardctrler.types import RETIRED, NodeAddresses
 from shardkv.protocol.fields import GID_MAX
 from tests.shardctrler.test_machine import Controller, ok
 from tests.support.controllers import ControllerWorld, group
 
-THREE = Wishes(3)
+THREE = ReplicationFactors(3)
 
 
 @pytest.fixture
@@ -26,32 +30,36 @@ def controller() -> Controller:
     return made
 
 
-def wishes(controller: Controller) -> Wishes:
-    return wishes_in(controller.machine.view.directory)
+def wishes(controller: Controller) -> ReplicationFactors:
+    return replication_factors_in(controller.machine.view.directory)
 
 
 def test_nobody_has_said_anything_at_first(controller: Controller) -> None:
-    assert wishes(controller) == Wishes()
+    assert wishes(controller) == ReplicationFactors()
     assert wishes(controller).of(1) == 0
 
 
 def test_a_wish_is_remembered_and_changes_no_configuration(controller: Controller) -> None:
     before = controller.machine.view
 
-    assert controller.ask(remembering(before, Wishes(3, {0: 5, 2: 1}))) == ok(1)
+    assert controller.ask(
+        set_replication_factors_command(before, ReplicationFactors(3, {0: 5, 2: 1}))
+    ) == ok(1)
 
-    assert wishes(controller) == Wishes(3, {0: 5, 2: 1})
+    assert wishes(controller) == ReplicationFactors(3, {0: 5, 2: 1})
     assert [wishes(controller).of(gid) for gid in (0, 1, 2, 3)] == [5, 3, 1, 3]
     after = controller.machine.view
     assert after.config == before.config
-    assert wishes_in(controller.restarted().view.directory) == wishes(controller)
-    assert wishes_in(decode_view(encode_view(after)).directory) == wishes(controller)
+    assert replication_factors_in(controller.restarted().view.directory) == wishes(controller)
+    assert replication_factors_in(decode_view(encode_view(after)).directory) == wishes(controller)
 
 
 def test_what_a_group_was_told_can_be_taken_back(controller: Controller) -> None:
-    controller.ask(remembering(controller.machine.view, Wishes(3, {2: 1})))
+    controller.ask(
+        set_replication_factors_command(controller.machine.view, ReplicationFactors(3, {2: 1}))
+    )
 
-    controller.ask(remembering(controller.machine.view, THREE))
+    controller.ask(set_replication_factors_command(controller.machine.view, THREE))
 
     assert wishes(controller) == THREE
 
@@ -63,13 +71,13 @@ def test_a_change_that_came_first_is_not_undone(controller: Controller) -> None:
     controller.ask(RegisterNode(NodeId("s1a"), moved))
     members = group(2).members
     controller.ask(UpdateMembers(GroupId(1), 9, members))
-    controller.ask(remembering(read, THREE))
+    controller.ask(set_replication_factors_command(read, THREE))
 
     directory = controller.machine.view.directory
     assert directory.nodes[NodeId("s1a")] == moved
     assert directory.groups[GroupId(1)].members == members
     assert wishes(controller) == THREE, "new records come in all the same"
-    controller.ask(remembering(read, Wishes(5)))
+    controller.ask(set_replication_factors_command(read, ReplicationFactors(5)))
     assert wishes(controller) == THREE, "one that is there stays: whoever asked looks again"
 
 
@@ -78,7 +86,11 @@ def test_old_versions_take_the_records_for_groups_that_were_given_up(
 ) -> None:
     """They know `RETIRED` records without members: they ask nobody for such a group, and let none
     join, leave or be born under its gid. And no gid that a person can type is one of these."""
-    controller.ask(remembering(controller.machine.view, Wishes(3, {0: 1, GID_MAX: 1})))
+    controller.ask(
+        set_replication_factors_command(
+            controller.machine.view, ReplicationFactors(3, {0: 1, GID_MAX: 1})
+        )
+    )
 
     records = controller.machine.view.directory.groups
     kept = {gid: record for gid, record in records.items() if gid not in (1, 2)}
@@ -92,11 +104,13 @@ def test_old_versions_take_the_records_for_groups_that_were_given_up(
 
 def test_a_restored_cluster_is_told_anew(controller: Controller) -> None:
     """It has other nodes, and whoever restores it says how many copies it gets there."""
-    controller.ask(remembering(controller.machine.view, Wishes(5, {1: 1})))
+    controller.ask(
+        set_replication_factors_command(controller.machine.view, ReplicationFactors(5, {1: 1}))
+    )
 
-    rehome(controller.rows, {}, {})
+    rewrite_restored_rows(controller.rows, {}, {})
 
-    assert wishes_in(controller.restarted().view.directory) == Wishes()
+    assert replication_factors_in(controller.restarted().view.directory) == ReplicationFactors()
 
 
 def test_a_client_writes_a_wish_once_and_looks_again_if_others_were_faster() -> None:
@@ -104,9 +118,9 @@ def test_a_client_writes_a_wish_once_and_looks_again_if_others_were_faster() -> 
         world = ControllerWorld(1)
         await world.start()
         client, other = world.client(), world.client()
-        asked: list[Wishes] = []
+        asked: list[ReplicationFactors] = []
 
-        def three(before: Wishes) -> Wishes:
+        def three(before: ReplicationFactors) -> ReplicationFactors:
             asked.append(before)
             return before._replace(every=3)
 
@@ -115,11 +129,11 @@ def test_a_client_writes_a_wish_once_and_looks_again_if_others_were_faster() -> 
             other.wish_copies(lambda before: before._replace(own={**before.own, 1: 5})),
         )
 
-        assert Wishes(3, {1: 5}) in found
+        assert ReplicationFactors(3, {1: 5}) in found
         view = await client.newest()
-        assert wishes_in(view.directory) == Wishes(3, {1: 5})
+        assert replication_factors_in(view.directory) == ReplicationFactors(3, {1: 5})
         asked.clear()
-        assert await client.wish_copies(three) == Wishes(3, {1: 5})
+        assert await client.wish_copies(three) == ReplicationFactors(3, {1: 5})
         assert (await client.newest(), len(asked)) == (view, 1), "nothing was written"
         await client.close()
         await other.close()

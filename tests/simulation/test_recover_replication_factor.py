@@ -6,7 +6,7 @@ import pytest
 
 from raft.types import GroupId
 from shardctrler.recovery_marker import VERSIONS_SKIPPED
-from shardctrler.replication_factor import Wishes, wishes_in
+from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
 from shardkv.recovery.recover_group import RecoveryRefused
 from tests.simulation.test_recover import G1, G2, World, play
 
@@ -20,7 +20,7 @@ def test_a_wish_does_not_pass_for_what_a_newly_born_controller_must_be_taught() 
     async def main() -> None:
         world = World(name)
         await world.start(G1, G2)
-        await world.admin.wish_copies(lambda _: Wishes(3))
+        await world.admin.wish_copies(lambda _: ReplicationFactors(3))
         await asyncio.sleep(1.0)
         leader = world.cluster.leader(GroupId(0))
         followers = [node for node in world.replicas(GroupId(0)) if node is not leader]
@@ -40,7 +40,7 @@ def test_a_wish_does_not_pass_for_what_a_newly_born_controller_must_be_taught() 
 
         after = await world.admin.newest()
         assert after.directory.version >= before.directory.version + VERSIONS_SKIPPED
-        assert wishes_in(after.directory) == Wishes(3)
+        assert replication_factors_in(after.directory) == ReplicationFactors(3)
         with pytest.raises(RecoveryRefused, match="nothing to recover"):
             await world.recoverer.apply(world.admin, 0, deadline=now + 60)
         world.judge(await world.finish())

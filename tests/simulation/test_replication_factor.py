@@ -6,7 +6,7 @@ import pytest
 
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
-from shardctrler.replication_factor import Wishes, wishes_in
+from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
 from shardkv.admin.replica_moves import Change
 from shardkv.client.clerk import Clerk
 from simulator.cluster import SimCluster
@@ -26,7 +26,7 @@ def counts(cluster: SimCluster) -> list[int]:
 
 async def wish(admin: ControllerClient, every: int, **own: int) -> None:
     told = {int(name.removeprefix("g")): copies for name, copies in own.items()}
-    await admin.wish_copies(lambda _: Wishes(every, told))
+    await admin.wish_copies(lambda _: ReplicationFactors(every, told))
 
 
 @pytest.mark.release
@@ -106,11 +106,13 @@ def test_what_an_operator_takes_away_or_gives_back_stays_so() -> None:
 
         assert counts(cluster)[1] == 2
         await lasting(15.0, lambda: counts(cluster)[1] <= 2, "healing respects it")
-        assert wishes_in((await admin.newest()).directory) == Wishes(3, {1: 2})
+        assert replication_factors_in((await admin.newest()).directory) == ReplicationFactors(
+            3, {1: 2}
+        )
         assert healer(cluster).report().why == ()
         await operators.change(Change(1, ("n4",)))
         assert counts(cluster)[1] == 3
-        assert wishes_in((await admin.newest()).directory) == Wishes(3)
+        assert replication_factors_in((await admin.newest()).directory) == ReplicationFactors(3)
 
     play(story, "operator", nodes=4, groups=1, placement={
         GroupId(0): ["n1", "n2", "n3"], GroupId(1): ["n1", "n2", "n3"],
@@ -128,7 +130,9 @@ def test_healing_leaves_alone_what_was_taken_away_while_nobody_led() -> None:
 
         await Operators(cluster).change(Change(1, (), (str(leader.name),), few_copies=True))
 
-        assert wishes_in((await admin.newest()).directory) == Wishes(3, {1: 2})
+        assert replication_factors_in((await admin.newest()).directory) == ReplicationFactors(
+            3, {1: 2}
+        )
         await lasting(15.0, lambda: counts(cluster)[1] <= 2, "healing respects it")
 
     play(story, "leaderless", nodes=4, groups=1, placement={

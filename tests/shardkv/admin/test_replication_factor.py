@@ -5,8 +5,8 @@ from collections.abc import Mapping
 import pytest
 
 from raft.types import GroupId, GroupUuid, NodeId
-from shardctrler.growth import letting_grow
-from shardctrler.replication_factor import Wishes, remembering
+from shardctrler.growth import set_auto_grow_command
+from shardctrler.replication_factor import ReplicationFactors, set_replication_factors_command
 from shardctrler.types import (
     ConfigNumber,
     Directory,
@@ -31,7 +31,7 @@ from shardkv.cli.configuration import told
 from tests.shardkv.admin.test_moving_replicas import members, node, replica, seen
 
 
-def view(wishes: Wishes, groups: Mapping[int, str], nodes: str) -> View:
+def view(wishes: ReplicationFactors, groups: Mapping[int, str], nodes: str) -> View:
     """Groups that take part, on the nodes named."""
     found = {
         GroupId(gid): tuple(GroupMember(NodeId(name), name) for name in names.split())
@@ -45,28 +45,35 @@ def view(wishes: Wishes, groups: Mapping[int, str], nodes: str) -> View:
     )
     records = {gid: GroupRecord(uuids[gid], 1, members) for gid, members in found.items()}
     addresses = {NodeId(name): NodeAddresses(name, name) for name in nodes.split()}
-    return remembering(View(config, Directory(1, records, addresses)), wishes).view
+    return set_replication_factors_command(
+        View(config, Directory(1, records, addresses)), wishes
+    ).view
 
 
 CONTROLLER = node("n1", replica(1, gid=0, voters=members("1:n1")))
 
 
 def test_each_group_that_lacks_copies_is_named_with_the_true_numbers() -> None:
-    assert shortages(view(Wishes(3), {1: "n1", 2: "n1"}, "n1"), [CONTROLLER]) == (
+    assert shortages(view(ReplicationFactors(3), {1: "n1", 2: "n1"}, "n1"), [CONTROLLER]) == (
         "the controller's group has 1 of 3 copies: add 2 nodes",
         "group 1 has 1 of 3 copies: add 2 nodes",
         "group 2 has 1 of 3 copies: add 2 nodes",
     )
-    assert shortages(view(Wishes(3), {1: "n1 n2 n3", 2: "n1 n2"}, "n1 n2 n3"), []) == (
+    assert shortages(view(ReplicationFactors(3), {1: "n1 n2 n3", 2: "n1 n2"}, "n1 n2 n3"), []) == (
         "group 2 has 2 of 3 copies: `shardkv ctl plan` says what is done about it",
     )
 
 
 def test_who_has_what_was_wished_for_is_not_warned() -> None:
-    assert shortages(view(Wishes(1), {1: "n1"}, "n1 n2 n3"), [CONTROLLER]) == ()
-    assert shortages(view(Wishes(3, {0: 1, 1: 1}), {1: "n1"}, "n1 n2 n3"), [CONTROLLER]) == ()
-    assert shortages(view(Wishes(), {1: "n1"}, "n1"), [CONTROLLER]) == (), "there is one node"
-    assert shortages(view(Wishes(), {1: "n1"}, "n1 n2 n3"), []) == (
+    assert shortages(view(ReplicationFactors(1), {1: "n1"}, "n1 n2 n3"), [CONTROLLER]) == ()
+    assert (
+        shortages(view(ReplicationFactors(3, {0: 1, 1: 1}), {1: "n1"}, "n1 n2 n3"), [CONTROLLER])
+        == ()
+    )
+    assert shortages(view(ReplicationFactors(), {1: "n1"}, "n1"), [CONTROLLER]) == (), (
+        "there is one node"
+    )
+    assert shortages(view(ReplicationFactors(), {1: "n1"}, "n1 n2 n3"), []) == (
         "group 1 has 1 of 3 copies, since nobody has said how many: `shardkv ctl copies 3`",
     )
     assert shortages(None, [CONTROLLER]) == ()
@@ -75,15 +82,19 @@ def test_who_has_what_was_wished_for_is_not_warned() -> None:
 @pytest.mark.parametrize(
     ("copies", "asked", "founders", "wishes"),
     [
-        pytest.param({0: 1, 1: 1}, 3, 1, Wishes(3), id="there were not enough nodes"),
-        pytest.param({0: 3, 1: 3}, 3, 3, Wishes(3), id="all as asked for"),
-        pytest.param({0: 1, 1: 1}, 1, 3, Wishes(1), id="one was asked for"),
-        pytest.param({0: 3, 1: 3, 5: 1}, 3, 3, Wishes(3, {5: 1}), id="joined with --few-copies"),
-        pytest.param({0: 3, 1: 4, 2: 5}, 5, 5, Wishes(5, {0: 3, 1: 4}), id="copies were removed"),
+        pytest.param({0: 1, 1: 1}, 3, 1, ReplicationFactors(3), id="there were not enough nodes"),
+        pytest.param({0: 3, 1: 3}, 3, 3, ReplicationFactors(3), id="all as asked for"),
+        pytest.param({0: 1, 1: 1}, 1, 3, ReplicationFactors(1), id="one was asked for"),
+        pytest.param(
+            {0: 3, 1: 3, 5: 1}, 3, 3, ReplicationFactors(3, {5: 1}), id="joined with --few-copies"
+        ),
+        pytest.param(
+            {0: 3, 1: 4, 2: 5}, 5, 5, ReplicationFactors(5, {0: 3, 1: 4}), id="copies were removed"
+        ),
     ],
 )
 def test_a_cluster_of_an_older_version_keeps_what_operators_chose(
-    copies: Mapping[int, int], asked: int, founders: int, wishes: Wishes
+    copies: Mapping[int, int], asked: int, founders: int, wishes: ReplicationFactors
 ) -> None:
     assert as_founded(copies, asked, founders) == wishes
 
@@ -96,39 +107,49 @@ def test_copies_are_not_counted_while_they_change() -> None:
 
 def test_healing_is_told_before_a_copy_is_taken_away() -> None:
     group = replica(1, voters=members("1:n1 2:n2 3:n3"), learners=members("4:n4"), promote=(4,))
-    wishes = Wishes(3, {2: 5})
+    wishes = ReplicationFactors(3, {2: 5})
 
-    assert before(Change(1, (), ("n3",)), group, wishes) == Wishes(3, {2: 5, 1: 2})
+    assert before(Change(1, (), ("n3",)), group, wishes) == ReplicationFactors(3, {2: 5, 1: 2})
     assert before(Change(1, (), ("n7",)), group, wishes) == wishes, "it holds none"
     assert before(Change(1, ("n7",), ("n3",)), group, wishes) == wishes, "as many as before"
-    assert before(Change(2, (), ("n4",)), group, wishes) == Wishes(3, {2: 3}), "it was to come in"
-    assert before(Change(1, (), ("n3",)), group, Wishes(2)) == Wishes(2), "two are enough"
-    assert before(Change(1, (), ("n3",)), group, Wishes()) == Wishes(0, {1: 2}), "growth might"
+    assert before(Change(2, (), ("n4",)), group, wishes) == ReplicationFactors(3, {2: 3}), (
+        "it was to come in"
+    )
+    assert before(Change(1, (), ("n3",)), group, ReplicationFactors(2)) == ReplicationFactors(2), (
+        "two are enough"
+    )
+    assert before(Change(1, (), ("n3",)), group, ReplicationFactors()) == ReplicationFactors(
+        0, {1: 2}
+    ), "growth might"
 
 
 def test_a_copy_that_is_given_back_counts_again() -> None:
-    assert after(1, 3, Wishes(3, {1: 2})) == Wishes(3)
-    assert after(1, 3, Wishes(5, {1: 2})) == Wishes(5, {1: 3})
-    assert after(1, 4, Wishes(3)) == Wishes(3)
-    assert after(1, 2, Wishes(3, {1: 2})) == Wishes(3, {1: 2})
+    assert after(1, 3, ReplicationFactors(3, {1: 2})) == ReplicationFactors(3)
+    assert after(1, 3, ReplicationFactors(5, {1: 2})) == ReplicationFactors(5, {1: 3})
+    assert after(1, 4, ReplicationFactors(3)) == ReplicationFactors(3)
+    assert after(1, 2, ReplicationFactors(3, {1: 2})) == ReplicationFactors(3, {1: 2})
 
 
 def test_where_nobody_has_said_a_number_growth_makes_it_three() -> None:
-    def wished(wishes: Wishes, nodes: str, *, by_itself: bool = True) -> Wishes:
+    def wished(
+        wishes: ReplicationFactors, nodes: str, *, by_itself: bool = True
+    ) -> ReplicationFactors:
         there = view(wishes, {1: "n1"}, nodes)
-        change = letting_grow(there, by_itself)
+        change = set_auto_grow_command(there, by_itself)
         return wished_in(there.directory if change is None else change.view.directory)
 
-    assert wished(Wishes(), "n1 n2") == Wishes(3)
-    assert wished(Wishes(), "n1") == Wishes(), "somebody wanted one node"
-    assert wished(Wishes(), "n1 n2 n3", by_itself=False) == Wishes()
-    assert wished(Wishes(1), "n1 n2 n3") == Wishes(1), "an operator did say"
-    assert wished(Wishes(0, {1: 1}), "n1 n2 n3").of(1) == 1, "also of one group"
+    assert wished(ReplicationFactors(), "n1 n2") == ReplicationFactors(3)
+    assert wished(ReplicationFactors(), "n1") == ReplicationFactors(), "somebody wanted one node"
+    assert wished(ReplicationFactors(), "n1 n2 n3", by_itself=False) == ReplicationFactors()
+    assert wished(ReplicationFactors(1), "n1 n2 n3") == ReplicationFactors(1), "an operator did say"
+    assert wished(ReplicationFactors(0, {1: 1}), "n1 n2 n3").of(1) == 1, "also of one group"
 
 
 def test_the_last_word_of_an_operator_holds() -> None:
-    assert told(Wishes(3, {5: 1}), 1, 2) == Wishes(3, {5: 1, 2: 1})
-    assert told(Wishes(3, {5: 1}), 5, None) == Wishes(5), "said of all, it holds for group 5 too"
+    assert told(ReplicationFactors(3, {5: 1}), 1, 2) == ReplicationFactors(3, {5: 1, 2: 1})
+    assert told(ReplicationFactors(3, {5: 1}), 5, None) == ReplicationFactors(5), (
+        "said of all, it holds for group 5 too"
+    )
 
 
 def test_a_node_that_holds_nothing_is_named_with_what_gives_it_work() -> None:
@@ -137,12 +158,12 @@ def test_a_node_that_holds_nothing_is_named_with_what_gives_it_work() -> None:
         node(name, *(replica(1, gid=10 + at) for at in range(count)))
         for name, count in three.items()
     ]
-    whole = view(Wishes(3), {1: "n1 n2 n3"}, "n1 n2 n3 n4")
+    whole = view(ReplicationFactors(3), {1: "n1 n2 n3"}, "n1 n2 n3 n4")
 
     assert spare(whole, nodes) == ""
     assert spare(whole, [*nodes, node("n4")]) == (
         "n4 holds nothing, and will take the place of a node that dies; "
         "`shardkv ctl join 2=n2,n3,n4` gives work at once"
     )
-    lacking = view(Wishes(5), {1: "n1 n2 n3"}, "n1 n2 n3 n4")
+    lacking = view(ReplicationFactors(5), {1: "n1 n2 n3"}, "n1 n2 n3 n4")
     assert spare(lacking, [*nodes, node("n4")]) == "", "it is waited for by the group"

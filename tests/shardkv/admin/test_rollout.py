@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping
 import pytest
 
 from raft.types import GroupId, GroupUuid, NodeId
-from shardctrler.replication_factor import Wishes, remembering
+from shardctrler.replication_factor import ReplicationFactors, set_replication_factors_command
 from shardctrler.types import Directory, GroupMember, GroupRecord, NodeAddresses, View, first_config
 from shardkv.admin.bootstrap import Complete, Wait
 from shardkv.admin.rollout import Observation, StatefulSet, check_health, check_removal
@@ -39,7 +39,9 @@ def cluster(
         if gid
     }
     nodes = {NodeId(f"kv-{pod}"): NodeAddresses("", "") for pod in range(6)}
-    view = remembering(View(first_config(8), Directory(1, records, nodes)), Wishes(factor)).view
+    view = set_replication_factors_command(
+        View(first_config(8), Directory(1, records, nodes)), ReplicationFactors(factor)
+    ).view
     seen = {f"kv-{pod}": None if pod in down else status(pod) for pod in range(6)}
     return Observation(seen, view.directory, {})
 

@@ -14,7 +14,7 @@ from labrpc.transport import Address, CallHandler, Transport
 from raft.host.host import Host
 from raft.types import GroupId, GroupUuid
 from shardctrler.client import ControllerClient
-from shardctrler.node_states import setting_states
+from shardctrler.node_states import set_states_command
 from shardctrler.types import (
     RETIRED,
     Directory,
@@ -75,7 +75,7 @@ class Nodes:
         return admin.encode(FullBeat(beat, self.work.get(to, Work(0, 0, "", ())), 0, "", 0))
 
 
-_MIGRATION = setting_states(View(first_config(4), Directory()), {}, migrated=True)
+_MIGRATION = set_states_command(View(first_config(4), Directory()), {}, migrated=True)
 assert _MIGRATION is not None
 MIGRATED = _MIGRATION.view.directory.groups
 """With these records in the directory, the healer has nothing to tell the controller."""

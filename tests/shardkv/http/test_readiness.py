@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from shardctrler.replication_factor import Wishes
+from shardctrler.replication_factor import ReplicationFactors
 from shardkv.admin.bootstrap import Complete
 from shardkv.admin.replica_moves import next_wait
 from shardkv.diagnosis.readiness import OLD_MS, reasons_not_ready
@@ -60,7 +60,7 @@ def test_what_is_left_of_a_former_group_keeps_nobody_waiting() -> None:
 def test_health_warns_while_there_are_fewer_copies_than_wished_for(tmp_path: Path) -> None:
     async def story(world: World) -> dict[str, Any]:
         admin = world.cluster.client()[1]
-        await admin.wish_copies(lambda _: Wishes(5))
+        await admin.wish_copies(lambda _: ReplicationFactors(5))
         await asyncio.sleep(1.0)
         answer = await world.http.get("/health")
         await admin.close()
