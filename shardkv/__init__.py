@@ -27,18 +27,35 @@ from shardkv.util.lazy_import import load as _load
 from shardkv.version import __version__
 
 if TYPE_CHECKING:
+    from shardctrler.types import ShardId
     from shardkv import aio
     from shardkv.client.blocking import Transaction
+    from shardkv.client.discovery import ClusterMismatch
     from shardkv.client.engine.read_session import ReadSession
+    from shardkv.client.listing import ListPage
+    from shardkv.client.recipes.blocking_files import Files
+    from shardkv.client.recipes.blocking_files import Reader as FileReader
+    from shardkv.client.recipes.blocking_files import Writer as FileWriter
+    from shardkv.client.recipes.cache import BlockingCache as Cache
     from shardkv.client.recipes.files import FileInfo
+    from shardkv.client.recipes.leases import BlockingLease as Lease
+    from shardkv.client.recipes.locks import BlockingHeld as HeldLock
+    from shardkv.client.recipes.locks import BlockingLock as Lock
+    from shardkv.client.watches import Changes as Watch
+    from shardkv.consistency import Consistency
     from shardkv.coordination import Change, Holder
     from shardkv.errors import (
+        BatchCount,
+        BatchTooLong,
         CheckFailed,
         Closed,
         DataUnusable,
         DiskFull,
+        Forked,
         IncompatibleCluster,
         InvalidArgument,
+        KeyEmpty,
+        KeyTooLong,
         LockLost,
         LockTimeout,
         NamesFull,
@@ -51,83 +68,187 @@ if TYPE_CHECKING:
         RequestNameReused,
         ShardKVError,
         StoreInUse,
+        TooManyLogins,
         TooStale,
+        TransactionCount,
+        TransactionTooLong,
+        TtlOutOfRange,
         Unavailable,
         ValueTooLong,
         VersionMismatch,
+        VersionOutOfRange,
     )
-    from shardkv.file_errors import FileError, IsAFile, NotAFile
+    from shardkv.errors import NamesFull as TooManyIdempotencyKeys
+    from shardkv.errors import NotAllowed as PermissionDenied
+    from shardkv.errors import NotLoggedIn as Unauthenticated
+    from shardkv.errors import RequestNameReused as IdempotencyKeyReused
+    from shardkv.errors import WrongLogin as InvalidCredentials
+    from shardkv.file_errors import (
+        FileDamaged,
+        FileError,
+        FileNotWritten,
+        FileReplaced,
+        IsAFile,
+        NoSuchFile,
+        NotAFile,
+    )
+    from shardkv.file_errors import FileIsThere as FileExists
+    from shardkv.protocol.commands import IdempotencyKey
     from shardkv.protocol.lists import Listed
+    from shardkv.protocol.lists import Listed as ListEntry
+    from shardkv.settings.tls import TlsFiles
+    from shardkv.settings.values import ConfigError
     from shardkv.sync import Store, connect, open
     from shardkv.transactions import Add, AtLeast, Done, Value, Version
-    from shardkv.types import KEEP, Append, Delete, Living, Put, Row
+    from shardkv.transactions import Checked as TxnCheck
+    from shardkv.transactions import Done as TxnResult
+    from shardkv.transactions import Written as TxnWrite
+    from shardkv.types import KEEP, Append, BatchOperation, Delete, Keep, Living, Put, Row
+    from shardkv.types import Living as RowWithTtl
+    from shardkv.types import Version as KeyVersion
+    from shardkv.util.pem import Pem
 
 __all__ = [
+    # Clients
     "open",
     "connect",
     "aio",
     "Store",
+    "TlsFiles",
+    "Pem",
+    # Objects that a blocking client returns. `shardkv.aio` has their asyncio counterparts
+    "Transaction",
+    "Lock",
+    "HeldLock",
+    "Lease",
+    "Watch",
+    "Cache",
+    "Files",
+    "FileReader",
+    "FileWriter",
+    # Arguments
     "Put",
     "Append",
     "Delete",
     "Add",
-    "KEEP",
+    "BatchOperation",
+    "TxnWrite",
     "Version",
     "Value",
     "AtLeast",
-    "Done",
-    "Transaction",
+    "TxnCheck",
+    "KEEP",
+    "Keep",
+    "Consistency",
+    "ReadSession",
+    "IdempotencyKey",
+    # Results
     "Row",
-    "Living",
-    "Listed",
+    "RowWithTtl",
+    "KeyVersion",
+    "ShardId",
+    "TxnResult",
+    "ListEntry",
+    "ListPage",
     "Change",
     "Holder",
     "FileInfo",
-    "ReadSession",
+    # Errors
     "ShardKVError",
+    "BatchCount",
+    "BatchTooLong",
+    "CheckFailed",
+    "Closed",
+    "ClusterMismatch",
+    "ConfigError",
+    "DataUnusable",
+    "DiskFull",
+    "FileDamaged",
+    "FileError",
+    "FileExists",
+    "FileNotWritten",
+    "FileReplaced",
+    "Forked",
+    "IdempotencyKeyReused",
     "IncompatibleCluster",
     "InvalidArgument",
-    "NotOneShard",
-    "ValueTooLong",
-    "VersionMismatch",
-    "CheckFailed",
+    "InvalidCredentials",
+    "IsAFile",
+    "KeyEmpty",
+    "KeyTooLong",
     "LockLost",
     "LockTimeout",
+    "NoSuchFile",
+    "NotAFile",
     "NotANumber",
-    "TooStale",
-    "Unavailable",
+    "NotOneShard",
+    "OutcomeUnknown",
     "Overloaded",
-    "DiskFull",
+    "PermissionDenied",
+    "StoreInUse",
+    "TooManyIdempotencyKeys",
+    "TooManyLogins",
+    "TooStale",
+    "TransactionCount",
+    "TransactionTooLong",
+    "TtlOutOfRange",
+    "Unauthenticated",
+    "Unavailable",
+    "ValueTooLong",
+    "VersionMismatch",
+    "VersionOutOfRange",
+    # Older names of the classes above
+    "Living",
+    "Done",
+    "Listed",
     "NamesFull",
     "RequestNameReused",
-    "OutcomeUnknown",
     "NotAllowed",
     "NotLoggedIn",
-    "Closed",
-    "StoreInUse",
-    "DataUnusable",
-    "FileError",
-    "IsAFile",
-    "NotAFile",
     "__version__",
 ]
 
 _EXPORTS = {
+    "shardctrler.types": "ShardId",
     "shardkv.client.blocking": "Transaction",
-    "shardkv.client.recipes.files": "FileInfo",
+    "shardkv.client.discovery": "ClusterMismatch",
     "shardkv.client.engine.read_session": "ReadSession",
+    "shardkv.client.listing": "ListPage",
+    "shardkv.client.recipes.blocking_files": "Files FileReader=Reader FileWriter=Writer",
+    "shardkv.client.recipes.cache": "Cache=BlockingCache",
+    "shardkv.client.recipes.files": "FileInfo",
+    "shardkv.client.recipes.leases": "Lease=BlockingLease",
+    "shardkv.client.recipes.locks": "HeldLock=BlockingHeld Lock=BlockingLock",
+    "shardkv.client.watches": "Watch=Changes",
+    "shardkv.consistency": "Consistency",
     "shardkv.coordination": "Change Holder",
-    "shardkv.errors": "CheckFailed Closed DataUnusable DiskFull IncompatibleCluster "
-    "InvalidArgument LockLost LockTimeout NamesFull NotAllowed NotANumber NotLoggedIn NotOneShard "
-    "OutcomeUnknown Overloaded RequestNameReused ShardKVError StoreInUse TooStale Unavailable "
-    "ValueTooLong VersionMismatch",
-    "shardkv.file_errors": "FileError IsAFile NotAFile",
-    "shardkv.protocol.lists": "Listed",
+    "shardkv.errors": "BatchCount BatchTooLong CheckFailed Closed DataUnusable DiskFull Forked "
+    "IncompatibleCluster InvalidArgument KeyEmpty KeyTooLong LockLost LockTimeout NamesFull "
+    "NotAllowed NotANumber NotLoggedIn NotOneShard OutcomeUnknown Overloaded RequestNameReused "
+    "ShardKVError StoreInUse TooManyLogins TooStale TransactionCount TransactionTooLong "
+    "TtlOutOfRange Unavailable ValueTooLong VersionMismatch VersionOutOfRange "
+    "IdempotencyKeyReused=RequestNameReused InvalidCredentials=WrongLogin "
+    "PermissionDenied=NotAllowed TooManyIdempotencyKeys=NamesFull Unauthenticated=NotLoggedIn",
+    "shardkv.file_errors": "FileDamaged FileError FileExists=FileIsThere FileNotWritten "
+    "FileReplaced IsAFile NoSuchFile NotAFile",
+    "shardkv.protocol.commands": "IdempotencyKey",
+    "shardkv.protocol.lists": "Listed ListEntry=Listed",
+    "shardkv.settings.tls": "TlsFiles",
+    "shardkv.settings.values": "ConfigError",
     "shardkv.sync": "Store connect open",
-    "shardkv.transactions": "Add AtLeast Done Value Version",
-    "shardkv.types": "KEEP Append Delete Living Put Row",
+    "shardkv.transactions": "Add AtLeast Done TxnCheck=Checked TxnResult=Done TxnWrite=Written "
+    "Value Version",
+    "shardkv.types": "KEEP Append BatchOperation Delete Keep KeyVersion=Version Living Put Row "
+    "RowWithTtl=Living",
+    "shardkv.util.pem": "Pem",
 }
-"""The names that each module provides. This repeats the imports above for use at run time."""
+"""The names that each module provides, as `Name` or `PublicName=NameInTheModule`. This repeats the
+imports above for use at run time."""
+_ORIGINS = {
+    entry.partition("=")[0]: (module, entry.rpartition("=")[2])
+    for module, entries in _EXPORTS.items()
+    for entry in entries.split()
+}
 _MODULES = (
     *("aio", "consistency", "coordination", "errors", "file_errors", "limits", "routing", "sync"),
     *("transactions", "types"),
@@ -142,9 +263,9 @@ if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
             _load("shardkv.sync")  # This sets their attributes, such as `client.clerk`.
         if name in _MODULES or name in _PACKAGES:
             return _load_and_bind(f"shardkv.{name}")
-        for module, names in _EXPORTS.items():
-            if name in names.split():
-                return getattr(_load_and_bind(module), name)
+        if name in _ORIGINS:
+            module, attribute = _ORIGINS[name]
+            return getattr(_load_and_bind(module), attribute)
         raise AttributeError(f"module 'shardkv' has no attribute {name!r}")
 
 
@@ -155,10 +276,10 @@ def _load_and_bind(module: str) -> object:
     evaluate `except shardkv.Closed`.
     """
     loaded = _load(module)
-    for provider, names in _EXPORTS.items():
+    for name, (provider, attribute) in _ORIGINS.items():
         available = getattr(_sys.modules.get(provider), "__dict__", {})
-        for name in available.keys() & names.split():
-            globals().setdefault(name, available[name])  # The program may have patched it.
+        if attribute in available:
+            globals().setdefault(name, available[attribute])  # The program may have patched it.
     return loaded
 
 

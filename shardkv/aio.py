@@ -20,16 +20,44 @@ from labrpc.transport import Address
 from shardctrler.client import ControllerClient
 from shardkv.client.clerk import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Clerk
 from shardkv.client.engine.arguments import no_time, seconds_of
+from shardkv.client.txn.optimistic import Transaction as Transaction
 from shardkv.errors import InvalidArgument
 from shardkv.util.closing import to_the_end
-from shardkv.util.lazy_import import fork_safe
+from shardkv.util.lazy_import import fork_safe, load
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
 
     from shardkv.client.credentials import Login
+    from shardkv.client.recipes import files, locks
+    from shardkv.client.recipes.cache import Cache as Cache
+    from shardkv.client.recipes.files import FileReader as FileReader
+    from shardkv.client.recipes.files import Files as Files
+    from shardkv.client.recipes.files import FileWriter as FileWriter
+    from shardkv.client.recipes.leases import Lease as Lease
+    from shardkv.client.recipes.locks import Lock as Lock
+    from shardkv.client.watches import Watch as Watch
     from shardkv.settings.tls import TlsFiles
+
+    FileOpening = files.Opening
+    HeldLock = locks.Held
+
+Store = Clerk
+"""The asyncio client, which `open` and `connect` return."""
+
+_LAZY: Final = {
+    "Cache": ("shardkv.client.recipes.cache", "Cache"),
+    "FileOpening": ("shardkv.client.recipes.files", "Opening"),
+    "FileReader": ("shardkv.client.recipes.files", "FileReader"),
+    "Files": ("shardkv.client.recipes.files", "Files"),
+    "FileWriter": ("shardkv.client.recipes.files", "FileWriter"),
+    "HeldLock": ("shardkv.client.recipes.locks", "Held"),
+    "Lease": ("shardkv.client.recipes.leases", "Lease"),
+    "Lock": ("shardkv.client.recipes.locks", "Lock"),
+    "Watch": ("shardkv.client.watches", "Watch"),
+}
+"""Public classes that are imported on first use. This repeats the imports above for run time."""
 
 NAME: Final = CLIENT
 WHO_SECONDS: Final = 2.0
@@ -38,7 +66,16 @@ WHO_SECONDS: Final = 2.0
 
 def __dir__() -> list[str]:
     """What users call. There is no `__all__`, which would take names away from `import *`."""
-    return ["Opening", "connect", "open"]
+    return ["Opening", "Store", "Transaction", "connect", "open", *_LAZY]
+
+
+if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
+
+    def __getattr__(name: str) -> object:
+        if name not in _LAZY:
+            raise AttributeError(f"module 'shardkv.aio' has no attribute {name!r}")
+        module, attribute = _LAZY[name]
+        return getattr(load(module), attribute)
 
 
 class Opening(AbstractAsyncContextManager[Clerk]):

@@ -71,10 +71,11 @@ class ThroughLock:
         *,
         ttl: float | Keep | None = None,
         if_version: int | None = None,
+        idempotency_key: bytes | None = None,
         once: bytes | None = None,
         timeout: float | None = None,
     ) -> Version:
-        _unnamed(once)
+        _unnamed(idempotency_key, once)
         return await self._fenced.put(key, value, ttl=ttl, if_version=if_version, timeout=timeout)
 
     async def append(
@@ -83,9 +84,10 @@ class ThroughLock:
         value: bytes,
         *,
         ttl: float | Keep | None = None,
+        idempotency_key: bytes | None = None,
         once: bytes | None = None,
     ) -> Version:
-        _unnamed(once)
+        _unnamed(idempotency_key, once)
         return await self._fenced.append(key, value, ttl=ttl)
 
     async def delete(
@@ -93,10 +95,11 @@ class ThroughLock:
         key: bytes,
         *,
         if_version: int | None = None,
+        idempotency_key: bytes | None = None,
         once: bytes | None = None,
         timeout: float | None = None,
     ) -> None:
-        _unnamed(once)
+        _unnamed(idempotency_key, once)
         await self._fenced.delete(key, if_version=if_version, timeout=timeout)
 
     async def write_or_keep(self, key: bytes, value: bytes | None) -> Taken:
@@ -110,9 +113,13 @@ class ThroughLock:
         return await merge(self._fenced.txn, self._clerk.life, *arguments, **named)
 
     async def batch(
-        self, operations: Iterable[BatchOperation], *, once: bytes | None = None
+        self,
+        operations: Iterable[BatchOperation],
+        *,
+        idempotency_key: bytes | None = None,
+        once: bytes | None = None,
     ) -> Sequence[Version]:
-        _unnamed(once)
+        _unnamed(idempotency_key, once)
         return await self._fenced.batch(operations)
 
     async def expire(self, key: bytes, ttl: float) -> bool:
@@ -148,6 +155,6 @@ class ThroughLock:
         return await self._fenced.txn(checks, writes)
 
 
-def _unnamed(once: bytes | None) -> None:
-    if once is not None:
+def _unnamed(idempotency_key: bytes | None, once: bytes | None) -> None:
+    if idempotency_key is not None or once is not None:
         raise InvalidArgument("under `shardkv lock` a write takes no --request-id")

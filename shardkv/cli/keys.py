@@ -53,11 +53,13 @@ IN_FLIGHT_MAX: Final = 128
 """Keys that `delete` deletes at once."""
 
 _named = single_option(
+    "--idempotency-key",
     "--request-id",
+    "request_id",
     type=click.UNPROCESSED,
     metavar="NAME",
-    help="Name this write: of all writes to KEY with this name, one is done in 24 hours. So the "
-    "command may safely be repeated.",
+    help="Apply this write to KEY at most once in 24 hours, so that the command can safely be "
+    "retried with the same NAME.",
 )
 
 
@@ -161,7 +163,7 @@ def put(
 Examples:
   shardkv append log 'one more line'
   date | shardkv append log -
-  shardkv append log 'paid;' --request-id order-4711
+  shardkv append log 'paid;' --idempotency-key order-4711
 """
 )
 @click.argument("key", type=click.UNPROCESSED)
@@ -244,7 +246,7 @@ def get(
 
     async def work() -> Row | Living:
         if shows_life:
-            return await _with_store(request, lambda kv: kv.get_living(name))
+            return await _with_store(request, lambda kv: kv.get_with_ttl(name))
         return await _with_store(request, lambda kv: kv.get_row(name, **how))
 
     row = run(work())

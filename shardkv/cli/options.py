@@ -48,7 +48,8 @@ def single_option(*names: str, absent: Any = None, **attributes: Any) -> Callabl
 
     def only(context: click.Context, option: click.Parameter, given: tuple[Any, ...]) -> Any:
         if len(given) > 1:
-            raise click.UsageError(f"{names[0]} is given {len(given)} times", context)
+            flags = " or ".join(option.opts)
+            raise click.UsageError(f"{flags} is given {len(given)} times", context)
         return given[0] if given else absent
 
     return click.option(*names, multiple=True, callback=only, **attributes)

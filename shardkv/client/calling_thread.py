@@ -35,7 +35,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from labrpc.errors import RpcError, Unknown, Unreachable
 from shardkv.client.blocking import Ask
 from shardkv.client.clerk import Clerk, no_file
-from shardkv.client.engine.arguments import key_of, seen, write, write_with_ttl
+from shardkv.client.engine.arguments import idempotency_key_of, key_of, seen, write, write_with_ttl
 from shardkv.client.engine.leader_link import Attempt, LeaderLink
 from shardkv.client.engine.operation import TICK_SECONDS, Pending
 from shardkv.client.engine.operations import Operations
@@ -151,10 +151,13 @@ class CallingThread:
         ttl: float | Keep | None = None,
         if_version: int | None = None,
         session: ReadSession | None = None,
+        idempotency_key: IdempotencyKey | str | bytes | None = None,
         once: IdempotencyKey | str | bytes | None = None,
         consistency: Consistency | str | None = None,
         timeout: float | None = None,
     ) -> Version:
+        if idempotency_key is not None:
+            once = idempotency_key_of(idempotency_key, once)
         if consistency is not None and may_be_kept(consistency, ttl, if_version, session, once):
             return self._ask(self._clerk.put, key, value, consistency=consistency, timeout=timeout)
         return self._write(_PUT, key, value, ttl, if_version, session, once, timeout)
@@ -166,9 +169,12 @@ class CallingThread:
         *,
         ttl: float | Keep | None = None,
         session: ReadSession | None = None,
+        idempotency_key: IdempotencyKey | str | bytes | None = None,
         once: IdempotencyKey | str | bytes | None = None,
         timeout: float | None = None,
     ) -> Version:
+        if idempotency_key is not None:
+            once = idempotency_key_of(idempotency_key, once)
         return self._write(Op.APPEND, key, value, ttl, None, session, once, timeout)
 
     def delete(
@@ -177,10 +183,13 @@ class CallingThread:
         *,
         if_version: int | None = None,
         session: ReadSession | None = None,
+        idempotency_key: IdempotencyKey | str | bytes | None = None,
         once: IdempotencyKey | str | bytes | None = None,
         consistency: Consistency | str | None = None,
         timeout: float | None = None,
     ) -> None:
+        if idempotency_key is not None:
+            once = idempotency_key_of(idempotency_key, once)
         if consistency is not None and may_be_kept(consistency, if_version, session, once):
             self._ask(self._clerk.delete, key, consistency=consistency, timeout=timeout)
         else:

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final, TypeVar, overload
 from labrpc.transport import Address, Transport
 from shardctrler.types import ShardConfig, ShardId
 from shardkv.client.engine.arguments import (
+    idempotency_key_of,
     key_of,
     life_ms,
     mapping,
@@ -130,6 +131,9 @@ OneNode = Callable[[Act, bytes, bytes | None, float], Awaitable[Told | None]]
 
 class Clerk:
     """A client of the store, on the running loop. Safe for any number of concurrent operations.
+
+    Programs know this class as `shardkv.aio.Store`. `shardkv/public_api.py` lists its public
+    methods; the others serve the gateways and recipes.
 
     Args:
         transport: Carries the frames; stays its owner's to close.
@@ -256,8 +260,9 @@ class Clerk:
         Args:
             consistency: "linearizable": everything acknowledged before the call is in the answer.
                 "spread": the same, from any replica. "stale": from any replica, and perhaps older.
-                "one": stale; but of keys that the setting `keep_writes` names, and without
-                `max_age` and `session`, what one node has, however old; at version 0 if kept.
+                "one": like "stale". For a key under `hinted_handoff_prefixes`, and without
+                `max_age` and `session`, it returns what one node has, however old. A hinted write
+                has version 0.
             max_age: Of a stale read: everything acknowledged so many seconds before the call is in
                 the answer; 10 where not given.
             session: The answer shows at least what this session has seen, and adds to it.
@@ -313,6 +318,7 @@ class Clerk:
         ttl: float | Keep | None = None,
         if_version: int | None = None,
         session: ReadSession | None = None,
+        idempotency_key: IdempotencyKey | str | bytes | None = None,
         once: IdempotencyKey | str | bytes | None = None,
         consistency: Consistency | str | None = None,
         timeout: float | None = None,
@@ -325,22 +331,25 @@ class Clerk:
                 `KEEP`: its end stays as it is. Each write says it anew.
             if_version: Write only if this is the key's version; 0: only if it is absent.
             session: Later reads of this session show the write.
-            once: Names the request, in 1 to 255 bytes: of all with this name and key, in one day,
-                one is done, and each gets its answer. So a write whose outcome is unknown may be
-                repeated, also by another process.
+            idempotency_key: 1 to 255 bytes that identify this write. For 24 hours, the shard
+                answers a retry with the same key and idempotency key with the original result.
+                Any process can therefore retry a write whose outcome is unknown.
+            once: The older name of `idempotency_key`. Passing both is an error.
             consistency: "one": if a majority is away one node keeps the write on its disk, and
                 hands it over later. The version is 0 then. This is so for keys that the setting
-                `keep_writes` names, and for plain writes: without `ttl`, `if_version`, `session`
-                and `once`. All else a majority does.
+                `hinted_handoff_prefixes` names, and for plain writes: without `ttl`, `if_version`,
+                `session` and `idempotency_key`. All other writes need a quorum.
             timeout: Seconds that this call may take.
 
         Raises:
             InvalidArgument: The key, value or version breaks a limit; nothing was done.
             VersionMismatch: The key has another version; nothing was done.
             Unavailable: Nobody took the write in time; it was not done.
-            RequestNameReused: `once` named another request.
+            IdempotencyKeyReused: A different request has used the idempotency key.
             OutcomeUnknown: It was sent and no answer came in time.
         """
+        if idempotency_key is not None:
+            once = idempotency_key_of(idempotency_key, once)
         if consistency is not None and may_be_kept(consistency, ttl, if_version, session, once):
             return (await self.write_or_keep(key, octets(value, "value"), timeout=timeout)).version
         if ttl is not None:
@@ -360,6 +369,7 @@ class Clerk:
         *,
         ttl: float | Keep | None = None,
         session: ReadSession | None = None,
+        idempotency_key: IdempotencyKey | str | bytes | None = None,
         once: IdempotencyKey | str | bytes | None = None,
         timeout: float | None = None,
     ) -> Version:
@@ -370,6 +380,8 @@ class Clerk:
             ValueTooLong: The value would grow past its limit; the old one is kept.
             And what `put` raises.
         """
+        if idempotency_key is not None:
+            once = idempotency_key_of(idempotency_key, once)
         if ttl is not None:
             return await self._write_one(
                 Op.APPEND, key, value, ttl, None, session=session, once=once, timeout=timeout
@@ -386,12 +398,15 @@ class Clerk:
         *,
         if_version: int | None = None,
         session: ReadSession | None = None,
+        idempotency_key: IdempotencyKey | str | bytes | None = None,
         once: IdempotencyKey | str | bytes | None = None,
         consistency: Consistency | str | None = None,
         timeout: float | None = None,
     ) -> None:
         """Make the key absent; done too if it is absent already, unless `if_version` is given.
         Arguments and errors are those of `put`."""
+        if idempotency_key is not None:
+            once = idempotency_key_of(idempotency_key, once)
         if consistency is not None and may_be_kept(consistency, if_version, session, once):
             await self.write_or_keep(key, None, timeout=timeout)
             return
@@ -463,6 +478,7 @@ class Clerk:
         operations: Iterable[BatchOperation],
         *,
         session: ReadSession | None = None,
+        idempotency_key: IdempotencyKey | str | bytes | None = None,
         once: IdempotencyKey | str | bytes | None = None,
         timeout: float | None = None,
     ) -> Sequence[Version]:
@@ -473,8 +489,8 @@ class Clerk:
 
         Args:
             operations: `Put`, `Append` and `Delete`; each may have its `ttl`.
-            session, once, timeout: As in `put`. With `once` all keys must lie in one shard, and of
-                all batches with this name in that shard one is done.
+            session, idempotency_key, once, timeout: As in `put`. With an idempotency key, all keys
+                must be in one shard, and the idempotency key is scoped to that shard.
 
         Returns:
             The new version of each operation's key, in order; 0 for a delete.
@@ -485,6 +501,8 @@ class Clerk:
                 which, from 0. Nothing of the batch was done.
             And what `put` raises.
         """
+        if idempotency_key is not None:
+            once = idempotency_key_of(idempotency_key, once)
         given = listed(operations, "operations")
         writes = tuple([_batch_write(at, each) for at, each in enumerate(given)])
         check_batch(writes)
@@ -809,7 +827,7 @@ class Clerk:
         life = await self.life(key, timeout=timeout)
         return None if life.left_ms is None else life.left_ms / 1000
 
-    async def get_living(self, key: bytes | str, *, timeout: float | None = None) -> Living:
+    async def get_with_ttl(self, key: bytes | str, *, timeout: float | None = None) -> Living:
         """The key's value and version, and how many seconds it still lives, of one moment; (None,
         0, None) when it is absent. As `remaining`, this never shows a key past its end.
 
@@ -822,6 +840,8 @@ class Clerk:
             raise IsAFile(name)
         left = None if row.left_ms is None else row.left_ms / 1000
         return Living(row.value, row.version, left)
+
+    get_living = get_with_ttl  # The older name.
 
     async def expire(self, key: bytes | str, ttl: float, *, timeout: float | None = None) -> bool:
         """Let a key that is there end after `ttl` seconds, 0.001 to 10 years, whatever life it had.
@@ -993,8 +1013,8 @@ class Clerk:
         return row
 
     def asked(self, key: bytes) -> "asyncio.Future[LivingRow]":
-        """As `get_living`, also where the key is a file, for gateways: they have many questions at
-        once, and no task for each. The future must not be cancelled."""
+        """As `get_with_ttl`, also where the key is a file, for gateways: they have many questions
+        at once, and no task for each. The future must not be cancelled."""
         return self._fine_ttl_client().ask_living(key_of(key))
 
     def asked_life(self, key: bytes) -> "asyncio.Future[Life]":

@@ -108,7 +108,7 @@ class Keys:
         clerk = self._clerk(asked.by)
         session = session_of(clerk, asked.headers)
         if "ttl" in query and _wants_life(query, session):
-            living = await clerk.get_living(key, timeout=how.timeout)
+            living = await clerk.get_with_ttl(key, timeout=how.timeout)
             row = Row(living.value, living.version)
             return _as_known(row, condition) or living_reply(key, living, form)
         if "wait" in query:

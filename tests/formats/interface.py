@@ -24,6 +24,8 @@ from labs.__main__ import parser
 from shardkv.cli.main import shardkv as program
 from shardkv.http.openapi import document_of
 from shardkv.http.routes import ROUTES
+from shardkv.public_api import MEMBERS, exports
+from tests.formats.python_api import is_ours, members
 from tests.support.http import World, with_world
 
 ROOT: Final = Path(__file__).parents[2]
@@ -36,7 +38,7 @@ LABS: Final = ("list", "run", "simulate")
 
 def facts() -> list[str]:
     """Everything, in order."""
-    parts = (python(), commands(), labs(), routes(), settings(), loggers(), metrics())
+    parts = (python(), public_api(), commands(), labs(), routes(), settings(), loggers(), metrics())
     return sorted({fact for part in parts for fact in part})
 
 
@@ -50,6 +52,31 @@ def python() -> Iterator[str]:
         for one in listed:
             yield f"python {name}.{one}"
             yield from _of_value(f"{name}.{one}", getattr(module, one))
+
+
+def public_api() -> Iterator[str]:
+    """Yield the names, members and parameters that `shardkv/public_api.py` declares public."""
+    exported = exports()
+    for name, value in exported.items():
+        yield f"python {name}"
+        if not inspect.isclass(value):
+            if inspect.isfunction(value):
+                yield from _of_call(name, value)
+            continue
+        for other, kind in exported.items():
+            if other != name and kind in value.__mro__:
+                relation = "is the same class as" if kind is value else "extends"
+                yield f"python {name} {relation} {other}"
+        if issubclass(value, BaseException):
+            yield f"python {name} is reported as {value.__name__}"
+        elif name not in MEMBERS or value is shardkv.TlsFiles:
+            yield from _of_call(name, value)
+        for own, member in members(name, value).items():
+            yield f"python {name}.{own}"
+            if inspect.isfunction(member) and is_ours(member):
+                yield from _of_call(f"{name}.{own}", member)
+            if inspect.iscoroutinefunction(member):
+                yield f"python {name}.{own} is a coroutine function"
 
 
 def _is_own(module: str, name: str, value: object) -> bool:

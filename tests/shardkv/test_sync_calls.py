@@ -39,7 +39,8 @@ def test_help_and_dir_show_what_a_program_without_asyncio_calls() -> None:
 
 
 def test_dir_shows_what_a_program_with_asyncio_calls() -> None:
-    assert dir(shardkv.aio) == ["Opening", "connect", "open"]
+    assert {"Opening", "Store", "Lock", "connect", "open"} <= set(dir(shardkv.aio))
+    assert not {"Clerk", "connected", "time"} & set(dir(shardkv.aio))
     assert all(hasattr(shardkv.aio, name) for name in dir(shardkv.aio))
 
 

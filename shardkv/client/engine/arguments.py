@@ -161,13 +161,22 @@ def _is_iterable(given: object) -> bool:
     return isinstance(given, Iterable) or hasattr(given, "__getitem__")
 
 
-def named(once: object) -> IdempotencyKey | None:
+def idempotency_key_of(idempotency_key: object, once: object) -> IdempotencyKey | None:
+    """Validate a call's `idempotency_key`. `once`, its older name, must be None."""
+    if once is not None:
+        raise InvalidArgument(
+            "idempotency_key and once are two names for one argument; pass only idempotency_key"
+        )
+    return named(idempotency_key, "idempotency_key")
+
+
+def named(once: object, what: str = "once") -> IdempotencyKey | None:
     """The name of a request as it travels: a digest."""
     if once is None or isinstance(once, IdempotencyKey):
         return once
-    name = octets(once, "once")
+    name = octets(once, what)
     if not 1 <= len(name) <= NAME_BYTES_MAX:
-        raise InvalidArgument(f"once must be 1 to {NAME_BYTES_MAX} bytes, not {len(name)}")
+        raise InvalidArgument(f"{what} must be 1 to {NAME_BYTES_MAX} bytes, not {len(name)}")
     return IdempotencyKey.named(name)
 
 

@@ -83,7 +83,8 @@ class Guarded:
             expect(self.reach, need, name)
 
     get_row = _of_key(READ)(Clerk.get_row)
-    get_living = _of_key(READ)(Clerk.get_living)
+    get_with_ttl = _of_key(READ)(Clerk.get_with_ttl)
+    get_living = get_with_ttl
     life = _of_key(READ)(Clerk.life)
     row_of = _of_key(READ)(Clerk.row_of)
     put = _of_key(WRITE)(Clerk.put)
@@ -114,12 +115,15 @@ class Guarded:
         operations: Iterable[BatchOperation],
         *,
         session: ReadSession | None = None,
+        idempotency_key: IdempotencyKey | str | bytes | None = None,
         once: IdempotencyKey | str | bytes | None = None,
         timeout: float | None = None,
     ) -> Sequence[Version]:
         asked = list(operations)
         self._expect_all(WRITE, [each.key for each in asked])
-        return await self.clerk.batch(asked, session=session, once=once, timeout=timeout)
+        return await self.clerk.batch(
+            asked, session=session, idempotency_key=idempotency_key, once=once, timeout=timeout
+        )
 
     async def txn(
         self,

@@ -29,7 +29,15 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import CLIENT, PortLimits
 from raft.types import GroupId
 from shardctrler.types import Directory, View
-from shardkv import Closed, OutcomeUnknown, Put, Store, Unavailable, VersionMismatch
+from shardkv import (
+    Closed,
+    InvalidArgument,
+    OutcomeUnknown,
+    Put,
+    Store,
+    Unavailable,
+    VersionMismatch,
+)
 from shardkv.client import calling_thread
 from shardkv.client.calling_thread import CallingThread
 from shardkv.client.clerk import Clerk
@@ -186,6 +194,20 @@ def test_single_key_calls_need_no_hand_off_and_one_frame_each(world: World) -> N
     world.frames.clear()
     assert hand_offs(calls) == 0
     assert len(world.frames) == 10
+
+
+def test_the_calling_thread_honors_idempotency_key(world: World) -> None:
+    kv = world.kv
+    for write in (partial(kv.put, "k", "a"), partial(kv.append, "k", "b"), partial(kv.delete, "k")):
+        name = write.func.__name__
+        write(idempotency_key=name)
+        version = kv.put("k", "later")
+
+        write(once=name)
+        with pytest.raises(InvalidArgument, match="pass only idempotency_key"):
+            write(idempotency_key=name, once=name)
+
+        assert kv.get_row("k") == (b"later", version)
 
 
 @pytest.mark.parametrize("name", ["get", "get_row", "put", "append", "delete", "add"])

@@ -45,7 +45,7 @@ def test_type_checkers_see_the_objects_that_programs_get() -> None:
     source = ast.parse(Path(shardkv.__file__).read_text())
     block = next(node for node in source.body if isinstance(node, ast.If))
     static = {
-        alias.name: getattr(importlib.import_module(str(node.module)), alias.name)
+        alias.asname or alias.name: getattr(importlib.import_module(str(node.module)), alias.name)
         for node in block.body
         if isinstance(node, ast.ImportFrom)
         for alias in node.names

@@ -1,0 +1,71 @@
+"""Defines the public Python API, for the compatibility tests and for documentation generators.
+
+The public names are those that `dir(shardkv)` and `dir(shardkv.aio)` list. Some of these classes
+also have methods without a leading underscore that only the gateways and recipes call. Those keep
+working, but they are not in `MEMBERS`, and programs should not rely on them.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+import shardkv
+from shardkv import aio
+
+_STORE: Final = (
+    *("get", "get_row", "get_many", "put", "put_many", "append", "delete", "batch"),
+    *("list", "list_page", "shards_of", "session"),
+    *("txn", "add", "transact", "snapshot"),
+    *("get_with_ttl", "get_living", "remaining", "expire", "persist", "renew"),
+    *("copies", "with_copies", "merge"),
+    *("watch", "cache", "lease", "lock", "holder", "files"),
+)
+_HELD_LOCK: Final = (
+    *("token", "lost", "sure", "check", "release"),
+    *("put", "append", "delete", "add", "batch", "txn", "transact", "files"),
+)
+_CACHE: Final = ("get", "put", "delete", "hits", "misses")
+_FILES: Final = ("open", "stat", "list", "delete")
+_FILE_READER: Final = ("info", "size", "read", "seek", "tell", "close")
+
+MEMBERS: Final[Mapping[str, tuple[str, ...]]] = {
+    "shardkv.Store": (*_STORE, "close"),
+    "shardkv.aio.Store": (*_STORE, "aclose"),
+    "shardkv.aio.Opening": (),
+    "shardkv.Transaction": ("get", "put"),
+    "shardkv.aio.Transaction": ("get", "put"),
+    "shardkv.Lock": (),
+    "shardkv.aio.Lock": ("acquire",),
+    "shardkv.HeldLock": _HELD_LOCK,
+    "shardkv.aio.HeldLock": (*_HELD_LOCK, "interrupts"),
+    "shardkv.Lease": ("put", "delete", "lost"),
+    "shardkv.aio.Lease": ("put", "delete", "lost", "close"),
+    "shardkv.Watch": ("next", "close"),
+    "shardkv.aio.Watch": ("next", "aclose"),
+    "shardkv.Cache": (*_CACHE, "close"),
+    "shardkv.aio.Cache": (*_CACHE, "aclose"),
+    "shardkv.Files": _FILES,
+    "shardkv.aio.Files": _FILES,
+    "shardkv.aio.FileOpening": (),
+    "shardkv.FileReader": _FILE_READER,
+    "shardkv.aio.FileReader": _FILE_READER,
+    "shardkv.FileWriter": ("write", "tell", "flush", "close", "discard", "version"),
+    "shardkv.aio.FileWriter": ("write", "close", "discard", "key", "size", "etag"),
+    "shardkv.ReadSession": ("token",),
+    "shardkv.IdempotencyKey": (),
+    "shardkv.TlsFiles": ("ca", "certificate", "key"),
+}
+"""The public methods and attributes of each class that also has internal ones, or could get some.
+
+Special methods, such as `__enter__`, are public too. Constructors are not, except for that of
+`TlsFiles`: programs get the other objects from a client. In the exported classes that are not
+listed here (records, enums and errors), every name without a leading underscore is public.
+"""
+
+
+def exports() -> dict[str, object]:
+    """Import every public object, and return them by full name, such as `shardkv.aio.Store`."""
+    return {
+        f"{module.__name__}.{name}": getattr(module, name)
+        for module in (shardkv, aio)
+        for name in dir(module)
+    }
