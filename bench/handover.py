@@ -160,7 +160,7 @@ class Watch:
                 )
             except RpcError:
                 continue
-            for replica in admin.decode(admin.NodeStatus, body).replicas:
+            for replica in admin.decode_reply(admin.NodeStatus, body).replicas:
                 if replica.leads and replica.gid:
                     shard = next((s for s in replica.shards if s.shard == self._shard), None)
                     found[replica.gid] = "absent" if shard is None else shard.phase

@@ -38,7 +38,7 @@ async def answer_of(
     from shardkv.protocol import admin  # Every client loads this module, but few call this.
 
     body = await transport.call(Address(to), method, admin.encode(question), timeout=seconds)
-    return admin.decode(kind, body)
+    return admin.decode_reply(kind, body)
 
 
 async def ask(

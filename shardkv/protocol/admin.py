@@ -4,6 +4,10 @@ Each is a msgpack array of the format's number and the message, which is an arra
 for each field, in the order of the classes below. By these classes the type and range of every
 field are checked when a message is read.
 
+A request must have exactly the fields of its class (`decode`). A reply may have more or fewer
+(`decode_reply`), so a reply class can gain trailing fields that have defaults. Versions up to 0.4.0
+reject such replies; while they are supported, a new field still needs a new RPC.
+
 **Signs of life** (`Beat`) are asked for, once a second. Why so: the node that leads the
 controller's group asks every registered node, so nobody else needs to know who that is, and silence
 is measured by one clock. One small call a node a second carries the sign of life *and* all that a
@@ -221,18 +225,38 @@ def encode(message: tuple[Any, ...]) -> bytes:
 
 
 def decode(kind: type[T], data: bytes) -> T:
-    """Read a message of a kind.
+    """Decode a request, which must have exactly the fields of `kind`.
+
+    A node must not execute a request after ignoring a field that restricts it.
 
     Raises:
-        BadAdmin: not msgpack, another format, or a field of another type or out of range.
+        BadAdmin: The data is not msgpack, has another format or number of fields, or has a field
+            of the wrong type or out of range.
     """
+    return _decode(kind, data, is_reply=False)
+
+
+def decode_reply(kind: type[T], data: bytes) -> T:
+    """Decode a reply, which may come from an older or a newer version.
+
+    Unknown trailing fields are ignored, and missing trailing fields take their defaults. This also
+    applies to nested messages, but not to plain tuples.
+
+    Raises:
+        BadAdmin: The data is not msgpack, has another format, lacks a field that has no default,
+            or has a known field of the wrong type or out of range.
+    """
+    return _decode(kind, data, is_reply=True)
+
+
+def _decode(kind: type[T], data: bytes, *, is_reply: bool) -> T:
     try:
         outer = msgpack.unpackb(data, use_list=True)
     except (ValueError, msgpack.UnpackException) as error:
         raise BadAdmin(f"{kind.__name__}: not msgpack: {type(error).__name__}") from error
     if not isinstance(outer, list) or len(outer) != 2 or outer[0] != FORMAT:
         raise BadAdmin(f"{kind.__name__}: not of format {FORMAT}")
-    value: T = _reader(kind, kind.__name__)(outer[1])
+    value: T = _reader(kind, kind.__name__, is_reply)(outer[1])
     return value
 
 
@@ -241,7 +265,7 @@ Reader: TypeAlias = Callable[[Any], Any]
 
 
 @cache
-def _reader(kind: Any, place: str) -> Reader:
+def _reader(kind: Any, place: str, is_reply: bool) -> Reader:
     """The reader for an int, str, bytes, NamedTuple, or a tuple of those; its errors name `place`.
 
     It is made once for each type and place. Every second a node that heals reads what every other
@@ -257,10 +281,14 @@ def _reader(kind: Any, place: str) -> Reader:
     if isinstance(kind, types.GenericAlias) and get_origin(kind) is tuple:
         inner = get_args(kind)
         if len(inner) == 2 and inner[1] is Ellipsis:
-            return partial(_items, place, _reader(inner[0], f"{place}[]"))
-        return partial(_fields, place, tuple, "items", [_reader(one, place) for one in inner])
+            return partial(_items, place, _reader(inner[0], f"{place}[]", is_reply))
+        readers = [_reader(one, place, is_reply) for one in inner]
+        return partial(_fields, place, tuple, "items", readers)
     hints = get_type_hints(kind).items()
-    readers = [_reader(type_, f"{place}.{name}") for name, type_ in hints]
+    readers = [_reader(type_, f"{place}.{name}", is_reply) for name, type_ in hints]
+    if is_reply:
+        required = len(readers) - len(kind._field_defaults)
+        return partial(_reply_fields, place, kind, required, readers)
     return partial(_fields, place, kind._make, "fields", readers)
 
 
@@ -296,6 +324,16 @@ def _fields(
     if len(value) != len(readers):
         raise BadAdmin(f"{place} must have {len(readers)} {what}")
     return make([read(item) for read, item in zip(readers, value, strict=True)])
+
+
+def _reply_fields(
+    place: str, kind: Callable[..., Any], required: int, readers: list[Reader], value: Any
+) -> Any:
+    if type(value) is not list or len(value) > ITEMS_MAX:
+        raise BadAdmin(f"{place} must be an array")
+    if len(value) < required:
+        raise BadAdmin(f"{place} must have at least {required} fields")
+    return kind(*[read(item) for read, item in zip(readers, value, strict=False)])
 
 
 Seen: TypeAlias = Mapping[str, NodeStatus | None]

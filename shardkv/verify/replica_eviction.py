@@ -43,7 +43,7 @@ async def goes_on(transport: Transport, places: Mapping[str, str], gid: int, uui
         body = await transport.call(
             Address(places[leads[0]]), MARK, admin.encode(Mark(gid, uuid)), timeout=CALL_SECONDS
         )
-        mark = admin.decode(Marked, body)
+        mark = admin.decode_reply(Marked, body)
     except (RpcError, BadAdmin) as error:
         log.debug("group %d: %s took no entry: %s", gid, leads[0], error)
         return False

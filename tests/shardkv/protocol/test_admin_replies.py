@@ -1,0 +1,86 @@
+"""Admin replies may gain or lack trailing fields; admin requests may not."""
+
+from typing import Any
+
+import msgpack
+import pytest
+
+from labrpc.errors import Refused
+from labrpc.sim.chance import Chance
+from labrpc.sim.loop import run
+from shardkv.diagnosis.ask_nodes import answer_of
+from shardkv.protocol import admin
+from simulator.cluster import SimCluster
+
+LOAD = [7, 1, 2, 3, [4], [5], 6, 8, 9]
+"""The fields of `NodeLoad` that have no default."""
+CHANGE = [1, b"uuid", [["n2", "h:2"]], [3], 1]
+"""All fields of `ChangeMembers`. The last two have defaults."""
+
+
+def packed(fields: list[Any]) -> bytes:
+    data: bytes = msgpack.packb([admin.FORMAT, fields])
+    return data
+
+
+def test_unknown_trailing_fields_of_a_reply_are_ignored_at_every_depth() -> None:
+    reply = packed([500, 20, "machine", [[1, 300, "new"], [2, 200]], -1.5, {"new": None}])
+
+    assert admin.decode_reply(admin.Work, reply) == admin.Work(
+        500, 20, "machine", (admin.GroupWork(1, 300), admin.GroupWork(2, 200))
+    )
+
+
+def test_missing_trailing_fields_of_a_reply_take_their_defaults() -> None:
+    assert admin.decode_reply(admin.NodeLoad, packed([*LOAD, 10])) == admin.NodeLoad(
+        7, 1, 2, 3, (4,), (5,), 6, 8, 9, read_us=10, write_us=0, sync_buckets=()
+    )
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        (LOAD[:-1], "NodeLoad must have at least 9 fields"),
+        ([*LOAD, "ten"], "NodeLoad.read_us must be a whole number"),
+        ([-1, *LOAD[1:], 0, 0, [], "new"], "NodeLoad.boot must be a whole number"),
+        ([0] * (admin.ITEMS_MAX + 1), "NodeLoad must be an array"),
+    ],
+    ids=["required field", "type", "range", "length"],
+)
+def test_the_known_fields_of_a_reply_are_validated(fields: list[Any], message: str) -> None:
+    with pytest.raises(admin.BadAdmin, match=message):
+        admin.decode_reply(admin.NodeLoad, packed(fields))
+
+
+def test_a_plain_tuple_in_a_reply_has_a_fixed_length() -> None:
+    with pytest.raises(admin.BadAdmin, match="must have 2 items"):
+        admin.decode_reply(admin.Beat, packed(["n1", 1, 1, 1, 1, [[1, 2, 3]], []]))
+
+
+@pytest.mark.parametrize("fields", [CHANGE[:-1], [*CHANGE, 0]], ids=["missing", "unknown"])
+def test_a_request_must_have_exactly_its_fields(fields: list[Any]) -> None:
+    async def change(_: admin.ChangeMembers) -> admin.Done:
+        return admin.Done()
+
+    async def main() -> None:
+        handler = admin.answering(admin.ChangeMembers, change)
+        assert await handler(packed(CHANGE)) == admin.encode(admin.Done())
+        with pytest.raises(Refused, match="ChangeMembers must have 5 fields"):
+            await handler(packed(fields))
+
+    run(main(), seed=1)
+
+
+def test_a_caller_accepts_the_reply_of_a_newer_node() -> None:
+    async def newer(_: bytes) -> bytes:
+        return packed([1, 2, 3, 4, "new"])
+
+    async def main() -> admin.NodeStorage:
+        cluster = SimCluster(Chance("replies"), nodes=2, groups=1, replicas=1)
+        await cluster.start()
+        caller, callee = cluster.nodes["n1"].transport, cluster.nodes["n2"].transport
+        assert caller is not None and callee is not None
+        callee.serve(admin.STORAGE, newer)
+        return await answer_of(caller, "n2", admin.STORAGE, admin.NodeStorage, seconds=1)
+
+    assert run(main(), seed=1) == admin.NodeStorage(1, 2, 3, 4)
