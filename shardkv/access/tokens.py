@@ -26,6 +26,7 @@ PASSWORD_CHARACTERS_MIN: Final = 12
 PASSWORD_CHARACTERS_MAX: Final = 1024
 NAME_CHARACTERS_MAX: Final = 63
 _NAME: Final = re.compile(rf"[a-z0-9_-]{{1,{NAME_CHARACTERS_MAX}}}")
+_SECRET_MARK_BYTES: Final = 8
 _MARK: Final = "skv1"
 _SCRYPT: Final = {"n": 2**14, "r": 8, "p": 5}
 """One of the settings that OWASP recommends: 16 MiB, and a fifth of a second."""
@@ -175,3 +176,10 @@ def digest_of(secret: bytes) -> bytes:
 def is_same(digest: bytes, secret: bytes) -> bool:
     """Whether `digest` was made of this secret, in a time that tells nothing."""
     return hmac.compare_digest(digest, digest_of(secret))
+
+
+def mark_of(secret: bytes) -> bytes:
+    """What tells whether two nodes have the same secret, and nothing else; empty: there is none."""
+    if not secret:
+        return b""
+    return hashlib.sha256(plain_node_secret(secret)).digest()[:_SECRET_MARK_BYTES]

@@ -20,8 +20,8 @@ from shardctrler.errors import AccessChanged
 from shardkv.access import tokens
 from shardkv.access.rules import refusal_of
 from shardkv.access.table import ANYBODY, SecretKind, StoredSecret, Table, User, encode_table
-from shardkv.access.who import TABLE
 from shardkv.errors import InvalidArgument
+from shardkv.protocol.access import TABLE
 from shardkv.settings import secret_files
 from shardkv.settings.values import ConfigError
 

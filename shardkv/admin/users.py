@@ -18,7 +18,7 @@ from labrpc.errors import Refused, RpcError
 from labrpc.transport import Transport
 from shardctrler.client import ControllerClient
 from shardctrler.errors import AccessChanged
-from shardkv.access import tokens, who
+from shardkv.access import tokens
 from shardkv.access.rules import refusal_of
 from shardkv.access.table import (
     ALL,
@@ -38,11 +38,12 @@ from shardkv.access.table import (
     encode_table,
 )
 from shardkv.access.tokens import Credential
-from shardkv.access.who import AllConnected, Heard
 from shardkv.datadir.access_file import users_of
 from shardkv.datadir.node_secret import FILE as SECRET_FILE
 from shardkv.diagnosis.survey import ask_all
 from shardkv.errors import InvalidArgument, Unavailable, Unfinished
+from shardkv.protocol import access
+from shardkv.protocol.access import AllConnected, Heard
 from shardkv.util.text import quoted
 
 NODES_SECONDS: Final = 5.0
@@ -271,7 +272,7 @@ class UserAdmin:
     async def connected(self) -> dict[str, AllConnected | RpcError]:
         """Who is connected to each registered node, by our own protocol."""
         nodes = await self._nodes()
-        said = await ask_all(self._transport, list(nodes.values()), who.CALLERS, AllConnected)
+        said = await ask_all(self._transport, list(nodes.values()), access.CALLERS, AllConnected)
         return {node: said[address] for node, address in nodes.items()}
 
     async def _prepared(self, before: Users, edit: Edit, nodes: Mapping[str, str]) -> Table:
@@ -320,7 +321,7 @@ class UserAdmin:
         answers: dict[str, Said] = {}
         while True:
             left = [node for node in nodes if node not in answers or not is_final(answers[node])]
-            said = await ask_all(self._transport, [nodes[n] for n in left], who.VERSION, Heard)
+            said = await ask_all(self._transport, [nodes[n] for n in left], access.VERSION, Heard)
             answers |= {node: said[nodes[node]] for node in left}
             if is_over(answers.values()) or loop.time() >= until:
                 return answers

@@ -15,7 +15,7 @@ two writes to different shards during those milliseconds, it may have the later 
 **But it has whole transactions.** One over several groups is first kept as parts, then decided,
 then finished. So before the states are held each group's leader is asked to stand still: to begin
 no such transaction, and to say how it stands once it has no part. Afterwards it is asked again. If
-each says the same, no group had a part in between (`protocol.py`, `Stood`). So every transaction
+each says the same, no group had a part in between (`protocol/backup.py`, `Stood`). So every transaction
 ended before all of the states, or began after them. Plain writes, and transactions within one
 group, go on.
 
@@ -36,7 +36,12 @@ from raft.types import EntryId, GroupId, Index, Term
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER, View
 from shardkv.admin.operator import Operator
-from shardkv.backup.protocol import (
+from shardkv.backup.rows import BackupDamaged, Contents, RowReader, check_cut
+from shardkv.diagnosis.ask_nodes import answer_of
+from shardkv.errors import ShardKVError
+from shardkv.protocol import admin
+from shardkv.protocol.admin import BadAdmin, ReplicaStatus, Seen
+from shardkv.protocol.backup import (
     CLOSE,
     NEXT,
     OPEN,
@@ -48,11 +53,6 @@ from shardkv.backup.protocol import (
     Still,
     Stood,
 )
-from shardkv.backup.rows import BackupDamaged, Contents, RowReader, check_cut
-from shardkv.diagnosis.ask_nodes import answer_of
-from shardkv.errors import ShardKVError
-from shardkv.protocol import admin
-from shardkv.protocol.admin import BadAdmin, ReplicaStatus, Seen
 from shardkv.util.backoff import RateLimit
 
 CALL_SECONDS: Final = 5.0

@@ -20,7 +20,8 @@ from raft.errors import RaftError
 from raft.host.host import Host
 from raft.ports import Capture
 from raft.types import GroupId
-from shardkv.backup.protocol import (
+from shardkv.protocol.admin import answering
+from shardkv.protocol.backup import (
     CHUNK_BYTES_MAX,
     CLOSE,
     NEXT,
@@ -35,7 +36,6 @@ from shardkv.backup.protocol import (
     Stood,
     Unsettled,
 )
-from shardkv.protocol.admin import answering
 
 STREAMS_MAX: Final = 128
 """How many states a node holds at a time."""

@@ -7,7 +7,7 @@ says something else when it is asked again, and the backup begins anew.
 import asyncio
 from typing import Final
 
-from shardkv.backup.protocol import Stood, Waiting
+from shardkv.protocol.backup import Stood, Waiting
 from shardkv.server.group import GroupServer
 
 PARTS_SECONDS: Final = 1.0

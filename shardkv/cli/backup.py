@@ -16,11 +16,11 @@ from shardkv.admin.cluster_init import BASE_PORT_DEFAULT, NODES_MAX, REPLICAS_MA
 from shardkv.backup import files
 from shardkv.backup.create import CALL_SECONDS, Taker
 from shardkv.backup.manifest import Manifest
-from shardkv.backup.protocol import SETTINGS, NodeSettings
 from shardkv.cli.connection import Reached, controller
 from shardkv.cli.hinted_writes import not_backed_up, prefixes_of
 from shardkv.cli.request import Place, Request, Seconds, Whole, print_json, run, talks
 from shardkv.diagnosis.ask_nodes import ask
+from shardkv.protocol.backup import SETTINGS, NodeSettings
 from shardkv.protocol.hinted_handoff import ABOUT, About
 from shardkv.settings.backup_settings import Carried, merged
 from shardkv.util.backoff import RateLimit

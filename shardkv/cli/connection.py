@@ -20,7 +20,6 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
 from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardkv.access.rules import refusal, refusal_of
-from shardkv.access.who import Who
 from shardkv.cli.request import Request, all_down, known_homes
 from shardkv.client.credentials import Login, see_who, shown_by, with_stored_spelling
 from shardkv.client.discovery import find_cluster
@@ -28,6 +27,7 @@ from shardkv.datadir import node_secret
 from shardkv.diagnosis.survey import STATUS_SECONDS, Survey, ask_all, survey
 from shardkv.errors import OutcomeUnknown, Unavailable, Unfinished, unavailable
 from shardkv.protocol import admin
+from shardkv.protocol.access import Who
 from shardkv.protocol.admin import LOAD, NodeLoad, NodeStatus
 from shardkv.settings import sources
 from shardkv.settings.tls import TlsFiles

@@ -14,7 +14,6 @@ import click
 
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.access.tokens import Credential, check_name, of_password, read_token
-from shardkv.access.who import Who
 from shardkv.cli.connection import find, reach
 from shardkv.cli.failures import misused, refused
 from shardkv.cli.request import Request, run, say_done, talks
@@ -22,6 +21,7 @@ from shardkv.client import credentials
 from shardkv.client.credentials import Login, see_who
 from shardkv.datadir.cluster_file import replace_file
 from shardkv.errors import Unavailable, WrongLogin
+from shardkv.protocol.access import Who
 from shardkv.settings import sources
 from shardkv.settings.secret_files import Typed, path_of, read_stream
 from shardkv.util.text import shown

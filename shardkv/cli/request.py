@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
     from shardkv.client.credentials import Login
     from shardkv.datadir.cluster_file import ClusterFile
-    from shardkv.diagnosis.data_directories import Home
+    from shardkv.protocol.data_directories import Home
     from shardkv.settings.tls import TlsFiles
 
 

@@ -46,8 +46,6 @@ from shardkv.diagnosis.events import ASPECTS, ONCE
 from shardkv.diagnosis.shard_availability import SERVED, not_served
 from shardkv.diagnosis.survey import Survey, ask_all
 from shardkv.http.cluster import kept_json, placement_of, storage_json
-from shardkv.node.alarms import TROUBLES, Troubles
-from shardkv.node.event_log import EVENTS, Events
 from shardkv.protocol.admin import (
     STORAGE,
     HealthReport,
@@ -57,6 +55,8 @@ from shardkv.protocol.admin import (
     ReplicaStatus,
     ShardStatus,
 )
+from shardkv.protocol.alarms import TROUBLES, Troubles
+from shardkv.protocol.events import EVENTS, Events
 from shardkv.protocol.hinted_handoff import About
 from shardkv.protocol.locks import LOCKS, Locks
 from shardkv.util.text import shown

@@ -23,7 +23,6 @@ from shardctrler.errors import ShardCtrlerError
 from shardkv.access import tokens
 from shardkv.access.table import ALL, ANYBODY, SecretKind, Table, User, Users
 from shardkv.access.tokens import Credential
-from shardkv.access.who import GATEWAY_ITSELF, AllConnected, Connected
 from shardkv.admin import users as edits
 from shardkv.admin.users import Changed, Edit, Rights, UserAdmin
 from shardkv.cli.connection import controller
@@ -34,6 +33,7 @@ from shardkv.cli.options import escaped_option, key_bytes, single_option
 from shardkv.cli.request import Place, Request, print_json, run, say_done, talks
 from shardkv.client.credentials import read_file
 from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.protocol.access import GATEWAY_ITSELF, AllConnected, Connected
 from shardkv.settings.secret_files import invisible_part
 from shardkv.settings.values import ConfigError
 from shardkv.util.pem import has_token

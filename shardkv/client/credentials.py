@@ -32,9 +32,9 @@ from shardkv.access.tokens import (
     read_token,
     why_no_token,
 )
-from shardkv.access.who import WHO, Who
 from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.errors import InvalidArgument, NotLoggedIn
+from shardkv.protocol.access import WHO, Who
 from shardkv.settings import secret_files
 from shardkv.settings.values import ConfigError, boolean, host_of, is_loopback
 from shardkv.util.lazy_import import fork_safe

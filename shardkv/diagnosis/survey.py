@@ -15,10 +15,10 @@ from labrpc.transport import Address, Transport
 from raft.types import NodeId
 from shardctrler.types import CONTROLLER, ShardConfig, View
 from shardkv.diagnosis.ask_nodes import answer_of, ask_around
-from shardkv.diagnosis.data_directories import HOMES, Home, Homes
 from shardkv.diagnosis.quorum_loss import Outage, outages, sentence
 from shardkv.protocol import admin
 from shardkv.protocol.admin import BadAdmin, NodeStatus, Seen
+from shardkv.protocol.data_directories import HOMES, Home, Homes
 
 STATUS_SECONDS: Final = 1.0
 """A node that has not said how it is by then counts as silent."""

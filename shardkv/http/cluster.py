@@ -8,7 +8,6 @@ from typing import Any, Final, NamedTuple
 from raft.histogram import BOUNDS_US
 from shardctrler.node_states import state_of
 from shardctrler.types import NO_GROUP, View
-from shardkv.diagnosis.data_directories import Home
 from shardkv.diagnosis.quorum_loss import outages, sentence
 from shardkv.diagnosis.survey import members_of
 from shardkv.protocol.admin import (
@@ -21,6 +20,7 @@ from shardkv.protocol.admin import (
     leader_of,
     percentile_ms,
 )
+from shardkv.protocol.data_directories import Home
 from shardkv.protocol.hinted_handoff import About
 
 SERVING = "serving"

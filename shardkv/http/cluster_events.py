@@ -17,7 +17,6 @@ from labrpc.transport import Transport
 from raft.host.background import cancel_and_wait, start_supervised_task
 from shardctrler.types import CONTROLLER, View
 from shardkv.diagnosis.ask_nodes import ask
-from shardkv.diagnosis.data_directories import Home
 from shardkv.diagnosis.events import EventLog, Local, events_between, local_events
 from shardkv.http.cluster import Sample, cluster_document
 from shardkv.http.replies import RETRY_MS
@@ -32,6 +31,7 @@ from shardkv.protocol.admin import (
     NodeStorage,
     leader_of,
 )
+from shardkv.protocol.data_directories import Home
 from shardkv.protocol.hinted_handoff import ABOUT, About
 
 log = logging.getLogger("shardkv.http.watching")

@@ -10,32 +10,19 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from raft.host.background import cancel_and_wait, start_supervised_task
 from shardkv.diagnosis.ask_nodes import ask
 from shardkv.http.cluster_events import Surroundings
 from shardkv.protocol import admin
 from shardkv.protocol.admin import NodeLoad, percentile_ms
+from shardkv.protocol.load_history import PAST, Noted, Notes
 
-PAST: Final = "admin.past"
 STEP_SECONDS: Final = 5
 STEPS_MAX: Final = 60
 """Five minutes, as much as the page draws."""
 ASK_SECONDS: Final = 0.8
-
-
-class Noted(NamedTuple):
-    """A node's numbers at the end of a step."""
-
-    ago: int  # how many steps
-    load: NodeLoad
-
-
-class Notes(NamedTuple):
-    """What a node has noted, the oldest first."""
-
-    notes: tuple[Noted, ...]
 
 
 class LoadHistory:

@@ -11,7 +11,6 @@ from shardctrler.types import CONTROLLER, View
 from shardkv.admin.replication_factor import shortages, wished_in
 from shardkv.client.clerk import Clerk
 from shardkv.datadir.node_directory import Opened
-from shardkv.diagnosis.data_directories import Home
 from shardkv.diagnosis.events import EventLog, Local
 from shardkv.diagnosis.shard_availability import missing_here
 from shardkv.http.cluster_events import Surroundings
@@ -19,6 +18,7 @@ from shardkv.node.assembly import Assembly
 from shardkv.node.auth.audit import Door
 from shardkv.node.event_log import Noticing, owed
 from shardkv.protocol.admin import NodeLoad, NodeStatus, NodeStorage
+from shardkv.protocol.data_directories import Home
 from shardkv.protocol.hinted_handoff import About
 from shardkv.verify.scrubber import Inspector
 

@@ -27,7 +27,6 @@ from shardctrler.client import ControllerClient
 from shardctrler.machine import ControllerMachine
 from shardctrler.server import ControllerServer
 from shardctrler.types import CONTROLLER, ConfigNumber, NodeAddresses, ShardId
-from shardkv.backup.protocol import Stood, Unsettled
 from shardkv.backup.service import BackupService
 from shardkv.backup.transaction_pause import stand_still
 from shardkv.client.clerk import Clerk
@@ -44,6 +43,7 @@ from shardkv.node.local_reads import LocalReads
 from shardkv.node.registration import Registrar
 from shardkv.protocol import hinted_codec
 from shardkv.protocol.admin import ShardStatus
+from shardkv.protocol.backup import Stood, Unsettled
 from shardkv.protocol.locks import LockSeen
 from shardkv.protocol.recovery import ShardStands, Stands
 from shardkv.protocol.views import Page

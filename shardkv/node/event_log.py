@@ -11,9 +11,6 @@ An idle node must not ask around for that. So it listens to what it hears anyway
 
 It also notices when the node may have become ready: gRPC's health check and `/readyz` must say the
 same, and only the first has to be told.
-
-Method `admin.news`: `News`, from the controller's leader. Method `admin.events`: an empty question,
-answered by `Events`. Older nodes refuse both, and whoever calls does without.
 """
 
 import asyncio
@@ -28,7 +25,6 @@ from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
 from shardctrler.types import View
-from shardkv.diagnosis.data_directories import Home
 from shardkv.diagnosis.events import (
     Event,
     EventLog,
@@ -43,11 +39,10 @@ from shardkv.diagnosis.survey import Survey, survey
 from shardkv.healing.planner import NodeView
 from shardkv.protocol import admin
 from shardkv.protocol.admin import Done, Nothing, answering
+from shardkv.protocol.data_directories import Home
+from shardkv.protocol.events import EVENTS, NEWS, Events, News, Notice
 
 log = logging.getLogger("shardkv.noticing")
-
-NEWS: Final = "admin.news"
-EVENTS: Final = "admin.events"
 
 LOOK_SECONDS: Final = 1.0
 SILENT_SECONDS: Final = 3.0
@@ -55,26 +50,6 @@ SILENT_SECONDS: Final = 3.0
 ASK_AGAIN_SECONDS: Final = 10.0
 """How often the nodes are asked while a group has no leader."""
 TELL_SECONDS: Final = 1.0
-
-
-class Notice(NamedTuple):
-    """What happened to a node, as the controller's leader saw it."""
-
-    node: str
-    what: str  # "silent", "back", "full", "roomy", "slow" or "quick"
-    ago_ms: int
-
-
-class News(NamedTuple):
-    """What happened lately."""
-
-    notices: tuple[Notice, ...]
-
-
-class Events(NamedTuple):
-    """A node's event log, each event as JSON."""
-
-    documents: tuple[str, ...]
 
 
 class Way(NamedTuple):

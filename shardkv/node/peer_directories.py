@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from shardkv.datadir import cluster_file
-from shardkv.diagnosis.data_directories import Home, Homes
+from shardkv.protocol.data_directories import Home, Homes
 from shardkv.settings.table import ConfigError
 
 NODES_FILE: Final = "nodes"

@@ -20,7 +20,6 @@ from labrpc.grpc.discovery import ClusterInfo
 from labrpc.grpc.transport import GrpcTransport
 from shardkv import aio
 from shardkv.access.tokens import NOBODY, Credential
-from shardkv.access.who import GATEWAY, GATEWAY_ITSELF, Who
 from shardkv.client.credentials import Login, see_who
 from shardkv.client.discovery import find_cluster
 from shardkv.errors import NotLoggedIn, Unavailable
@@ -30,6 +29,7 @@ from shardkv.http.server import HttpServer
 from shardkv.node import open_files
 from shardkv.node.auth.node_tls import following
 from shardkv.process.run import loop_factory, watch_lifeline
+from shardkv.protocol.access import GATEWAY, GATEWAY_ITSELF, Who
 from shardkv.redis.accounts import Access
 from shardkv.redis.gateway import Gateway, cannot_listen, serving
 from shardkv.redis.scripts import DISABLED, NO_LUA, has_lua

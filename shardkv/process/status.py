@@ -11,19 +11,20 @@ from typing import TYPE_CHECKING
 
 from labrpc.transport import Transport
 from shardkv import __version__
-from shardkv.access import who
+from shardkv.access.tokens import mark_of
 from shardkv.admin.auth_setup import NO_NODE
-from shardkv.backup import protocol as backups
 from shardkv.datadir.disk_space import DatabaseSizes, DiskSpace
-from shardkv.diagnosis.data_directories import HOMES, Homes
-from shardkv.node.alarms import TROUBLES, Troubles
 from shardkv.node.auth.access_feed import AccessFeed
 from shardkv.node.auth.node_tls import NodeTls
 from shardkv.node.peer_directories import Neighbours
 from shardkv.process.components import Components, ProcessState
 from shardkv.process.log_writer import LogWriter
+from shardkv.protocol import access as who
 from shardkv.protocol import admin
+from shardkv.protocol import backup as backups
 from shardkv.protocol.admin import LOAD, STORAGE, NodeLoad, NodeStatus, NodeStorage
+from shardkv.protocol.alarms import TROUBLES, Troubles
+from shardkv.protocol.data_directories import HOMES, Homes
 from shardkv.protocol.locks import LOCKS, NAMED_MAX, Locks
 from shardkv.server.request_metrics import node_load
 from shardkv.settings import values
@@ -185,7 +186,7 @@ class StatusReporter:
         return who.Heard(
             self._users_version(),
             int(self._access.age * 1000),
-            who.mark_of(self._secret),
+            mark_of(self._secret),
             int(self._tls is not None and self._config.tls_client_auth),
         )
 

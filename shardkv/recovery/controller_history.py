@@ -22,9 +22,9 @@ from labrpc.errors import RpcError
 from labrpc.transport import Address, Transport
 from shardctrler.codec import BadConfig, decode_access
 from shardctrler.types import NO_ACCESS, Access, ConfigNumber, Directory, ShardConfig, View
-from shardkv.access.who import TABLE
 from shardkv.diagnosis.ask_nodes import CALL_SECONDS, pages_of, views_of
 from shardkv.errors import ShardKVError
+from shardkv.protocol.access import TABLE
 
 
 class HistoryParted(ShardKVError):

@@ -23,7 +23,6 @@ from raft.host.background import cancel_and_wait, start_background_task
 from shardkv.access import tokens
 from shardkv.access.table import ANYBODY
 from shardkv.access.tokens import Credential
-from shardkv.access.who import Who
 from shardkv.client.clerk import Clerk
 from shardkv.errors import (
     IncompatibleCluster,
@@ -36,6 +35,7 @@ from shardkv.errors import (
 )
 from shardkv.node.auth.authenticator import REMEMBERED_SECONDS
 from shardkv.node.auth.passwords import Aside, PasswordChecker, is_possible
+from shardkv.protocol.access import Who
 from shardkv.redis.batching import Rounds
 from shardkv.redis.executor import Runner
 from shardkv.redis.keyspace_commands import Listing

@@ -19,10 +19,10 @@ from raft.histogram import Histogram
 from raft.host.background import cancel_and_wait
 from shardkv.access.table import ANYBODY
 from shardkv.access.tokens import Credential
-from shardkv.access.who import Who
 from shardkv.client.clerk import Clerk
 from shardkv.errors import Unavailable
 from shardkv.limits import MIB
+from shardkv.protocol.access import Who
 from shardkv.redis.accounts import Access, Accounts, Store
 from shardkv.redis.connection import Connection
 

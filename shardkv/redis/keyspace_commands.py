@@ -12,10 +12,10 @@ from typing import Final
 import msgpack
 
 from shardkv.access.rules import refusal
-from shardkv.access.who import Who
 from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown, Overloaded, Unavailable
 from shardkv.limits import KEY_BYTES_MAX, MIB, PAGE_ROWS_MAX
+from shardkv.protocol.access import Who
 from shardkv.protocol.lists import Listed
 from shardkv.redis.commands.arguments import cursor_of
 from shardkv.redis.commands.strings import SYNTAX, integer

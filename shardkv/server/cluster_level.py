@@ -29,17 +29,14 @@ from shardctrler.types import View
 from shardkv.diagnosis.ask_nodes import ask
 from shardkv.protocol.admin import STATUS, NodeStatus
 from shardkv.protocol.command_codec import NEWEST_FORMAT
-from shardkv.protocol.fields import whole
-from shardkv.protocol.kv import BadFrame, message, pack
+from shardkv.protocol.feature_levels import SPEAKS, decode_newest_format
+from shardkv.protocol.kv import BadFrame, pack
 from shardkv.server.config_feed import ConfigFeed
 from shardkv.statemachine.rows import LEVEL_MIN
 from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.levels")
 
-SPEAKS: Final = "admin.speaks"
-"""Asks a node for the newest command format that it reads."""
-_newest: Final = message(int, whole("format"))
 ASK_SECONDS: Final = 0.5
 RETRY_SECONDS: Final = 1.0
 """The pause between two attempts to raise a level that is held back."""
@@ -76,7 +73,7 @@ async def _format_at(transport: Transport, address: Address, seconds: float) -> 
     if not address:
         return None
     try:
-        return _newest(await transport.call(address, SPEAKS, b"", timeout=seconds))
+        return decode_newest_format(await transport.call(address, SPEAKS, b"", timeout=seconds))
     except Refused as refusal:
         return LEVEL_MIN if refusal.code == "UNIMPLEMENTED" else None  # 0.1.0 lacks the method
     except (Unreachable, Unknown, BadFrame):

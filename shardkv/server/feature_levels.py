@@ -30,7 +30,6 @@ from raft.host.background import cancel_and_wait, start_background_task, start_s
 from raft.host.replica import Replica
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Raise
-from shardkv.server import cluster_level
 from shardkv.server.cluster_level import (
     RETRY_SECONDS,
     ClusterLevel,
@@ -44,7 +43,6 @@ from shardkv.statemachine.store_machine import StoreMachine
 
 log = logging.getLogger("shardkv.levels")
 
-SPEAKS: Final = cluster_level.SPEAKS
 REACH_SECONDS: Final = 0.5
 """How long a request waits for the level. Its client expects an answer within a second."""
 CONFIRM_SECONDS: Final = REACH_SECONDS / 2

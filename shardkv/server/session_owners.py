@@ -28,23 +28,18 @@ from raft.host.background import cancel_and_wait
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardId, View
 from shardkv.client.engine.cluster_view import members_of
-from shardkv.protocol.fields import as_tuple, name, optional, session_id, shard_id
-from shardkv.protocol.kv import FORMAT, BadFrame, message, pack
+from shardkv.protocol.kv import FORMAT, BadFrame, pack
+from shardkv.protocol.session_owners import OWNER, decode_owner_reply, decode_owner_request
 from shardkv.server.group import GroupServer
 from shardkv.server.service import INVALID
 from shardkv.types import SessionId
 from shardkv.util.singleflight import SingleFlight
 
-OWNER: Final = "session.owner"
-"""The method."""
 ASK_SECONDS: Final = 0.5
 """A frame waits for the answer, and its client counts on one within a second."""
 KNOWN_MAX: Final = 65_536
 
 Session: TypeAlias = tuple[ShardId, SessionId]
-
-_question: Final = message(as_tuple, shard_id, session_id)
-_answer: Final = message(lambda owner: owner, optional(name("user")))
 
 
 class SessionOwners:
@@ -122,14 +117,16 @@ class SessionOwners:
     async def _ask(self, to: Address, session: Session, said: "asyncio.Queue[str | None]") -> None:
         try:
             body = pack((FORMAT, *session))
-            owner = _answer(await self._transport.call(to, OWNER, body, timeout=ASK_SECONDS))
+            owner = decode_owner_reply(
+                await self._transport.call(to, OWNER, body, timeout=ASK_SECONDS)
+            )
         except (RpcError, BadFrame):
             owner = None
         said.put_nowait(owner)
 
     async def _tell(self, body: bytes) -> bytes:
         try:
-            shard, session = _question(body)
+            shard, session = decode_owner_request(body)
         except BadFrame as error:
             raise Refused(INVALID, str(error)) from None
         return pack((FORMAT, await self._here((shard, session))))

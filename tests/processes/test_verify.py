@@ -15,7 +15,7 @@ from raft.types import GroupId
 from shardkv import aio
 from shardkv.datadir import node_directory
 from shardkv.diagnosis.survey import ask_all
-from shardkv.node.alarms import TROUBLES, Troubles
+from shardkv.protocol.alarms import TROUBLES, Troubles
 from shardkv.statemachine.rows import COPIES, DATA, DATA_KEY_BYTES, copy_of
 from tests.support.processes import Cluster, run, running, wait_for
 

@@ -15,7 +15,6 @@ from raft.ports import Rows
 from shardctrler.types import ShardId
 from shardkv.backup import create
 from shardkv.backup.create import Taker
-from shardkv.backup.protocol import Stood
 from shardkv.client.txn import coordinator, snapshots
 from shardkv.client.txn.coordinator import (
     AskHome,
@@ -31,6 +30,7 @@ from shardkv.client.txn.transaction import Share, Tally, TransactionPending
 from shardkv.client.txn.transaction_runner import Errands
 from shardkv.client.txn.transactions import Transactions, _PlanAnew
 from shardkv.node import assembly
+from shardkv.protocol.backup import Stood
 from shardkv.protocol.commands import (
     Commit,
     ExpireSessions,

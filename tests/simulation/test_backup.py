@@ -17,11 +17,11 @@ from shardctrler.errors import ChangeRefused, ShardCtrlerError
 from shardctrler.types import ShardId
 from shardkv.backup.create import BackupFailed, Cut, Taker
 from shardkv.backup.manifest import GroupFile, Manifest, decode, encode
-from shardkv.backup.protocol import NEXT, OPEN, Next, Open, Opened
 from shardkv.backup.restore import Birth, plant
 from shardkv.backup.rows import BackupDamaged, RowReader, check_cut
 from shardkv.healing.planner import HealPolicy
 from shardkv.protocol import admin as messages
+from shardkv.protocol.backup import NEXT, OPEN, Next, Open, Opened
 from shardkv.statemachine.rows import DATA, copy_of, decode_row, prefix_of
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster

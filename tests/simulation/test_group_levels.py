@@ -23,9 +23,10 @@ from shardkv.errors import NotOneShard, Unavailable
 from shardkv.healing.planner import HealPolicy
 from shardkv.protocol import admin as calls
 from shardkv.protocol.command_codec import NEWEST_FORMAT
+from shardkv.protocol.feature_levels import SPEAKS
 from shardkv.protocol.kv import pack
 from shardkv.routing import SlotRouting
-from shardkv.server.cluster_level import SPEAKS, raise_cluster_level
+from shardkv.server.cluster_level import raise_cluster_level
 from shardkv.transactions import Add
 from shardkv.types import KEEP, Put
 from simulator.cluster import SimCluster

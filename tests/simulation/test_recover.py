@@ -24,10 +24,10 @@ from shardctrler.codec import encode_access
 from shardctrler.errors import ChangeRefused
 from shardctrler.machine import VERSIONS_SKIPPED
 from shardctrler.types import RETIRED, ConfigNumber, ShardId
-from shardkv.access.who import TABLE
 from shardkv.errors import Unavailable
 from shardkv.healing.planner import HealPolicy
 from shardkv.protocol import admin
+from shardkv.protocol.access import TABLE
 from shardkv.protocol.recovery import REBIRTH, SUPERSEDED, Rebirth
 from shardkv.recovery.abandon_group import Abandoner
 from shardkv.recovery.assessment import RecoveryRefused, explained

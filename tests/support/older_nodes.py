@@ -2,8 +2,8 @@
 
 from collections.abc import Callable
 
+from shardkv.protocol.feature_levels import SPEAKS
 from shardkv.protocol.kv import pack
-from shardkv.server.cluster_level import SPEAKS
 from shardkv.server.service import LEVELS
 from simulator.node import SimNode
 

@@ -20,12 +20,12 @@ from shardctrler.errors import error_of
 from shardctrler.node_states import states_set_by
 from shardkv.access.table import ANYBODY, OPEN, Table, User, decode_table
 from shardkv.access.tokens import TOKEN_SHOWN, read_token
-from shardkv.backup import protocol as backups
 from shardkv.errors import InvalidArgument, NotAllowed
 from shardkv.node.auth.audit import OK, Deed, Door
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.rpc_authorizer import Callers
 from shardkv.protocol import admin, recovery, verify
+from shardkv.protocol import backup as backups
 from shardkv.util.text import quoted, shown
 
 NODE: Final = "node "

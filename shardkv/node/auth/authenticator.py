@@ -5,9 +5,9 @@ from typing import Final, NamedTuple
 
 from shardkv.access.table import ANYBODY, User, Users
 from shardkv.access.tokens import NOBODY, Credential
-from shardkv.access.who import CALLERS_MAX, Connected
 from shardkv.errors import Unavailable, WrongLogin
 from shardkv.node.auth.audit import Audit, Deed, Door
+from shardkv.protocol.access import CALLERS_MAX, Connected
 
 REMEMBERED_SECONDS: Final = 120.0
 """Longer than most monitors pause between two requests."""

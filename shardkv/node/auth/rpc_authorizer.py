@@ -23,10 +23,10 @@ from shardkv.access import tokens
 from shardkv.access.rules import METHODS, Rule, check, refused
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.access.tokens import Credential, read_token
-from shardkv.access.who import CALLERS, CALLERS_MAX, WHO, AllConnected, Connected, Who
 from shardkv.errors import NotAllowed, Unavailable, WrongLogin
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.peer_admission import KnownNodes, NodeGuard, is_node
+from shardkv.protocol.access import CALLERS, CALLERS_MAX, WHO, AllConnected, Connected, Who
 from shardkv.protocol.admin import Nothing, answering
 from shardkv.server.authorization import Asker, LimitedService, what_is_left
 from shardkv.util.text import shown
@@ -101,7 +101,7 @@ class Callers:
     def own(
         self, partner: PeerInfo, connected: authorization.Connected
     ) -> Mapping[str, CallHandler]:
-        """See `shardkv/access/who.py`."""
+        """See `shardkv/protocol/access.py`."""
 
         async def who(_: Nothing) -> Who:
             try:

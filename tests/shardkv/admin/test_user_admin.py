@@ -9,15 +9,14 @@ import pytest
 from labrpc.errors import Refused, Unreachable
 from labrpc.sim.loop import run
 from labrpc.transport import Address
-from shardkv.access import who
 from shardkv.access.rules import refused
 from shardkv.access.table import ANYBODY, OPEN, Table, User, Users
 from shardkv.access.tokens import Credential
-from shardkv.access.who import Heard
 from shardkv.admin import users
 from shardkv.admin.users import Rights, Said, UserAdmin, check_nodes
 from shardkv.errors import InvalidArgument, ShardKVError, WrongLogin
-from shardkv.protocol import admin
+from shardkv.protocol import access, admin
+from shardkv.protocol.access import Heard
 from tests.support.controllers import ControllerWorld
 from tests.support.users import OPS, TABLE, WRITER, secret
 
@@ -40,7 +39,7 @@ class Cluster(ControllerWorld):
         await self.register_nodes(self.client())
         for number, name in enumerate(self.nodes):
             port = self.network.process(Address(name))
-            port.serve(who.VERSION, partial(self._heard, number, name))  # type: ignore[attr-defined]
+            port.serve(access.VERSION, partial(self._heard, number, name))  # type: ignore[attr-defined]
         return [
             UserAdmin(self.network.transport(Address(f"admin{n}")), self.client(), draw)
             for n in range(count)

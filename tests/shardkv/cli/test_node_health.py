@@ -22,7 +22,6 @@ from shardkv.cli.node_health import (
 )
 from shardkv.cli.status import Picture
 from shardkv.cli.top import render
-from shardkv.diagnosis.data_directories import Home
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import (
     HealthReport,
@@ -34,6 +33,7 @@ from shardkv.protocol.admin import (
     ReplicaStatus,
     ShardStatus,
 )
+from shardkv.protocol.data_directories import Home
 
 NOW = datetime(2026, 1, 15, 10, 30, 45, tzinfo=UTC)
 NOTHING = Survey({}, {}, None, ())

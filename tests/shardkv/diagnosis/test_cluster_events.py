@@ -13,11 +13,12 @@ from raft.types import NodeId
 from shardctrler.types import Directory, NodeAddresses, View, first_config
 from shardkv.admin.cluster_init import Plan, founding
 from shardkv.cli.status import merged
-from shardkv.diagnosis.data_directories import Home
 from shardkv.diagnosis.events import EventLog, Local, local_events
 from shardkv.healing.planner import NodeView
-from shardkv.node.event_log import NEWS, Noticing, Surroundings
+from shardkv.node.event_log import Noticing, Surroundings
 from shardkv.node.peer_directories import NODES_FILE, Neighbours
+from shardkv.protocol.data_directories import Home
+from shardkv.protocol.events import NEWS
 
 NAMES = ("n1", "n2", "n3")
 

@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 
 from raft.histogram import BOUNDS_US
-from shardkv.http.load_history import STEP_SECONDS, Noted, Notes, samples
+from shardkv.http.load_history import STEP_SECONDS, samples
 from shardkv.protocol.admin import NodeLoad
+from shardkv.protocol.load_history import Noted, Notes
 from tests.support.http import World, with_world
 
 BUCKETS = len(BOUNDS_US) + 1

@@ -10,7 +10,7 @@ import pytest
 
 import shardkv
 from shardkv.access import tokens
-from shardkv.access.who import mark_of
+from shardkv.access.tokens import mark_of
 from shardkv.admin.auth_setup import admin_password
 from shardkv.cli.main import run
 from shardkv.client.credentials import Login, of_environment, read_file

@@ -6,10 +6,10 @@ import pytest
 
 from shardkv.access.table import ANYBODY, OPEN, SecretKind, StoredSecret, Table, User, Users
 from shardkv.access.tokens import Credential, digest_of
-from shardkv.access.who import CALLERS_MAX
 from shardkv.errors import Unavailable, WrongLogin
 from shardkv.node.auth.audit import Deed
 from shardkv.node.auth.authenticator import REMEMBERED_SECONDS, Authenticator, Nameless
+from shardkv.protocol.access import CALLERS_MAX
 
 WEB = User("web", secrets=(StoredSecret(SecretKind.TOKEN, digest_of(bytes(32))),))
 OPS = User("ops", operates=True, certificates=("ops.example",))

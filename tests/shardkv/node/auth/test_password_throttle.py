@@ -11,13 +11,13 @@ import pytest
 from labrpc.sim.loop import run
 from shardkv.access.table import Users
 from shardkv.access.tokens import Credential
-from shardkv.access.who import Who
 from shardkv.client.clerk import Clerk
 from shardkv.errors import Overloaded, WrongLogin
 from shardkv.node.auth import passwords
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import Logins
 from shardkv.node.auth.passwords import GUESSES_MAX, WAITING_MAX, PasswordChecker
+from shardkv.protocol.access import Who
 from shardkv.redis.accounts import Access, Accounts
 from tests.support.fake_store import FakeStore
 from tests.support.users import OPS, SALT, TABLE, with_password

@@ -4,10 +4,7 @@ Method `access.who` tells a client who it is there, `access.callers` an operator
 `access.version` which table holds. All are asked by an empty question.
 """
 
-import hashlib
 from typing import Final, NamedTuple
-
-from shardkv.access.tokens import plain_node_secret
 
 WHO: Final = "access.who"
 CALLERS: Final = "access.callers"
@@ -21,7 +18,6 @@ GATEWAY: Final = "redis-gateway"
 GATEWAY_ITSELF: Final = "redis-gateway-itself"
 """The same on those that it keeps ready for clients without a login, whether any are there or not.
 They are no reason to leave a cluster open."""
-_MARK_BYTES: Final = 8
 
 
 class Who(NamedTuple):
@@ -55,10 +51,5 @@ class Heard(NamedTuple):
 
     version: int  # 0: there is none, or the node has yet to hear
     age_ms: int  # for so long it may have missed a change
-    secret_mark: bytes  # `mark_of` the nodes' secret
+    secret_mark: bytes  # `shardkv.access.tokens.mark_of` the nodes' secret
     asks_certificates: int  # 1: whoever connects shows one
-
-
-def mark_of(secret: bytes) -> bytes:
-    """What tells whether two nodes have the same secret, and nothing else; empty: there is none."""
-    return hashlib.sha256(plain_node_secret(secret)).digest()[:_MARK_BYTES] if secret else b""

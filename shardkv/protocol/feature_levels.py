@@ -1,0 +1,10 @@
+"""The `admin.speaks` RPC, which decides whether the cluster's feature level can rise."""
+
+from typing import Final
+
+from shardkv.protocol.fields import whole
+from shardkv.protocol.kv import message
+
+SPEAKS: Final = "admin.speaks"
+"""Asks a node for the newest command format that it reads."""
+decode_newest_format: Final = message(int, whole("format"))
