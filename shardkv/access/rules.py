@@ -4,7 +4,6 @@ Each door has a table of its calls, with a rule for each. What has no rule is re
 somebody adds is closed until somebody has thought about it.
 """
 
-from collections.abc import Mapping
 from enum import Enum
 from typing import Final
 
@@ -25,33 +24,6 @@ class Rule(Enum):
     USER = "to be a user: any rights will do, also none"
     KEYS = "to be a user, with rights to the keys that the call names"
     OPERATE = "the right to operate"
-
-
-_OF_KEYS: Final = ("kv", "kv.2", "kv.3", "kv.4", "read", "list", "news", "queue", "keep", "keep.2")
-_OF_USERS: Final = (
-    "view", "view.page", "ctrl.query", "ctrl.watch", "ctrl.news", "access.version",
-    "admin.status", "admin.load", "admin.health", "admin.speaks", "admin.events", "admin.news",
-    "admin.past", "admin.storage", "keep.about",
-)  # fmt: skip
-_OF_OPERATORS: Final = (
-    "ctrl.change", "ctrl.access", "access.callers", "access.table",
-    "admin.create_group", "admin.create_replica", "admin.change_members", "admin.transfer",
-    "admin.standing", "admin.homes", "admin.beat", "admin.beat2", "admin.silent", "admin.troubles",
-    "admin.locks",
-    "backup.still", "backup.open", "backup.next", "backup.close", "backup.settings",
-    "verify.begin", "verify.mark", "verify.ask", "verify.condemn",
-    "recover.left", "recover.stands", "recover.rebirth", "recover.retire",
-    "shard.pull", "shard.settled", "session.owner",
-)  # fmt: skip
-"""Locks and troubles are among them because they name keys, and homes because they name paths."""
-METHODS: Final[Mapping[str, Rule]] = {
-    "access.who": Rule.OPEN,
-    **dict.fromkeys(_OF_KEYS, Rule.KEYS),
-    **dict.fromkeys(_OF_USERS, Rule.USER),
-    **dict.fromkeys(_OF_OPERATORS, Rule.OPERATE),
-}
-"""What the calls of our own protocol need. What only nodes do is kept for them besides, by
-`shardkv/node/auth/peer_admission.py`."""
 
 
 def check(rule: Rule | None, user: User) -> None:

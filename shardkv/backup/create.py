@@ -15,9 +15,9 @@ two writes to different shards during those milliseconds, it may have the later 
 **But it has whole transactions.** One over several groups is first kept as parts, then decided,
 then finished. So before the states are held each group's leader is asked to stand still: to begin
 no such transaction, and to say how it stands once it has no part. Afterwards it is asked again. If
-each says the same, no group had a part in between (`protocol/backup.py`, `Stood`). So every transaction
-ended before all of the states, or began after them. Plain writes, and transactions within one
-group, go on.
+each says the same, no group had a part in between (`protocol/backup.py`, `Stood`). So every
+transaction ended before all of the states, or began after them. Plain writes, and transactions
+within one group, go on.
 
 If a replica or its node fails, its state can no longer be read. Then another replica of the group
 is asked to hold its state. That is a later one, but it must fit as well; if not, the whole cut is

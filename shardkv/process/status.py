@@ -19,7 +19,7 @@ from shardkv.node.auth.node_tls import NodeTls
 from shardkv.node.peer_directories import Neighbours
 from shardkv.process.components import Components, ProcessState
 from shardkv.process.log_writer import LogWriter
-from shardkv.protocol import access as who
+from shardkv.protocol import access as access_protocol
 from shardkv.protocol import admin
 from shardkv.protocol import backup as backups
 from shardkv.protocol.admin import LOAD, STORAGE, NodeLoad, NodeStatus, NodeStorage
@@ -88,7 +88,7 @@ class StatusReporter:
         transport.serve(LOCKS, _handler(self._held_locks))
         backup_settings = backups.NodeSettings(tuple(carried_by(self._config).items()))
         transport.serve(backups.SETTINGS, _handler(lambda: backup_settings))
-        transport.serve(who.VERSION, _handler(self._auth_status))
+        transport.serve(access_protocol.VERSION, _handler(self._auth_status))
         transport.serve(admin.STATUS, _handler(self.node_status))
 
     def node_status(self) -> NodeStatus:
@@ -182,8 +182,8 @@ class StatusReporter:
         held = sorted(lock for locks in groups for lock in locks)
         return Locks(len(held), sum(lock.waiting for lock in held), tuple(held[:NAMED_MAX]))
 
-    def _auth_status(self) -> who.Heard:
-        return who.Heard(
+    def _auth_status(self) -> access_protocol.Heard:
+        return access_protocol.Heard(
             self._users_version(),
             int(self._access.age * 1000),
             mark_of(self._secret),

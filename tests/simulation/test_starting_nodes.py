@@ -2,7 +2,7 @@
 
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
-from shardkv.process.node import METHODS_TO_COME
+from shardkv.access.rpc_table import DEFERRED_AT_STARTUP
 from shardkv.protocol import recovery
 from shardkv.protocol.admin import STATUS
 from simulator.cluster import SimCluster
@@ -19,4 +19,4 @@ def test_a_node_that_starts_knows_every_method_that_it_will_answer() -> None:
         return set(node.transport._handlers)
 
     of_recovery = {recovery.LEFT, recovery.STANDS, recovery.REBIRTH, recovery.RETIRE}
-    assert run(main(), seed="methods") - set(METHODS_TO_COME) - of_recovery <= {STATUS}
+    assert run(main(), seed="methods") - set(DEFERRED_AT_STARTUP) - of_recovery <= {STATUS}

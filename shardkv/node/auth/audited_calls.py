@@ -18,30 +18,19 @@ from shardctrler import protocol as ctrl
 from shardctrler.codec import BadConfig
 from shardctrler.errors import error_of
 from shardctrler.node_states import states_set_by
+from shardkv.access.rpc_table import AUDITED, RPCS
 from shardkv.access.table import ANYBODY, OPEN, Table, User, decode_table
 from shardkv.access.tokens import TOKEN_SHOWN, read_token
 from shardkv.errors import InvalidArgument, NotAllowed
 from shardkv.node.auth.audit import OK, Deed, Door
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.rpc_authorizer import Callers
-from shardkv.protocol import admin, recovery, verify
+from shardkv.protocol import admin
 from shardkv.protocol import backup as backups
 from shardkv.util.text import quoted, shown
 
 NODE: Final = "node "
 """Before the name of who has proved to be a node. No user's name has a space."""
-_QUESTIONS: Final[Mapping[str, type[tuple[Any, ...]]]] = {
-    admin.CREATE_GROUP: admin.CreateGroup,
-    admin.CREATE_REPLICA: admin.CreateReplica,
-    admin.CHANGE_MEMBERS: admin.ChangeMembers,
-    admin.TRANSFER: admin.Transfer,
-    recovery.REBIRTH: recovery.Rebirth,
-    recovery.RETIRE: recovery.Retire,
-    verify.CONDEMN: verify.Condemn,
-    backups.OPEN: backups.Open,
-}
-NOTED: Final = frozenset({ctrl.CHANGE, *_QUESTIONS})
-"""Calls that change the cluster, or give all its data."""
 _FIELDS_LEFT_OUT: Final = ("boot", "uuid")
 
 
@@ -120,7 +109,7 @@ class _Noting:
             except Refused as refused:
                 _note_refusal(self._keeper, self._deed._replace(what=method), refused)
                 raise
-        return partial(self._noted, method, usual) if method in NOTED else usual
+        return partial(self._noted, method, usual) if method in AUDITED else usual
 
     def still(self, method: str, body: bytes, answer: bytes) -> bytes:
         try:
@@ -156,14 +145,14 @@ def _outcome(answer: bytes) -> str | None:
 
 
 def described(method: str, body: bytes, before: Table) -> str:
-    """What a call of `NOTED` asks for; empty: what nodes do all day, or what cannot be read.
+    """What a call of `AUDITED` asks for; empty: what nodes do all day, or what cannot be read.
 
     Args:
         before: The users until now.
     """
     try:
-        if method != ctrl.CHANGE:
-            return f"{method} {_fields(admin.decode(_QUESTIONS[method], body))}"
+        if (request := RPCS[method].request) is not None:
+            return f"{method} {_fields(admin.decode(request, body))}"
         command = commands.decode_command(body)
         return _change(command.change, before) if isinstance(command, commands.Request) else ""
     except (admin.BadAdmin, BadConfig, StopReplica):

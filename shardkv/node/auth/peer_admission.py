@@ -54,9 +54,9 @@ from raft.errors import StopReplica
 from shardctrler import protocol as ctrl
 from shardctrler.codec import BadConfig
 from shardctrler.commands import RegisterNode, Request, UpdateMembers, decode_command
+from shardkv.access.rpc_table import NODES_ONLY
 from shardkv.datadir.cluster_file import replace_file
 from shardkv.node.peer_directories import NODES_FILE as NODES_FILE
-from shardkv.protocol import migration
 from shardkv.settings.tls_contexts import covers
 from shardkv.settings.values import host_of
 from shardkv.util.text import shown
@@ -66,8 +66,6 @@ log = logging.getLogger("shardkv.admission")
 NAMES_SHOWN_MAX: Final = 8
 NEW_SECONDS: Final = 20.0
 REGISTERING_SECONDS: Final = 3.0
-ONLY_NODES: Final = (migration.PULL, migration.SETTLED)
-"""What only nodes ask for at the clients' port. (The controller's changes are looked into.)"""
 
 
 class KnownNodes:
@@ -210,7 +208,7 @@ class NodeGuard:
 
     def __call__(self, method: str, body: bytes) -> str | None:
         """Why the partner may not ask for this; None: it may."""
-        if method in ONLY_NODES:
+        if method in NODES_ONLY:
             return refusal(self._sender, self._names, self._known)
         return self._change(body) if method == ctrl.CHANGE else None
 

@@ -7,7 +7,7 @@
 - *Everybody* may do everything while the cluster is open.
 
 For all of these no call is looked at, but for what certificates keep for nodes (`NodeGuard`). All
-others are `Limited`: there is a rule for each method (`shardkv/access/rules.py`), and keys are
+others are `Limited`: each method has a rule (`shardkv/access/rpc_table.py`), and keys are
 judged by `shardkv/server/authorization.py`.
 """
 
@@ -20,7 +20,8 @@ from labrpc.grpc import authorization
 from labrpc.grpc.authorization import Caller, PeerInfo
 from labrpc.transport import CallHandler
 from shardkv.access import tokens
-from shardkv.access.rules import METHODS, Rule, check, refused
+from shardkv.access.rpc_table import METHODS
+from shardkv.access.rules import Rule, check, refused
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.access.tokens import Credential, read_token
 from shardkv.errors import NotAllowed, Unavailable, WrongLogin

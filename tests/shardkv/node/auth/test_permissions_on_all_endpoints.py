@@ -21,7 +21,8 @@ import pytest
 from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as typed
 from labrpc.grpc.authorization import PeerInfo
-from shardkv.access.rules import METHODS, Rule
+from shardkv.access.rpc_table import METHODS
+from shardkv.access.rules import Rule
 from shardkv.access.table import User
 from shardkv.client.clerk import Clerk
 from shardkv.datadir import node_directory

@@ -8,7 +8,8 @@ import pytest
 
 from labrpc.errors import Refused
 from labrpc.grpc.authorization import PeerInfo
-from shardkv.access.rules import METHODS, Rule
+from shardkv.access.rpc_table import METHODS
+from shardkv.access.rules import Rule
 from shardkv.access.table import ALL, ANYBODY, OPEN, StoredSecret, Table, User, Users
 from shardkv.access.table import SecretKind as Kind
 from shardkv.access.tokens import Credential, digest_of, node_shown

@@ -1,0 +1,121 @@
+"""Record the name and the policy of every internal RPC, so that neither changes by accident."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from labrpc.errors import Refused
+from labrpc.grpc.authorization import PeerInfo
+from shardctrler.protocol import CHANGE
+from shardkv.access.rpc_table import (
+    AUDITED,
+    DEFERRED_AT_STARTUP,
+    METHODS,
+    NODES_ONLY,
+    RPCS,
+    Startup,
+)
+from shardkv.datadir import node_directory
+from shardkv.process.node import Node
+from shardkv.settings import sources
+from tests.support.ports import free_base_port
+
+RECORDED = """\
+access.callers       OPERATE  ANSWERED
+access.table         OPERATE  ANSWERED
+access.version       USER     ANSWERED
+access.who           OPEN     ANSWERED
+admin.beat           OPERATE  DEFERRED
+admin.beat2          OPERATE  DEFERRED
+admin.change_members OPERATE  DEFERRED      audited
+admin.create_group   OPERATE  DEFERRED      audited
+admin.create_replica OPERATE  DEFERRED      audited
+admin.events         USER     UNREGISTERED
+admin.health         USER     DEFERRED
+admin.homes          OPERATE  ANSWERED
+admin.load           USER     ANSWERED
+admin.locks          OPERATE  ANSWERED
+admin.news           USER     UNREGISTERED
+admin.past           USER     UNREGISTERED
+admin.silent         OPERATE  DEFERRED
+admin.speaks         USER     DEFERRED
+admin.standing       OPERATE  DEFERRED
+admin.status         USER     ANSWERED
+admin.storage        USER     ANSWERED
+admin.transfer       OPERATE  DEFERRED      audited
+admin.troubles       OPERATE  ANSWERED
+backup.close         OPERATE  DEFERRED
+backup.next          OPERATE  DEFERRED
+backup.open          OPERATE  DEFERRED      audited
+backup.settings      OPERATE  ANSWERED
+backup.still         OPERATE  DEFERRED
+ctrl.access          OPERATE  DEFERRED
+ctrl.change          OPERATE  DEFERRED      audited
+ctrl.news            USER     DEFERRED
+ctrl.query           USER     DEFERRED
+ctrl.watch           USER     DEFERRED
+keep                 KEYS     DEFERRED
+keep.2               KEYS     DEFERRED
+keep.about           USER     DEFERRED
+kv                   KEYS     DEFERRED
+kv.2                 KEYS     DEFERRED
+kv.3                 KEYS     DEFERRED
+kv.4                 KEYS     DEFERRED
+list                 KEYS     DEFERRED
+news                 KEYS     DEFERRED
+queue                KEYS     DEFERRED
+read                 KEYS     DEFERRED
+recover.left         OPERATE  UNREGISTERED
+recover.rebirth      OPERATE  UNREGISTERED  audited
+recover.retire       OPERATE  UNREGISTERED  audited
+recover.stands       OPERATE  UNREGISTERED
+session.owner        OPERATE  DEFERRED
+shard.pull           OPERATE  DEFERRED      nodes-only
+shard.settled        OPERATE  DEFERRED      nodes-only
+verify.ask           OPERATE  DEFERRED
+verify.begin         OPERATE  DEFERRED
+verify.condemn       OPERATE  DEFERRED      audited
+verify.mark          OPERATE  DEFERRED
+view                 USER     DEFERRED
+view.page            USER     DEFERRED
+"""
+
+
+def test_every_rpc_has_its_recorded_policy() -> None:
+    rows = [
+        [name, METHODS[name].name, RPCS[name].startup.name]
+        + ["nodes-only"] * (name in NODES_ONLY)
+        + ["audited"] * (name in AUDITED)
+        for name in sorted(RPCS)
+    ]
+
+    assert rows == [line.split() for line in RECORDED.splitlines()]
+
+
+def test_the_audit_log_can_decode_every_audited_request() -> None:
+    assert {name for name, rpc in RPCS.items() if rpc.request is not None} == AUDITED - {CHANGE}
+
+
+def test_a_starting_node_responds_as_the_table_says(tmp_path: Path) -> None:
+    port, directory = free_base_port(1), tmp_path / "n1"
+    flags = {"node": "n1", "client": f"127.0.0.1:{port}", "peer": f"127.0.0.1:{port + 1}"}
+    flags |= {"http": f"127.0.0.1:{port + 2}", "ballast_bytes": "65536"}
+    node_directory.create(directory, cluster=bytes(16), settings=flags)
+
+    async def registered() -> set[str]:
+        settings = sources.load(flags=flags, environment={})
+        node = Node(directory, settings, node_directory.identity(directory), pytest.fail)
+        try:
+            await node._open_ports()
+            wire = node._client_transport.server._wire
+            for name in DEFERRED_AT_STARTUP:
+                with pytest.raises(Refused) as refusal:
+                    await wire.call_handlers[name](b"")
+                assert refusal.value.code == "UNAVAILABLE"
+            return {*wire.call_handlers, *wire._judge.own(PeerInfo("", "", 2, b"", (), ""), ())}
+        finally:
+            await node.stop(hand_over=False)
+
+    expected = {name for name, rpc in RPCS.items() if rpc.startup is not Startup.UNREGISTERED}
+    assert asyncio.run(registered()) == expected
