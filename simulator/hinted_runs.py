@@ -23,7 +23,7 @@ from labrpc.transport import Address
 from shardkv.client.clerk import Clerk
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
 from shardkv.hinted_handoff.rows import decoded
-from shardkv.protocol.hinted_handoff import Act, End
+from shardkv.protocol.hinted_handoff import HintedOp, HintedStatus
 from shardkv.routing import SlotRouting
 from shardkv.server.session_expiry import SESSION_IDLE_SECONDS
 from simulator.cluster import SimCluster
@@ -225,10 +225,10 @@ class MajorityAway:
         self._asked.append(asked)
         try:
             if consistency == "one":
-                act = Act.DELETE if value is None else Act.PUT
+                act = HintedOp.DELETE if value is None else HintedOp.PUT
                 told = await clerk.at_one_node(act, key, value, TIMEOUT_SECONDS)
                 if told is not None:
-                    asked.node, asked.is_kept = told.node, told.end is End.KEPT
+                    asked.node, asked.is_kept = told.node, told.end is HintedStatus.KEPT
                     what = "write kept" if asked.is_kept else "write done by its group"
                     self.observer.probe(what)
                     if not asked.is_kept and key not in self._keys:

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from shardkv.protocol.files import HIDDEN
-from shardkv.protocol.hinted_handoff import place_of
+from shardkv.protocol.hinted_handoff import sibling_prefix
 
 ALL: Final = b""
 """The prefix of every key."""
@@ -60,7 +60,7 @@ class KeyPermissions(NamedTuple):
 
     def may_keep(self, key: bytes) -> bool:
         """Whether a key may be written, and its copies: a kept write may become one."""
-        return self.may_write(key) and self.may_write(place_of(key) or key)
+        return self.may_write(key) and self.may_write(sibling_prefix(key) or key)
 
 
 class Need(NamedTuple):

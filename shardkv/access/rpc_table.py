@@ -69,7 +69,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     kv.KV_4: Rpc(Rule.KEYS, Startup.DEFERRED),
     reads.READ: Rpc(Rule.KEYS, Startup.DEFERRED),
     lists.LIST: Rpc(Rule.KEYS, Startup.DEFERRED),
-    change_feed.NEWS: Rpc(Rule.KEYS, Startup.DEFERRED),
+    change_feed.CHANGE_FEED: Rpc(Rule.KEYS, Startup.DEFERRED),
     locks.QUEUE: Rpc(Rule.KEYS, Startup.DEFERRED),
     hinted_handoff.KEEP: Rpc(Rule.KEYS, Startup.DEFERRED),
     hinted_handoff.KEEP_2: Rpc(Rule.KEYS, Startup.DEFERRED),

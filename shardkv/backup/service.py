@@ -20,7 +20,7 @@ from raft.errors import RaftError
 from raft.host.host import Host
 from raft.ports import Capture
 from raft.types import GroupId
-from shardkv.protocol.admin import answering
+from shardkv.protocol.admin import rpc_handler
 from shardkv.protocol.backup import (
     CHUNK_BYTES_MAX,
     CLOSE,
@@ -105,10 +105,10 @@ class BackupService:
 
     def serve(self, transport: Transport) -> None:
         """Answer on a transport."""
-        transport.serve(STILL, answering(Still, self._still))
-        transport.serve(OPEN, answering(Open, self._open))
-        transport.serve(NEXT, answering(Next, self._next))
-        transport.serve(CLOSE, answering(Close, self._close))
+        transport.serve(STILL, rpc_handler(Still, self._still))
+        transport.serve(OPEN, rpc_handler(Open, self._open))
+        transport.serve(NEXT, rpc_handler(Next, self._next))
+        transport.serve(CLOSE, rpc_handler(Close, self._close))
 
     def close(self) -> None:
         """Let every state go."""

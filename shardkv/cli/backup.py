@@ -21,7 +21,7 @@ from shardkv.cli.hinted_writes import not_backed_up, prefixes_of
 from shardkv.cli.request import Place, Request, Seconds, Whole, print_json, run, talks
 from shardkv.diagnosis.ask_nodes import ask
 from shardkv.protocol.backup import SETTINGS, NodeSettings
-from shardkv.protocol.hinted_handoff import ABOUT, About
+from shardkv.protocol.hinted_handoff import ABOUT, HintQueueStatus
 from shardkv.settings.backup_settings import Carried, merged
 from shardkv.util.backoff import RateLimit
 
@@ -114,7 +114,7 @@ async def _settings_of(reached: Reached) -> Carried | None:
         told = await ask(reached.transport, to, SETTINGS, NodeSettings, seconds=CALL_SECONDS)
         if told is not None:
             return dict(told.items), None
-        about = await ask(reached.transport, to, ABOUT, About, seconds=CALL_SECONDS)
+        about = await ask(reached.transport, to, ABOUT, HintQueueStatus, seconds=CALL_SECONDS)
         return None, None if about is None else {"keep_writes": prefixes_of([about])}
 
     answers = await asyncio.gather(*map(settings_at, nodes))

@@ -13,7 +13,7 @@ from shardkv.client.recipes.fenced import Fenced
 from shardkv.client.siblings import merge
 from shardkv.errors import InvalidArgument, VersionMismatch
 from shardkv.limits import KEY_BYTES_MAX
-from shardkv.protocol.hinted_handoff import Taken
+from shardkv.protocol.hinted_handoff import HintedWriteResult
 from shardkv.transactions import Checked, Done, Written
 from shardkv.types import BatchOperation, Keep, Version
 from shardkv.util.text import quoted, shown, unescaped
@@ -102,12 +102,12 @@ class ThroughLock:
         _unnamed(idempotency_key, once)
         await self._fenced.delete(key, if_version=if_version, timeout=timeout)
 
-    async def write_or_keep(self, key: bytes, value: bytes | None) -> Taken:
+    async def write_or_keep(self, key: bytes, value: bytes | None) -> HintedWriteResult:
         """Nothing is kept: only a majority knows whether the lock is still held."""
         if value is not None:
-            return Taken(await self.put(key, value))
+            return HintedWriteResult(await self.put(key, value))
         await self.delete(key)
-        return Taken(Version(0))
+        return HintedWriteResult(Version(0))
 
     async def merge(self, *arguments: Any, **named: Any) -> Version:
         return await merge(self._fenced.txn, self._clerk.life, *arguments, **named)

@@ -13,7 +13,7 @@ from raft.errors import DataInUse, DataUnusable
 from shardkv.cli.connection import Reached
 from shardkv.diagnosis.survey import Survey, ask_all
 from shardkv.errors import Unfinished
-from shardkv.protocol.hinted_handoff import ABOUT, About
+from shardkv.protocol.hinted_handoff import ABOUT, HintQueueStatus
 from shardkv.settings.values import EVERY_KEY
 
 LOOK_SECONDS: Final = 0.2
@@ -21,19 +21,19 @@ LOOK_SECONDS: Final = 0.2
 Say = Callable[[str], None]
 
 
-async def kept_by(reached: Reached, found: Survey) -> dict[str, About]:
+async def kept_by(reached: Reached, found: Survey) -> dict[str, HintQueueStatus]:
     """What each node keeps, of those that say it."""
     clients = [status.client for status in found.seen.values() if status is not None]
-    answers = await ask_all(reached.transport, clients, ABOUT, About)
-    return {about.node: about for about in answers.values() if isinstance(about, About)}
+    answers = await ask_all(reached.transport, clients, ABOUT, HintQueueStatus)
+    return {about.node: about for about in answers.values() if isinstance(about, HintQueueStatus)}
 
 
-def prefixes_of(abouts: Iterable[About]) -> tuple[str, ...]:
+def prefixes_of(abouts: Iterable[HintQueueStatus]) -> tuple[str, ...]:
     """Those of any of the nodes, as the setting has them."""
     return tuple(sorted({prefix or EVERY_KEY for about in abouts for prefix in about.prefixes}))
 
 
-def unlike(kept: Mapping[str, About]) -> list[str]:
+def unlike(kept: Mapping[str, HintQueueStatus]) -> list[str]:
     """A sentence for each node that would not keep what another one would."""
     every = prefixes_of(kept.values())
     return [
@@ -43,7 +43,7 @@ def unlike(kept: Mapping[str, About]) -> list[str]:
     ]
 
 
-def _unknown(node: str, kept: Mapping[str, About]) -> list[str]:
+def _unknown(node: str, kept: Mapping[str, HintQueueStatus]) -> list[str]:
     """What is said of a node that does not answer, where writes are kept at all."""
     if not prefixes_of(kept.values()):
         return []
@@ -71,7 +71,7 @@ async def handed_over(reached: Reached, node: str, deadline: float | None, say: 
         Unfinished: it still keeps something then, or on a disk here while it does not run.
     """
     loop, said = asyncio.get_running_loop(), 0
-    keeps: About | None = None
+    keeps: HintQueueStatus | None = None
     while True:
         found = await reached.survey()
         kept = await kept_by(reached, found)

@@ -43,7 +43,7 @@ from shardkv.util.text import quoted, shown
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
-    from shardkv.protocol.kv import Life
+    from shardkv.protocol.kv import TtlResult
     from shardkv.types import Keep
 
 
@@ -648,7 +648,7 @@ def _give(request: Request, name: bytes, seconds: float | None) -> None:
 def _show(request: Request, name: bytes) -> None:
     from shardkv.cli.failures import not_found
 
-    async def work() -> "Life":
+    async def work() -> "TtlResult":
         async with request.store() as store:
             return await store.life(name)
 

@@ -484,7 +484,7 @@ async def _ask(
     from shardkv.client.discovery import find_cluster
     from shardkv.datadir.shard_count import agreed
     from shardkv.diagnosis.survey import ask_all
-    from shardkv.protocol.hinted_handoff import ABOUT, About
+    from shardkv.protocol.hinted_handoff import ABOUT, HintQueueStatus
 
     node, endpoints, files = settings.node, request.addresses(), request.tls()
     tls = files.dialling() if files is not None else None
@@ -501,7 +501,7 @@ async def _ask(
             *(check_joining(transport, to, found, proves=proves) for to in endpoints)
         )
         seen = await statuses(transport, endpoints)
-        kept = await ask_all(transport, endpoints, ABOUT, About)
+        kept = await ask_all(transport, endpoints, ABOUT, HintQueueStatus)
         known = {
             name: client
             for status in seen.values()
@@ -530,5 +530,5 @@ async def _ask(
     if shards is None:
         raise refused("no node that runs said how it is; try again")
     seeds = tuple(dict.fromkeys((*known.values(), *endpoints)))
-    keeps = prefixes_of(about for about in kept.values() if isinstance(about, About))
+    keeps = prefixes_of(about for about in kept.values() if isinstance(about, HintQueueStatus))
     return Found(answered[0].cluster, shards, seeds, secret, keeps, displaced), addresses

@@ -20,7 +20,7 @@ from shardkv.cli.connection import controller, statuses
 from shardkv.cli.request import Place, Request, Whole, print_json, run, talks
 from shardkv.errors import Unavailable as GroupUnavailable
 from shardkv.protocol.admin import NodeStatus
-from shardkv.protocol.recovery import Left
+from shardkv.protocol.recovery import SurvivingReplica
 from shardkv.recovery import controller_history, lost_shards
 from shardkv.recovery.abandon_group import Abandoner
 from shardkv.recovery.abandoned_shards import Losses
@@ -56,7 +56,7 @@ class Reached(NamedTuple):
     nodes: dict[str, str]  # name -> address for clients
     cluster: bytes
     view: View | None  # None: the controller does not answer
-    left: tuple[Left, ...]  # the replicas in the directories that were named
+    left: tuple[SurvivingReplica, ...]  # the replicas in the directories that were named
 
     def record(self, gid: int) -> GroupRecord | None:
         """What the controller knows of a group; None for its own group.

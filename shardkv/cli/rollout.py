@@ -37,7 +37,7 @@ from shardkv.diagnosis.shard_availability import not_served
 from shardkv.diagnosis.survey import ask_all
 from shardkv.errors import Unavailable, Unfinished
 from shardkv.protocol.admin import NodeStatus
-from shardkv.protocol.hinted_handoff import ABOUT, About
+from shardkv.protocol.hinted_handoff import ABOUT, HintQueueStatus
 from shardkv.settings import sources
 from shardkv.util.text import quoted
 
@@ -200,8 +200,8 @@ async def _observe(reached: Reached) -> Observation:
                 members = (*replica.voters, *replica.outgoing, *replica.learners)
                 seen |= dict.fromkeys(member.node for member in members)
     seen |= {status.node: status for status in up.values()}
-    hints = await ask_all(reached.transport, list(up), ABOUT, About)
-    hinted = {one.node: one.keys for one in hints.values() if isinstance(one, About)}
+    hints = await ask_all(reached.transport, list(up), ABOUT, HintQueueStatus)
+    hinted = {one.node: one.keys for one in hints.values() if isinstance(one, HintQueueStatus)}
     return Observation(seen, directory, hinted)
 
 

@@ -12,7 +12,7 @@ from shardkv.cli.options import Reading
 from shardkv.cli.request import Request
 from shardkv.errors import NotAllowed
 from shardkv.limits import KEY_BYTES_MAX
-from shardkv.protocol.hinted_handoff import original_of, place_of
+from shardkv.protocol.hinted_handoff import original_of, sibling_prefix
 from shardkv.protocol.lists import Listed
 from shardkv.util.text import quoted
 
@@ -68,7 +68,7 @@ async def warn_of_unlisted(store: "Clerk", prefix: bytes, how: Reading) -> None:
 def prefixed(prefix: bytes, key: bytes) -> bytes:
     """Put a prefix before a key. A sibling becomes a sibling of the prefixed key."""
     original = original_of(key) if prefix else None
-    place = None if original is None else place_of(prefix + original)
+    place = None if original is None else sibling_prefix(prefix + original)
     return prefix + key if place is None else place + key.rpartition(b"/")[2]
 
 

@@ -57,7 +57,7 @@ from shardkv.protocol.admin import (
 )
 from shardkv.protocol.alarms import TROUBLES, Troubles
 from shardkv.protocol.events import EVENTS, Events
-from shardkv.protocol.hinted_handoff import About
+from shardkv.protocol.hinted_handoff import HintQueueStatus
 from shardkv.protocol.locks import LOCKS, Locks
 from shardkv.util.text import shown
 
@@ -311,7 +311,7 @@ class Picture:
         differences: Sequence[str] = (),
         locks: Sequence[Locks] = (),
         stored: Mapping[str, NodeStorage] = MappingProxyType({}),
-        kept: Mapping[str, About] = MappingProxyType({}),
+        kept: Mapping[str, HintQueueStatus] = MappingProxyType({}),
         at: datetime,
     ) -> None:
         self.report = report

@@ -44,7 +44,7 @@ from shardkv.client.loop_thread import Inbox
 from shardkv.client.txn.transaction import TransactionPending, Write, written
 from shardkv.consistency import Consistency, may_be_kept, reading
 from shardkv.errors import ShardKVError, error_of
-from shardkv.protocol.commands import IdempotencyKey, Op, is_fine
+from shardkv.protocol.commands import IdempotencyKey, Op, needs_fine_grained_ttl
 from shardkv.protocol.kv import BadFrame, Reply
 from shardkv.transactions import Add, Done
 from shardkv.types import Answer, Code, Keep, Row, Version
@@ -243,7 +243,7 @@ class CallingThread:
         """Run a transaction of one write. It has one shard, so it never needs two-phase commit."""
         pending = TransactionPending(self._unsent, (), (one,))
         pending.once, pending.marks = once, seen(session, self._cluster)
-        kind = one.ttl_ms is not None, is_fine(pending.writes)
+        kind = one.ttl_ms is not None, needs_fine_grained_ttl(pending.writes)
         engine = self._transaction_engines.get(kind)
         if engine is None:
             engine = self._transaction_engines[kind] = self._ask(self._engine_for, one)

@@ -23,14 +23,14 @@ from shardkv.client.engine.leader_monitor import LeaderMonitor, Target
 from shardkv.coordination import Change
 from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import (
-    NEWS,
+    CHANGE_FEED,
     ROWS,
-    Followed,
+    CaughtUp,
+    ChangeFeedReply,
     NewsQuestion,
-    NewsReply,
-    Place,
-    decode_news_reply,
-    encode_news,
+    WatchPosition,
+    decode_feed_reply,
+    encode_feed_request,
 )
 from shardkv.protocol.kv import Status
 from shardkv.types import Version
@@ -43,7 +43,7 @@ class Heard:
 
     __slots__ = ("_versions", "changes", "place", "reply", "unread")
 
-    def __init__(self, reply: NewsReply) -> None:
+    def __init__(self, reply: ChangeFeedReply) -> None:
         self.reply: Final = reply
         self.changes: Final = [
             Change(key, value, version)
@@ -66,11 +66,15 @@ class Heard:
         return self._versions
 
 
-def _place_behind(reply: NewsReply) -> Place | None:
+def _place_behind(reply: ChangeFeedReply) -> WatchPosition | None:
     if reply.status is not Status.ANSWERED or len(reply.parts) != 1 or len(reply.rows) >= ROWS:
         return None
     ((shards, said),) = reply.parts
-    return Place(shards, Mark(said.epoch, reply.applied)) if isinstance(said, Followed) else None
+    return (
+        WatchPosition(shards, Mark(said.epoch, reply.applied))
+        if isinstance(said, CaughtUp)
+        else None
+    )
 
 
 Take = Callable[[Heard], bool]
@@ -119,10 +123,14 @@ class Questions:
         Raises:
             RpcError, BadFrame: There is no answer.
         """
-        return await self._ask(to, encode_news(question), timeout, _target(question, members))
+        return await self._ask(
+            to, encode_feed_request(question), timeout, _target(question, members)
+        )
 
     async def _ask(self, to: Address, body: bytes, timeout: float, target: Target) -> Heard:
-        return Heard(decode_news_reply(await self._monitor.poll(to, NEWS, body, timeout, target)))
+        return Heard(
+            decode_feed_reply(await self._monitor.poll(to, CHANGE_FEED, body, timeout, target))
+        )
 
     async def follow(
         self,
@@ -138,7 +146,7 @@ class Questions:
         Raises:
             RpcError, BadFrame: There is no answer.
         """
-        key = to, encode_news(question)
+        key = to, encode_feed_request(question)
         target = _target(question, members)
         others: list[_Towed] = []
         try:
@@ -157,7 +165,7 @@ class Questions:
                 question = question._replace(
                     config_number=heard.reply.config_number, places=(heard.place,)
                 )
-                key = to, encode_news(question)
+                key = to, encode_feed_request(question)
             towed = _Towed(take, self._loop.create_future())
             convoy += [towed, *others]
             others = []

@@ -83,11 +83,18 @@ from shardkv.protocol.commands import (
     Part,
     check_batch,
     check_transaction,
-    is_fine,
+    needs_fine_grained_ttl,
 )
 from shardkv.protocol.files import HEAD, is_head
-from shardkv.protocol.hinted_handoff import Act, End, Taken, Told, original_of, place_of
-from shardkv.protocol.kv import Life, LivingRow
+from shardkv.protocol.hinted_handoff import (
+    HintedOp,
+    HintedReply,
+    HintedStatus,
+    HintedWriteResult,
+    original_of,
+    sibling_prefix,
+)
+from shardkv.protocol.kv import RowWithTtl, TtlResult
 from shardkv.protocol.lists import Listed
 from shardkv.routing import Routing
 from shardkv.transactions import Add, Checked, Done, Written
@@ -102,7 +109,7 @@ if TYPE_CHECKING:
     from shardkv.client.recipes.locks import Lock
     from shardkv.client.txn.ttl_client import FineTtlClient, TtlClient
     from shardkv.client.watches import Watch, Watches
-    from shardkv.protocol.locks import Standing
+    from shardkv.protocol.locks import QueueStatus
 
 __all__ = ["TIMEOUT_SECONDS", "TIMEOUT_SECONDS_MAX", "Clerk", "Controller"]
 
@@ -125,7 +132,7 @@ _ANY_AGE: Final = reading(Consistency.STALE, STALE_SECONDS_MAX)
 _LINEARIZABLE: Final = Consistency.LINEARIZABLE
 _PUT: Final = Op.PUT  # to look it up in the enum takes 60 ns
 
-OneNode = Callable[[Act, bytes, bytes | None, float], Awaitable[Told | None]]
+OneNode = Callable[[HintedOp, bytes, bytes | None, float], Awaitable[HintedReply | None]]
 """As `Keepers.ask`."""
 
 
@@ -298,7 +305,7 @@ class Clerk:
         else:
             pending = ReadPending(future, key_of(key), how, seen(session, self._cluster))
             if consistency == ONE and session is None and max_age is None:
-                told = await self.at_one_node(Act.GET, key_of(key), None, timeout)
+                told = await self.at_one_node(HintedOp.GET, key_of(key), None, timeout)
                 if told is not None:
                     return no_file(key, Row(told.value, told.version))
         row: Row
@@ -534,7 +541,7 @@ class Clerk:
             What `list` raises.
         """
         name = key_of(key)
-        place = place_of(name)
+        place = sibling_prefix(name)
         if place is None:
             return []
         rows = self.list(place, values=True, timeout=timeout)
@@ -578,9 +585,9 @@ class Clerk:
 
     async def write_or_keep(
         self, key: bytes | str, value: bytes | str | None, *, timeout: float | None = None
-    ) -> Taken:
+    ) -> HintedWriteResult:
         """As `put` with `consistency="one"`, or `delete` for None; it tells who keeps the write."""
-        op, act = (Op.DELETE, Act.DELETE) if value is None else (_PUT, Act.PUT)
+        op, act = (Op.DELETE, HintedOp.DELETE) if value is None else (_PUT, HintedOp.PUT)
         future = self._loop.create_future()
         pending = write(future, op, key, b"" if value is None else value, None, None, None)
         data = None if value is None else pending.value
@@ -589,16 +596,16 @@ class Clerk:
             done: Version = await self._operations.run(pending, timeout)
             if done:
                 self._acknowledged.append((pending.key, done, value is None))
-            return Taken(Version(0) if value is None else done)
-        return Taken(told.version, told.node if told.end is End.KEPT else "")
+            return HintedWriteResult(Version(0) if value is None else done)
+        return HintedWriteResult(told.version, told.node if told.end is HintedStatus.KEPT else "")
 
     def keeps_by(self, node: OneNode) -> None:
         """Let this node keep writes, and look for no other."""
         self._one_node = node
 
     async def at_one_node(
-        self, act: Act, key: bytes, value: bytes | None, timeout: float | None
-    ) -> Told | None:
+        self, act: HintedOp, key: bytes, value: bytes | None, timeout: float | None
+    ) -> HintedReply | None:
         """What one node says to a write or read that needs no majority; None: no node keeps
         anything of this key, and its group is to be asked."""
         self._operations.expect_open()
@@ -1012,12 +1019,12 @@ class Clerk:
         row: Row = await self._operations.run(pending, timeout)
         return row
 
-    def asked(self, key: bytes) -> "asyncio.Future[LivingRow]":
+    def asked(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
         """As `get_with_ttl`, also where the key is a file, for gateways: they have many questions
         at once, and no task for each. The future must not be cancelled."""
         return self._fine_ttl_client().ask_living(key_of(key))
 
-    def asked_life(self, key: bytes) -> "asyncio.Future[Life]":
+    def asked_life(self, key: bytes) -> "asyncio.Future[TtlResult]":
         """The same for `life`."""
         return self._ttl_client().ask_life(key_of(key))
 
@@ -1045,22 +1052,22 @@ class Clerk:
         asked = tuple([checked(at, each) for at, each in enumerate(listed(checks, "checks"))])
         wanted = tuple([written(at, each) for at, each in enumerate(listed(writes, "writes"))])
         check_transaction([Part(ShardId(0), asked, wanted)])
-        client = self._fine_ttl_client() if is_fine(wanted) else self._ttl_client()
+        client = self._fine_ttl_client() if needs_fine_grained_ttl(wanted) else self._ttl_client()
         pending = HomedPending(self._loop.create_future(), asked, wanted, home)
         return await client.transact(pending, timeout)
 
-    async def standing(self, prefix: bytes, key: bytes, seconds: float) -> "Standing":
+    async def standing(self, prefix: bytes, key: bytes, seconds: float) -> "QueueStatus":
         """Where a key stands in its queue (`protocol/queues.py`); waits until it is the first."""
-        from shardkv.protocol.locks import Standing
+        from shardkv.protocol.locks import QueueStatus
 
-        return await self._ttl.standing(prefix, key, seconds) if self._ttl else Standing.UNKNOWN
+        return await self._ttl.standing(prefix, key, seconds) if self._ttl else QueueStatus.UNKNOWN
 
     def shard_of(self, key: bytes) -> ShardId:
         """Of a key with a ttl that was written by this clerk."""
         assert self._ttl is not None, "it was written"
         return self._ttl.shard_of(key)
 
-    async def life(self, key: bytes | str, *, timeout: float | None = None) -> Life:
+    async def life(self, key: bytes | str, *, timeout: float | None = None) -> TtlResult:
         """The key's version, 0 if it is absent, and how many milliseconds it still lives."""
         return await self._ttl_client().life(key_of(key), timeout)
 
@@ -1138,7 +1145,7 @@ class Clerk:
     def engine_for(self, writes: Sequence[Write]) -> Transactions:
         """Return the engine for a transaction with these writes."""
         if [write for write in writes if write.ttl_ms is not None]:
-            return self._fine_ttl_client() if is_fine(writes) else self._ttl_client()
+            return self._fine_ttl_client() if needs_fine_grained_ttl(writes) else self._ttl_client()
         self._operations.expect_open()
         if self._transactions is None:
             self._transactions = self._operations.beside(Transactions)
@@ -1192,7 +1199,7 @@ class Clerk:
     ) -> Sequence[Version]:
         """Writes of which some give their key a ttl, all or none."""
         check_transaction([Part(ShardId(0), (), writes)])
-        client = self._fine_ttl_client() if is_fine(writes) else self._ttl_client()
+        client = self._fine_ttl_client() if needs_fine_grained_ttl(writes) else self._ttl_client()
         marks = seen(session, self._cluster)
         done = await client.write(writes, named(once), marks, timeout)
         return self._note(writes, done.versions)

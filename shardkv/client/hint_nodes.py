@@ -25,12 +25,12 @@ from shardkv.protocol.hinted_handoff import (
     ABOUT,
     KEEP,
     KEEP_2,
-    About,
-    Act,
-    End,
+    HintedOp,
+    HintedReply,
+    HintedStatus,
+    HintQueueStatus,
     Question,
-    Told,
-    decode_told,
+    decode_hinted_reply,
     encode_question,
 )
 from shardkv.protocol.kv import BadFrame
@@ -44,7 +44,7 @@ SURE_SECONDS: Final = 5.0
 ANSWER_SECONDS: Final = 6.0
 """How long a node may take: it waits some seconds for the key's group, and then for its disk."""
 PAUSE_SECONDS: Final = 0.02
-NOBODY: Final = About("")
+NOBODY: Final = HintQueueStatus("")
 """What is known of the nodes where none keeps anything, or none answers."""
 _NOT_TAKEN: Final = frozenset({"UNAVAILABLE", "RESOURCE_EXHAUSTED", "UNIMPLEMENTED"})
 """Refusals of a node that another may not give."""
@@ -69,7 +69,9 @@ class Keepers:
         self._heard_at = -inf
         self._looking: asyncio.Task[None] | None = None
 
-    async def ask(self, act: Act, key: bytes, value: bytes | None, seconds: float) -> Told | None:
+    async def ask(
+        self, act: HintedOp, key: bytes, value: bytes | None, seconds: float
+    ) -> HintedReply | None:
         """Have a node write or read a key; None: none keeps anything of this key.
 
         Raises:
@@ -85,7 +87,7 @@ class Keepers:
             home, left = self._home, until - self._loop.time()
             if home is None or not self._about.covers(key) or left <= 0:
                 return None
-            own = self.own.last(key) if act is Act.GET else self.own.begin(key)
+            own = self.own.last(key) if act is HintedOp.GET else self.own.begin(key)
             try:
                 told = await self._ask(home, act, key, value, min(left, ANSWER_SECONDS), own)
             except Unreachable:
@@ -93,7 +95,7 @@ class Keepers:
                 continue
             except Unknown:
                 await self._lose(home)
-                if act is Act.GET:
+                if act is HintedOp.GET:
                     continue
                 raise OutcomeUnknown(
                     f"{home} took the write and did not answer: it may be done, or kept there"
@@ -102,30 +104,36 @@ class Keepers:
                 if refusal.code in _NOT_TAKEN:
                     await self._lose(home)
                     continue
-                if refusal.code == "INTERNAL" and act is not Act.GET:
+                if refusal.code == "INTERNAL" and act is not HintedOp.GET:
                     raise OutcomeUnknown(f"{home} failed: {refusal.message}") from None
                 raise refusal_of(refusal) or InvalidArgument(refusal.message) from None
             self._heard_at = self._loop.time()
             if _checked(told) is None:
                 return None
-            if act is Act.GET:
+            if act is HintedOp.GET:
                 return self.own.read(key, own, told)
-            if told.end is not End.SUPERSEDED:  # if a concurrent call overtook it, stamp it again
+            if (
+                told.end is not HintedStatus.SUPERSEDED
+            ):  # if a concurrent call overtook it, stamp it again
                 assert own is not None, "a write has a stamp"
                 self.own.acknowledged(key, own.stamp, value, told)
-                return told._replace(end=End.KEPT) if told.end is End.FORKED else told
+                return (
+                    told._replace(end=HintedStatus.KEPT)
+                    if told.end is HintedStatus.FORKED
+                    else told
+                )
 
     async def _ask(
         self,
         to: Address,
-        act: Act,
+        act: HintedOp,
         key: bytes,
         value: bytes | None,
         seconds: float,
         own: OwnWrite | None,
-    ) -> Told:
+    ) -> HintedReply:
         own = own or OwnWrite()
-        stamp = own.row_stamp if act is Act.GET else own.stamp
+        stamp = own.row_stamp if act is HintedOp.GET else own.stamp
         question = Question(act, key, value, max(1, int(seconds * 1000)), own.base, stamp)
         if self._loop.time() > self._old_until:
             try:
@@ -139,10 +147,12 @@ class Keepers:
             self._old_until = self._loop.time() + SURE_SECONDS
         return told._replace(base=Base(told.version) if told.version else own.base)
 
-    async def _call(self, to: Address, method: str, question: Question, seconds: float) -> Told:
+    async def _call(
+        self, to: Address, method: str, question: Question, seconds: float
+    ) -> HintedReply:
         body = encode_question(question, method)
         try:
-            return decode_told(
+            return decode_hinted_reply(
                 await self._transport.call(to, method, body, timeout=seconds), method
             )
         except BadFrame as error:
@@ -177,7 +187,7 @@ class Keepers:
             self._home, self._about = None, NOBODY
             self._heard_at = self._loop.time() if answers else -inf
 
-    def _stay(self, answers: Mapping[Address, About]) -> bool:
+    def _stay(self, answers: Mapping[Address, HintQueueStatus]) -> bool:
         """Stay with the first node that keeps something. False: none does."""
         for node, about in answers.items():
             if about.prefixes:
@@ -185,13 +195,15 @@ class Keepers:
                 return True
         return False
 
-    async def _answers(self, nodes: Sequence[Address], seconds: float) -> Mapping[Address, About]:
+    async def _answers(
+        self, nodes: Sequence[Address], seconds: float
+    ) -> Mapping[Address, HintQueueStatus]:
         """What those say that are there, in their order, up to the first that keeps something.
 
         The order makes commands that follow each other come to the same node. Once anybody has
         answered, those before it have `LOOK_SECONDS` more.
         """
-        said: dict[Address, About | None] = {}
+        said: dict[Address, HintQueueStatus | None] = {}
         news = asyncio.Event()
 
         async def ask(node: Address) -> None:
@@ -219,23 +231,23 @@ class Keepers:
             await cancel_and_wait(*asks)
         return {node: about for node in nodes if (about := said.get(node)) is not None}
 
-    async def _about_of(self, node: Address, seconds: float) -> About | None:
+    async def _about_of(self, node: Address, seconds: float) -> HintQueueStatus | None:
         try:
-            return await answer_of(self._transport, node, ABOUT, About, seconds=seconds)
+            return await answer_of(self._transport, node, ABOUT, HintQueueStatus, seconds=seconds)
         except Refused as refusal:
             return NOBODY if refusal.code == "UNIMPLEMENTED" else None  # an older version
         except (RpcError, BadAdmin):
             return None
 
 
-def _checked(told: Told) -> Told | None:
+def _checked(told: HintedReply) -> HintedReply | None:
     """What a node said, if it is no error."""
     match told.end:
-        case End.NOT_HERE:
+        case HintedStatus.NOT_HERE:
             return None
-        case End.REFUSED:
+        case HintedStatus.REFUSED:
             raise Unavailable(told.why)
-        case End.UNKNOWN:
+        case HintedStatus.UNKNOWN:
             raise OutcomeUnknown(told.why)
-        case End.DONE | End.KEPT | End.SUPERSEDED | End.FORKED:
+        case HintedStatus.DONE | HintedStatus.KEPT | HintedStatus.SUPERSEDED | HintedStatus.FORKED:
             return told

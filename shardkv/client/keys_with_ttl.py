@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk, each_of
-from shardkv.protocol.kv import Life
+from shardkv.protocol.kv import TtlResult
 
 
 async def keys_with_ttl(clerk: Clerk, keys: Sequence[bytes]) -> frozenset[bytes]:
@@ -29,7 +29,7 @@ async def keys_with_ttl(clerk: Clerk, keys: Sequence[bytes]) -> frozenset[bytes]
     return frozenset([key for key, life in lives.items() if life.left_ms is not None])
 
 
-async def _lives(clerk: Clerk, keys: Sequence[bytes]) -> dict[bytes, Life]:
+async def _lives(clerk: Clerk, keys: Sequence[bytes]) -> dict[bytes, TtlResult]:
     found, failure = await each_of(clerk.life, keys)
     if failure is not None:
         raise failure

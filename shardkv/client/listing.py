@@ -49,15 +49,15 @@ from shardkv.protocol.files import HIDDEN, HIDDEN_END
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import (
     LIST,
-    From,
     Listed,
     ListFrame,
     ListReply,
-    Part,
+    ShardCursor,
+    ShardPage,
     decode_list_reply,
     encode_list,
 )
-from shardkv.protocol.reads import UNKNOWN_AGE_MS, Refusal, Trouble
+from shardkv.protocol.reads import UNKNOWN_AGE_MS, ReadFailureReason, Refusal
 from shardkv.routing import Routing, SlotRouting
 from shardkv.util.backoff import Backoff
 
@@ -240,9 +240,11 @@ class Pages:
         session = self._way.session
         if session is None:
             new = tuple.__new__  # there is one for each shard, and `From(...)` takes thrice as long
-            starts = [new(From, (shard, after, NOTHING)) for shard, after in cursors.items()]
+            starts = [new(ShardCursor, (shard, after, NOTHING)) for shard, after in cursors.items()]
         else:
-            starts = [From(shard, after, session.mark(shard)) for shard, after in cursors.items()]
+            starts = [
+                ShardCursor(shard, after, session.mark(shard)) for shard, after in cursors.items()
+            ]
         stale, age_ms_max = self._way.reading.is_stale, self._way.reading.age_ms_max
         return ListFrame(
             gid, view.config.number, stale, age_ms_max, self._way.prefix, self._way.values,
@@ -260,7 +262,7 @@ class Pages:
         steps: list[Next] = []
         in_vain = False
         for shard, part in zip(cursors, reply.parts, strict=True):
-            if isinstance(part, Part):
+            if isinstance(part, ShardPage):
                 found.append(shard)
                 if part.more:  # it may have been read further than the other shards
                     open_[shard] = max(through, cursors[shard] or b"")
@@ -268,8 +270,8 @@ class Pages:
                 if session is not None:
                     session.note(shard, part.epoch, reply.applied)
             elif isinstance(part, Refusal):
-                in_vain = in_vain or part.trouble is not Trouble.REPLY_FULL
-                if part.trouble is Trouble.TOO_OLD:
+                in_vain = in_vain or part.trouble is not ReadFailureReason.REPLY_FULL
+                if part.trouble is ReadFailureReason.TOO_OLD:
                     known = UNKNOWN_AGE_MS if self._age_ms is None else self._age_ms
                     self._age_ms = min(known, part.age_ms)
             else:

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from shardkv.limits import MIB
 from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
-from shardkv.protocol.hinted_handoff import End, Told
+from shardkv.protocol.hinted_handoff import HintedReply, HintedStatus
 from shardkv.types import Row, Version
 
 BYTES_MAX: Final = 8 * MIB
@@ -72,24 +72,30 @@ class OwnWrites:
         self._set(key, own)
         return own
 
-    def acknowledged(self, key: bytes, stamp: Stamp, value: bytes | None, told: Told) -> None:
+    def acknowledged(
+        self, key: bytes, stamp: Stamp, value: bytes | None, told: HintedReply
+    ) -> None:
         """Record that a node applied or hinted a write, unless a later one has begun."""
         last = self.last(key)
         if last is None or last.stamp == stamp:
             row = Row(value, told.version)
-            stamp = stamp.forked() if told.end is End.FORKED else stamp
-            self._set(key, OwnWrite(told.base, stamp, row, told.end is not End.DONE, stamp))
+            stamp = stamp.forked() if told.end is HintedStatus.FORKED else stamp
+            self._set(
+                key, OwnWrite(told.base, stamp, row, told.end is not HintedStatus.DONE, stamp)
+            )
 
-    def read(self, key: bytes, before: OwnWrite | None, told: Told) -> Told:
+    def read(self, key: bytes, before: OwnWrite | None, told: HintedReply) -> HintedReply:
         """Return a node's response to a read, or the client's own write if the node is behind it.
 
         Args:
             before: What `last` returned when the read began.
         """
         if before is not None and before.row is not None and _is_behind(told, before):
-            return told._replace(end=End.DONE, value=before.row.value, version=before.row.version)
+            return told._replace(
+                end=HintedStatus.DONE, value=before.row.value, version=before.row.version
+            )
         self._saw(key, before, Row(told.value, told.version))
-        return told._replace(end=End.DONE)
+        return told._replace(end=HintedStatus.DONE)
 
     async def watch(self, key: bytes, reading: Awaitable[Row]) -> Row:
         """Return the result of a read that goes to the key's group, and take note of it."""
@@ -119,9 +125,9 @@ class OwnWrites:
             self._bytes -= _size(key, own)
 
 
-def _is_behind(told: Told, own: OwnWrite) -> bool:
+def _is_behind(told: HintedReply, own: OwnWrite) -> bool:
     """Whether the state that a node shows precedes the client's own write."""
-    if told.end is End.SUPERSEDED:
+    if told.end is HintedStatus.SUPERSEDED:
         return True
     if told.changed_at is None:
         return False

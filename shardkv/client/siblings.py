@@ -15,7 +15,7 @@ from shardkv.client.engine.arguments import several
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable, VersionMismatch
 from shardkv.limits import TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.hinted_handoff import original_of
-from shardkv.protocol.kv import Life
+from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import Listed
 from shardkv.transactions import Checked, Done, Written
 from shardkv.transactions import Version as At
@@ -111,7 +111,7 @@ async def merge_seen(
 
 async def merge(
     txn: Callable[..., Awaitable[Done]],
-    life: Callable[..., Awaitable[Life]],
+    life: Callable[..., Awaitable[TtlResult]],
     key: bytes,
     value: bytes | str | None,
     copies: Iterable[Listed],

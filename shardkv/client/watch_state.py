@@ -33,7 +33,14 @@ from shardkv.client.change_feed import Heard
 from shardkv.coordination import Change
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.causal_tokens import Mark
-from shardkv.protocol.change_feed import ROWS, Followed, Forgotten, Part, Place, Shards
+from shardkv.protocol.change_feed import (
+    ROWS,
+    CaughtUp,
+    HistoryLost,
+    ShardChanges,
+    Shards,
+    WatchPosition,
+)
 from shardkv.protocol.lists import Listed
 from shardkv.types import Version
 
@@ -127,15 +134,15 @@ class Following:
             return place.stage is stage
         return all(self._shards[shard].place.stage is stage for shard in shards)
 
-    def places(self, shards: Shards) -> tuple[Place, ...]:
+    def places(self, shards: Shards) -> tuple[WatchPosition, ...]:
         """Behind what to ask for news."""
         place = self._shards[shards[0]].place
         if place.shards == shards:
-            return (Place(shards, place.mark),)
+            return (WatchPosition(shards, place.mark),)
         alike: dict[Mark | None, list[ShardId]] = {}
         for shard in shards:
             alike.setdefault(self._shards[shard].place.mark, []).append(shard)
-        return tuple([Place(tuple(sorted(some)), mark) for mark, some in alike.items()])
+        return tuple([WatchPosition(tuple(sorted(some)), mark) for mark, some in alike.items()])
 
     def tells(self, shards: Iterable[ShardId]) -> bool:
         """Whether a list of these shards is told as it is, and so needs the values."""
@@ -143,19 +150,19 @@ class Following:
 
     # What the leader answers
 
-    def heard(self, part: Part, applied: int, rows: int) -> None:
+    def heard(self, part: ShardChanges, applied: int, rows: int) -> None:
         """The leader's answer for some shards, which has so many rows in all. An answer that is
         full ends before the state that its rows show: so the next must hold what these have."""
         shards, said = part
-        if isinstance(said, Forgotten):
+        if isinstance(said, HistoryLost):
             self._stand(shards, Stage.LOST, None)
-        elif isinstance(said, Followed):
+        elif isinstance(said, CaughtUp):
             following = Stage.FOLLOW if rows < ROWS else Stage.CHECK
             first = self._shards[shards[0]].place  # all that were asked are at its stage
             is_lost = first.stage is Stage.LOST
             self._stand(shards, Stage.LIST if is_lost else following, Mark(said.epoch, applied))
 
-    def goes_on(self, shards: Shards, behind: Place, changes: int) -> bool:
+    def goes_on(self, shards: Shards, behind: WatchPosition, changes: int) -> bool:
         """Whether these shards go on behind an answer with so many changes, as if it was `heard`:
         all of them alike, as before, and nothing but its changes is to be learnt."""
         place = self._shards[shards[0]].place

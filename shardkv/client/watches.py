@@ -49,9 +49,9 @@ from shardkv.coordination import Change
 from shardkv.errors import Closed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.limits import MIB
 from shardkv.protocol.change_feed import (
-    Forgotten,
+    ChangeFeedReply,
+    HistoryLost,
     NewsQuestion,
-    NewsReply,
     Shards,
 )
 from shardkv.protocol.kv import BadFrame, Status
@@ -376,7 +376,7 @@ class Feed:
                 await self._pause(gid)
             if turns:
                 return
-            if any(isinstance(part.said, Forgotten) for part in reply.parts):
+            if any(isinstance(part.said, HistoryLost) for part in reply.parts):
                 await asyncio.sleep(self._means.rng.uniform(0, AGAIN_SECONDS))
 
     def _takes(
@@ -554,7 +554,7 @@ class Feed:
             yield rows
 
 
-def _names(reply: NewsReply, shards: Sequence[ShardId]) -> bool:
+def _names(reply: ChangeFeedReply, shards: Sequence[ShardId]) -> bool:
     """Whether the answer says something of each of these shards, and of no other."""
     if len(reply.parts) == 1:
         return len(reply.parts[0].shards) == len(shards)

@@ -18,7 +18,7 @@ from raft.types import EntryKind, GroupId
 from shardkv.datadir import node_directory
 from shardkv.errors import ShardKVError
 from shardkv.limits import MIB
-from shardkv.protocol.recovery import Left, voters_of
+from shardkv.protocol.recovery import SurvivingReplica, voters_of
 from shardkv.util.text import quoted
 
 SPARE_BYTES: Final = 16 * MIB
@@ -34,7 +34,7 @@ class Leftovers(NamedTuple):
 
     directory: Path
     cluster: bytes  # the id of the node's cluster
-    replicas: tuple[Left, ...]
+    replicas: tuple[SurvivingReplica, ...]
     kept: int = 0  # keys whose writes it has yet to hand over
 
 
@@ -79,7 +79,7 @@ def _files(directory: Path) -> list[Path]:
     return [path for path in (directory / node_directory.LOG_DATABASE).rglob("*") if path.is_file()]
 
 
-async def _read(copy: Path) -> tuple[bytes, tuple[Left, ...], int]:
+async def _read(copy: Path) -> tuple[bytes, tuple[SurvivingReplica, ...], int]:
     disk = LevelDB.open(copy / node_directory.LOG_DATABASE, LOG_OPTIONS, trust_log=True)
     promises = node_directory.Promises(copy)
     try:
@@ -93,14 +93,14 @@ async def _read(copy: Path) -> tuple[bytes, tuple[Left, ...], int]:
         await disk.close()
 
 
-def _left(store: LogStore, gid: GroupId) -> Left:
+def _left(store: LogStore, gid: GroupId) -> SurvivingReplica:
     saved = store.load(gid)
     membership, last = saved.start.membership, saved.start.last
     for entry in saved.entries:
         last = entry.id
         if entry.kind is EntryKind.MEMBERSHIP:
             membership = decode_membership(entry.data)
-    return Left(
+    return SurvivingReplica(
         node=store.identity.node,
         boot=0,
         gid=gid,

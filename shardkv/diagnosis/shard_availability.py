@@ -22,9 +22,9 @@ from shardkv.protocol.kv import (
     KV,
     BadFrame,
     Denied,
+    FailureReason,
     Get,
     Status,
-    Trouble,
     decode_reply,
     encode_frame,
 )
@@ -125,7 +125,7 @@ async def _read(
         why = "no row"
         if isinstance(result, Answer):
             why = result.code.name
-        elif isinstance(result, Status | Trouble):
+        elif isinstance(result, Status | FailureReason):
             why = result.name
     return f"group {gid}, led by {node}, does not answer a read ({why})"
 

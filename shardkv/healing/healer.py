@@ -77,7 +77,7 @@ from shardkv.protocol.admin import (
     Nothing,
     SilentNode,
     SilentNodes,
-    answering,
+    rpc_handler,
 )
 
 log = logging.getLogger("shardkv.healing")
@@ -137,8 +137,8 @@ class Healer:
         self._told = SilentNodes(())
         """What it was told last, until it looks itself."""
         serve_beats(transport, host, own, moving)
-        transport.serve(HEALTH, answering(Nothing, self._report))
-        transport.serve(SILENT, answering(SilentNodes, self._hear))
+        transport.serve(HEALTH, rpc_handler(Nothing, self._report))
+        transport.serve(SILENT, rpc_handler(SilentNodes, self._hear))
 
     def start(self) -> None:
         self._task = start_supervised_task(

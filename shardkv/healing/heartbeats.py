@@ -20,7 +20,7 @@ from shardkv.protocol.admin import (
     MemberStatus,
     Nothing,
     Work,
-    answering,
+    rpc_handler,
 )
 
 SLOW_DISK_SECONDS: Final = 60.0
@@ -70,8 +70,8 @@ def serve_beats(
     async def answer_in_full(_: Nothing) -> FullBeat:
         return full_beat(host, own(), moving)
 
-    transport.serve(BEAT, answering(Nothing, answer))
-    transport.serve(BEAT_2, answering(Nothing, answer_in_full))
+    transport.serve(BEAT, rpc_handler(Nothing, answer))
+    transport.serve(BEAT_2, rpc_handler(Nothing, answer_in_full))
 
 
 def full_beat(host: Host, own: Own, moving: Callable[[int], bool]) -> FullBeat:

@@ -39,13 +39,13 @@ from shardkv.hinted_handoff.view import LOOK_SECONDS, NodeView, size_of
 from shardkv.hinted_handoff.writes import Hint, Kept, Number
 from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
 from shardkv.protocol.hinted_handoff import (
+    HINTED_BYTES_MAX,
+    HINTED_KEYS_MAX,
     ID_BYTES,
-    KEPT_BYTES_MAX,
-    KEPT_KEYS_MAX,
-    About,
     Conflict,
-    End,
-    Told,
+    HintedReply,
+    HintedStatus,
+    HintQueueStatus,
     is_covered,
 )
 from shardkv.routing import Routing
@@ -174,14 +174,16 @@ class HintedWriteQueue:
         """Whether this node accepts hinted writes to the key."""
         return is_covered(key, self._covered)
 
-    def about(self) -> About:
+    def about(self) -> HintQueueStatus:
         now = self._wall_ms()
         age = max(0, now - min((held.since_ms for held in self._kept.values()), default=now))
-        return About(self.node, self.prefixes, len(self._kept), self._size, age, self._damaged)
+        return HintQueueStatus(
+            self.node, self.prefixes, len(self._kept), self._size, age, self._damaged
+        )
 
     # Reads
 
-    async def read(self, key: bytes, seconds: float, stamp: Stamp = NO_STAMP) -> Told:
+    async def read(self, key: bytes, seconds: float, stamp: Stamp = NO_STAMP) -> HintedReply:
         """Return the key as this node knows it, however stale.
 
         Args:
@@ -192,20 +194,22 @@ class HintedWriteQueue:
         """
         held = self._kept.get(key)
         if held is not None:
-            end = End.SUPERSEDED if stamp.follows(held.newest.stamp) else End.DONE
-            return Told(end, value=held.newest.value, node=self.node)
+            end = HintedStatus.SUPERSEDED if stamp.follows(held.newest.stamp) else HintedStatus.DONE
+            return HintedReply(end, value=held.newest.value, node=self.node)
         seconds = min(seconds / 2, LOOK_SECONDS)
         seen = await self._view.read(key, seconds, stamp, has_quorum=self._may_answer(key))
         return self._shown(seen, stamp)
 
-    def peek(self, key: bytes, stamp: Stamp = NO_STAMP) -> Told:
+    def peek(self, key: bytes, stamp: Stamp = NO_STAMP) -> HintedReply:
         """Return the key as a replica on this node has it, for a node that has none."""
         seen = self._replicas.seen(key)
-        return Told(End.NOT_HERE) if seen is None else self._shown(seen, stamp)
+        return HintedReply(HintedStatus.NOT_HERE) if seen is None else self._shown(seen, stamp)
 
-    def _shown(self, seen: Seen, reader: Stamp) -> Told:
-        end = End.SUPERSEDED if reader.follows(seen.stamp) else End.DONE
-        return Told(end, seen.base.version, seen.value, self.node, "", seen.base, seen.changed_at)
+    def _shown(self, seen: Seen, reader: Stamp) -> HintedReply:
+        end = HintedStatus.SUPERSEDED if reader.follows(seen.stamp) else HintedStatus.DONE
+        return HintedReply(
+            end, seen.base.version, seen.value, self.node, "", seen.base, seen.changed_at
+        )
 
     def _may_answer(self, key: bytes) -> bool:
         """Whether it is worth waiting for the key's group."""
@@ -220,7 +224,7 @@ class HintedWriteQueue:
         seconds: float,
         own: Base = NO_BASE,
         stamp: Stamp = NO_STAMP,
-    ) -> Told:
+    ) -> HintedReply:
         """Write a key through its group, or hint the write. A value of None deletes the key.
 
         Args:
@@ -244,7 +248,7 @@ class HintedWriteQueue:
             finally:
                 turn.lock.release()
         except Superseded:
-            return Told(End.SUPERSEDED, node=self.node)
+            return HintedReply(HintedStatus.SUPERSEDED, node=self.node)
         except TimeoutError:
             raise Unavailable(
                 "timed out behind other writes to the same key: nothing was done"
@@ -256,7 +260,7 @@ class HintedWriteQueue:
                 if not self._turns:
                     self._no_turns.set()
 
-    async def _write(self, key: bytes, hint: Hint, deadline: float) -> Told:
+    async def _write(self, key: bytes, hint: Hint, deadline: float) -> HintedReply:
         now = self._loop.time()
         until = now + min(PATIENCE_SECONDS, PATIENCE_SHARE * (deadline - now))
         if key in self._kept:
@@ -277,7 +281,7 @@ class HintedWriteQueue:
                 base = conflict.current
         return await self._overwrite(key, hint, deadline)
 
-    async def _write_behind(self, key: bytes, hint: Hint, until: float) -> Told:
+    async def _write_behind(self, key: bytes, hint: Hint, until: float) -> HintedReply:
         """Queue a write behind the key's hinted writes, whose base it inherits.
 
         If the group responds, wait until the queue is empty. Without this backpressure a key that
@@ -290,7 +294,7 @@ class HintedWriteQueue:
         held = writes.queued(held, hint)
         told = await self._keep(key, held)
         if held.newest.stamp != hint.stamp:
-            told = told._replace(end=End.FORKED)
+            told = told._replace(end=HintedStatus.FORKED)
         if key in self._in_flight and self._may_answer(key):
             try:
                 async with asyncio.timeout_at(until):
@@ -312,7 +316,7 @@ class HintedWriteQueue:
             raise
         return attempt
 
-    async def _overwrite(self, key: bytes, hint: Hint, deadline: float) -> Told:
+    async def _overwrite(self, key: bytes, hint: Hint, deadline: float) -> HintedReply:
         """Write a contended key unconditionally. Its group has just responded several times.
 
         This request can replace anything whenever it arrives, so it is never reported as hinted.
@@ -325,7 +329,7 @@ class HintedWriteQueue:
             raise OutcomeUnknown("the key's group stopped responding: the write may have been done")
         raise Unavailable("the key's group stopped responding: nothing was done")
 
-    def _done(self, key: bytes, hint: Hint, attempt: Delivery) -> Told:
+    def _done(self, key: bytes, hint: Hint, attempt: Delivery) -> HintedReply:
         """Return or raise the group's response to an attempt."""
         self._silent.pop(self._routing(key), None)
         try:
@@ -333,9 +337,9 @@ class HintedWriteQueue:
         except Forgotten:
             raise OutcomeUnknown("the session expired before an answer came") from None
         self._view.wrote(key, hint, result)
-        return Told(End.DONE, result.version, node=self.node, base=result)
+        return HintedReply(HintedStatus.DONE, result.version, node=self.node, base=result)
 
-    async def _keep_attempt(self, key: bytes, hint: Hint, attempt: Delivery) -> Told:
+    async def _keep_attempt(self, key: bytes, hint: Hint, attempt: Delivery) -> HintedReply:
         """Hint a write to which the group has not responded in time."""
         if not attempt.unknown:
             self._deliveries.withdraw(attempt)
@@ -354,13 +358,13 @@ class HintedWriteQueue:
         self._in_flight[key] = attempt
         return await self._keep_unanswered(key, held)
 
-    async def _keep_unanswered(self, key: bytes, held: Kept) -> Told:
+    async def _keep_unanswered(self, key: bytes, held: Kept) -> HintedReply:
         """As `_keep`, and stop waiting for the key's group until it responds to a delivery."""
         self._expect_room(key, held)  # without a queued write, no delivery would end the silence
         self._silent[self._routing(key)] = None
         return await self._keep(key, held)
 
-    async def _keep(self, key: bytes, held: Kept) -> Told:
+    async def _keep(self, key: bytes, held: Kept) -> HintedReply:
         """Make this the key's queue, and return once it is durable.
 
         Raises:
@@ -372,7 +376,7 @@ class HintedWriteQueue:
             self._deliveries.withdraw(self._in_flight[key])  # it was not sent, and is replaced
         await self._become(key, held)
         self.counts["kept"] += 1
-        return Told(End.KEPT, node=self.node, base=held.newest.base)
+        return HintedReply(HintedStatus.KEPT, node=self.node, base=held.newest.base)
 
     def _expect_room(self, key: bytes, held: Kept) -> None:
         before = self._kept.get(key)
@@ -380,7 +384,7 @@ class HintedWriteQueue:
         keys = len(self._kept) + (before is None)
         if grown <= 0:
             return
-        if self._size + grown > KEPT_BYTES_MAX or keys > KEPT_KEYS_MAX:
+        if self._size + grown > HINTED_BYTES_MAX or keys > HINTED_KEYS_MAX:
             raise Unavailable(
                 f"the key's group has no quorum, and the hinted writes on {self.node} are at their "
                 f"limit ({len(self._kept)} keys, {self._size} bytes): nothing was done"

@@ -7,19 +7,19 @@ from labrpc.errors import Refused
 from labrpc.transport import Transport
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
 from shardkv.hinted_handoff.queue import HintedWriteQueue
-from shardkv.protocol.admin import Nothing, answering
+from shardkv.protocol.admin import Nothing, rpc_handler
 from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
 from shardkv.protocol.hinted_handoff import (
     ABOUT,
     KEEP,
     KEEP_2,
-    About,
-    Act,
-    End,
+    HintedOp,
+    HintedReply,
+    HintedStatus,
+    HintQueueStatus,
     Question,
-    Told,
     decode_question,
-    encode_told,
+    encode_hinted_reply,
 )
 from shardkv.protocol.kv import BadFrame
 from shardkv.server.service import INVALID
@@ -37,9 +37,9 @@ class KeepService:
     def serve(self, transport: Transport) -> None:
         for method in (KEEP, KEEP_2):
             transport.serve(method, partial(self.keep, method=method))
-        transport.serve(ABOUT, answering(Nothing, self.about))
+        transport.serve(ABOUT, rpc_handler(Nothing, self.about))
 
-    async def about(self, _: Nothing) -> About:
+    async def about(self, _: Nothing) -> HintQueueStatus:
         """Describe this node's hinted writes."""
         self._refuse_if_stopping()
         return self._keeper.about()
@@ -52,14 +52,14 @@ class KeepService:
         except BadFrame as error:
             raise Refused(INVALID, str(error)) from None
         told = await self._answer(question)
-        return encode_told(told._replace(node=self._keeper.node), method)
+        return encode_hinted_reply(told._replace(node=self._keeper.node), method)
 
     def _refuse_if_stopping(self) -> None:
         """Clients of every version move to the next node on this code."""
         if self._keeper.is_stopping:
             raise Refused("UNAVAILABLE", f"{self._keeper.node} is shutting down")
 
-    async def _answer(self, question: Question) -> Told:
+    async def _answer(self, question: Question) -> HintedReply:
         act, key, value, wait_ms, own, stamp = question
         seconds = max(wait_ms / 1000 - ANSWER_SECONDS, wait_ms / 2000)
         try:
@@ -67,27 +67,27 @@ class KeepService:
         except InvalidArgument as error:
             raise Refused(INVALID, str(error)) from None
         except OutcomeUnknown as error:
-            return Told(End.UNKNOWN, why=str(error))
+            return HintedReply(HintedStatus.UNKNOWN, why=str(error))
         except ShardKVError as error:
             self._refuse_if_stopping()  # nothing was done, so another node may still do it
-            return Told(End.REFUSED, why=str(error))
-        return told or Told(End.NOT_HERE)
+            return HintedReply(HintedStatus.REFUSED, why=str(error))
+        return told or HintedReply(HintedStatus.NOT_HERE)
 
     async def ask(
         self,
-        act: Act,
+        act: HintedOp,
         key: bytes,
         value: bytes | None,
         seconds: float,
         own: Base = NO_BASE,
         stamp: Stamp = NO_STAMP,
-    ) -> Told | None:
+    ) -> HintedReply | None:
         """As `Keepers.ask`, on this node. HTTP and typed gRPC requests call this directly."""
         keeper = self._keeper
-        if act is Act.PEEK:
+        if act is HintedOp.PEEK:
             return keeper.peek(key, stamp)
         if not keeper.covers(key):
             return None
-        if act is Act.GET:
+        if act is HintedOp.GET:
             return await keeper.read(key, seconds, stamp)
         return await keeper.write(key, value, seconds, own, stamp)

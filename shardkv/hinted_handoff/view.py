@@ -20,7 +20,14 @@ from shardkv.hinted_handoff.replicas import Replicas, Seen
 from shardkv.hinted_handoff.writes import Hint
 from shardkv.limits import MIB
 from shardkv.protocol.commands import NO_STAMP, Base, Stamp
-from shardkv.protocol.hinted_handoff import KEEP_2, Act, End, Question, decode_told, encode_question
+from shardkv.protocol.hinted_handoff import (
+    KEEP_2,
+    HintedOp,
+    HintedStatus,
+    Question,
+    decode_hinted_reply,
+    encode_question,
+)
 from shardkv.protocol.kv import BadFrame
 from shardkv.routing import Routing
 from shardkv.types import Row
@@ -133,15 +140,17 @@ class NodeView:
 
     async def _peek(self, node: Address, key: bytes, reader: Stamp, delay: float) -> Seen | None:
         await asyncio.sleep(delay)
-        question = encode_question(Question(Act.PEEK, key, None, 1, stamp=reader), KEEP_2)
+        question = encode_question(Question(HintedOp.PEEK, key, None, 1, stamp=reader), KEEP_2)
         try:
             body = await self._network.transport.call(node, KEEP_2, question, timeout=PEEK_SECONDS)
-            told = decode_told(body, KEEP_2)
+            told = decode_hinted_reply(body, KEEP_2)
         except (RpcError, BadFrame):
             return None  # another member may respond
-        if told.end is End.SUPERSEDED:  # the state is an earlier write of the reader
+        if told.end is HintedStatus.SUPERSEDED:  # the state is an earlier write of the reader
             return Seen(told.value, told.base, told.changed_at, Stamp(reader.writer, 0))
-        return Seen(told.value, told.base, told.changed_at) if told.end is End.DONE else None
+        return (
+            Seen(told.value, told.base, told.changed_at) if told.end is HintedStatus.DONE else None
+        )
 
 
 def size_of(key: bytes, value_bytes: int) -> int:

@@ -39,7 +39,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from shardkv.protocol.commands import NO_STAMP, Base, Stamp
-from shardkv.protocol.hinted_handoff import place_of, sibling_id
+from shardkv.protocol.hinted_handoff import sibling_id, sibling_prefix
 from shardkv.types import SessionId
 
 
@@ -136,6 +136,6 @@ def forgotten(held: Kept) -> Kept:
 
 def sibling_key(key: bytes, sibling: bytes) -> bytes:
     """Return the key under which a sibling with this ID is stored."""
-    place = place_of(key)
+    place = sibling_prefix(key)
     assert place is not None, "a key that cannot have siblings takes no hinted writes"
     return place + sibling.hex().encode()

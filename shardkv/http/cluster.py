@@ -21,7 +21,7 @@ from shardkv.protocol.admin import (
     percentile_ms,
 )
 from shardkv.protocol.data_directories import Home
-from shardkv.protocol.hinted_handoff import About
+from shardkv.protocol.hinted_handoff import HintQueueStatus
 
 SERVING = "serving"
 BUCKETS: Final = len(BOUNDS_US) + 1
@@ -41,7 +41,7 @@ class Sample(NamedTuple):
     last_seen: Mapping[str, float]  # node -> when it answered last, by the same clock
     health: HealthReport | None = None  # the controller's leader's; None: it did not answer
     storage: Mapping[str, NodeStorage | None] = MappingProxyType({})
-    kept: Mapping[str, About | None] = MappingProxyType({})
+    kept: Mapping[str, HintQueueStatus | None] = MappingProxyType({})
 
 
 def cluster_document(
@@ -136,7 +136,7 @@ def storage_json(stored: NodeStorage | None) -> dict[str, Any]:
     }
 
 
-def kept_json(about: About | None) -> dict[str, Any] | None:
+def kept_json(about: HintQueueStatus | None) -> dict[str, Any] | None:
     """The writes that a node has yet to hand over, and of which keys it keeps any."""
     return about and {
         "prefixes": list(about.prefixes),

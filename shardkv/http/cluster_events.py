@@ -32,7 +32,7 @@ from shardkv.protocol.admin import (
     leader_of,
 )
 from shardkv.protocol.data_directories import Home
-from shardkv.protocol.hinted_handoff import ABOUT, About
+from shardkv.protocol.hinted_handoff import ABOUT, HintQueueStatus
 
 log = logging.getLogger("shardkv.http.watching")
 
@@ -64,7 +64,7 @@ class Surroundings(NamedTuple):
     events: EventLog | None = None
     """The node's log; None: one of its own, for as long as it watches."""
     homes: Callable[[], Iterable[Home]] = tuple
-    kept: Callable[[], About | None] = lambda: None
+    kept: Callable[[], HintQueueStatus | None] = lambda: None
 
 
 class Told(NamedTuple):
@@ -73,7 +73,7 @@ class Told(NamedTuple):
     status: NodeStatus | None
     load: NodeLoad | None
     storage: NodeStorage | None
-    kept: About | None
+    kept: HintQueueStatus | None
 
 
 class WallClock(Protocol):
@@ -263,7 +263,7 @@ class Watching:
                 ask(transport, to, admin.STATUS, NodeStatus, seconds=ASK_SECONDS),
                 ask(transport, to, LOAD, NodeLoad, seconds=ASK_SECONDS),
                 ask(transport, to, STORAGE, NodeStorage, seconds=ASK_SECONDS),
-                ask(transport, to, ABOUT, About, seconds=ASK_SECONDS),
+                ask(transport, to, ABOUT, HintQueueStatus, seconds=ASK_SECONDS),
             )
         )
 

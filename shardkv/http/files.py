@@ -45,7 +45,7 @@ from shardkv.node.uploads import CHUNKS_EACH, Uploads
 from shardkv.protocol.files import (
     CHUNK_BYTES,
     Digest,
-    Note,
+    IdempotencyRecord,
     decode_head,
     digest_of,
     is_head,
@@ -158,9 +158,9 @@ class Files:
                 version = await out.close()
             except RequestNameReused:  # it was sent twice at a time
                 assert name is not None, "it has one"
-                written = Note(bytes.fromhex(out.etag), out.size)
+                written = IdempotencyRecord(bytes.fromhex(out.etag), out.size)
                 return await _done_before(clerk, key, name, written, seconds)
-        return _written(Note(bytes.fromhex(out.etag), out.size), version)
+        return _written(IdempotencyRecord(bytes.fromhex(out.etag), out.size), version)
 
     async def delete(self, asked: Asked) -> Reply:
         """`DELETE /files/{key}`."""
@@ -191,7 +191,7 @@ class Files:
         return json_reply({"files": [_document(info) async for info in found]})
 
 
-async def _note_of(pieces: AsyncIterator[bytes]) -> Note:
+async def _note_of(pieces: AsyncIterator[bytes]) -> IdempotencyRecord:
     """What a file with these bytes would be."""
     whole, chunk, size = Digest(), bytearray(), 0
     async for piece in pieces:
@@ -202,10 +202,12 @@ async def _note_of(pieces: AsyncIterator[bytes]) -> Note:
             del chunk[:CHUNK_BYTES]
     if chunk or not size:
         whole.add(digest_of(chunk))
-    return Note(whole.value, size)
+    return IdempotencyRecord(whole.value, size)
 
 
-async def _done_before(clerk: Store, key: bytes, name: Name, sent: Note, seconds: float) -> Reply:
+async def _done_before(
+    clerk: Store, key: bytes, name: Name, sent: IdempotencyRecord, seconds: float
+) -> Reply:
     """The answer to a request that is sent again: the first one's, whatever is there by now.
 
     Raises:
@@ -217,7 +219,7 @@ async def _done_before(clerk: Store, key: bytes, name: Name, sent: Note, seconds
     return _written(sent, version if sent.digest.hex().encode() in there.tags else None)
 
 
-def _written(note: Note, version: int | None) -> Reply:
+def _written(note: IdempotencyRecord, version: int | None) -> Reply:
     """The answer to a write; without a version if something else is there since."""
     tag = note.digest.hex()
     facts: dict[str, object] = {"size": note.size, "etag": tag}

@@ -19,7 +19,7 @@ from shardkv.node.auth.audit import Door
 from shardkv.node.event_log import Noticing, owed
 from shardkv.protocol.admin import NodeLoad, NodeStatus, NodeStorage
 from shardkv.protocol.data_directories import Home
-from shardkv.protocol.hinted_handoff import About
+from shardkv.protocol.hinted_handoff import HintQueueStatus
 from shardkv.verify.scrubber import Inspector
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ class RunningNode(NamedTuple):
             self.kept,
         )
 
-    def kept(self) -> About | None:
+    def kept(self) -> HintQueueStatus | None:
         """The writes that this node keeps."""
         return None if self.assembly.keeper is None else self.assembly.keeper.about()
 

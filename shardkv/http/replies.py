@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from shardkv.http.problems import MEDIA_TYPE, Problem
 from shardkv.http.requests import JSON, OCTETS
-from shardkv.protocol.hinted_handoff import Taken
+from shardkv.protocol.hinted_handoff import HintedWriteResult
 from shardkv.types import Living, Row
 
 Headers = tuple[tuple[bytes, bytes], ...]
@@ -158,7 +158,9 @@ def written_reply(key: bytes, form: str, version: int, message: str, value: byte
     return Reply(200, f'{body},"message":{_quoted(message)}}}'.encode(), (*_JSON_HEADERS, *tag))
 
 
-def taken_reply(key: bytes, form: str, taken: Taken, message: str, value: bytes | None) -> Reply:
+def taken_reply(
+    key: bytes, form: str, taken: HintedWriteResult, message: str, value: bytes | None
+) -> Reply:
     """The answer to a write that needs no majority: as ever if it is done, 202 if it is kept."""
     if not taken.kept_by:
         return written_reply(key, form, taken.version, message, value)

@@ -42,14 +42,14 @@ from shardkv.protocol.admin import (
     Done,
     GroupCreated,
     MembersChanging,
+    MembershipStatus,
     MemberStatus,
     NodeStatus,
     Nothing,
     ReplicaStatus,
     ShardStatus,
-    Standing,
     Transfer,
-    answering,
+    rpc_handler,
 )
 from shardkv.protocol.fields import GID_MAX
 
@@ -106,12 +106,12 @@ class AdminService:
 
     def serve(self, transport: Transport) -> None:
         """Answer on a transport."""
-        transport.serve(admin.STATUS, answering(Nothing, self.status))
-        transport.serve(admin.CREATE_GROUP, answering(CreateGroup, self.create_group))
-        transport.serve(admin.CREATE_REPLICA, answering(CreateReplica, self.create_replica))
-        transport.serve(admin.CHANGE_MEMBERS, answering(ChangeMembers, self.change_members))
-        transport.serve(admin.TRANSFER, answering(Transfer, self.transfer))
-        transport.serve(admin.STANDING, answering(AskStanding, self.standing))
+        transport.serve(admin.STATUS, rpc_handler(Nothing, self.status))
+        transport.serve(admin.CREATE_GROUP, rpc_handler(CreateGroup, self.create_group))
+        transport.serve(admin.CREATE_REPLICA, rpc_handler(CreateReplica, self.create_replica))
+        transport.serve(admin.CHANGE_MEMBERS, rpc_handler(ChangeMembers, self.change_members))
+        transport.serve(admin.TRANSFER, rpc_handler(Transfer, self.transfer))
+        transport.serve(admin.STANDING, rpc_handler(AskStanding, self.standing))
 
     async def status(self, _: Nothing) -> NodeStatus:
         """How this node is, from what it knows by itself."""
@@ -275,11 +275,11 @@ class AdminService:
             await asyncio.sleep(POLL_SECONDS)
         return Done()
 
-    async def standing(self, question: AskStanding) -> Standing:
+    async def standing(self, question: AskStanding) -> MembershipStatus:
         """What is committed here about a replica. "removed" is for ever: an id is never given
         again, so a replica that is no member any more never will be one."""
         replica = self._replica(question.gid, question.uuid)
-        return Standing(standing_of(ReplicaId(question.replica), replica))
+        return MembershipStatus(standing_of(ReplicaId(question.replica), replica))
 
     def _for_this_life(self, boot: int) -> None:
         if boot != self._boot:
@@ -326,7 +326,7 @@ class AdminService:
 
 
 def standing_of(id: ReplicaId, replica: Replica) -> str:
-    """What another replica's committed membership says of a member's id; see `Standing`.
+    """What another replica's committed membership says of a member's id; see `MembershipStatus`.
 
     Only committed memberships count: one that is undone may have removed, or added, anybody.
     """

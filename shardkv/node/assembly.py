@@ -44,8 +44,8 @@ from shardkv.node.registration import Registrar
 from shardkv.protocol import hinted_codec
 from shardkv.protocol.admin import ShardStatus
 from shardkv.protocol.backup import Stood, Unsettled
-from shardkv.protocol.locks import LockSeen
-from shardkv.protocol.recovery import ShardStands, Stands
+from shardkv.protocol.locks import LockInfo
+from shardkv.protocol.recovery import ShardState, ShardStates
 from shardkv.protocol.views import Page
 from shardkv.recovery.replay import concerns_shards, foreseen
 from shardkv.recovery.service import RecoveryService
@@ -417,7 +417,7 @@ class Assembly:
             return machine.view.config.number
         return self.config_number(gid)
 
-    async def stands(self, gid: GroupId, *, whole: bool) -> Stands | None:
+    async def stands(self, gid: GroupId, *, whole: bool) -> ShardStates | None:
         """See `shardkv.recovery.service.Groups`."""
         replica = self.host.replicas.get(gid)
         if replica is None:
@@ -428,7 +428,7 @@ class Assembly:
             if whole:
                 machine = await foreseen(replica, ControllerMachine(self.nshards))
                 number = machine.view.config.number
-            return Stands(*named, number, ())
+            return ShardStates(*named, number, ())
         group = self.groups.get(gid)
         if group is None:
             return None
@@ -437,12 +437,12 @@ class Assembly:
             shards = await foreseen(replica, StoreMachine(gid, self.nshards), concerns_shards)
         records = enumerate(shards.facts.records)
         known = [(shard, record) for shard, record in records if record != ABSENT_RECORD]
-        return Stands(
+        return ShardStates(
             *named,
             shards.number,
             tuple(
                 [
-                    ShardStands(shard, record.phase, record.number, record.taken, record.peer)
+                    ShardState(shard, record.phase, record.number, record.taken, record.peer)
                     for shard, record in known
                 ]
             ),
@@ -463,7 +463,7 @@ class Assembly:
             for shard, record in group.server.machine.unsettled
         )
 
-    def locks(self) -> dict[GroupId, list[LockSeen]]:
+    def locks(self) -> dict[GroupId, list[LockInfo]]:
         """The locks of each group that is led here."""
         led = {gid: group.server for gid, group in self.groups.items() if group.server.rsm.leads}
         return {

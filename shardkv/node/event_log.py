@@ -38,7 +38,7 @@ from shardkv.diagnosis.readiness import LAG_ENTRIES_MAX, OLD_MS
 from shardkv.diagnosis.survey import Survey, survey
 from shardkv.healing.planner import NodeView
 from shardkv.protocol import admin
-from shardkv.protocol.admin import Done, Nothing, answering
+from shardkv.protocol.admin import Done, Nothing, rpc_handler
 from shardkv.protocol.data_directories import Home
 from shardkv.protocol.events import EVENTS, NEWS, Events, News, Notice
 
@@ -116,8 +116,8 @@ class Noticing:
         async def events(_: Nothing) -> Events:
             return Events(tuple(map(_text, self.events.after(0))))
 
-        self._around.transport.serve(NEWS, answering(News, news))
-        self._around.transport.serve(EVENTS, answering(Nothing, events))
+        self._around.transport.serve(NEWS, rpc_handler(News, news))
+        self._around.transport.serve(EVENTS, rpc_handler(Nothing, events))
 
     def start(self) -> None:
         self._task = start_supervised_task(self._run, "nothing is noted by this node any more")

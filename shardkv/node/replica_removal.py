@@ -22,7 +22,7 @@ from raft.host.host import Host
 from raft.host.replica import Replica
 from raft.types import GroupId
 from shardkv.diagnosis.ask_nodes import ask
-from shardkv.protocol.admin import STANDING, AskStanding, Standing
+from shardkv.protocol.admin import STANDING, AskStanding, MembershipStatus
 from shardkv.server.config_feed import ConfigFeed
 
 log = logging.getLogger("shardkv.departing")
@@ -114,5 +114,7 @@ class ReplicaRemoval:
         return "removed" in answers
 
     async def _ask(self, to: str, question: AskStanding) -> str:
-        found = await ask(self._transport, to, STANDING, Standing, question, seconds=ASK_SECONDS)
+        found = await ask(
+            self._transport, to, STANDING, MembershipStatus, question, seconds=ASK_SECONDS
+        )
         return "unknown" if found is None else found.standing

@@ -204,7 +204,7 @@ class AskStanding(NamedTuple):
     replica: int
 
 
-class Standing(NamedTuple):
+class MembershipStatus(NamedTuple):
     """What is committed of a replica here: "member", "removed" (for ever), or "unknown"."""
 
     standing: str
@@ -355,7 +355,7 @@ def leader_of(gid: int, seen: Seen) -> tuple[str, ReplicaStatus] | None:
 Question = TypeVar("Question", bound=tuple[object, ...])
 
 
-def answering(
+def rpc_handler(
     kind: type[Question], answer: Callable[[Question], Awaitable[tuple[object, ...] | bytes]]
 ) -> Callable[[bytes], Awaitable[bytes]]:
     """A handler for a transport. It refuses what is no question of this kind.

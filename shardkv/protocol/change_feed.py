@@ -37,7 +37,7 @@ from shardkv.protocol.lists import Listed, listed
 from shardkv.protocol.reads import Refusal, refusal_of
 from shardkv.types import Answer
 
-NEWS: Final = "news"
+CHANGE_FEED: Final = "news"
 """The method."""
 WAIT_MS_MAX: Final = 20_000
 KEYS_MAX: Final = 10_000
@@ -52,28 +52,28 @@ Shards: TypeAlias = tuple[ShardId, ...]
 """In ascending order."""
 
 
-class Place(NamedTuple):
+class WatchPosition(NamedTuple):
     """Where a watch stands in some shards; None: it begins now."""
 
     shards: Shards
     mark: Mark | None
 
 
-class Followed(NamedTuple):
+class CaughtUp(NamedTuple):
     """The answer has all that changed in these shards behind their places, up to `applied`."""
 
     epoch: int
 
 
-class Forgotten(NamedTuple):
+class HistoryLost(NamedTuple):
     """Nobody remembers what changed in these shards."""
 
 
-class Part(NamedTuple):
+class ShardChanges(NamedTuple):
     """What is said of some shards."""
 
     shards: Shards
-    said: Followed | Forgotten | Answer
+    said: CaughtUp | HistoryLost | Answer
 
 
 class NewsQuestion(NamedTuple):
@@ -84,10 +84,10 @@ class NewsQuestion(NamedTuple):
     wait_ms: int
     prefix: bytes
     whole: bool
-    places: tuple[Place, ...]
+    places: tuple[WatchPosition, ...]
 
 
-class NewsReply(NamedTuple):
+class ChangeFeedReply(NamedTuple):
     """The parts name each shard that was asked about once. `leader` is its address for clients, ""
     if that is not known."""
 
@@ -95,25 +95,25 @@ class NewsReply(NamedTuple):
     config_number: int = 0
     leader: str = ""
     applied: int = 0
-    parts: tuple[Part, ...] = ()
+    parts: tuple[ShardChanges, ...] = ()
     rows: tuple[Listed, ...] = ()
 
 
-def encode_news(question: NewsQuestion) -> bytes:
+def encode_feed_request(question: NewsQuestion) -> bytes:
     *head, places = question
     wire = [(_set(shards),) if mark is None else (_set(shards), *mark) for shards, mark in places]
     return pack((FORMAT, *head, wire))
 
 
-def _place(row: Any) -> Place:
+def _place(row: Any) -> WatchPosition:
     if type(row) is not list or len(row) not in (1, 3):
         raise BadFrame("a place is shards, or shards, an epoch and an index")
     shards, *mark = row
-    return Place(_shards(shards), _mark(mark) if mark else None)
+    return WatchPosition(_shards(shards), _mark(mark) if mark else None)
 
 
 _mark: Final = array(Mark, whole("epoch"), whole("index"))
-decode_news: Final = message(
+decode_feed_request: Final = message(
     NewsQuestion, group_id, whole("config number"), whole("wait_ms", 0, WAIT_MS_MAX),
     raw("prefix", KEY_BYTES_MAX), flag("whether it is a whole key"),
     each("places", _place, 1, FRAME_OPERATIONS_MAX),
@@ -121,35 +121,35 @@ decode_news: Final = message(
 )  # fmt: skip
 
 
-def encode_news_reply(reply: NewsReply) -> bytes:
+def encode_feed_reply(reply: ChangeFeedReply) -> bytes:
     return pack((FORMAT, *reply[:4], [_wire(part) for part in reply.parts], reply.rows))
 
 
-def _wire(part: Part) -> tuple[bytes | int, ...]:
+def _wire(part: ShardChanges) -> tuple[bytes | int, ...]:
     shards, said = part
-    if isinstance(said, Followed):
+    if isinstance(said, CaughtUp):
         return (_set(shards), _FOLLOWED, said.epoch)
-    if isinstance(said, Forgotten):
+    if isinstance(said, HistoryLost):
         return (_set(shards), _FORGOTTEN)
     return (_set(shards), said.code, *said.facts)
 
 
-def _part(row: Any) -> Part:
+def _part(row: Any) -> ShardChanges:
     if type(row) is not list or not row:
         raise BadFrame("a part is an array that begins with shards")
     shards, said = _shards(row[0]), row[1:]
     if len(said) == 2 and said[0] == _FOLLOWED:
-        return Part(shards, Followed(integer("epoch", said[1])))
+        return ShardChanges(shards, CaughtUp(integer("epoch", said[1])))
     if said == [_FORGOTTEN]:
-        return Part(shards, Forgotten())
+        return ShardChanges(shards, HistoryLost())
     refusal = refusal_of(said)
     if isinstance(refusal, Refusal):
         raise BadFrame("a leader refuses no news for its age")
-    return Part(shards, refusal)
+    return ShardChanges(shards, refusal)
 
 
-decode_news_reply: Final = message(
-    NewsReply, status_of, whole("config number"), name("leader"), whole("index"),
+decode_feed_reply: Final = message(
+    ChangeFeedReply, status_of, whole("config number"), name("leader"), whole("index"),
     each("parts", _part, 0, FRAME_OPERATIONS_MAX), each("rows", listed, 0, INTEGER_MAX),
 )  # fmt: skip
 

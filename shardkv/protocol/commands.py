@@ -653,7 +653,7 @@ def check_value(value: bytes) -> None:
         raise ValueTooLong(len(value))
 
 
-def is_fine(writes: Sequence[BatchWrite | Addition]) -> bool:
+def needs_fine_grained_ttl(writes: Sequence[BatchWrite | Addition]) -> bool:
     """Whether a write keeps its key's end, or gives it less than a second: programs before format 4
     know neither."""
     return any(write.ttl_ms is not None and write.ttl_ms < WHOLE_SECOND_MS for write in writes)

@@ -76,7 +76,7 @@ class Record(NamedTuple):
         return packed
 
 
-class Note(NamedTuple):
+class IdempotencyRecord(NamedTuple):
     """What a request with an idempotency key has written."""
 
     digest: bytes
@@ -87,10 +87,10 @@ class Note(NamedTuple):
         return packed
 
 
-def decode_note(value: bytes) -> Note:
+def decode_note(value: bytes) -> IdempotencyRecord:
     """Raises FileDamaged."""
     _, digest, size = _fields(value, 3)
-    return Note(digest, size)
+    return IdempotencyRecord(digest, size)
 
 
 def is_head(value: bytes | None) -> bool:

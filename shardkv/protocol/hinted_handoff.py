@@ -7,7 +7,7 @@ method         request and response
                [format, end, version, value or nil, node, why]
 `keep.2`       as `keep`, followed by [version, horizon], [writer, counter];
                as `keep`, followed by [version, horizon], last change or nil
-`keep.about`   `Nothing`; `About`, encoded as in `admin.py`
+`keep.about`   `Nothing`; `HintQueueStatus`, encoded as in `admin.py`
 =============  ============================================================================
 
 Version 0.3.0 lacks `keep.2`, and earlier versions lack all three.
@@ -29,8 +29,8 @@ KEEP: Final = "keep"
 KEEP_2: Final = "keep.2"
 ABOUT: Final = "keep.about"
 """The methods."""
-KEPT_KEYS_MAX: Final = 100_000
-KEPT_BYTES_MAX: Final = 64 * MIB
+HINTED_KEYS_MAX: Final = 100_000
+HINTED_BYTES_MAX: Final = 64 * MIB
 """How much one node keeps."""
 WAIT_MS_MAX: Final = 3_600_000
 COPY: Final = b"/copy/"
@@ -38,13 +38,13 @@ COPY: Final = b"/copy/"
 ID_BYTES: Final = 8
 _DELETION: Final = bytes.fromhex("de1e7ed0")
 """The ID of a sibling that stands for a delete begins with these bytes."""
-KEPT_KEY_BYTES_MAX: Final = KEY_BYTES_MAX - len(b"{}") - len(COPY) - 2 * ID_BYTES
+HINTED_KEY_BYTES_MAX: Final = KEY_BYTES_MAX - len(b"{}") - len(COPY) - 2 * ID_BYTES
 """The key of a copy has to be a key."""
 _A_COPY: Final = re.compile(rb"(.+)%b[0-9a-f]{%d}" % (COPY, 2 * ID_BYTES), re.DOTALL)
 _WHY_CHARACTERS_MAX: Final = 300
 
 
-class Act(IntEnum):
+class HintedOp(IntEnum):
     """What is asked for one key. The numbers travel."""
 
     PUT = 1
@@ -53,7 +53,7 @@ class Act(IntEnum):
     PEEK = 4  # read the node's own replica, ignoring its hinted writes
 
 
-class End(IntEnum):
+class HintedStatus(IntEnum):
     """How it ended. The numbers travel."""
 
     DONE = 1  # by the key's group; or a read was answered
@@ -68,7 +68,7 @@ class End(IntEnum):
 class Question(NamedTuple):
     """A write or a read of one key."""
 
-    act: Act
+    act: HintedOp
     key: bytes
     value: bytes | None
     wait_ms: int
@@ -78,10 +78,10 @@ class Question(NamedTuple):
     """The stamp of this write; for a read, that of the client's last write."""
 
 
-class Told(NamedTuple):
+class HintedReply(NamedTuple):
     """What came of it."""
 
-    end: End
+    end: HintedStatus
     version: Version = Version(0)
     value: bytes | None = None
     node: str = ""
@@ -92,7 +92,7 @@ class Told(NamedTuple):
     """For a read, the version of the key's last put or delete, if the node knows it."""
 
 
-class Taken(NamedTuple):
+class HintedWriteResult(NamedTuple):
     """What came of a write that needs no majority."""
 
     version: Version
@@ -109,7 +109,7 @@ class Conflict(ShardKVError):
         self.current = current
 
 
-class About(NamedTuple):
+class HintQueueStatus(NamedTuple):
     """What a node keeps, and of which keys it would."""
 
     node: str
@@ -143,12 +143,12 @@ def encode_question(question: Question, method: str = KEEP) -> bytes:
 
 
 def _fits(question: Question) -> None:
-    if (question.value is None) is (question.act is Act.PUT):
+    if (question.value is None) is (question.act is HintedOp.PUT):
         raise BadCommand("a put must have a value, and no other request may have one")
 
 
 _QUESTION: Final = (
-    lambda act: Act(whole("act", 1, max(Act))(act)), key_of,
+    lambda act: HintedOp(whole("act", 1, max(HintedOp))(act)), key_of,
     optional(raw("value", VALUE_BYTES_MAX)), whole("ms", 1, WAIT_MS_MAX),
 )  # fmt: skip
 _QUESTION_BYTES_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX + KIB
@@ -163,24 +163,25 @@ def decode_question(body: bytes, method: str = KEEP) -> Question:
     return _READ_QUESTION[method](body)
 
 
-def encode_told(told: Told, method: str = KEEP) -> bytes:
+def encode_hinted_reply(told: HintedReply, method: str = KEEP) -> bytes:
     told = told._replace(why=told.why[:_WHY_CHARACTERS_MAX])
     return pack((FORMAT, *(told if method == KEEP_2 else told[:5])))
 
 
-_TOLD: Final = (
-    lambda end: End(whole("end", 1, max(End))(end)), lambda at: Version(whole("version")(at)),
+_REPLY_FIELDS: Final = (
+    lambda end: HintedStatus(whole("end", 1, max(HintedStatus))(end)),
+    lambda at: Version(whole("version")(at)),
     optional(raw("value", VALUE_BYTES_MAX)), name("node"), name("why"),
 )  # fmt: skip
-_READ_TOLD: Final = {
-    KEEP: message(Told, *_TOLD),
-    KEEP_2: message(Told, *_TOLD, read_base, optional(whole("last change"))),
+_REPLY_READERS: Final = {
+    KEEP: message(HintedReply, *_REPLY_FIELDS),
+    KEEP_2: message(HintedReply, *_REPLY_FIELDS, read_base, optional(whole("last change"))),
 }
 
 
-def decode_told(body: bytes, method: str = KEEP) -> Told:
+def decode_hinted_reply(body: bytes, method: str = KEEP) -> HintedReply:
     """Raises BadFrame."""
-    return _READ_TOLD[method](body)
+    return _REPLY_READERS[method](body)
 
 
 def sibling_id(random: bytes, *, is_deletion: bool) -> bytes:
@@ -196,17 +197,17 @@ def is_deletion(sibling: bytes, value: bytes | None) -> bool:
 
 def is_covered(key: bytes, prefixes: tuple[bytes, ...]) -> bool:
     """Whether writes to a key are kept where these prefixes are named."""
-    return key.startswith(prefixes) and place_of(key) is not None
+    return key.startswith(prefixes) and sibling_prefix(key) is not None
 
 
-def place_of(key: bytes) -> bytes | None:
+def sibling_prefix(key: bytes) -> bytes | None:
     """What the keys of a key's copies begin with: `{cart/7}/copy/`, or `{7}cart/copy/` if it has a
     tag of its own. So they share its shard, and the rights to it.
 
     None: it can have no copies, so no write to it is kept. It is too long; or it has a `}` and is
     not a tag with something beside it, and its place might be another key's.
     """
-    if len(key) > KEPT_KEY_BYTES_MAX:
+    if len(key) > HINTED_KEY_BYTES_MAX:
         return None
     if b"}" not in key:
         return b"{" + key + b"}" + COPY
@@ -222,4 +223,6 @@ def original_of(key: bytes) -> bytes | None:
     if found is None:
         return None
     head = found[1]
-    return next((one for one in (head[1:-1], head) if one and place_of(one) == head + COPY), None)
+    return next(
+        (one for one in (head[1:-1], head) if one and sibling_prefix(one) == head + COPY), None
+    )

@@ -82,8 +82,8 @@ OPERATION_OVERHEAD_BYTES: Final = 64
 numbers, lengths, kinds."""
 DENIED: Final = 110
 _ROW: Final = 200
-_LIFE: Final = 201
-_LIVING: Final = 202
+_TTL_RESULT: Final = 201
+_ROW_WITH_TTL: Final = 202
 _ONE_OPERATION_BYTES_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX + 1024
 _ONE_BATCH_BYTES_MAX: Final = BATCH_BYTES_MAX + 32 * BATCH_OPERATIONS_MAX + 1024
 assert max(_ONE_OPERATION_BYTES_MAX, _ONE_BATCH_BYTES_MAX) <= FRAME_BYTES_MAX, (
@@ -101,15 +101,15 @@ class Get(NamedTuple):
     key: bytes
 
 
-class GetLife(NamedTuple):
+class GetTtl(NamedTuple):
     """How long a key still lives. Whoever asks sees no key whose time is over."""
 
     key: bytes
     life: bool = True
 
 
-class GetLiving(NamedTuple):
-    """A key's value, and how long it still lives. As `GetLife`."""
+class GetWithTtl(NamedTuple):
+    """A key's value, and how long it still lives. As `GetTtl`."""
 
     key: bytes
     life: bool = True
@@ -123,10 +123,10 @@ class Proposal(NamedTuple):
     command: Asked
 
 
-Operation: TypeAlias = Get | GetLife | GetLiving | Proposal
+Operation: TypeAlias = Get | GetTtl | GetWithTtl | Proposal
 
 
-class Trouble(IntEnum):
+class FailureReason(IntEnum):
     """Why an operation got no answer from the group's state."""
 
     NOT_LEADER = 101  # certainly not done through this replica: ask the leader
@@ -136,7 +136,7 @@ class Trouble(IntEnum):
     REPLY_FULL = 104  # a Get whose value has no room in this reply: ask again at once
 
 
-class Life(NamedTuple):
+class TtlResult(NamedTuple):
     """The key's version, 0 if it is absent, and how long it still lives; None: it stays."""
 
     version: Version
@@ -145,7 +145,7 @@ class Life(NamedTuple):
     """Whether any key of its shard may end: else nobody need ask for the others."""
 
 
-class LivingRow(NamedTuple):
+class RowWithTtl(NamedTuple):
     """A key's value and version, None and 0 if it is absent, and how long it still lives; None: it
     stays."""
 
@@ -161,9 +161,9 @@ class Denied(NamedTuple):
     why: str
 
 
-Result: TypeAlias = Answer | Row | Life | LivingRow | Trouble | Denied
-"""A Get that was served is answered by a `Row`, a `GetLife` by a `Life`, a `GetLiving` by a
-`LivingRow`. If it was not, it is answered like any other operation."""
+Result: TypeAlias = Answer | Row | TtlResult | RowWithTtl | FailureReason | Denied
+"""A Get that was served is answered by a `Row`, a `GetTtl` by a `TtlResult`, a `GetWithTtl` by a
+`RowWithTtl`. If it was not, it is answered like any other operation."""
 
 
 class Status(IntEnum):
@@ -217,7 +217,7 @@ class Reply(NamedTuple):
 def encode_frame(
     gid: GroupId,
     config_number: int,
-    operations: Iterable[Get | GetLife | GetLiving | bytes],
+    operations: Iterable[Get | GetTtl | GetWithTtl | bytes],
     *,
     marks: bool = False,
     traces: Sequence[tuple[int, str]] = (),
@@ -333,9 +333,9 @@ def _transaction(row: object, method: str) -> Operation:
     """What travels by `KV_2` and later: of a transaction, or what opens a session for one."""
     if type(row) is list and method != KV_2:
         if len(row) == 2 and row[1] is True:
-            return GetLife(key_of(row[0]))
+            return GetTtl(key_of(row[0]))
         if method == KV_4 and len(row) == 3 and row[1] is row[2] is True:
-            return GetLiving(key_of(row[0]))
+            return GetWithTtl(key_of(row[0]))
     if type(row) is not bytes:
         raise BadFrame("a transaction is the bytes of a command")
     command = decode(row)
@@ -370,10 +370,10 @@ def _wire_result(result: Result) -> tuple[object, ...]:
         return (result.code, *result.facts)
     if isinstance(result, Row):
         return (_ROW, result.version, result.value)
-    if isinstance(result, Life):
-        return (_LIFE, *result)
-    if isinstance(result, LivingRow):
-        return (_LIVING, result.version, result.value, result.left_ms)
+    if isinstance(result, TtlResult):
+        return (_TTL_RESULT, *result)
+    if isinstance(result, RowWithTtl):
+        return (_ROW_WITH_TTL, result.version, result.value, result.left_ms)
     if isinstance(result, Denied):
         return (DENIED, result.why)
     return (result,)
@@ -387,7 +387,7 @@ _OK: Final = Code.OK
 _pack_frame: Final[Callable[[Any], bytes]] = msgpack.Packer().pack  # `packb` makes one each time
 _new: Final = tuple.__new__  # half of what a NamedTuple's own constructor takes
 _CODES: Final = {int(code): code for code in Code}
-_TROUBLES: Final = {int(trouble): trouble for trouble in Trouble}
+_TROUBLES: Final = {int(trouble): trouble for trouble in FailureReason}
 
 
 def _result(row: Any) -> Result:
@@ -407,12 +407,12 @@ def _result(row: Any) -> Result:
         if type(version) is not int or not 0 <= version <= INTEGER_MAX:
             integer("version", version)  # raises
         return _new(Row, (value, version))
-    if number == _LIFE and len(row) == 4 and type(row[3]) is bool:
+    if number == _TTL_RESULT and len(row) == 4 and type(row[3]) is bool:
         left = None if row[2] is None else integer("time left", row[2])
-        return Life(Version(integer("version", row[1])), left, row[3])
-    if number == _LIVING and len(row) == 4:
+        return TtlResult(Version(integer("version", row[1])), left, row[3])
+    if number == _ROW_WITH_TTL and len(row) == 4:
         version, value, left = row[1:]
-        return LivingRow(
+        return RowWithTtl(
             None if value is None else octets("value", value, VALUE_BYTES_MAX),
             Version(integer("version", version)),
             None if left is None else integer("time left", left),

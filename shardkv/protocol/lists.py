@@ -73,7 +73,7 @@ class Listed(NamedTuple):
         return is_deletion(self.key, self.value)
 
 
-class From(NamedTuple):
+class ShardCursor(NamedTuple):
     """Where the page begins in a shard, and what the reader's session has seen of that shard."""
 
     shard: ShardId
@@ -81,14 +81,14 @@ class From(NamedTuple):
     mark: Mark
 
 
-class Part(NamedTuple):
+class ShardPage(NamedTuple):
     """One shard's part in a page. `more`: keys with the prefix may follow the page's last key."""
 
     epoch: int
     more: bool
 
 
-Parts: TypeAlias = tuple[Part | Answer | Refusal, ...]
+Parts: TypeAlias = tuple[ShardPage | Answer | Refusal, ...]
 
 
 class ListFrame(NamedTuple):
@@ -102,7 +102,7 @@ class ListFrame(NamedTuple):
     values: bool
     rows_max: int
     bytes_max: int
-    starts: tuple[From, ...]
+    starts: tuple[ShardCursor, ...]
 
 
 class ListReply(NamedTuple):
@@ -120,9 +120,9 @@ def encode_list(frame: ListFrame) -> bytes:
     return pack((FORMAT, *head, [(shard, after, *mark) for shard, after, mark in starts]))
 
 
-def _start(shard: ShardId, after: bytes | None, epoch: int, index: int) -> From:
+def _start(shard: ShardId, after: bytes | None, epoch: int, index: int) -> ShardCursor:
     # One mark serves the many shards of a list without a session.
-    return From(shard, after, Mark(epoch, index) if epoch or index else NOTHING)
+    return ShardCursor(shard, after, Mark(epoch, index) if epoch or index else NOTHING)
 
 
 decode_list: Final = message(
@@ -141,7 +141,8 @@ decode_list: Final = message(
 
 def encode_list_reply(reply: ListReply) -> bytes:
     parts = [
-        (_PART, *part) if isinstance(part, Part) else wire_refusal(part) for part in reply.parts
+        (_PART, *part) if isinstance(part, ShardPage) else wire_refusal(part)
+        for part in reply.parts
     ]
     return pack((FORMAT, reply.status, reply.config_number, reply.applied, parts, reply.rows))
 
@@ -150,7 +151,7 @@ def _parts(rows: Any) -> Parts:
     """Most parts of a reply are equal: one is only read if it differs from the one before it."""
     if type(rows) is not list or len(rows) > FRAME_OPERATIONS_MAX:
         raise BadFrame("a reply holds a list of parts")
-    found: list[Part | Answer | Refusal] = []
+    found: list[ShardPage | Answer | Refusal] = []
     last: Any = None
     for fields in rows:
         if not found or fields != last or type(fields[-1]) is not type(last[-1]):
@@ -161,14 +162,14 @@ def _parts(rows: Any) -> Parts:
     return tuple(found)
 
 
-def _part(fields: Any) -> Part | Answer | Refusal:
+def _part(fields: Any) -> ShardPage | Answer | Refusal:
     if type(fields) is list and len(fields) == 3 and fields[0] == _PART:
-        return Part(integer("epoch", fields[1]), _more(fields[2]))
+        return ShardPage(integer("epoch", fields[1]), _more(fields[2]))
     return refusal_of(fields)
 
 
 def _more_follow_some(reply: ListReply) -> None:
-    if not reply.rows and any(isinstance(part, Part) and part.more for part in reply.parts):
+    if not reply.rows and any(isinstance(part, ShardPage) and part.more for part in reply.parts):
         raise BadFrame("more rows follow none")
 
 

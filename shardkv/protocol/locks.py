@@ -32,7 +32,7 @@ NAMED_MAX: Final = 500
 """How many locks an answer names."""
 
 
-class LockSeen(NamedTuple):
+class LockInfo(NamedTuple):
     """One lock."""
 
     name: bytes
@@ -46,7 +46,7 @@ class Locks(NamedTuple):
 
     held: int
     waiting: int  # clients, for any of them
-    named: tuple[LockSeen, ...]  # the first of them, by name
+    named: tuple[LockInfo, ...]  # the first of them, by name
 
 
 def lock_of(key: bytes) -> bytes | None:
@@ -63,7 +63,7 @@ QUEUE: Final = "queue"
 """The method."""
 
 
-class Standing(IntEnum):
+class QueueStatus(IntEnum):
     """Where a key stands in its queue."""
 
     UNKNOWN = 0  # this replica cannot say
@@ -98,14 +98,14 @@ decode_queue: Final = message(
 )  # fmt: skip
 
 
-def encode_standing(status: Status, standing: Standing = Standing.UNKNOWN) -> bytes:
+def encode_standing(status: Status, standing: QueueStatus = QueueStatus.UNKNOWN) -> bytes:
     return pack((FORMAT, status, standing))
 
 
-def _standing(status: Status, standing: Any) -> Standing:
+def _standing(status: Status, standing: Any) -> QueueStatus:
     if status is not Status.ANSWERED:
-        return Standing.UNKNOWN
-    return Standing(integer("standing", standing, 0, max(Standing)))
+        return QueueStatus.UNKNOWN
+    return QueueStatus(integer("standing", standing, 0, max(QueueStatus)))
 
 
 decode_standing: Final = message(_standing, status_of, lambda standing: standing)

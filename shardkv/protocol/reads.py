@@ -52,7 +52,7 @@ UNKNOWN_AGE_MS: Final = 2**53
 _ROW: Final = 200
 
 
-class Trouble(IntEnum):
+class ReadFailureReason(IntEnum):
     """Why a replica gave no answer to a question; another one may."""
 
     UNCONFIRMED = 105  # no leader confirmed in time how far this replica has to be
@@ -64,25 +64,25 @@ class Trouble(IntEnum):
 class Refusal(NamedTuple):
     """Why there is no answer, and how old the replica's state may be, in milliseconds."""
 
-    trouble: Trouble
+    trouble: ReadFailureReason
     age_ms: int = UNKNOWN_AGE_MS
 
 
-class Served(NamedTuple):
+class ServedRow(NamedTuple):
     """A row, and the epoch of its shard."""
 
     row: Row
     epoch: int
 
 
-class Question(NamedTuple):
+class KeyRead(NamedTuple):
     """A key, and what its reader's session has seen of the shard."""
 
     key: bytes
     mark: Mark
 
 
-Result: TypeAlias = Served | Answer | Refusal | Denied
+Result: TypeAlias = ServedRow | Answer | Refusal | Denied
 
 
 class ReadFrame(NamedTuple):
@@ -92,7 +92,7 @@ class ReadFrame(NamedTuple):
     config_number: int
     stale: bool
     age_ms_max: int
-    questions: tuple[Question, ...]
+    questions: tuple[KeyRead, ...]
 
 
 class ReadReply(NamedTuple):
@@ -110,8 +110,8 @@ def encode_read(frame: ReadFrame) -> bytes:
     return pack((FORMAT, frame.gid, frame.config_number, frame.stale, frame.age_ms_max, rows))
 
 
-def _question(key: bytes, epoch: int, index: int) -> Question:
-    return Question(key, Mark(epoch, index))
+def _question(key: bytes, epoch: int, index: int) -> KeyRead:
+    return KeyRead(key, Mark(epoch, index))
 
 
 decode_read: Final = message(
@@ -130,7 +130,7 @@ def encode_read_reply(reply: ReadReply) -> bytes:
 
 
 def _wire(result: Result) -> tuple[object, ...]:
-    if isinstance(result, Served):
+    if isinstance(result, ServedRow):
         return (_ROW, result.row.version, result.row.value, result.epoch)
     if isinstance(result, Denied):
         return (DENIED, result.why)
@@ -140,7 +140,7 @@ def _wire(result: Result) -> tuple[object, ...]:
 # What lists and reads have in common (`shardkv/protocol/lists.py`)
 
 _CODES: Final = {int(code): code for code in Code}
-_TROUBLES: Final = {int(trouble): trouble for trouble in Trouble}
+_TROUBLES: Final = {int(trouble): trouble for trouble in ReadFailureReason}
 
 
 def wire_refusal(result: Answer | Refusal) -> tuple[object, ...]:
@@ -168,7 +168,7 @@ _value: Final = optional(raw("value", VALUE_BYTES_MAX))
 def _result(row: Any) -> Result:
     if type(row) is list and len(row) == 4 and row[0] == _ROW:
         _, version, value, epoch = row
-        return Served(
+        return ServedRow(
             Row(_value(value), Version(integer("version", version))), integer("epoch", epoch)
         )
     if type(row) is list and row and row[0] == DENIED:

@@ -45,7 +45,7 @@ class Voter(NamedTuple):
     node: str
 
 
-class Left(NamedTuple):
+class SurvivingReplica(NamedTuple):
     """A replica that is left. If it was read from a directory, `boot` and `applied` are 0, and
     `commit` is where its log begins, since no more is certain."""
 
@@ -95,7 +95,7 @@ class AskStands(NamedTuple):
     whole: int  # 1: as if its whole log were committed, which is what a recovery makes of it
 
 
-class ShardStands(NamedTuple):
+class ShardState(NamedTuple):
     """A shard's record (`statemachine.rows.ShardRecord`), as far as others are concerned."""
 
     shard: int
@@ -105,14 +105,14 @@ class ShardStands(NamedTuple):
     peer: int
 
 
-class Stands(NamedTuple):
+class ShardStates(NamedTuple):
     """How a replica's shards stand. A shard that is not listed is absent, and was never there."""
 
     node: str
     gid: int
     uuid: bytes
     config_number: int  # for the controller's group: of the newest one in its state
-    shards: tuple[ShardStands, ...]
+    shards: tuple[ShardState, ...]
 
 
 class Rebirth(NamedTuple):
@@ -147,5 +147,5 @@ class Retired(NamedTuple):
 
 
 def voters_of(members: Iterable[Member]) -> tuple[Voter, ...]:
-    """Members as `Left` names them."""
+    """Members as `SurvivingReplica` names them."""
     return tuple(Voter(member.id, member.node) for member in members)

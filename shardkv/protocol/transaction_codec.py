@@ -47,7 +47,8 @@ from shardkv.types import Version
 FORMAT: Final = 2
 LATER_FORMAT: Final = 3
 FINE_FORMAT: Final = 4
-"""Of format 3, with a ttl that keeps the key's end (0), or of less than a second (`is_fine`)."""
+"""Of format 3, with a ttl that keeps the key's end (0), or of less than a second
+(`needs_fine_grained_ttl`)."""
 RAISE: Final = 13
 COMMIT: Final = 31
 _ADD: Final = 5

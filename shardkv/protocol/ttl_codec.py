@@ -37,7 +37,7 @@ from shardkv.protocol.commands import (
     Prepare,
     Prolong,
     check_ttl,
-    is_fine,
+    needs_fine_grained_ttl,
 )
 from shardkv.protocol.fields import (
     Plain,
@@ -70,7 +70,7 @@ def timed_shards(command: Asked) -> list[ShardId]:
     return [command.shard] if isinstance(command, Prolong) else []
 
 
-def keys_kept(command: Asked) -> list[tuple[ShardId, bytes]]:
+def keys_keeping_ttl(command: Asked) -> list[tuple[ShardId, bytes]]:
     """The keys, with their shards, whose end a command leaves as it is."""
     if isinstance(command, Prepare):
         return _kept(command.shard, command.writes)
@@ -88,7 +88,7 @@ def oldest_format(command: Commit | Prepare | Prolong) -> int:
     if isinstance(command, Commit):
         return commit_format(command)
     if isinstance(command, Prepare):
-        return FINE_FORMAT if is_fine(command.writes) else FORMAT
+        return FINE_FORMAT if needs_fine_grained_ttl(command.writes) else FORMAT
     short = [ttl for ttl in command.ttls if ttl and ttl < WHOLE_SECOND_MS]
     return FINE_FORMAT if short else FORMAT
 

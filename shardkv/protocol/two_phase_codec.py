@@ -28,7 +28,7 @@ from shardkv.protocol.commands import (
     Settle,
     TransactionId,
     check_transaction,
-    is_fine,
+    needs_fine_grained_ttl,
 )
 from shardkv.protocol.fields import (
     Plain,
@@ -60,7 +60,7 @@ def _prepare_fields(command: Prepare) -> tuple[Any, ...]:
     shard, session, seq, floor, id_, home_floor, checks, writes = command
     known_by = (*id_, home_floor)
     return (
-        FINE_FORMAT if is_fine(writes) else FORMAT,
+        FINE_FORMAT if needs_fine_grained_ttl(writes) else FORMAT,
         PREPARE, shard, session, seq, floor, known_by, checks, write_rows(writes),
     )  # fmt: skip
 
@@ -82,7 +82,7 @@ def _prepare(fields: list[Any]) -> Prepare:
         return _new(Prepare, (shard, session, seq, floor, id_, home_floor, *plain[0][1:]))
     part = Part(shard_id(shard), *checks_and_writes(checks, writes, FORMAT))
     check_transaction((part,))
-    if fields[0] != (FINE_FORMAT if is_fine(part.writes) else FORMAT):
+    if fields[0] != (FINE_FORMAT if needs_fine_grained_ttl(part.writes) else FORMAT):
         raise BadCommand(f"a part with such ttls is not of format {fields[0]}")
     if home == shard:
         raise BadCommand("what a home does for a transaction stands in its Commit")

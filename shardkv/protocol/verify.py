@@ -3,7 +3,7 @@
 - `Begin` -> `Begun`. The replica waits for a mark in its group's log. As it applies that, it holds
   its state, and hashes it in slices.
 - `Mark` -> `Marked`, for the group's leader: put a mark into the log.
-- `Ask` -> `Told`. How far that is.
+- `Ask` -> `VerifyProgress`. How far that is.
 - `Condemn` -> `Condemned`. The replica's state is not that of the others: it stops, and goes.
 
 A node that was started before there were these calls refuses them as `UNIMPLEMENTED`, and applies a
@@ -66,7 +66,7 @@ class ShardDigest(NamedTuple):
     digest: bytes
 
 
-class Told(NamedTuple):
+class VerifyProgress(NamedTuple):
     """How far it is. Only `DONE` says something of all shards."""
 
     state: str

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from shardctrler.types import GroupRecord
 from shardkv.errors import ShardKVError
-from shardkv.protocol.recovery import Left, Voter
+from shardkv.protocol.recovery import SurvivingReplica, Voter
 
 
 class RecoveryRefused(ShardKVError):
@@ -16,16 +16,16 @@ class Assessment(NamedTuple):
     """What is left, judged."""
 
     gid: int
-    left: tuple[Left, ...]  # the longest first
+    left: tuple[SurvivingReplica, ...]  # the longest first
     silent: tuple[str, ...]  # nodes that did not answer, and voters of which nothing is left
-    choice: Left | None  # the longest that runs; None: there is none to go on from
+    choice: SurvivingReplica | None  # the longest that runs; None: there is none to go on from
     alive: bool  # a majority lives, or somebody leads: there is nothing to recover
     safe: bool  # every majority has a survivor, so no acknowledged write is gone with `choice`
     commit: int  # the highest that is known
     former: bool = False  # it was recovered before, and nothing is left of the newer group
 
     @property
-    def longer(self) -> Left | None:
+    def longer(self) -> SurvivingReplica | None:
         """A replica that holds more than the choice but does not run: start its node first."""
         best = self.left[0] if self.left else None
         if best is None or self.choice is None or best.reach == self.choice.reach:
@@ -43,7 +43,7 @@ class Assessment(NamedTuple):
 
 
 def assess(
-    gid: int, left: Sequence[Left], silent: Sequence[str], *, former: bool = False
+    gid: int, left: Sequence[SurvivingReplica], silent: Sequence[str], *, former: bool = False
 ) -> Assessment:
     """Judge what is left of a group.
 
@@ -155,7 +155,7 @@ def explained(found: Assessment) -> list[str]:
     return lines
 
 
-def _versions(found: Assessment, choice: Left) -> str:
+def _versions(found: Assessment, choice: SurvivingReplica) -> str:
     """What becomes of versions that clients remember (`statemachine/shard.py`)."""
     text = (
         "versions: every write from then on gets one above all that were given before, so none "
@@ -166,7 +166,7 @@ def _versions(found: Assessment, choice: Left) -> str:
     return text
 
 
-def _line(one: Left) -> str:
+def _line(one: SurvivingReplica) -> str:
     where = "runs" if one.lives else (f"stopped: {one.stopped}" if one.stopped else "directory")
     known = f"commit {one.commit}" if one.boot else "commit unknown"
     return (
@@ -175,7 +175,7 @@ def _line(one: Left) -> str:
     )
 
 
-def of_the_latest(found: Iterable[Left]) -> list[Left]:
+def of_the_latest(found: Iterable[SurvivingReplica]) -> list[SurvivingReplica]:
     """The replicas of the controller that are of no former group, as far as any of them tells."""
     every = list(found)
     return [
@@ -183,7 +183,9 @@ def of_the_latest(found: Iterable[Left]) -> list[Left]:
     ]
 
 
-def decided_survivor(left: Sequence[Left], record: GroupRecord) -> Left | None:
+def decided_survivor(
+    left: Sequence[SurvivingReplica], record: GroupRecord
+) -> SurvivingReplica | None:
     """The survivor that an earlier `apply` chose and did not let be born; None if there is none."""
     if len(record.members) != 1 or any(one.uuid == record.uuid for one in left):
         return None
@@ -191,7 +193,7 @@ def decided_survivor(left: Sequence[Left], record: GroupRecord) -> Left | None:
     return next((one for one in left if one.node == node and one.lives), None)
 
 
-def choice_of(found: Assessment, *, although_former: bool = False) -> Left:
+def choice_of(found: Assessment, *, although_former: bool = False) -> SurvivingReplica:
     """The survivor that a group goes on from. Raises RecoveryRefused: from none, and why."""
     if found.alive:
         leader = next((one.node for one in found.left if one.leads), "")
@@ -217,7 +219,7 @@ def choice_of(found: Assessment, *, although_former: bool = False) -> Left:
     return found.choice
 
 
-def sole_leader(gid: int, found: Iterable[Left]) -> Left | None:
+def sole_leader(gid: int, found: Iterable[SurvivingReplica]) -> SurvivingReplica | None:
     """The replica that leads a group; None: none does.
 
     If the majority of a former group has come back, that group leads until it hears that it is

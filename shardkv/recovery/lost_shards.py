@@ -22,10 +22,10 @@ from typing import NamedTuple
 
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ConfigNumber, ShardConfig, ShardId
-from shardkv.protocol.recovery import ShardStands, Stands
+from shardkv.protocol.recovery import ShardState, ShardStates
 from shardkv.statemachine.phases import Phase
 
-Others = Mapping[GroupId, Stands | None]
+Others = Mapping[GroupId, ShardStates | None]
 """How shards stand at the other groups' leaders; None: no leader says so. A group that was given up
 for lost is not in it, since it has nothing."""
 
@@ -49,7 +49,9 @@ class Fates(NamedTuple):
     """Shards that may begin anew, each with the group that would know and does not answer."""
 
 
-def fates(gid: GroupId, survivor: Stands, history: Sequence[ShardConfig], others: Others) -> Fates:
+def fates(
+    gid: GroupId, survivor: ShardStates, history: Sequence[ShardConfig], others: Others
+) -> Fates:
     """What becomes of each shard that the survivor does not know to have come.
 
     Args:
@@ -74,7 +76,7 @@ def fates(gid: GroupId, survivor: Stands, history: Sequence[ShardConfig], others
     return Fates(survivor.node, survivor.config_number, newest, tuple(anew), tuple(unsure))
 
 
-def _by_shard(stands: Stands) -> dict[int, ShardStands]:
+def _by_shard(stands: ShardStates) -> dict[int, ShardState]:
     return {one.shard: one for one in stands.shards}
 
 
@@ -89,12 +91,12 @@ class _Walk:
         self,
         gid: GroupId,
         shard: ShardId,
-        others: Mapping[GroupId, Mapping[int, ShardStands] | None],
+        others: Mapping[GroupId, Mapping[int, ShardState] | None],
     ) -> None:
         self._gid, self._shard, self._others = gid, shard, others
         self._fate: _Fate | None = None
 
-    def along(self, record: ShardStands | None, history: Iterable[ShardConfig]) -> _Fate | None:
+    def along(self, record: ShardState | None, history: Iterable[ShardConfig]) -> _Fate | None:
         left = 0  # the configuration by which the group gave the shard away last
         if record is not None and record.phase == Phase.ARRIVING:
             self._comes(ConfigNumber(record.number), GroupId(record.peer), left)
@@ -140,8 +142,8 @@ class _Walk:
         if silent is not None:
             self._fate = (self._fate[0], silent)
 
-    def _record(self, stands: Mapping[int, ShardStands]) -> ShardStands:
-        return stands.get(self._shard, ShardStands(self._shard, Phase.ABSENT, 0, 0, 0))
+    def _record(self, stands: Mapping[int, ShardState]) -> ShardState:
+        return stands.get(self._shard, ShardState(self._shard, Phase.ABSENT, 0, 0, 0))
 
 
 def explained(found: Fates) -> list[str]:

@@ -33,11 +33,11 @@ from shardkv.protocol.recovery import (
     REBIRTH,
     RETIRE,
     AskLeft,
-    Left,
     Rebirth,
     Reborn,
     Retire,
     Retired,
+    SurvivingReplica,
 )
 from shardkv.recovery.assessment import RecoveryRefused, choice_of, decided_survivor, sole_leader
 from shardkv.recovery.controller_history import Missed, lacking, newest_users
@@ -72,7 +72,7 @@ class Recoverer(Survivors):
         client: ControllerClient,
         gid: int,
         *,
-        directories: Sequence[Left] = (),
+        directories: Sequence[SurvivingReplica] = (),
         although_former: bool = False,
         deadline: float,
     ) -> tuple[str, ConfigNumber]:
@@ -118,7 +118,7 @@ class Recoverer(Survivors):
     async def _apply_controller(
         self,
         client: ControllerClient,
-        directories: Sequence[Left],
+        directories: Sequence[SurvivingReplica],
         although_former: bool,
         deadline: float,
     ) -> str:
@@ -158,7 +158,7 @@ class Recoverer(Survivors):
         except ShardCtrlerError:  # a leader that has lost its majority cannot answer
             return False
 
-    async def _take_over(self, client: ControllerClient, leader: Left | None) -> bool:
+    async def _take_over(self, client: ControllerClient, leader: SurvivingReplica | None) -> bool:
         """Teach the controller what nodes know and its survivor did not; returns whether there was
         anything to teach. A group that was just born is told something in any case, once: there are
         numbers that it must not give again.
@@ -194,7 +194,7 @@ class Recoverer(Survivors):
         )  # it is done
         return True
 
-    async def _be_born(self, choice: Left, uuid: GroupUuid) -> None:
+    async def _be_born(self, choice: SurvivingReplica, uuid: GroupUuid) -> None:
         command = Rebirth(
             choice.gid,
             choice.boot,
@@ -260,7 +260,7 @@ class Recoverer(Survivors):
             known = ", ".join(sorted(self._nodes))
             raise RecoveryRefused(f"no node {quoted(node)}; known are {known}")
         try:
-            found = await self._ask(node, LEFT, AskLeft(gid), Left, ASK_SECONDS)
+            found = await self._ask(node, LEFT, AskLeft(gid), SurvivingReplica, ASK_SECONDS)
         except Refused as error:
             if error.code == "NOT_FOUND":
                 return False
@@ -271,14 +271,14 @@ class Recoverer(Survivors):
             raise RecoveryRefused(f"the replica of group {gid} on {node} is not known to be former")
         return True
 
-    async def _delete(self, former: Left) -> None:
+    async def _delete(self, former: SurvivingReplica) -> None:
         gid = former.gid
         retire = Retire(gid, former.boot, former.uuid, former.replica)
         await self._ask(former.node, RETIRE, retire, Retired, STEP_SECONDS)
         self._progress(f"{former.node}: its replica of the former group {gid} is deleted")
 
 
-def check_history(choice: Left, missed: Missed | None) -> None:
+def check_history(choice: SurvivingReplica, missed: Missed | None) -> None:
     """Raises RecoveryRefused: the controller cannot be taught all that it would have missed."""
     if missed is None:
         raise RecoveryRefused(

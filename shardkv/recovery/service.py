@@ -5,7 +5,8 @@ controller: a replica becomes the first of the group `new_uuid` only where the c
 that the gid means `new_uuid`, to be born on this very node. So of two commands that were meant for
 two survivors one finds the controller of another mind, and does nothing. Only the controller's own
 group has nobody above it: there a birth rests on the operator's word alone; and what a birth has
-made a former group is told by the ids of the replicas that other nodes have (`Left.succeeds`).
+made a former group is told by the ids of the replicas that other nodes have
+(`SurvivingReplica.succeeds`).
 """
 
 import asyncio
@@ -23,7 +24,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, View
 from shardkv.diagnosis.ask_nodes import ask
-from shardkv.protocol.admin import SUPERSEDED, answering
+from shardkv.protocol.admin import SUPERSEDED, rpc_handler
 from shardkv.protocol.recovery import (
     LEFT,
     REBIRTH,
@@ -31,12 +32,12 @@ from shardkv.protocol.recovery import (
     STANDS,
     AskLeft,
     AskStands,
-    Left,
     Rebirth,
     Reborn,
     Retire,
     Retired,
-    Stands,
+    ShardStates,
+    SurvivingReplica,
     voters_of,
 )
 from shardkv.recovery.replay import WentOn
@@ -68,7 +69,7 @@ class Groups(Protocol):
         """The replica of the controller has fallen silent: name other nodes to clients."""
         ...
 
-    async def stands(self, gid: GroupId, *, whole: bool) -> Stands | None:
+    async def stands(self, gid: GroupId, *, whole: bool) -> ShardStates | None:
         """How shards stand at a replica here, by what it has applied; or by its whole log."""
         ...
 
@@ -103,10 +104,10 @@ class RecoveryService:
     def serve(self, transport: Transport) -> None:
         """Answer on a transport, and look after the replicas here from now on."""
         self._transport = transport
-        transport.serve(LEFT, answering(AskLeft, self._left))
-        transport.serve(STANDS, answering(AskStands, self._stands))
-        transport.serve(REBIRTH, answering(Rebirth, self._rebirth))
-        transport.serve(RETIRE, answering(Retire, self._retire))
+        transport.serve(LEFT, rpc_handler(AskLeft, self._left))
+        transport.serve(STANDS, rpc_handler(AskStands, self._stands))
+        transport.serve(REBIRTH, rpc_handler(Rebirth, self._rebirth))
+        transport.serve(RETIRE, rpc_handler(Retire, self._retire))
         self._feed.listen(self._look)
         self._asking = start_supervised_task(
             self._ask_for_successors, "a former controller goes on"
@@ -117,13 +118,13 @@ class RecoveryService:
 
     # What is here
 
-    async def _left(self, question: AskLeft) -> Left:
+    async def _left(self, question: AskLeft) -> SurvivingReplica:
         replica = self._host.replicas.get(GroupId(question.gid))
         if replica is None:
             raise Refused("NOT_FOUND", f"this node has no replica of group {question.gid}")
         core = replica.core
         leader = replica.leader
-        return Left(
+        return SurvivingReplica(
             node=self._host.node,
             boot=self._boot,
             gid=replica.gid,
@@ -141,7 +142,7 @@ class RecoveryService:
             outgoing=voters_of(core.membership.outgoing),
         )
 
-    async def _stands(self, question: AskStands) -> Stands:
+    async def _stands(self, question: AskStands) -> ShardStates:
         gid = GroupId(question.gid)
         try:
             stands = await self._groups.stands(gid, whole=bool(question.whole))
@@ -244,7 +245,9 @@ class RecoveryService:
         """Whether a node says that it has a replica of a group that was born from this one's."""
         assert self._transport is not None, "it serves"
         question = AskLeft(replica.gid)
-        left = await ask(self._transport, to, LEFT, Left, question, seconds=LEFT_SECONDS)
+        left = await ask(
+            self._transport, to, LEFT, SurvivingReplica, question, seconds=LEFT_SECONDS
+        )
         return left is not None and left.succeeds(replica.record.uuid, replica.id)
 
     # Silence

@@ -23,8 +23,8 @@ from shardkv.protocol.recovery import (
     STANDS,
     AskLeft,
     AskStands,
-    Left,
-    Stands,
+    ShardStates,
+    SurvivingReplica,
 )
 from shardkv.recovery.assessment import Assessment, assess, decided_survivor, of_the_latest
 from shardkv.recovery.controller_history import Missed, missed
@@ -48,18 +48,18 @@ class Survivors:
         self._transport = transport
         self._nodes = dict(nodes)
 
-    async def left(self, gid: int) -> tuple[list[Left], list[str]]:
+    async def left(self, gid: int) -> tuple[list[SurvivingReplica], list[str]]:
         """What running nodes hold of a group, and the nodes that did not answer."""
         names = sorted(self._nodes)
         answers = await asyncio.gather(*(self._left(name, gid) for name in names))
-        found = [answer for answer in answers if isinstance(answer, Left)]
+        found = [answer for answer in answers if isinstance(answer, SurvivingReplica)]
         silent = [name for name, answer in zip(names, answers, strict=True) if answer is None]
         return found, silent
 
-    async def _left(self, node: str, gid: int) -> Left | bool | None:
+    async def _left(self, node: str, gid: int) -> SurvivingReplica | bool | None:
         """What a node holds of a group; False: no replica; None: the node does not answer."""
         try:
-            found = await self._ask(node, LEFT, AskLeft(gid), Left, ASK_SECONDS)
+            found = await self._ask(node, LEFT, AskLeft(gid), SurvivingReplica, ASK_SECONDS)
         except RpcError as error:
             return False if getattr(error, "code", "") == "NOT_FOUND" else None
         except BadAdmin:
@@ -68,7 +68,7 @@ class Survivors:
         return None if found.node != node and found.node in self._nodes else found
 
     async def plan(
-        self, gid: int, record: GroupRecord | None, directories: Iterable[Left] = ()
+        self, gid: int, record: GroupRecord | None, directories: Iterable[SurvivingReplica] = ()
     ) -> Assessment:
         """What is left of a group: of the one that its gid means now, or, if nothing is, of an
         earlier one.
@@ -117,7 +117,7 @@ class Survivors:
         missed = range(survivor.config_number + 1, view.config.number + 1)
         history = [await client.config(ConfigNumber(number)) for number in missed]
         seen = await Operator(self._transport, self._nodes).observe()
-        others: dict[GroupId, Stands | None] = {}
+        others: dict[GroupId, ShardStates | None] = {}
         for gid, record in view.directory.groups.items():
             if gid != found.gid and record.uuid != RETIRED:
                 leader = leader_of(gid, seen)
@@ -142,10 +142,12 @@ class Survivors:
     def _addresses(self) -> list[Address]:
         return [Address(node) for node in self._nodes.values()]
 
-    async def _stands(self, node: str, gid: int, *, whole: bool = False) -> Stands | None:
+    async def _stands(self, node: str, gid: int, *, whole: bool = False) -> ShardStates | None:
         """How the group's shards stand at a node; None: the node does not say."""
         try:
-            return await self._ask(node, STANDS, AskStands(gid, int(whole)), Stands, STEP_SECONDS)
+            return await self._ask(
+                node, STANDS, AskStands(gid, int(whole)), ShardStates, STEP_SECONDS
+            )
         except (RpcError, BadAdmin):
             return None
 

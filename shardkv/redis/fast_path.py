@@ -12,7 +12,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.errors import CheckFailed
 from shardkv.limits import TTL_SECONDS_MIN
 from shardkv.protocol.files import HEAD, is_head
-from shardkv.protocol.kv import Life, LivingRow
+from shardkv.protocol.kv import RowWithTtl, TtlResult
 from shardkv.redis.commands.strings import end_of, integer, sized
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.list_segments import is_long
@@ -90,7 +90,7 @@ def begin_plain(
     return Begun(kv.asked_put(name, sized(value)), _ok)
 
 
-def _text(row: LivingRow) -> Reply:
+def _text(row: RowWithTtl) -> Reply:
     if row.value is not None and (row.left_ms == 0 or row.value.startswith(NO_TEXTS)):
         raise Unsure
     return row.value
@@ -115,7 +115,7 @@ def _shown(
 
 
 def _known(
-    call: Call, name: bytes, life: Life, clock: Callable[[], float], remembered: Remembered
+    call: Call, name: bytes, life: TtlResult, clock: Callable[[], float], remembered: Remembered
 ) -> Reply:
     """What it makes of a row at hand, if that has this version."""
     known = remembered.look(name)

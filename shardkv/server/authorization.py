@@ -35,7 +35,7 @@ from shardkv.access.operations import expect_operation, expect_read, may_write_f
 from shardkv.access.permissions import KeyPermissions, plain
 from shardkv.access.rules import expect, refusal, refused
 from shardkv.errors import NotAllowed
-from shardkv.protocol.change_feed import NEWS, decode_news
+from shardkv.protocol.change_feed import CHANGE_FEED, decode_feed_request
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     Asked,
@@ -47,18 +47,18 @@ from shardkv.protocol.commands import (
     Prepare,
 )
 from shardkv.protocol.files import is_chunk_key
-from shardkv.protocol.hinted_handoff import KEEP, KEEP_2, Act, decode_question
+from shardkv.protocol.hinted_handoff import KEEP, KEEP_2, HintedOp, decode_question
 from shardkv.protocol.kv import (
     KV,
     BadFrame,
     Denied,
+    FailureReason,
     Frame,
     Operation,
     Proposal,
     Reply,
     Result,
     Status,
-    Trouble,
     decode_frame,
     decode_reply,
     encode_reply,
@@ -70,13 +70,13 @@ from shardkv.protocol.reads import (
     ReadFrame,
     ReadReply,
     Refusal,
-    Served,
+    ServedRow,
     decode_read,
     decode_read_reply,
     encode_read_reply,
 )
+from shardkv.protocol.reads import ReadFailureReason as ReadTrouble
 from shardkv.protocol.reads import Result as ReadResult
-from shardkv.protocol.reads import Trouble as ReadTrouble
 from shardkv.server.chunk_owners import NO_FILE, ChunkOwners
 from shardkv.server.group import GroupServer, marked_shards
 from shardkv.server.invalid_operations import answer_valid_part, valid_part
@@ -91,11 +91,11 @@ FRAMES: Final = frozenset({KV, *LEVELS})
 """The methods that carry frames of operations."""
 SESSIONS_ASKED_MAX: Final = 256
 """Sessions of one frame whose owners are looked for; the operations of others come again."""
-_READS: Final = (Act.GET, Act.PEEK)
+_READS: Final = (HintedOp.GET, HintedOp.PEEK)
 _EXPIRED: Final = Answer(Code.SESSION_EXPIRED)
 _GONE: Final = Answer(Code.GONE)
 """To a `Prepare` whose session in the home is another's. (`_EXPIRED` would mean the one here.)"""
-_NO_CHUNK: Final[ReadResult] = Served(ABSENT, 0)
+_NO_CHUNK: Final[ReadResult] = ServedRow(ABSENT, 0)
 _UNCONFIRMED: Final[ReadResult] = Refusal(ReadTrouble.UNCONFIRMED)
 
 
@@ -153,7 +153,7 @@ class LimitedService:
             return await answer_valid_part(method, body, str(error), handler)
         said, open_, chunks = self._judge(asker, frame.operations)
         if chunks:
-            said |= await self._chunks(asker, chunks, ABSENT, Trouble.BUSY)
+            said |= await self._chunks(asker, chunks, ABSENT, FailureReason.BUSY)
         if not said and not open_:
             return await self._service.kv(body, method, frame)
         operations = [*frame.operations]
@@ -246,7 +246,7 @@ class LimitedService:
             try:
                 await server.rsm.read()
             except RaftError:
-                said |= dict.fromkeys(records, Trouble.NOT_LEADER)
+                said |= dict.fromkeys(records, FailureReason.NOT_LEADER)
             for at, put in records.items():
                 said[at] = said[at] or _record_refusal(asker, server, put)
         return {at: result for at, result in said.items() if result is not None}
@@ -311,7 +311,9 @@ def what_is_left(asker: Asker, method: str, body: bytes, answer: bytes) -> bytes
         results = [*reply.results]
         for at, operation in enumerate(operations if results else ()):
             if not isinstance(operation, Proposal) and not _may_read(asker, operation.key):
-                results[at] = Trouble.REPLY_FULL  # it is asked for again at once, and refused then
+                results[at] = (
+                    FailureReason.REPLY_FULL
+                )  # it is asked for again at once, and refused then
         return encode_reply(reply._replace(results=tuple(results)))
     if method == READ:
         read = decode_read_reply(answer)
@@ -327,8 +329,8 @@ def _expect_question(reach: KeyPermissions, method: str, body: bytes) -> None:
     """Raise NotAllowed if a call that is about a prefix, or waits for a key, is not allowed."""
     if method == LIST:
         expect(reach, needs.LIST, _decoded(decode_list, body).prefix)
-    elif method == NEWS:
-        question = _decoded(decode_news, body)
+    elif method == CHANGE_FEED:
+        question = _decoded(decode_feed_request, body)
         expect(reach, needs.READ if question.whole else needs.LIST, question.prefix)
     elif method == QUEUE:
         expect(reach, needs.LIST, _decoded(decode_queue, body).prefix)
@@ -375,7 +377,7 @@ def _foreign(user: str, command: Asked, owners: Mapping[Session, str | None]) ->
     """Why a command does not go on; None: all its sessions are this user's."""
     for session, answer in _sessions(command):
         if owners[session] != user:
-            return Trouble.BUSY if owners[session] is None else answer
+            return FailureReason.BUSY if owners[session] is None else answer
     return None
 
 

@@ -46,18 +46,18 @@ from raft.types import GroupId, Index
 from shardctrler.types import ShardId
 from shardkv.limits import KIB, MIB
 from shardkv.protocol.change_feed import (
+    CHANGE_FEED,
     KEYS_MAX,
-    NEWS,
     ROWS,
-    Followed,
-    Forgotten,
+    CaughtUp,
+    ChangeFeedReply,
+    HistoryLost,
     NewsQuestion,
-    NewsReply,
-    Part,
-    Place,
+    ShardChanges,
     Shards,
-    decode_news,
-    encode_news_reply,
+    WatchPosition,
+    decode_feed_request,
+    encode_feed_reply,
 )
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.kv import BadFrame, Status
@@ -202,7 +202,7 @@ class News:
         self._stands = _Stands(0, ())
         self._asked = 0.0  # when, by the loop's clock
         self._hurries = 0  # how often all who waited were to be answered
-        self._answers: dict[tuple[bytes, bool, tuple[Place, ...]], bytes] = {}
+        self._answers: dict[tuple[bytes, bool, tuple[WatchPosition, ...]], bytes] = {}
         """What was answered since the last batch: all who ask the same share it. Empty: there is
         nothing to tell yet."""
         self._by_epoch: dict[Shards, Sequence[tuple[Shards, int | Answer]]] = {}
@@ -296,13 +296,13 @@ class News:
             if len(self._answers) >= ANSWERS_MAX:
                 self._answers.clear()  # who waits looks again
             reply = self._look(question)
-            if reply.rows or not all(isinstance(part.said, Followed) for part in reply.parts):
-                body = encode_news_reply(reply)
+            if reply.rows or not all(isinstance(part.said, CaughtUp) for part in reply.parts):
+                body = encode_feed_reply(reply)
                 if len(body) <= SHARED_BYTES_MAX:
                     self._answers[asked] = body
                 return body
             if len(marks) < len(question.places) or self._loop.time() >= until:
-                return encode_news_reply(reply)
+                return encode_feed_reply(reply)
             self._answers[asked] = b""
             await self._news_for(question, until)
         return self._elsewhere()
@@ -311,7 +311,9 @@ class News:
         """This replica does not lead."""
         leader = self.server.leader()
         address = "" if leader is None else leader.address
-        return encode_news_reply(NewsReply(Status.NOT_LEADER, self.server.machine.number, address))
+        return encode_feed_reply(
+            ChangeFeedReply(Status.NOT_LEADER, self.server.machine.number, address)
+        )
 
     async def change_of(self, key: bytes, until: float) -> None:
         """Return when a key may have changed, or who serves it, and at `until` at the latest."""
@@ -342,26 +344,26 @@ class News:
             self.server.rsm.noted = self.noted
         return self._memory
 
-    def _look(self, question: NewsQuestion) -> NewsReply:
+    def _look(self, question: NewsQuestion) -> ChangeFeedReply:
         """The answer as of now, in one step of the loop."""
         machine, memory = self.server.machine, self._remember()
-        parts: list[Part] = []
+        parts: list[ShardChanges] = []
         begins: dict[ShardId, Index] = {}
         for shards, mark in question.places:
             for some, epoch in self._epochs(shards):
                 if isinstance(epoch, Answer):
-                    parts.append(Part(some, epoch))
+                    parts.append(ShardChanges(some, epoch))
                 elif mark is not None and (mark.epoch != epoch or mark.index < memory.since):
-                    parts.append(Part(some, Forgotten()))
+                    parts.append(ShardChanges(some, HistoryLost()))
                 else:
-                    parts.append(Part(some, Followed(epoch)))
+                    parts.append(ShardChanges(some, CaughtUp(epoch)))
                     if mark is not None:
                         begins |= dict.fromkeys(some, Index(mark.index))
         applied, rows = self._rows(memory, question, begins)
         leader = self.server.leader()
         address = "" if leader is None else leader.address
         number = machine.number
-        return NewsReply(Status.ANSWERED, number, address, applied, tuple(parts), rows)
+        return ChangeFeedReply(Status.ANSWERED, number, address, applied, tuple(parts), rows)
 
     def _epochs(self, shards: Shards) -> Sequence[tuple[Shards, int | Answer]]:
         """These shards by their epochs, or by why this group says nothing of them. That changes
@@ -416,7 +418,7 @@ class News:
             yield Listed(key, version, value if fits else None)
 
 
-_known = lru_cache(maxsize=64)(decode_news)
+_known = lru_cache(maxsize=64)(decode_feed_request)
 
 
 class NewsService:
@@ -429,14 +431,14 @@ class NewsService:
         self._news: dict[GroupId, News] = {}
         self._waiting: SingleFlight[bytes, bytes] = SingleFlight()
         self._closed = False
-        transport.serve(NEWS, self.news)
+        transport.serve(CHANGE_FEED, self.news)
 
     async def news(self, body: bytes) -> bytes:
         """Answer a watch."""
         try:
-            question = _known(body) if len(body) <= KNOWN_BYTES_MAX else decode_news(body)
+            question = _known(body) if len(body) <= KNOWN_BYTES_MAX else decode_feed_request(body)
             if not self.has_room:
-                return encode_news_reply(NewsReply(Status.BUSY))
+                return encode_feed_reply(ChangeFeedReply(Status.BUSY))
             self.questions += 1
             try:
                 if question.wait_ms:
@@ -450,7 +452,7 @@ class NewsService:
     async def _answer(self, question: NewsQuestion) -> bytes:
         news = self.of(question.gid)
         if news is None:
-            return encode_news_reply(NewsReply(Status.NO_SUCH_GROUP))
+            return encode_feed_reply(ChangeFeedReply(Status.NO_SUCH_GROUP))
         return await news.answer(question)
 
     @property

@@ -55,7 +55,7 @@ from shardctrler.types import ShardId
 from shardkv.limits import EXPIRE_KEYS_MAX, PROLONG_KEYS_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import At, Command, Expire, Finish
-from shardkv.protocol.kv import Life, Proposal
+from shardkv.protocol.kv import Proposal, TtlResult
 from shardkv.protocol.ttl_codec import timed_shards
 from shardkv.server.group_machine import GroupStateMachine
 from shardkv.statemachine.store_machine import StoreMachine
@@ -346,7 +346,7 @@ class KeyExpirer:
             await self._expire({shard: keys[:PROLONG_KEYS_MAX] for shard, keys in due.items()}, 0)
             due = {shard: rest for shard, keys in due.items() if (rest := keys[PROLONG_KEYS_MAX:])}
 
-    def left(self, shard: ShardId, key: bytes) -> Life | Answer:
+    def left(self, shard: ShardId, key: bytes) -> TtlResult | Answer:
         """How long a key still lives, by what is applied here; or why this group cannot say."""
         found = self._machine.life(self._replica.store.reader, shard, key)
         if isinstance(found, Answer):
@@ -356,9 +356,9 @@ class KeyExpirer:
         assert lives is not None, "it is served here"
         any_ends = lives.first != NEVER
         if life is None:
-            return Life(row.version, None, any_ends)
+            return TtlResult(row.version, None, any_ends)
         now = self._over(shard) if self._may_tell else lives.time
-        return Life(row.version, min(max(life.due - now, 0), life.ttl), any_ends)
+        return TtlResult(row.version, min(max(life.due - now, 0), life.ttl), any_ends)
 
     def passed(self, shard: ShardId, key: bytes) -> Passed | None:
         """How much of its life a key has behind it, by what is applied here; None: it stays, is
@@ -368,7 +368,7 @@ class KeyExpirer:
         if life is None:
             return None
         left = self.left(shard, key)
-        assert isinstance(left, Life) and left.left_ms is not None, "it was found just now"
+        assert isinstance(left, TtlResult) and left.left_ms is not None, "it was found just now"
         return Passed(life.ttl, life.ttl - left.left_ms)
 
     def _wall_ms(self) -> int:

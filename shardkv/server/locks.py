@@ -31,9 +31,9 @@ from shardkv.limits import MIB
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.locks import (
     QUEUE,
-    LockSeen,
+    LockInfo,
     QueueQuestion,
-    Standing,
+    QueueStatus,
     decode_queue,
     encode_standing,
     lock_of,
@@ -82,7 +82,7 @@ class QueueService:
             self._news.questions -= 1
         return encode_standing(Status.ANSWERED, standing)
 
-    async def _standing(self, news: News, question: QueueQuestion) -> Standing:
+    async def _standing(self, news: News, question: QueueQuestion) -> QueueStatus:
         """Where the key stands, as soon as it is the first or the time is over."""
         server = news.server
         server.look_for(question.config_number)
@@ -91,13 +91,13 @@ class QueueService:
         appears, until = now + APPEAR_SECONDS, now + question.wait_ms / 1000
         while server.rsm.leads:
             found = _before(server, shard, question)
-            if found is Standing.ABSENT and self._loop.time() < appears:
+            if found is QueueStatus.ABSENT and self._loop.time() < appears:
                 await self._next_batch(server, appears)
             elif isinstance(found, bytes) and self._loop.time() < until:
                 await news.change_of(found, until)
             else:
-                return found if isinstance(found, Standing) else Standing.BEHIND
-        return Standing.UNKNOWN
+                return found if isinstance(found, QueueStatus) else QueueStatus.BEHIND
+        return QueueStatus.UNKNOWN
 
     async def _next_batch(self, server: GroupServer, until: float) -> None:
         """Return when more has been applied, and at `until` at the latest."""
@@ -108,27 +108,27 @@ class QueueService:
                 await batch
 
 
-def _before(server: GroupServer, shard: ShardId, question: QueueQuestion) -> Standing | bytes:
+def _before(server: GroupServer, shard: ShardId, question: QueueQuestion) -> QueueStatus | bytes:
     """The key just before this one, by what is applied here; or where it stands, if there is none.
     To be called in one step of the loop with what follows from it."""
     machine = server.machine
     (span,) = machine.spans([shard], [None], question.prefix)
     if isinstance(span, Answer) or machine.first_locked([shard], [span]) is not None:
-        return Standing.UNKNOWN
+        return QueueStatus.UNKNOWN
     reader = server.replica.store.reader
     row_key = machine.extent(shard)[0] + DATA + question.key
     row = reader.get(row_key)
     if row is None:
-        return Standing.ABSENT  # known without a walk over the queue, and over all that left it
+        return QueueStatus.ABSENT  # known without a walk over the queue, and over all that left it
     (queue,) = heads(reader, [span], KEYS_MAX, BYTES_MAX, DATA_KEY_BYTES)
     if not queue.ended:
-        return Standing.UNKNOWN
+        return QueueStatus.UNKNOWN
     mine = row_version(row_key, row)
     versions = [(row_version(key, each), key) for key, each in queue.rows]
-    return max([each for each in versions if each[0] < mine], default=(0, Standing.FIRST))[1]
+    return max([each for each in versions if each[0] < mine], default=(0, QueueStatus.FIRST))[1]
 
 
-def locks_held(machine: StoreMachine, rows: Reader) -> Iterator[LockSeen]:
+def locks_held(machine: StoreMachine, rows: Reader) -> Iterator[LockInfo]:
     """The locks whose claims lie in shards that are served here."""
     for number in range(machine.nshards):
         shard = ShardId(number)
@@ -148,4 +148,4 @@ def locks_held(machine: StoreMachine, rows: Reader) -> Iterator[LockSeen]:
                 queues.setdefault(name, []).append(row)
         for name, claims in queues.items():
             first = min(claims, key=lambda row: row.version)
-            yield LockSeen(name, first.value or b"", first.version, len(claims) - 1)
+            yield LockInfo(name, first.value or b"", first.version, len(claims) - 1)

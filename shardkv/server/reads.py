@@ -36,15 +36,15 @@ from shardkv.limits import (
 )
 from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.kv import BadFrame, Status
-from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, Listed, ListFrame, ListReply, Part
+from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, Listed, ListFrame, ListReply, ShardPage
 from shardkv.protocol.reads import (
     UNKNOWN_AGE_MS,
+    ReadFailureReason,
     ReadFrame,
     ReadReply,
     Refusal,
     Result,
-    Served,
-    Trouble,
+    ServedRow,
 )
 from shardkv.server.group import REPLY_BYTES_MAX, GroupServer
 from shardkv.statemachine.rows import DATA_KEY_BYTES, decode_row
@@ -80,7 +80,7 @@ class ReplicaReads:
         """
         rsm = self._server.rsm
         if rsm.stopped_because is not None:
-            return Refusal(Trouble.UNCONFIRMED)
+            return Refusal(ReadFailureReason.UNCONFIRMED)
         if stale and self.age_ms <= age_ms_max and self._covers_all(marks):
             return None
         try:
@@ -93,10 +93,10 @@ class ReplicaReads:
 
     def _unconfirmed(self, stale: bool, age_ms_max: int) -> Refusal | None:
         if self._server.rsm.stopped_because is not None:  # perhaps in the middle of an entry
-            return Refusal(Trouble.UNCONFIRMED)
+            return Refusal(ReadFailureReason.UNCONFIRMED)
         if not stale:
-            return Refusal(Trouble.UNCONFIRMED, self.age_ms)
-        return Refusal(Trouble.TOO_OLD, self.age_ms) if self.age_ms > age_ms_max else None
+            return Refusal(ReadFailureReason.UNCONFIRMED, self.age_ms)
+        return Refusal(ReadFailureReason.TOO_OLD, self.age_ms) if self.age_ms > age_ms_max else None
 
     def covers(self, shard: ShardId, mark: Mark) -> bool:
         """Whether the state of the shard here is at the mark or beyond it."""
@@ -128,16 +128,16 @@ class ReplicaReads:
         rows, room = server.replica.store.reader, REPLY_BYTES_MAX
         for shard, (key, mark) in zip(shards, frame.questions, strict=True):
             if room <= 0:
-                results.append(Refusal(Trouble.REPLY_FULL))
+                results.append(Refusal(ReadFailureReason.REPLY_FULL))
                 continue
             found = machine.get(rows, shard, key)
             if isinstance(found, Answer):
                 results.append(machine.pointing(found, shard))
             elif mark.epoch and not self.covers(shard, mark):
-                results.append(Refusal(Trouble.BEHIND, self.age_ms))
+                results.append(Refusal(ReadFailureReason.BEHIND, self.age_ms))
             else:
                 room -= 0 if found.value is None else len(found.value)
-                results.append(Served(found, machine.epoch(shard)))
+                results.append(ServedRow(found, machine.epoch(shard)))
         return ReadReply(Status.ANSWERED, machine.number, applied, tuple(results))
 
 
@@ -145,7 +145,7 @@ SCAN_BYTES_MAX: Final = 4 * MIB
 """How much one answer may look at."""
 _SPARE_ROWS: Final = 2
 """Rows of each shard that are read beyond its fair share: most have no more among the least."""
-_REPLY_FULL: Final = Refusal(Trouble.REPLY_FULL)
+_REPLY_FULL: Final = Refusal(ReadFailureReason.REPLY_FULL)
 
 
 # A replica
@@ -172,20 +172,20 @@ async def answer_list(server: GroupServer, frame: ListFrame) -> ListReply:
 
 def _page(
     server: GroupServer, frame: ListFrame, reads: ReplicaReads
-) -> tuple[Sequence[Part | Answer | Refusal], tuple[Listed, ...]]:
+) -> tuple[Sequence[ShardPage | Answer | Refusal], tuple[Listed, ...]]:
     """What is said of each shard, and the rows; in one step of the loop."""
     machine = server.machine
-    parts: list[Part | Answer | Refusal] = []
+    parts: list[ShardPage | Answer | Refusal] = []
     spans: list[Range] = []
     places: list[int] = []  # of the spans, among the parts
     shards = [start.shard for start in frame.starts]
     found = machine.spans(shards, [start.after for start in frame.starts], frame.prefix)
     for (shard, _, mark), span in zip(frame.starts, found, strict=True):
-        part: Part | Answer | Refusal = _REPLY_FULL
+        part: ShardPage | Answer | Refusal = _REPLY_FULL
         if isinstance(span, Answer):  # first: a shard that is not served here covers no mark either
             part = machine.pointing(span, shard)
         elif mark.epoch and not reads.covers(shard, mark):
-            part = Refusal(Trouble.BEHIND, reads.age_ms)
+            part = Refusal(ReadFailureReason.BEHIND, reads.age_ms)
         else:
             places.append(len(parts))
             spans.append(span)
@@ -202,12 +202,12 @@ def _page(
             break
         parts[places[locked[1]]] = LOCKED  # nothing comes before it: the page goes on without it
         del places[locked[1]], spans[locked[1]]
-    alike: dict[tuple[int, bool], Part] = {}
+    alike: dict[tuple[int, bool], ShardPage] = {}
     for at, place in enumerate(places):
         if (more := least.more(at)) is not None:
             told = machine.epoch(shards[place]), more or end is not None
             if told not in alike:
-                alike[told] = Part(*told)
+                alike[told] = ShardPage(*told)
             parts[place] = alike[told]
     return parts, rows
 

@@ -34,7 +34,7 @@ from shardkv.protocol.verify import (
     Condemned,
     Mark,
     Marked,
-    Told,
+    VerifyProgress,
 )
 
 CALL_SECONDS: Final = 2.0
@@ -258,10 +258,10 @@ class Verifier:
                 pause = min(2 * pause, POLL_SECONDS_MAX)
         return {node: held[node] for node in tickets if node in held}
 
-    async def _told(self, node: str, ticket: int) -> Told | str | None:
+    async def _told(self, node: str, ticket: int) -> VerifyProgress | str | None:
         """How far a replica is, or why it never will be; None: no answer."""
         try:
-            return await self._ask(node, ASK, Ask(ticket), Told)
+            return await self._ask(node, ASK, Ask(ticket), VerifyProgress)
         except Refused as error:
             return error.message
         except (RpcError, BadAdmin):

@@ -36,7 +36,7 @@ from raft.host.replica import Replica
 from raft.host.rsm import NO_COMMANDS
 from raft.ports import Capture
 from raft.types import GroupId
-from shardkv.protocol.admin import answering
+from shardkv.protocol.admin import rpc_handler
 from shardkv.protocol.verify import (
     ASK,
     BEGIN,
@@ -53,7 +53,7 @@ from shardkv.protocol.verify import (
     Mark,
     Marked,
     ShardDigest,
-    Told,
+    VerifyProgress,
 )
 from shardkv.verify.digests import Digest, digests
 from shardkv.verify.replica_eviction import goes_on
@@ -142,10 +142,10 @@ class VerifyService:
     def serve(self, transport: Transport) -> None:
         """Answer on a transport, and ask others by it."""
         self._transport = transport
-        transport.serve(BEGIN, answering(Begin, self.begin))
-        transport.serve(MARK, answering(Mark, self.mark))
-        transport.serve(ASK, answering(Ask, self.ask))
-        transport.serve(CONDEMN, answering(Condemn, self.condemn))
+        transport.serve(BEGIN, rpc_handler(Begin, self.begin))
+        transport.serve(MARK, rpc_handler(Mark, self.mark))
+        transport.serve(ASK, rpc_handler(Ask, self.ask))
+        transport.serve(CONDEMN, rpc_handler(Condemn, self.condemn))
 
     async def close(self) -> None:
         """Let every state go."""
@@ -177,7 +177,7 @@ class VerifyService:
             raise Refused("ABORTED", "this node does not lead the group; look again")
         return Marked(placed.index, placed.term)
 
-    async def ask(self, question: Ask) -> Told:
+    async def ask(self, question: Ask) -> VerifyProgress:
         """How far a comparison is."""
         reading = self._reading(question.ticket)
         if reading.replica.stopped_because is not None and reading.state == WAITING:
@@ -186,7 +186,7 @@ class VerifyService:
             )
         self._remember(question.ticket)
         done = reading.state == DONE
-        return Told(
+        return VerifyProgress(
             reading.state,
             reading.index,
             reading.term,

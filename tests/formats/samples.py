@@ -155,9 +155,9 @@ HINTED: tuple[store.Command, ...] = (
     store.TrackKeys(ShardId(3), (b"cart/", b"")),
     store.Raise(5),
 )
-TO_KEEP = hinted_handoff.Question(hinted_handoff.Act.PUT, b"cart/7", b"tea", 6000)
-TOLD = hinted_handoff.Told(hinted_handoff.End.KEPT, node="n1")
-ABOUT = hinted_handoff.About("n1", ("cart/",), keys=3, size=640, age_ms=12_000, damaged=1)
+TO_KEEP = hinted_handoff.Question(hinted_handoff.HintedOp.PUT, b"cart/7", b"tea", 6000)
+TOLD = hinted_handoff.HintedReply(hinted_handoff.HintedStatus.KEPT, node="n1")
+ABOUT = hinted_handoff.HintQueueStatus("n1", ("cart/",), keys=3, size=640, age_ms=12_000, damaged=1)
 
 CLUSTER = bytes(range(16))
 UUID = GroupUuid(bytes(range(16, 32)))
@@ -395,17 +395,17 @@ def samples() -> dict[str, Sample]:
         ),
     )
     found["wire: client frame of keys that end"] = (
-        kv.encode_frame(G1, 3, [encode(lasting), kv.GetLife(b"key")]),
+        kv.encode_frame(G1, 3, [encode(lasting), kv.GetTtl(b"key")]),
         lambda raw: kv.decode_frame(raw, kv.KV_3).operations,
-        (kv.Proposal(encode(lasting), lasting), kv.GetLife(b"key")),
+        (kv.Proposal(encode(lasting), lasting), kv.GetTtl(b"key")),
     )
     fine = [each for each in FINE if isinstance(each, OVER_GROUPS)]
     found["wire: client frame of ends that are kept"] = (
-        kv.encode_frame(G1, 3, [*map(encode, fine), kv.GetLiving(b"key")]),
+        kv.encode_frame(G1, 3, [*map(encode, fine), kv.GetWithTtl(b"key")]),
         lambda raw: kv.decode_frame(raw, kv.KV_4).operations,
-        (*[kv.Proposal(encode(each), each) for each in fine], kv.GetLiving(b"key")),
+        (*[kv.Proposal(encode(each), each) for each in fine], kv.GetWithTtl(b"key")),
     )
-    living = kv.Reply(kv.Status.ANSWERED, 3, None, (kv.LivingRow(b"value", Version(7), 900),))
+    living = kv.Reply(kv.Status.ANSWERED, 3, None, (kv.RowWithTtl(b"value", Version(7), 900),))
     found["wire: reply with a value and its life"] = (
         kv.encode_reply(living),
         kv.decode_reply,
@@ -598,9 +598,9 @@ def _on_disk() -> dict[str, Sample]:
             TO_KEEP._replace(own=BASE, stamp=STAMP),
         ),
         "wire: answer to keep.2": (
-            hinted_handoff.encode_told(TOLD._replace(base=BASE, changed_at=7),
+            hinted_handoff.encode_hinted_reply(TOLD._replace(base=BASE, changed_at=7),
                 hinted_handoff.KEEP_2),
-            lambda raw: hinted_handoff.decode_told(raw, hinted_handoff.KEEP_2),
+            lambda raw: hinted_handoff.decode_hinted_reply(raw, hinted_handoff.KEEP_2),
             TOLD._replace(base=BASE, changed_at=7),
         ),
         "disk: tracked prefixes, a last writer and a tombstone": (
@@ -611,10 +611,11 @@ def _on_disk() -> dict[str, Sample]:
             lambda raw: (records.decode_identity(raw), records.sign_of(raw)),
             (identity, records.SIGN),
         ),
-        "wire: answer to keep": (hinted_handoff.encode_told(TOLD), hinted_handoff.decode_told,
+        "wire: answer to keep": (hinted_handoff.encode_hinted_reply(TOLD),
+            hinted_handoff.decode_hinted_reply,
             TOLD),
         "wire: what a node keeps": (
-            admin.encode(ABOUT), lambda raw: admin.decode(hinted_handoff.About, raw), ABOUT
+            admin.encode(ABOUT), lambda raw: admin.decode(hinted_handoff.HintQueueStatus, raw), ABOUT
         ),
         "wire: view": (codec.encode_view(VIEW), codec.decode_view, VIEW),
         "disk: configuration that gives a group up": (

@@ -13,7 +13,7 @@ from shardkv.client.engine import shared_state
 from shardkv.limits import NODE_OPERATIONS_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Finish, Forget, Op, Prepare, TransactionId
-from shardkv.protocol.kv import KV_3, Trouble, decode_reply, encode_frame
+from shardkv.protocol.kv import KV_3, FailureReason, decode_reply, encode_frame
 from shardkv.routing import SlotRouting
 from shardkv.statemachine import two_phase_commit
 from shardkv.types import DONE, SessionId
@@ -137,7 +137,7 @@ def test_only_what_frees_keys_is_let_in_by_whoever_has_too_much_to_do(what: str)
         for drive in drives:
             drive.heal()
 
-        assert decode_reply(await asked).results == (DONE, Trouble.BUSY, DONE)
+        assert decode_reply(await asked).results == (DONE, FailureReason.BUSY, DONE)
         await asyncio.gather(*waiting)
 
     run(main(), seed="busy")

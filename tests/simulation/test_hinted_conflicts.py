@@ -13,7 +13,7 @@ from shardkv.client.siblings import merge_seen
 from shardkv.errors import OutcomeUnknown
 from shardkv.hinted_handoff.service import KeepService
 from shardkv.protocol import hinted_handoff
-from shardkv.protocol.hinted_handoff import End
+from shardkv.protocol.hinted_handoff import HintedStatus
 from shardkv.types import Delete, Put
 from tests.support.hinted import IDLE_SECONDS, KEPT, Sides, done_and_not_heard_of, told
 
@@ -60,7 +60,7 @@ def test_a_stalled_first_attempt_does_not_replace_a_newer_write(
         writing = asyncio.create_task(sides.keeper.write(key, value, 1))
         await asyncio.sleep(0.05)
         sides.cluster.network.retransmits = False  # no retry may overtake the first attempt
-        assert (await writing).end is End.KEPT
+        assert (await writing).end is HintedStatus.KEPT
         sides.n1.pause()
         await sides.there.put(key, "newer")
         sides.cluster.network.heal()
@@ -362,7 +362,7 @@ def test_a_client_moves_to_the_next_node_when_its_node_shuts_down() -> None:
         await asyncio.sleep(0)
         await keeper.close()
 
-        assert (await in_flight).end is End.DONE
+        assert (await in_flight).end is HintedStatus.DONE
         assert await kv.put(OLD, "second", consistency="one") > 0
         assert await kv.get(OLD, consistency="one") == b"second"
         with pytest.raises(Refused, match="shutting down") as refusal:  # as a 0.3.0 client asks

@@ -9,7 +9,7 @@ from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Op, OpenSession, Prepare, TransactionId
-from shardkv.protocol.hinted_handoff import End
+from shardkv.protocol.hinted_handoff import HintedStatus
 from shardkv.types import Delete, Put
 from tests.support.hinted import KEPT, Sides, told
 
@@ -62,7 +62,7 @@ def test_an_abandoned_request_does_not_make_another_clients_write_vanish(
             await kv.put(OLD, "abandoned", consistency="one")
         keeper.is_stopping = True
         assert (await kv.write_or_keep(OLD, "retried")).kept_by == "n2"
-        assert (await write(OLD, b"theirs", 5)).end is End.KEPT
+        assert (await write(OLD, b"theirs", 5)).end is HintedStatus.KEPT
         arrives.set()
         await late[0]
 
@@ -160,7 +160,7 @@ def test_a_write_that_could_not_be_hinted_does_not_block_writes_once_the_quorum_
             await keeper.write(OLD, b"refused", 5)
         await sides.heal()
 
-        assert (await keeper.write(OLD, b"rum", 5)).end is End.DONE
+        assert (await keeper.write(OLD, b"rum", 5)).end is HintedStatus.DONE
 
     told(story)
 
@@ -250,6 +250,6 @@ def test_a_write_waits_for_an_early_election_instead_of_being_hinted() -> None:
 
         written = await keeper_of(sides, last.name).write(OLD, b"coffee", 5)
 
-        assert written.end is End.DONE
+        assert written.end is HintedStatus.DONE
 
     told(story)

@@ -12,7 +12,7 @@ from shardkv.client.hint_nodes import SURE_SECONDS
 from shardkv.client.siblings import COPIES_MAX, NotAllSeen, merge_seen, siblings
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable
 from shardkv.hinted_handoff.rows import decoded
-from shardkv.protocol.hinted_handoff import End, original_of, place_of
+from shardkv.protocol.hinted_handoff import HintedStatus, original_of, sibling_prefix
 from shardkv.routing import slot_of
 from simulator.node import KEPT as KEPT_DISK
 from simulator.scenario import ScenarioConfig, play
@@ -91,7 +91,7 @@ def test_a_write_is_on_the_disk_when_it_is_answered() -> None:
     async def story(sides: Sides) -> None:
         await sides.part()
 
-        assert (await sides.keeper.write(b"cart/8", b"salt", 5)).end is End.KEPT
+        assert (await sides.keeper.write(b"cart/8", b"salt", 5)).end is HintedStatus.KEPT
         rows = sides.n1.drive.image().volumes[KEPT_DISK].values()
         assert [held and held.head.value for held in map(decoded, rows)] == [b"salt"]
 
@@ -248,7 +248,7 @@ def test_more_copies_are_merged_than_a_transaction_takes() -> None:
 
 
 def test_a_node_that_keeps_its_fill_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shardkv.hinted_handoff.queue, "KEPT_KEYS_MAX", 1)
+    monkeypatch.setattr(shardkv.hinted_handoff.queue, "HINTED_KEYS_MAX", 1)
 
     async def story(sides: Sides) -> None:
         await sides.part()
@@ -277,7 +277,7 @@ def test_a_node_that_keeps_its_fill_says_so(monkeypatch: pytest.MonkeyPatch) -> 
 def test_copies_lie_in_the_shard_of_their_key_and_are_its_alone(
     key: bytes, place: bytes | None
 ) -> None:
-    assert place_of(key) == place
+    assert sibling_prefix(key) == place
     if place is not None:
         copy = place + b"0123456789abcdef"
         assert (original_of(copy), slot_of(copy)) == (key, slot_of(key))

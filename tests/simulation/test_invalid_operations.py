@@ -119,15 +119,15 @@ def test_a_node_answers_the_valid_operations_of_a_frame(
 
         def check(results: Any, value_of: Any) -> None:
             assert (results[0], value_of(results[1]), results[2]) == (BAD, b"1", BAD)
-            is_withheld = isinstance(results[3], kv.Denied | kv.Trouble)
+            is_withheld = isinstance(results[3], kv.Denied | kv.FailureReason)
             assert is_withheld if user is WRITER else value_of(results[3]) == b"2"
 
-        for method, make in ((kv.KV, kv.Get), (kv.KV_4, kv.GetLiving)):
+        for method, make in ((kv.KV, kv.Get), (kv.KV_4, kv.GetWithTtl)):
             frame = kv.encode_frame(gid, 0, map(make, keys), marks=True)
             reply = kv.decode_reply(await call(method, frame))
             check(reply.results, lambda row: row.value)
             assert reply.epochs[0] == 0 < reply.epochs[1]
-        questions = tuple(reads.Question(key, NOTHING) for key in keys)
+        questions = tuple(reads.KeyRead(key, NOTHING) for key in keys)
         frame = reads.encode_read(reads.ReadFrame(gid, 0, False, 0, questions))
         read = reads.decode_read_reply(await call(reads.READ, frame))
         check(read.results, lambda served: served.row.value)

@@ -9,7 +9,7 @@ from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes.locks import Claim, Lock
 from shardkv.errors import LockTimeout
-from shardkv.protocol.locks import QueueQuestion, Standing
+from shardkv.protocol.locks import QueueQuestion, QueueStatus
 from shardkv.server import locks
 from shardkv.server.group import GroupServer
 from shardkv.transactions import Done
@@ -41,9 +41,9 @@ def test_a_short_run_of_the_same(keys_max: int, monkeypatch: pytest.MonkeyPatch)
     assert sum(play("short", 10.0).done.values()) > 3
 
 
-async def unknown(*_: object) -> Standing:
+async def unknown(*_: object) -> QueueStatus:
     """What a node of an older version comes to."""
-    return Standing.UNKNOWN
+    return QueueStatus.UNKNOWN
 
 
 # Teeth
@@ -91,11 +91,11 @@ def says_first_too_early(patch: pytest.MonkeyPatch) -> None:
     before = locks._before
     known: dict[bytes, bytes] = {}
 
-    def once(server: GroupServer, shard: ShardId, question: QueueQuestion) -> Standing | bytes:
+    def once(server: GroupServer, shard: ShardId, question: QueueQuestion) -> QueueStatus | bytes:
         found = before(server, shard, question)
         if not isinstance(found, bytes):
             return found
-        return found if known.setdefault(question.key, found) == found else Standing.FIRST
+        return found if known.setdefault(question.key, found) == found else QueueStatus.FIRST
 
     patch.setattr(locks, "_before", once)
 

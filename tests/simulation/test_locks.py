@@ -12,7 +12,7 @@ from labrpc.sim.loop import run
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes.locks import RENEWALS, Held
 from shardkv.errors import CheckFailed, InvalidArgument, LockLost, LockTimeout
-from shardkv.protocol.locks import LockSeen, Standing
+from shardkv.protocol.locks import LockInfo, QueueStatus
 from shardkv.server.group import GroupServer
 from shardkv.server.locks import QueueService, locks_held
 from shardkv.transactions import Version
@@ -153,17 +153,17 @@ def test_a_leader_says_where_a_key_stands_in_its_queue() -> None:
         for name in ("1", "2"):
             await one.put("{q}/" + name, "x", ttl=60)
         asked = b"{q}/"
-        assert await one.standing(asked, b"{q}/1", 1) is Standing.FIRST
+        assert await one.standing(asked, b"{q}/1", 1) is QueueStatus.FIRST
         begun = asyncio.get_running_loop().time()
-        assert await one.standing(asked, b"{q}/2", 1) is Standing.BEHIND
+        assert await one.standing(asked, b"{q}/2", 1) is QueueStatus.BEHIND
         assert 1 <= asyncio.get_running_loop().time() - begun < 1.1
-        assert await one.standing(asked, b"{q}/3", 9) is Standing.ABSENT
+        assert await one.standing(asked, b"{q}/3", 9) is QueueStatus.ABSENT
         waiting = asyncio.ensure_future(one.standing(asked, b"{q}/2", 9))
         await asyncio.sleep(0.5)
         leaders = [server for server in _servers(cluster) if server.rsm.leads]
         for server in leaders:
             server.rsm.leadership_changed(False)  # as it is told when it steps down
-        assert await waiting is Standing.UNKNOWN
+        assert await waiting is QueueStatus.UNKNOWN
         for server in leaders:
             server.rsm.leadership_changed(True)
 
@@ -592,10 +592,10 @@ def test_nodes_name_the_holder_whoever_has_renewed_last() -> None:
             waiting = asyncio.ensure_future(clerks[1].lock("a", ttl=60, value="waits").acquire())
             await asyncio.sleep(3)
 
-            seen: list[LockSeen] = []
+            seen: list[LockInfo] = []
             for server in (cluster.servers(gid)[0] for gid in cluster.gids):
                 seen += locks_held(server.machine, server.replica.store.reader)
-            assert seen == [LockSeen(b"a", b"holds", held.token, 1)]
+            assert seen == [LockInfo(b"a", b"holds", held.token, 1)]
         await waiting
 
     on_a_cluster(story)

@@ -8,7 +8,7 @@ from raft.types import Index
 from shardctrler.types import ShardId
 from shardkv.client.watch_state import Following
 from shardkv.protocol.causal_tokens import Mark
-from shardkv.protocol.change_feed import NewsQuestion, NewsReply, Place
+from shardkv.protocol.change_feed import ChangeFeedReply, NewsQuestion, WatchPosition
 from shardkv.server.change_feed import Changed, Memory, News
 from simulator.nemesis import COSTLY_FAULTS, RARE_FAULTS
 from simulator.observer import InvariantBroken
@@ -62,11 +62,11 @@ def answers_from_a_memory_that_was_trimmed(patch: pytest.MonkeyPatch) -> None:
 def compares_no_epochs(patch: pytest.MonkeyPatch) -> None:
     look = News._look
 
-    def careless(self: News, question: NewsQuestion) -> NewsReply:
+    def careless(self: News, question: NewsQuestion) -> ChangeFeedReply:
         places = [
             place
             if place.mark is None
-            else Place((shard,), Mark(self.server.machine.epoch(shard), place.mark.index))
+            else WatchPosition((shard,), Mark(self.server.machine.epoch(shard), place.mark.index))
             for place in question.places
             for shard in place.shards
         ]

@@ -19,7 +19,12 @@ from shardkv.client.watches import Feed, Watch
 from shardkv.coordination import Change
 from shardkv.errors import Closed, InvalidArgument, Unavailable
 from shardkv.protocol.causal_tokens import Mark
-from shardkv.protocol.change_feed import NewsQuestion, NewsReply, Place, encode_news_reply
+from shardkv.protocol.change_feed import (
+    ChangeFeedReply,
+    NewsQuestion,
+    WatchPosition,
+    encode_feed_reply,
+)
 from shardkv.protocol.kv import Status
 from shardkv.server import change_feed
 from shardkv.types import Row
@@ -270,12 +275,12 @@ def test_what_must_hold_all_that_was_acknowledged_is_asked_by_each() -> None:
             self.asked += 1
             number = self.asked
             await asyncio.sleep(0.01)
-            return encode_news_reply(NewsReply(Status.ANSWERED, applied=number))
+            return encode_feed_reply(ChangeFeedReply(Status.ANSWERED, applied=number))
 
     async def main() -> None:
         leader = Leader()
         questions = Questions(leader)  # type: ignore[arg-type]
-        to, place = Address("n1:1"), Place((ShardId(0),), Mark(1, 1))
+        to, place = Address("n1:1"), WatchPosition((ShardId(0),), Mark(1, 1))
         for wait_ms, applied in ((0, [1, 2, 3]), (1_000, [4, 4, 4])):
             question = NewsQuestion(GroupId(1), 1, wait_ms, b"", False, (place,))
             if wait_ms:

@@ -31,13 +31,13 @@ from shardkv.protocol.commands import Configure, Drop, Freeze, Install
 from shardkv.protocol.kv import (
     KV,
     BadFrame,
+    FailureReason,
     Frame,
     Get,
     Leader,
     Reply,
     Result,
     Status,
-    Trouble,
     decode_frame,
     encode_reply,
 )
@@ -239,14 +239,14 @@ class FakeStore:
         room = len(frame.operations) if self.values_a_reply is None else self.values_a_reply
         for operation in frame.operations:
             if fate is Fate.NOT_APPLIED:
-                results.append(Trouble.NOT_LEADER)
+                results.append(FailureReason.NOT_LEADER)
             elif isinstance(operation, Get) and not room:
-                results.append(Trouble.REPLY_FULL)
+                results.append(FailureReason.REPLY_FULL)
             elif isinstance(operation, Get):
                 room -= 1
                 shard = self.routing(operation.key)
                 results.append(group.machine.get(group.rows, shard, operation.key))
             else:
                 answer = group.apply(operation.data)
-                results.append(Trouble.UNKNOWN if fate is Fate.UNKNOWN else answer)
+                results.append(FailureReason.UNKNOWN if fate is Fate.UNKNOWN else answer)
         return Reply(Status.ANSWERED, number, leader, tuple(results))

@@ -10,13 +10,13 @@ from shardctrler.client import ControllerClient
 from shardkv.client.clerk import Clerk
 from shardkv.client.siblings import siblings
 from shardkv.hinted_handoff.queue import HintedWriteQueue
-from shardkv.protocol.hinted_handoff import Taken
+from shardkv.protocol.hinted_handoff import HintedWriteResult
 from shardkv.types import Version
 from simulator.cluster import SimCluster
 from simulator.knobs import Knobs, turned
 from tests.support.older_nodes import run_as_older
 
-KEPT = Taken(Version(0), "n1")
+KEPT = HintedWriteResult(Version(0), "n1")
 IDLE_SECONDS = 20.0
 """Sessions expire after this long, far sooner than in production."""
 

@@ -20,12 +20,12 @@ from shardkv.limits import FRAME_BYTES_MAX, KIB, RETRY_SECONDS
 from shardkv.protocol.kv import (
     KV,
     BadFrame,
+    FailureReason,
     Get,
     Leader,
     Reply,
     Result,
     Status,
-    Trouble,
     decode_reply,
     encode_frame,
 )
@@ -304,10 +304,10 @@ class LeaderLink(Link[Pending]):
         crowded = 0
         self.note_marks(batch, reply)
         for pending, result in zip(batch, reply.results, strict=True):
-            if not isinstance(result, Trouble):
+            if not isinstance(result, FailureReason):
                 self._answered(self.gid, pending, result)
                 continue
-            if result is Trouble.NO_ROOM:
+            if result is FailureReason.NO_ROOM:
                 pending.no_room_since = pending.no_room_since or self._loop.time()
                 if self._loop.time() - pending.no_room_since > NO_ROOM_SECONDS:
                     self._answered(self.gid, pending, result)
@@ -315,11 +315,11 @@ class LeaderLink(Link[Pending]):
                     later.append(pending)
                 continue
             again.append(pending)
-            if result is Trouble.UNKNOWN:
+            if result is FailureReason.UNKNOWN:
                 pending.doubtful = True
-            crowded += result is Trouble.REPLY_FULL
-            lost = lost or result in (Trouble.NOT_LEADER, Trouble.UNKNOWN)
-            busy = busy or result is Trouble.BUSY
+            crowded += result is FailureReason.REPLY_FULL
+            lost = lost or result in (FailureReason.NOT_LEADER, FailureReason.UNKNOWN)
+            busy = busy or result is FailureReason.BUSY
         if later:
             self.trouble = f"{to}: the disks of group {self.gid} are full"
             self._held_back += 1

@@ -20,7 +20,13 @@ from labrpc.transport import Address, Transport
 from raft.host.background import start_background_task
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.protocol.change_feed import NEWS, NewsQuestion, Place, decode_news_reply, encode_news
+from shardkv.protocol.change_feed import (
+    CHANGE_FEED,
+    NewsQuestion,
+    WatchPosition,
+    decode_feed_reply,
+    encode_feed_request,
+)
 from shardkv.protocol.kv import BadFrame, Status
 
 IDLE_SECONDS: Final = 1.0
@@ -55,8 +61,8 @@ class Target(NamedTuple):
 
     def probe(self) -> bytes:
         # A request without a position returns immediately. Waiting 0 ms would add a read barrier.
-        places = (Place((self.shard,), None),)
-        return encode_news(NewsQuestion(self.gid, 0, 1, self.key, self.whole, places))
+        places = (WatchPosition((self.shard,), None),)
+        return encode_feed_request(NewsQuestion(self.gid, 0, 1, self.key, self.whole, places))
 
 
 class _Poll:
@@ -154,7 +160,7 @@ class LeaderMonitor:
     async def _ping(self, node: _Node, target: Target) -> None:
         try:
             await self._transport.call(
-                node.address, NEWS, target.probe(), timeout=PING_TIMEOUT_SECONDS
+                node.address, CHANGE_FEED, target.probe(), timeout=PING_TIMEOUT_SECONDS
             )
         except RpcError as error:
             if not isinstance(error, Refused):  # A refusal shows that the node is alive.
@@ -170,9 +176,9 @@ class LeaderMonitor:
         """Ask a member who leads the group. Return False if it is evidently not a member now."""
         try:
             body = await self._transport.call(
-                member, NEWS, target.probe(), timeout=PROBE_TIMEOUT_SECONDS
+                member, CHANGE_FEED, target.probe(), timeout=PROBE_TIMEOUT_SECONDS
             )
-            reply = decode_news_reply(body)
+            reply = decode_feed_reply(body)
         except (RpcError, BadFrame) as error:
             return not isinstance(error, Unreachable)
         leader = member if reply.status is Status.ANSWERED else Address(reply.leader)

@@ -64,7 +64,7 @@ from shardkv.errors import (
     error_of,
     unavailable,
 )
-from shardkv.protocol.kv import Denied, Result, Trouble
+from shardkv.protocol.kv import Denied, FailureReason, Result
 from shardkv.routing import Routing
 from shardkv.types import LOCKED, Answer, Code, Row, SessionId
 from shardkv.util import forks
@@ -496,7 +496,7 @@ class Operations:
         if result == LOCKED:
             self._met_lock(pending)
             return
-        if result is Trouble.NO_ROOM:
+        if result is FailureReason.NO_ROOM:
             self._no_room(gid, pending)
             return
         if isinstance(result, Denied):

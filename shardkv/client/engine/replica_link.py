@@ -27,12 +27,12 @@ from shardkv.protocol.kv import BadFrame, Denied, Status
 from shardkv.protocol.reads import (
     READ,
     UNKNOWN_AGE_MS,
-    Question,
+    KeyRead,
+    ReadFailureReason,
     ReadFrame,
     ReadReply,
     Refusal,
-    Served,
-    Trouble,
+    ServedRow,
     decode_read_reply,
     encode_read,
 )
@@ -171,7 +171,7 @@ class ReplicaLink(Link[ReadPending]):
     async def _exchange(self, to: Address, batch: list[ReadPending]) -> None:
         reading = batch[0].reading
         questions = [
-            Question(p.key or b"", NOTHING if p.marks is None else p.marks.mark(p.shard))
+            KeyRead(p.key or b"", NOTHING if p.marks is None else p.marks.mark(p.shard))
             for p in batch
         ]
         frame = ReadFrame(
@@ -210,16 +210,16 @@ class ReplicaLink(Link[ReadPending]):
         again: list[ReadPending] = []
         in_vain: list[ReadPending] = []
         for pending, result in zip(batch, reply.results, strict=True):
-            if isinstance(result, Served):
+            if isinstance(result, ServedRow):
                 if pending.marks is not None:
                     pending.marks.note(pending.shard, result.epoch, reply.applied)
                 self._answered(self.gid, pending, result.row)
             elif isinstance(result, Refusal):
-                if result.trouble is Trouble.REPLY_FULL:
+                if result.trouble is ReadFailureReason.REPLY_FULL:
                     again.append(pending)
                     continue
                 pending.age_ms = min(pending.age_ms, result.age_ms)
-                if result.trouble is Trouble.TOO_OLD and not pending.too_old:
+                if result.trouble is ReadFailureReason.TOO_OLD and not pending.too_old:
                     pending.too_old, pending.tried_before = True, pending.tried
                 in_vain.append(pending)
             elif not isinstance(result, Denied) and self._is_behind(pending, result):

@@ -93,7 +93,7 @@ from shardkv.protocol.files import (
     INLINE_BYTES_MAX,
     Digest,
     Head,
-    Note,
+    IdempotencyRecord,
     Record,
     chunk_key,
     decode_head,
@@ -251,7 +251,7 @@ class Files:
 
     async def noted(
         self, key: bytes, once: IdempotencyKey, timeout: float | None = None
-    ) -> Note | None:
+    ) -> IdempotencyRecord | None:
         """What a request of this name has written to `key`; None: there was none, or it was more
         than a day ago. (`FileWriter.named` leaves the note.)"""
         row = await self._store.row_of(_note_key(key, once), timeout)
@@ -640,7 +640,7 @@ class FileWriter:
         writes: list[Put] = [PutHead(self.key, head.encode())]
         if self._note is not None:
             asked.append(Version(self._note, 0))
-            said = Note(head.digest, head.size).encode()
+            said = IdempotencyRecord(head.digest, head.size).encode()
             writes.append(Put(self._note, said, ttl=NOTE_SECONDS))
         if self._wanted is not None:
             asked.append(Version(self.key, self._wanted))

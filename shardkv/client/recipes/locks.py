@@ -47,7 +47,7 @@ from shardkv.errors import (
     VersionMismatch,
 )
 from shardkv.protocol.lists import Listed
-from shardkv.protocol.locks import Standing
+from shardkv.protocol.locks import QueueStatus
 from shardkv.types import Version as Token
 from shardkv.util.backoff import Backoff
 
@@ -215,7 +215,7 @@ class Lock:
             # The claim ended: this process slept, or nobody answered for a whole ttl.
 
     async def _waited(
-        self, claim: "Claim", standing: Awaitable[Standing], until: float
+        self, claim: "Claim", standing: Awaitable[QueueStatus], until: float
     ) -> bool | BaseException:
         """Whether the claim was the first one at last, False if it is gone; or what came up."""
         try:
@@ -229,22 +229,26 @@ class Lock:
         finally:
             claim.ends_with(None)
 
-    async def _is_told(self, claim: "Claim", standing: Awaitable[Standing], until: float) -> bool:
+    async def _is_told(
+        self, claim: "Claim", standing: Awaitable[QueueStatus], until: float
+    ) -> bool:
         """Wait until the leader says that the claim is the first; False if it will not, or the time
         is over."""
         is_first_question = True
         while True:
             found = await standing
-            if found is Standing.FIRST:
+            if found is QueueStatus.FIRST:
                 return await claim.is_surely_there()
-            if found is not Standing.BEHIND and is_first_question:
+            if found is not QueueStatus.BEHIND and is_first_question:
                 pass  # it left before the leader was known, or long before the claim was there
-            elif found is not Standing.BEHIND or claim.lost.is_set() or self._loop.time() >= until:
+            elif (
+                found is not QueueStatus.BEHIND or claim.lost.is_set() or self._loop.time() >= until
+            ):
                 return False
             is_first_question = False
             standing = self._clerk.standing(self._place, claim.key, until - self._loop.time())
 
-    async def _claim(self, until: float) -> tuple["Claim", Awaitable[Standing]]:
+    async def _claim(self, until: float) -> tuple["Claim", Awaitable[QueueStatus]]:
         """A place in the queue, and what the leader says of it: both are asked for at once."""
         key = self._place + self._clerk.rng.randbytes(16).hex().encode()
         sent = self._clerk.clock()

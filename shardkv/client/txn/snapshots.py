@@ -57,9 +57,9 @@ from shardkv.protocol.files import is_head
 from shardkv.protocol.kv import (
     KV,
     BadFrame,
+    FailureReason,
     Get,
     Status,
-    Trouble,
     decode_reply,
     encode_frame,
 )
@@ -176,7 +176,7 @@ async def read_together(
         rows = [result for result in reply.results if isinstance(result, Row)]
         if len(rows) == len(keys):
             return rows
-        if Trouble.REPLY_FULL in reply.results:
+        if FailureReason.REPLY_FULL in reply.results:
             return Why.APART
         if LOCKED not in reply.results:
             return Why.LATER

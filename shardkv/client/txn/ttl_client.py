@@ -29,18 +29,18 @@ from shardkv.protocol.kv import (
     KV_4,
     TOO_EARLY,
     BadFrame,
-    GetLife,
-    GetLiving,
-    Life,
-    LivingRow,
+    GetTtl,
+    GetWithTtl,
     Result,
+    RowWithTtl,
     Status,
+    TtlResult,
     decode_reply,
 )
 from shardkv.protocol.locks import (
     QUEUE,
     QueueQuestion,
-    Standing,
+    QueueStatus,
     decode_standing,
     encode_queue,
 )
@@ -57,7 +57,7 @@ LATE_SECONDS: Final = 15.0
 QUEUEING_MAX: Final = 256
 """Questions that wait at a time: they share a connection with all else, which has room for so many
 calls."""
-NO_LIFE: Final = Life(Version(0), None, any_ends=False)
+NO_LIFE: Final = TtlResult(Version(0), None, any_ends=False)
 """What is said of a key whose group knows no keys that end; whether it is there is not looked at.
 """
 
@@ -93,7 +93,7 @@ class LifePending(Pending):
 
     def wire(self) -> Any:
         assert self.key is not None
-        return GetLife(self.key)
+        return GetTtl(self.key)
 
 
 class LivingPending(Pending):
@@ -103,7 +103,7 @@ class LivingPending(Pending):
 
     def wire(self) -> Any:
         assert self.key is not None
-        return GetLiving(self.key)
+        return GetWithTtl(self.key)
 
 
 class ProlongPending(Pending):
@@ -246,12 +246,12 @@ class TtlClient(Transactions):
         pending.marks = marks
         return await self.transact(pending, timeout)
 
-    async def life(self, key: bytes, timeout: object) -> Life:
+    async def life(self, key: bytes, timeout: object) -> TtlResult:
         """The key's version, 0 if it is absent, and how many milliseconds it still lives."""
-        life: Life = await self.run(LifePending(self._loop.create_future(), key), timeout)
+        life: TtlResult = await self.run(LifePending(self._loop.create_future(), key), timeout)
         return life
 
-    def ask_life(self, key: bytes) -> "asyncio.Future[Life]":
+    def ask_life(self, key: bytes) -> "asyncio.Future[TtlResult]":
         """As `life`; see `ask`."""
         return self.ask(LifePending(self._loop.create_future(), key), None)
 
@@ -271,12 +271,12 @@ class TtlClient(Transactions):
         gone: Sequence[bytes] = await self.run(pending, timeout)
         return gone
 
-    async def standing(self, prefix: bytes, key: bytes, seconds: float) -> Standing:
+    async def standing(self, prefix: bytes, key: bytes, seconds: float) -> QueueStatus:
         """Where a key stands among those with this prefix, all of one shard: as soon as it is the
         first, or after so many seconds. UNKNOWN: nobody says, so they are to be listed."""
         view, routing = self._known.view, self._known.routing
         if view is None or routing is None or self._queueing >= QUEUEING_MAX:
-            return Standing.UNKNOWN
+            return QueueStatus.UNKNOWN
         shard = routing(key)
         gid = self._redirects.group(view.config, shard)
         leader = self._leader(gid)
@@ -299,7 +299,7 @@ class TtlClient(Transactions):
                         self._led_by(gid, leader)
                 except (RpcError, BadFrame):
                     break
-            return Standing.UNKNOWN
+            return QueueStatus.UNKNOWN
         finally:
             self._queueing -= 1
 
@@ -310,7 +310,7 @@ class TtlClient(Transactions):
             self._loop.call_soon(self._fail, pending, error)
 
     def _not_done(self, gid: GroupId, pending: Pending, result: Result) -> None:
-        if isinstance(result, Life | LivingRow):
+        if isinstance(result, TtlResult | RowWithTtl):
             self._finish(pending, result)
         else:
             super()._not_done(gid, pending, result)
@@ -322,11 +322,11 @@ class FineTtlClient(TtlClient):
 
     _method = KV_4
 
-    async def living(self, key: bytes, timeout: object) -> LivingRow:
+    async def living(self, key: bytes, timeout: object) -> RowWithTtl:
         """The key's value and version, and how many milliseconds it still lives."""
-        row: LivingRow = await self.run(LivingPending(self._loop.create_future(), key), timeout)
+        row: RowWithTtl = await self.run(LivingPending(self._loop.create_future(), key), timeout)
         return row
 
-    def ask_living(self, key: bytes) -> "asyncio.Future[LivingRow]":
+    def ask_living(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
         """As `living`; see `ask`."""
         return self.ask(LivingPending(self._loop.create_future(), key), None)

@@ -18,7 +18,7 @@ from shardkv.client.listing import ListPage
 from shardkv.client.recipes.files import FileInfo, FileReader, Files, FileWriter, Opening
 from shardkv.client.watches import Watch
 from shardkv.protocol.commands import IdempotencyKey
-from shardkv.protocol.files import Note
+from shardkv.protocol.files import IdempotencyRecord
 from shardkv.protocol.lists import Listed
 from shardkv.transactions import Checked, Done, Written
 from shardkv.types import BatchOperation, Row, Version
@@ -213,6 +213,6 @@ class GuardedFiles:
 
     async def noted(
         self, key: bytes, once: IdempotencyKey, timeout: float | None = None
-    ) -> Note | None:
+    ) -> IdempotencyRecord | None:
         self._store.expect(WRITE, key)
         return await self._files.noted(key, once, timeout)

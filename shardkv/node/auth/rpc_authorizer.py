@@ -28,7 +28,7 @@ from shardkv.errors import NotAllowed, Unavailable, WrongLogin
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.peer_admission import KnownNodes, NodeGuard, is_node
 from shardkv.protocol.access import CALLERS, CALLERS_MAX, WHO, AllConnected, Connected, Who
-from shardkv.protocol.admin import Nothing, answering
+from shardkv.protocol.admin import Nothing, rpc_handler
 from shardkv.server.authorization import Asker, LimitedService, what_is_left
 from shardkv.util.text import shown
 
@@ -118,7 +118,7 @@ class Callers:
             found.sort(key=lambda caller: caller.stays)
             return AllConnected(len(found), tuple(found[:CALLERS_MAX]))
 
-        return {WHO: answering(Nothing, who), CALLERS: answering(Nothing, all_)}
+        return {WHO: rpc_handler(Nothing, who), CALLERS: rpc_handler(Nothing, all_)}
 
     def _seen(self, partner: PeerInfo, seconds: float) -> Connected:
         is_node = self.is_node(partner)

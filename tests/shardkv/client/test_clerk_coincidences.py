@@ -23,11 +23,11 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.engine.leader_link import NO_ROOM_SECONDS, ROOM_MAX
 from shardkv.client.engine.link import LINGER_SECONDS
 from shardkv.client.engine.tracing import SpanTracer
-from shardkv.protocol.kv import OPERATION_OVERHEAD_BYTES, Frame, Proposal, Trouble
+from shardkv.protocol.kv import OPERATION_OVERHEAD_BYTES, FailureReason, Frame, Proposal
 from shardkv.protocol.kv import Reply as GroupReply
 from shardkv.protocol.kv import Status as GroupStatus
 from shardkv.protocol.reads import READ, Refusal
-from shardkv.protocol.reads import Trouble as ReadTrouble
+from shardkv.protocol.reads import ReadFailureReason as ReadTrouble
 from tests.shardkv.client.test_clerk_paths import KEY, Reading
 from tests.support.clerks import with_clerk
 from tests.support.fake_store import FakeStore, Fate
@@ -235,7 +235,7 @@ class Full(FakeStore):
         writes = all(isinstance(operation, Proposal) for operation in frame.operations)
         if to == group.leader and writes and frame.gid in self.full:
             self.full.remove(frame.gid)
-            results = (Trouble.NO_ROOM,) * len(frame.operations)
+            results = (FailureReason.NO_ROOM,) * len(frame.operations)
             return GroupReply(GroupStatus.ANSWERED, group.machine.number, None, results)
         return super().serve(to, frame, fate)
 

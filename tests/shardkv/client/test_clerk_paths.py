@@ -35,21 +35,28 @@ from shardkv.limits import KIB, MIB
 from shardkv.protocol.commands import Mutation, OpenSession
 from shardkv.protocol.kv import (
     KV_4,
+    FailureReason,
     Frame,
     Get,
-    GetLiving,
+    GetWithTtl,
     Leader,
-    LivingRow,
     Proposal,
     Reply,
     Result,
+    RowWithTtl,
     Status,
-    Trouble,
     decode_frame,
     encode_reply,
 )
-from shardkv.protocol.reads import READ, ReadReply, Refusal, Served, decode_read, encode_read_reply
-from shardkv.protocol.reads import Trouble as ReadTrouble
+from shardkv.protocol.reads import (
+    READ,
+    ReadReply,
+    Refusal,
+    ServedRow,
+    decode_read,
+    encode_read_reply,
+)
+from shardkv.protocol.reads import ReadFailureReason as ReadTrouble
 from shardkv.types import Answer, Code, Put, Row, SessionId, Version
 from tests.support.clerks import with_clerk
 from tests.support.fake_store import HOP_SECONDS, FakeStore, Fate
@@ -207,7 +214,7 @@ def test_a_full_disk_is_waited_for_a_while_and_told_then() -> None:
 
         assert NO_ROOM_SECONDS < loop.time() - began < NO_ROOM_SECONDS + 1.0
 
-    with_clerk(story, Answering(always(Trouble.NO_ROOM)))
+    with_clerk(story, Answering(always(FailureReason.NO_ROOM)))
 
 
 def test_who_waits_for_room_keeps_no_read_waiting() -> None:
@@ -224,14 +231,14 @@ def test_who_waits_for_room_keeps_no_read_waiting() -> None:
         with pytest.raises(DiskFull):
             await writing
 
-    with_clerk(story, Answering(always(Trouble.NO_ROOM)))
+    with_clerk(story, Answering(always(FailureReason.NO_ROOM)))
 
 
 def test_a_disk_that_has_room_again_takes_what_waited() -> None:
     async def story(store: FakeStore, clerk: Clerk) -> None:
         await asyncio.wait_for(clerk.put(KEY, b"v"), 1.0)
 
-    with_clerk(story, Answering(once(Trouble.NO_ROOM)))
+    with_clerk(story, Answering(once(FailureReason.NO_ROOM)))
 
 
 def test_a_write_that_may_have_been_done_before_the_disk_was_full_is_unknown() -> None:
@@ -240,7 +247,7 @@ def test_a_write_that_may_have_been_done_before_the_disk_was_full_is_unknown() -
         with pytest.raises(OutcomeUnknown):
             await clerk.put(KEY, b"v")
 
-    with_clerk(story, Answering(always(Trouble.NO_ROOM)))
+    with_clerk(story, Answering(always(FailureReason.NO_ROOM)))
 
 
 def test_who_does_not_know_the_method_is_not_asked_again() -> None:
@@ -541,9 +548,9 @@ class SlowLink(FakeStore):
     def _living(self, to: Address, body: bytes) -> bytes:
         """The answer to `get_living`: all keys stay."""
         frame = decode_frame(body, KV_4)
-        keys = [each.key for each in frame.operations if isinstance(each, GetLiving)]
+        keys = [each.key for each in frame.operations if isinstance(each, GetWithTtl)]
         reply = self.serve(to, frame._replace(operations=tuple(map(Get, keys))), None)
-        rows = [LivingRow(*row, None) for row in reply.results if isinstance(row, Row)]
+        rows = [RowWithTtl(*row, None) for row in reply.results if isinstance(row, Row)]
         return encode_reply(reply._replace(results=tuple(rows)))
 
     async def _travels(self, message: bytes) -> None:
@@ -751,10 +758,10 @@ class Reading(FakeStore):
             return await super().call(to, method, body, timeout=timeout)
         frame = decode_read(body)
         group = self.groups[frame.gid]
-        results: list[Served | Answer | Refusal] = []
+        results: list[ServedRow | Answer | Refusal] = []
         for question in frame.questions:
             row = group.machine.get(group.rows, self.routing(question.key), question.key)
-            served = row if isinstance(row, Answer) else Served(row, 1)
+            served = row if isinstance(row, Answer) else ServedRow(row, 1)
             results.append(self.refusals.get(to, served))
         return encode_read_reply(
             ReadReply(Status.ANSWERED, group.machine.number, 1, tuple(results))

@@ -30,11 +30,11 @@ from shardkv.protocol.lists import (
     Listed,
     ListFrame,
     ListReply,
-    Part,
+    ShardPage,
     decode_list,
     encode_list_reply,
 )
-from shardkv.protocol.reads import Refusal, Trouble
+from shardkv.protocol.reads import ReadFailureReason, Refusal
 from shardkv.routing import SlotRouting
 from shardkv.types import Answer, Code, Version
 from tests.support.stores import group_info
@@ -95,7 +95,7 @@ class Store:
     def _answer(self, to: str, frame: ListFrame) -> ListReply:
         assert len(frame.starts) <= self.starts_max
         room = self.rng.randint(1, self.shards_max) if self.varies else self.shards_max
-        parts: list[Part | Answer | Refusal] = []
+        parts: list[ShardPage | Answer | Refusal] = []
         found: list[tuple[Listed, int]] = []
         for at, start in enumerate(frame.starts):
             if start.shard == self.arriving:
@@ -109,15 +109,15 @@ class Store:
             elif to in self.refusals:
                 parts.append(self.refusals[to])
             elif at >= room:
-                parts.append(Refusal(Trouble.REPLY_FULL))
+                parts.append(Refusal(ReadFailureReason.REPLY_FULL))
             else:
-                parts.append(Part(1, False))
+                parts.append(ShardPage(1, False))
                 rows = self.rows[start.shard]
                 found += [(row, at) for row in rows if start.after is None or row.key > start.after]
         found.sort()
         most = min(frame.rows_max, self.rows_max)
         for _, at in found[most:]:
-            parts[at] = Part(1, True)
+            parts[at] = ShardPage(1, True)
         page = tuple(row for row, _ in found[:most])
         return ListReply(Status.ANSWERED, 1, 100, tuple(parts), page)
 
@@ -230,7 +230,7 @@ def test_a_bound_that_nobody_keeps_is_told_with_the_youngest_age() -> None:
         store = Store(Random(3), 30)
         for member, age in zip("abc", (9000, 4000, 6000), strict=True):
             for gid in GIDS:
-                store.refusals[f"{gid}{member}"] = Refusal(Trouble.TOO_OLD, age)
+                store.refusals[f"{gid}{member}"] = Refusal(ReadFailureReason.TOO_OLD, age)
         began = asyncio.get_running_loop().time()
         with pytest.raises(TooStale, match="4"):
             await store.list(store.pages("stale", 1.0, timeout=3.0))

@@ -15,7 +15,7 @@ from shardctrler.types import ShardId
 from shardkv.client.watch_state import Following, Stage
 from shardkv.coordination import Change
 from shardkv.protocol.causal_tokens import Mark
-from shardkv.protocol.change_feed import Followed, Forgotten, Part, Place
+from shardkv.protocol.change_feed import CaughtUp, HistoryLost, ShardChanges, WatchPosition
 from shardkv.protocol.lists import Listed
 from shardkv.server.change_feed import Memory
 from shardkv.types import Version
@@ -98,7 +98,9 @@ class World:
     def forgot(self, memory: Memory, mark: Mark) -> bool:
         return mark.epoch != self.epoch or mark.index < memory.since
 
-    def answer(self, place: Place, barrier: bool) -> tuple[Followed | Forgotten, int, list[Listed]]:
+    def answer(
+        self, place: WatchPosition, barrier: bool
+    ) -> tuple[CaughtUp | HistoryLost, int, list[Listed]]:
         """As `News._look`: of any replica, since which one leads changes all the time."""
         replica = self.random.randrange(REPLICAS)
         mark = place.mark
@@ -106,13 +108,13 @@ class World:
             self.apply(replica, len(self.rows) - 1)
         memory, applied = self.remember(replica), self.applied[replica]
         if mark is None:
-            return Followed(self.epoch), applied, []
+            return CaughtUp(self.epoch), applied, []
         if self.forgot(memory, mark):
-            return Forgotten(), applied, []
+            return HistoryLost(), applied, []
         now = self.rows[applied]
         keys = [key for (_, key), _ in memory.behind(Index(mark.index))]
         rows = [Listed(key, Version(now.get(key, 0)), b"" if key in now else None) for key in keys]
-        return Followed(self.epoch), applied, rows
+        return CaughtUp(self.epoch), applied, rows
 
     # The watch
 
@@ -132,7 +134,7 @@ class World:
             return
         (place,) = self.watch.places([S])
         part, applied, rows = self.answer(place, barrier=stage is not Stage.FOLLOW)
-        self.watch.heard(Part((S,), part), applied, len(rows))
+        self.watch.heard(ShardChanges((S,), part), applied, len(rows))
         for row in rows:
             self.news += 1
             self.tell(self.watch.changed(row))
@@ -221,7 +223,7 @@ class ListsBeforeTheFirstQuestion(World):
 
     def step(self) -> None:
         if self.watch.stage(S) is Stage.LOST:
-            self.watch.heard(Part((S,), Followed(self.epoch)), 0, 0)
+            self.watch.heard(ShardChanges((S,), CaughtUp(self.epoch)), 0, 0)
             self.list()
             self.some_writes()
             shard = self.watch._shards[S].place
@@ -229,13 +231,15 @@ class ListsBeforeTheFirstQuestion(World):
             (place,) = self.watch.places([S])
             part, applied, _ = self.answer(place, barrier=True)
             shard.stage = Stage.CHECK
-            self.watch.heard(Part((S,), part), applied, 0)
+            self.watch.heard(ShardChanges((S,), part), applied, 0)
             return
         super().step()
 
 
 class NobodyWaitsForABarrier(World):
-    def answer(self, place: Place, barrier: bool) -> tuple[Followed | Forgotten, int, list[Listed]]:
+    def answer(
+        self, place: WatchPosition, barrier: bool
+    ) -> tuple[CaughtUp | HistoryLost, int, list[Listed]]:
         return super().answer(place, barrier=False)
 
 

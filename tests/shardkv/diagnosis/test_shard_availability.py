@@ -10,7 +10,7 @@ from raft.types import GroupId, GroupUuid
 from shardctrler.types import ConfigNumber, GroupInfo, ShardConfig
 from shardkv.diagnosis.shard_availability import not_served, unserved
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen, ShardStatus
-from shardkv.protocol.kv import KV, Reply, Status, Trouble, decode_frame, encode_reply
+from shardkv.protocol.kv import KV, FailureReason, Reply, Status, decode_frame, encode_reply
 from shardkv.routing import SlotRouting
 from shardkv.types import ABSENT, Answer, Code
 
@@ -72,7 +72,7 @@ def test_shards_that_nobody_serves_are_found(seen: Seen, missing: dict[int, list
             [f"group {gid}, led by n{gid}, does not answer a read (WRONG_GROUP)" for gid in (1, 2)],
         ),
         (
-            Reply(Status.ANSWERED, results=(Trouble.NOT_LEADER,)),
+            Reply(Status.ANSWERED, results=(FailureReason.NOT_LEADER,)),
             [f"group {gid}, led by n{gid}, does not answer a read (NOT_LEADER)" for gid in (1, 2)],
         ),
     ],

@@ -21,7 +21,7 @@ from shardkv.limits import VALUE_BYTES_MAX
 from shardkv.protocol import commands, migration
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Batch, BatchWrite, Mutation, Op, OpenSession
-from shardkv.protocol.kv import KV, Get, Reply, Status, Trouble, decode_reply, encode_frame
+from shardkv.protocol.kv import KV, FailureReason, Get, Reply, Status, decode_reply, encode_frame
 from shardkv.routing import SlotRouting
 from shardkv.server.session_expiry import SESSION_IDLE_SECONDS, SURVEY_SECONDS, idle_sessions
 from shardkv.statemachine import idempotency
@@ -212,7 +212,7 @@ def test_a_leader_that_is_resigning_says_whom_to_ask_of_what_it_did_not_do() -> 
         refused = await ask(stranger, str(leader.address), put(b"k", b"w", 1, 2))
 
         assert served.leader is None, "whoever has its answer need not ask anybody"
-        assert refused.results == (Trouble.NOT_LEADER,)
+        assert refused.results == (FailureReason.NOT_LEADER,)
         assert refused.leader is not None and refused.leader.address
 
     with_cluster(story, replicas=3)
@@ -228,7 +228,7 @@ def test_values_that_have_no_room_in_a_reply_are_asked_for_again() -> None:
 
         reply = await ask(stranger, address_of(cluster, ONE), *map(Get, keys))
 
-        full = [result is Trouble.REPLY_FULL for result in reply.results]
+        full = [result is FailureReason.REPLY_FULL for result in reply.results]
         assert full == [False, False, False, True, True]
         assert await asyncio.gather(*[clerk.get(key) for key in keys]) == [large] * 5
 
@@ -465,7 +465,7 @@ def test_writes_are_refused_while_most_voters_have_no_room_though_the_leader_has
         await asyncio.sleep(1)
         assert isinstance(await write(), Answer), "the leader and the other are a majority"
         followers[1].disk_space.roomy = False
-        await becomes(Trouble.NO_ROOM)
+        await becomes(FailureReason.NO_ROOM)
         assert isinstance(await write(Op.DELETE), Answer)
         assert (await ask(stranger, to, Get(b"k"))).results[0] == Row(None, Version(0))
         followers[0].disk_space.roomy = True
@@ -473,7 +473,7 @@ def test_writes_are_refused_while_most_voters_have_no_room_though_the_leader_has
         leader.disk_space.roomy = False
         meter = leader.assembly.service.meter
         done, turned_away = sum(meter.operations), meter.rejected["no_room"]
-        assert await write() is Trouble.NO_ROOM
+        assert await write() is FailureReason.NO_ROOM
         assert (sum(meter.operations), meter.rejected["no_room"]) == (done, turned_away + 1)
 
     with_cluster(story, replicas=3, nodes=3)

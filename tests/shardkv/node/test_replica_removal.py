@@ -10,7 +10,7 @@ from raft.types import GroupId
 from shardctrler.types import NodeAddresses
 from shardkv.node.replica_removal import ALONE_SECONDS, ASK_SECONDS, ReplicaRemoval
 from shardkv.protocol import admin
-from shardkv.protocol.admin import AskStanding, Standing
+from shardkv.protocol.admin import AskStanding, MembershipStatus
 
 G1 = GroupId(1)
 OTHERS_ANSWER_AFTER = ASK_SECONDS / 2
@@ -32,7 +32,7 @@ class Others:
         question = admin.decode(AskStanding, body)
         self.asked.append(question.replica)
         await asyncio.sleep(OTHERS_ANSWER_AFTER)
-        return admin.encode(Standing("removed" if question.replica == 2 else "member"))
+        return admin.encode(MembershipStatus("removed" if question.replica == 2 else "member"))
 
 
 def test_a_replica_that_came_while_its_predecessor_was_asked_about_stays() -> None:

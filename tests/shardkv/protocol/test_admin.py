@@ -37,7 +37,7 @@ STATUS = NodeStatus(
         admin.MembersChanging((2, 3)),
         admin.Transfer(1, b"u" * 16, 2),
         admin.AskStanding(1, b"u" * 16, 2),
-        admin.Standing("removed"),
+        admin.MembershipStatus("removed"),
     ],
     ids=lambda message: type(message).__name__,
 )

@@ -63,7 +63,7 @@ def test_a_request_must_have_exactly_its_fields(fields: list[Any]) -> None:
         return admin.Done()
 
     async def main() -> None:
-        handler = admin.answering(admin.ChangeMembers, change)
+        handler = admin.rpc_handler(admin.ChangeMembers, change)
         assert await handler(packed(CHANGE)) == admin.encode(admin.Done())
         with pytest.raises(Refused, match="ChangeMembers must have 5 fields"):
             await handler(packed(fields))

@@ -24,13 +24,13 @@ from shardkv.protocol.commands import (
 from shardkv.protocol.kv import (
     FORMAT,
     BadFrame,
+    FailureReason,
     Frame,
     Get,
     Leader,
     Proposal,
     Reply,
     Status,
-    Trouble,
     decode_frame,
     decode_reply,
     encode_frame,
@@ -106,7 +106,7 @@ def test_a_reply_is_read_as_it_was_written() -> None:
             Row(b"", Version(1)),
             Answer(Code.OK, (4,)),
             Answer(Code.NOT_READY, (12, 2)),
-            *Trouble,
+            *FailureReason,
         ),
     )
 

@@ -7,7 +7,7 @@ import pytest
 from raft.types import GroupId
 from shardctrler.types import ShardConfig
 from shardkv.protocol.admin import ReplicaStatus, ShardStatus
-from shardkv.protocol.recovery import SUPERSEDED, Left, Voter
+from shardkv.protocol.recovery import SUPERSEDED, SurvivingReplica, Voter
 from shardkv.recovery.abandoned_shards import losses
 from shardkv.recovery.assessment import assess, explained
 from tests.support.stores import History
@@ -24,11 +24,11 @@ def left(
     voters: tuple[str, ...] = THREE,
     outgoing: tuple[str, ...] = (),
     **changed: Any,
-) -> Left:
+) -> SurvivingReplica:
     """Node n2 holds replica 2, and so on."""
     (term, index), replica = last, int(node[1:])
     electorates = [tuple(Voter(int(n[1:]), n) for n in names) for names in (voters, outgoing)]
-    one = Left(
+    one = SurvivingReplica(
         node, 7, 1, b"u" * 16, replica, term, index, term, index - 2, index - 3, 0, "", "",
         *electorates,
     )  # fmt: skip

@@ -3,7 +3,7 @@
 import pytest
 
 from shardctrler.types import NO_GROUP, ConfigNumber, ShardConfig
-from shardkv.protocol.recovery import ShardStands, Stands
+from shardkv.protocol.recovery import ShardState, ShardStates
 from shardkv.recovery.lost_shards import Fates, Forgotten, explained, fates
 from shardkv.statemachine.phases import Phase
 from tests.support.stores import S0, S1, A, B, C, History
@@ -13,9 +13,9 @@ MOVING, LEAVING, PARKED = Phase.MOVING, Phase.LEAVING, Phase.PARKED
 N1, N2, N3, N4 = (ConfigNumber(number) for number in range(1, 5))
 
 
-def stands(number: int, *shards: tuple[int, Phase, int, int, int]) -> Stands:
+def stands(number: int, *shards: tuple[int, Phase, int, int, int]) -> ShardStates:
     """At configuration `number`; each shard: its phase, number, taken, peer."""
-    return Stands("n1", A, b"u" * 16, number, tuple(ShardStands(*one) for one in shards))
+    return ShardStates("n1", A, b"u" * 16, number, tuple(ShardState(*one) for one in shards))
 
 
 def history(*owners: tuple[int, ...]) -> list[ShardConfig]:
@@ -26,13 +26,15 @@ def history(*owners: tuple[int, ...]) -> list[ShardConfig]:
     return made.configs[1:]
 
 
-def told(survivor: Stands, configs: list[ShardConfig], **others: Stands | None) -> Fates:
+def told(survivor: ShardStates, configs: list[ShardConfig], **others: ShardStates | None) -> Fates:
     named = {"B": B, "C": C}
     missed = [config for config in configs if config.number > survivor.config_number]
     return fates(A, survivor, missed, {named[gid]: it for gid, it in others.items()})
 
 
-def anew(survivor: Stands, configs: list[ShardConfig], **others: Stands | None) -> list[int]:
+def anew(
+    survivor: ShardStates, configs: list[ShardConfig], **others: ShardStates | None
+) -> list[int]:
     found = told(survivor, configs, **others)
     assert not found.unsure
     return [one.shard for one in found.anew]

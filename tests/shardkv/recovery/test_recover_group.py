@@ -13,7 +13,15 @@ from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.commands import Join
 from shardkv.protocol import admin
-from shardkv.protocol.recovery import LEFT, REBIRTH, STANDS, SUPERSEDED, Left, Stands, Voter
+from shardkv.protocol.recovery import (
+    LEFT,
+    REBIRTH,
+    STANDS,
+    SUPERSEDED,
+    ShardStates,
+    SurvivingReplica,
+    Voter,
+)
 from shardkv.protocol.views import PAGE, Page, encode_page
 from shardkv.recovery.abandon_group import Abandoner
 from shardkv.recovery.assessment import Assessment, RecoveryRefused, choice_of
@@ -24,16 +32,18 @@ from tests.support.controllers import group
 OLD, NEW = b"o" * 16, b"n" * 16
 
 
-def left(node: str, uuid: bytes, replica: int, *, leads: bool = False) -> Left:
+def left(node: str, uuid: bytes, replica: int, *, leads: bool = False) -> SurvivingReplica:
     voters = tuple(Voter(at, f"n{at}") for at in (1, 2, 3)) if uuid == OLD else (Voter(1003, "n3"),)
-    return Left(node, 7, 0, uuid, replica, 2, 9, 2, 9, 9, int(leads), "", "", voters, ())
+    return SurvivingReplica(
+        node, 7, 0, uuid, replica, 2, 9, 2, 9, 9, int(leads), "", "", voters, ()
+    )
 
 
 class Nodes:
     """Each says what it holds of the controller, whose state stands at configuration 1, and that it
     has heard of configuration `newest`. Whatever else it is told is noted, and refused."""
 
-    def __init__(self, *held: Left, newest: int = 1) -> None:
+    def __init__(self, *held: SurvivingReplica, newest: int = 1) -> None:
         self.told: list[str] = []
         self._held = {one.node: one for one in held}
         self._newest = newest
@@ -44,7 +54,7 @@ class Nodes:
                 raise Unreachable("it does not run")
             return admin.encode(self._held[to])
         if method == STANDS:
-            return admin.encode(Stands(to, 0, self._held[to].uuid, 1, ()))
+            return admin.encode(ShardStates(to, 0, self._held[to].uuid, 1, ()))
         if method == PAGE:
             return encode_page(Page(self._newest, None))
         self.told.append(method)
@@ -56,7 +66,7 @@ def test_one_silenced_replica_tells_that_the_others_are_former_ones_too() -> Non
     silenced = left("n1", OLD, 1)._replace(stopped=SUPERSEDED)
     other = left("n2", OLD, 2)
 
-    async def planned(nodes: Nodes, *directories: Left) -> Assessment:
+    async def planned(nodes: Nodes, *directories: SurvivingReplica) -> Assessment:
         places = {one.node: one.node for one in (silenced, other)}
         recoverer = Recoverer(cast(Any, nodes), places, Random(1), print)
         return await recoverer.plan(0, None, directories)

@@ -16,7 +16,7 @@ from shardctrler.errors import Unavailable
 from shardctrler.types import Directory, GroupMember, GroupRecord, View, first_config
 from shardkv.protocol import admin
 from shardkv.protocol.admin import SUPERSEDED
-from shardkv.protocol.recovery import LEFT, REBIRTH, RETIRE, Left, Rebirth, Retire
+from shardkv.protocol.recovery import LEFT, REBIRTH, RETIRE, Rebirth, Retire, SurvivingReplica
 from shardkv.recovery.service import ALONE_SECONDS, LEADS_SECONDS, RecoveryService
 
 CONTROLLER, G1, BOOT = GroupId(0), GroupId(1), 7
@@ -81,7 +81,9 @@ class World:
         if to != "n3:1" or self.elsewhere is None:
             raise Unreachable(f"{to} is down")
         uuid, id = self.elsewhere
-        return admin.encode(Left("n3", 1, 0, uuid, id, 2, 9, 2, 9, 9, 1, "n3", "", (), ()))
+        return admin.encode(
+            SurvivingReplica("n3", 1, 0, uuid, id, 2, 9, 2, 9, 9, 1, "n3", "", (), ())
+        )
 
     async def retire(self, gid: GroupId) -> None:
         self.done.append(f"retired {self.host.replicas.pop(gid).id}")

@@ -39,7 +39,7 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 from shardkv.protocol.files import HIDDEN, Record, chunk_key, decode_head, note_key, record_key
-from shardkv.protocol.hinted_handoff import Act, End
+from shardkv.protocol.hinted_handoff import HintedOp, HintedStatus
 from shardkv.redis.data.list_segments import homes_of
 from shardkv.redis.data.pubsub_messages import beginning, prefix_of
 from shardkv.statemachine.rows import owner_key
@@ -253,7 +253,7 @@ def test_a_list_stays_within_its_prefix_whatever_place_it_names() -> None:
         await world.ops.put_many(dict.fromkeys(keys, "1"))
         gid, to = world.leader_of(0)
         for after, listed in ((None, keys[1:2]), (b"a", keys[1:2]), (b"x", [])):
-            starts = (lists.From(0, after, NOTHING),)
+            starts = (lists.ShardCursor(0, after, NOTHING),)
             asked = lists.encode_list(
                 lists.ListFrame(gid, 0, False, 0, b"web/", True, 9, 999, starts)
             )
@@ -551,18 +551,20 @@ def test_what_waits_is_judged_again_before_it_is_answered() -> None:
         (gid, to), ask = world.leader_of(0), world.connections(WRITER).call
         session = await session_of(world, WRITER, 0)
         server = world.cluster.nodes[to].assembly.groups[gid].server
-        place = change_feed.Place((0,), lists.Mark(server.machine.epoch(0), server.replica.applied))
+        place = change_feed.WatchPosition(
+            (0,), lists.Mark(server.machine.epoch(0), server.replica.applied)
+        )
         page = lists.ListFrame(
-            gid, 0, False, 0, b"web/", True, 9, 999, (lists.From(0, None, NOTHING),)
+            gid, 0, False, 0, b"web/", True, 9, 999, (lists.ShardCursor(0, None, NOTHING),)
         )
         put = encode(Mutation(Op.PUT, 0, session, 1, 1, key, b"new"))
         asked = {
             kv.KV: kv.encode_frame(gid, 0, [kv.Get(key), put], marks=True),
             reads.READ: reads.encode_read(
-                reads.ReadFrame(gid, 0, False, 0, (reads.Question(key, NOTHING),))
+                reads.ReadFrame(gid, 0, False, 0, (reads.KeyRead(key, NOTHING),))
             ),
             lists.LIST: lists.encode_list(page),
-            change_feed.NEWS: change_feed.encode_news(
+            change_feed.CHANGE_FEED: change_feed.encode_feed_request(
                 change_feed.NewsQuestion(gid, 0, 5000, b"web/", False, (place,))
             ),
             locks.QUEUE: locks.encode_queue(locks.QueueQuestion(gid, 0, 500, claim, claim + b"2")),
@@ -579,7 +581,7 @@ def test_what_waits_is_judged_again_before_it_is_answered() -> None:
 
         frame, read, *others = await waiting
         unread, written = kv.decode_reply(frame).results
-        assert (unread, written.code) == (kv.Trouble.REPLY_FULL, Code.OK)
+        assert (unread, written.code) == (kv.FailureReason.REPLY_FULL, Code.OK)
         assert isinstance(reads.decode_read_reply(read).results[0], kv.Denied)
         assert [getattr(each, "code", each) for each in others] == ["PERMISSION_DENIED"] * 3
 
@@ -670,13 +672,21 @@ def test_writes_that_a_node_keeps_are_judged_by_their_key() -> None:
             for who in (WRITER, READER)
         ]
 
-        await writer.ask(Act.PUT, b"web/a", b"1", 5)
-        assert (await reader.ask(Act.GET, b"web/a", None, 5))[:5] == (End.DONE, 0, b"1", "n1", "")
+        await writer.ask(HintedOp.PUT, b"web/a", b"1", 5)
+        assert (await reader.ask(HintedOp.GET, b"web/a", None, 5))[:5] == (
+            HintedStatus.DONE,
+            0,
+            b"1",
+            "n1",
+            "",
+        )
         for asked in (
-            reader.ask(Act.DELETE, b"web/a", None, 5),
-            writer.ask(Act.GET, b"billing", None, 5),
-            writer.ask(Act.PUT, b"billing", b"1", 5),
-            writer.ask(Act.PUT, b"{web}/lock", b"1", 5),  # its copy would be a claim to that lock
+            reader.ask(HintedOp.DELETE, b"web/a", None, 5),
+            writer.ask(HintedOp.GET, b"billing", None, 5),
+            writer.ask(HintedOp.PUT, b"billing", b"1", 5),
+            writer.ask(
+                HintedOp.PUT, b"{web}/lock", b"1", 5
+            ),  # its copy would be a claim to that lock
         ):
             with pytest.raises(NotAllowed):
                 await asked

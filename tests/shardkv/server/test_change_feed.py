@@ -11,16 +11,16 @@ from shardkv.limits import FRAME_OPERATIONS_MAX, KEY_BYTES_MAX
 from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import (
     WAIT_MS_MAX,
-    Followed,
-    Forgotten,
+    CaughtUp,
+    ChangeFeedReply,
+    HistoryLost,
     NewsQuestion,
-    NewsReply,
-    Part,
-    Place,
-    decode_news,
-    decode_news_reply,
-    encode_news,
-    encode_news_reply,
+    ShardChanges,
+    WatchPosition,
+    decode_feed_reply,
+    decode_feed_request,
+    encode_feed_reply,
+    encode_feed_request,
 )
 from shardkv.protocol.kv import BadFrame, Status, pack
 from shardkv.protocol.lists import Listed
@@ -33,18 +33,18 @@ G, S = GroupId(1), ShardId(3)
 
 def test_questions_and_answers_read_as_they_were_written() -> None:
     some = tuple(ShardId(shard) for shard in (0, 7, 8, 1023))
-    places = (Place(some, Mark(3, 900)), Place((ShardId(4),), None))
+    places = (WatchPosition(some, Mark(3, 900)), WatchPosition((ShardId(4),), None))
     question = NewsQuestion(G, 7, 15_000, b"config/", False, places)
-    assert decode_news(encode_news(question)) == question
+    assert decode_feed_request(encode_feed_request(question)) == question
 
     parts = (
-        Part(some, Followed(3)),
-        Part((S,), Forgotten()),
-        Part((ShardId(5),), Answer(Code.WRONG_GROUP, (9, 2))),
+        ShardChanges(some, CaughtUp(3)),
+        ShardChanges((S,), HistoryLost()),
+        ShardChanges((ShardId(5),), Answer(Code.WRONG_GROUP, (9, 2))),
     )
     rows = (Listed(b"a", Version(3), b"v"), Listed(b"b", Version(0)), Listed(b"c", Version(4)))
-    reply = NewsReply(Status.ANSWERED, 7, "n1:7400", 1000, parts, rows)
-    assert decode_news_reply(encode_news_reply(reply)) == reply
+    reply = ChangeFeedReply(Status.ANSWERED, 7, "n1:7400", 1000, parts, rows)
+    assert decode_feed_reply(encode_feed_reply(reply)) == reply
 
 
 QUESTION = [1, 1, 7, 0, b"", False, [[b"\x08"]]]
@@ -69,10 +69,10 @@ QUESTION = [1, 1, 7, 0, b"", False, [[b"\x08"]]]
     ],
 )
 def test_what_is_no_question_is_refused(at: int, value: object) -> None:
-    assert decode_news(pack(QUESTION))
+    assert decode_feed_request(pack(QUESTION))
 
     with pytest.raises(BadFrame):
-        decode_news(pack([*QUESTION[:at], value, *QUESTION[at + 1 :]]))
+        decode_feed_request(pack([*QUESTION[:at], value, *QUESTION[at + 1 :]]))
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_what_is_no_question_is_refused(at: int, value: object) -> None:
 )
 def test_what_is_no_part_of_an_answer_is_refused(part: object) -> None:
     with pytest.raises(BadFrame):
-        decode_news_reply(pack([1, 0, 7, "", 5, [part], []]))
+        decode_feed_reply(pack([1, 0, 7, "", 5, [part], []]))
 
 
 def keys(memory: Memory, index: int) -> list[bytes]:

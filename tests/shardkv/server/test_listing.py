@@ -19,7 +19,7 @@ from shardkv.limits import PAGE_BYTES_MAX, PAGE_ROWS_MAX, VALUE_BYTES_MAX
 from shardkv.protocol import lists as protocol_lists
 from shardkv.protocol.causal_tokens import NOTHING
 from shardkv.protocol.kv import BadFrame, pack
-from shardkv.protocol.lists import From, Listed, ListFrame, ListReply, Part
+from shardkv.protocol.lists import Listed, ListFrame, ListReply, ShardCursor, ShardPage
 from shardkv.server import reads as server_lists
 from shardkv.server.reads import Least, answer_list
 from shardkv.statemachine.rows import encode_row
@@ -153,7 +153,9 @@ def answered(group: Group, **asked: Any) -> ListReply:
         replica=replica,
         rsm=SimpleNamespace(stopped_because=None),
     )
-    frame = ListFrame(group.gid, 1, True, 1000, b"", True, 10**6, 10**9, (From(S0, None, NOTHING),))
+    frame = ListFrame(
+        group.gid, 1, True, 1000, b"", True, 10**6, 10**9, (ShardCursor(S0, None, NOTHING),)
+    )
 
     async def main() -> ListReply:
         return await answer_list(server, frame._replace(**asked))  # type: ignore[arg-type]
@@ -169,14 +171,14 @@ def test_a_page_has_its_bounds_whoever_asks_for_more() -> None:
     for seq in range(1, PAGE_ROWS_MAX + 2):
         group.apply(put(session, seq, b"k%05d" % seq, b"v", floor=seq))
     reply = answered(group)
-    assert len(reply.rows) == PAGE_ROWS_MAX and reply.parts == (Part(3, True),)
+    assert len(reply.rows) == PAGE_ROWS_MAX and reply.parts == (ShardPage(3, True),)
 
     size = VALUE_BYTES_MAX
     for seq in range(PAGE_ROWS_MAX + 2, PAGE_ROWS_MAX + 2 + PAGE_BYTES_MAX // size + 1):
         group.apply(put(session, seq, b"large%05d" % seq, bytes(size), floor=seq))
     reply = answered(group, prefix=b"large")
     assert 0 < sum(len(row.value or b"") for row in reply.rows) <= PAGE_BYTES_MAX
-    assert reply.parts == (Part(3, True),)
+    assert reply.parts == (ShardPage(3, True),)
 
 
 def test_more_that_follow_no_row_are_refused() -> None:

@@ -7,7 +7,7 @@ import pytest
 from shardctrler.types import ShardId
 from shardkv.protocol.causal_tokens import NOTHING
 from shardkv.protocol.commands import BatchWrite, Finish, Op, Prepare, Raise, TransactionId
-from shardkv.protocol.lists import From, Part
+from shardkv.protocol.lists import ShardCursor, ShardPage
 from shardkv.types import LOCKED, Code, SessionId
 from tests.shardkv.server.test_listing import answered
 from tests.support.stores import S0, S1, S2, S3, A, Group, configures, put
@@ -38,7 +38,7 @@ def test_a_page_ends_before_the_first_key_that_is_about_to_be_written(seed: int)
     after: dict[ShardId, bytes | None] = dict.fromkeys(sessions)
     listed: dict[ShardId, list[bytes]] = {shard: [] for shard in sessions}
     while after:
-        starts = tuple(From(shard, key, NOTHING) for shard, key in after.items())
+        starts = tuple(ShardCursor(shard, key, NOTHING) for shard, key in after.items())
         reply = answered(group, starts=starts, rows_max=rng.choice((1, 4, 1000)))
         keys = [row.key for row in reply.rows]
         assert keys == sorted(keys)
@@ -50,7 +50,7 @@ def test_a_page_ends_before_the_first_key_that_is_about_to_be_written(seed: int)
                 # The client pauses, and the transaction ends.
                 group.apply(Finish(shard, locked.pop(first), rng.random() < 0.5))
                 continue
-            assert isinstance(part, Part)
+            assert isinstance(part, ShardPage)
             covered = [key for key in held[shard] if key > before]
             if part.more:
                 covered = [key for key in covered if key <= keys[-1]]

@@ -15,11 +15,11 @@ from shardkv.limits import FRAME_OPERATIONS_MAX, INTEGER_MAX, KEY_BYTES_MAX, VAL
 from shardkv.protocol.causal_tokens import NOTHING, Mark
 from shardkv.protocol.kv import BadFrame, Status, pack
 from shardkv.protocol.lists import (
-    From,
     Listed,
     ListFrame,
     ListReply,
-    Part,
+    ShardCursor,
+    ShardPage,
     decode_list,
     decode_list_reply,
     encode_list,
@@ -28,12 +28,12 @@ from shardkv.protocol.lists import (
 from shardkv.protocol.reads import (
     AGE_MS_MAX,
     UNKNOWN_AGE_MS,
-    Question,
+    KeyRead,
+    ReadFailureReason,
     ReadFrame,
     ReadReply,
     Refusal,
-    Served,
-    Trouble,
+    ServedRow,
     decode_read,
     decode_read_reply,
     encode_read,
@@ -49,28 +49,32 @@ G, S = GroupId(1), ShardId(3)
 
 
 def test_questions_and_answers_read_as_they_were_written() -> None:
-    questions = (Question(b"a", NOTHING), Question(b"\xff" * KEY_BYTES_MAX, Mark(3, INTEGER_MAX)))
+    questions = (KeyRead(b"a", NOTHING), KeyRead(b"\xff" * KEY_BYTES_MAX, Mark(3, INTEGER_MAX)))
     frame = ReadFrame(G, 7, True, 1500, questions)
     assert decode_read(encode_read(frame)) == frame
 
     results = (
-        Served(Row(b"v", Version(3)), 4),
-        Served(ABSENT, 4),
+        ServedRow(Row(b"v", Version(3)), 4),
+        ServedRow(ABSENT, 4),
         Answer(Code.WRONG_GROUP, (9,)),
-        Refusal(Trouble.TOO_OLD, 2500),
-        Refusal(Trouble.UNCONFIRMED),
+        Refusal(ReadFailureReason.TOO_OLD, 2500),
+        Refusal(ReadFailureReason.UNCONFIRMED),
     )
     reply = ReadReply(Status.ANSWERED, 9, 1000, results)
     assert decode_read_reply(encode_read_reply(reply)) == reply
 
 
 def test_pages_read_as_they_were_written() -> None:
-    starts = (From(S, None, NOTHING), From(ShardId(4), b"k", Mark(2, 9)))
+    starts = (ShardCursor(S, None, NOTHING), ShardCursor(ShardId(4), b"k", Mark(2, 9)))
     frame = ListFrame(G, 7, False, 0, b"pre", True, 100, 65536, starts)
     assert decode_list(encode_list(frame)) == frame
 
     rows = (Listed(b"k", Version(3), b"v"), Listed(b"l", Version(1)))
-    parts = (Part(4, True), Refusal(Trouble.BEHIND, 5), Answer(Code.WRONG_GROUP, (9,)))
+    parts = (
+        ShardPage(4, True),
+        Refusal(ReadFailureReason.BEHIND, 5),
+        Answer(Code.WRONG_GROUP, (9,)),
+    )
     reply = ListReply(Status.ANSWERED, 7, 1000, parts, rows)
     assert decode_list_reply(encode_list_reply(reply)) == reply
 
@@ -196,13 +200,13 @@ def test_a_replica_that_has_stopped_answers_nobody_however_young_it_is() -> None
     """It may have stopped in the middle of what it holds."""
     server = FakeServer(age=0.0)
     server.stopped_because = "RowDamaged"
-    assert confirm(server, stale=True, age_ms=1000) == Refusal(Trouble.UNCONFIRMED)
+    assert confirm(server, stale=True, age_ms=1000) == Refusal(ReadFailureReason.UNCONFIRMED)
     assert server.barriers == 0
 
 
 def test_nor_does_one_that_stops_while_it_waits_for_what_a_session_has_seen() -> None:
     server = FakeServer(age=0.0, stops=True)
-    refused = Refusal(Trouble.UNCONFIRMED)
+    refused = Refusal(ReadFailureReason.UNCONFIRMED)
     assert confirm(server, stale=True, age_ms=5000, mark=Mark(4, 101)) == refused
     assert server.barriers == 1
 
@@ -213,7 +217,7 @@ def test_an_older_replica_asks_its_leader_before_it_refuses() -> None:
     assert server.barriers == 1
 
     alone = FakeServer(age=1.0, confirms=False)
-    assert confirm(alone, stale=True, age_ms=999) == Refusal(Trouble.TOO_OLD, 1000)
+    assert confirm(alone, stale=True, age_ms=999) == Refusal(ReadFailureReason.TOO_OLD, 1000)
 
 
 def test_a_linearizable_read_is_confirmed_however_young_the_replica_is() -> None:
@@ -222,12 +226,14 @@ def test_a_linearizable_read_is_confirmed_however_young_the_replica_is() -> None
     assert server.barriers == 1
 
     alone = FakeServer(age=0.0, confirms=False)
-    assert confirm(alone, stale=False) == Refusal(Trouble.UNCONFIRMED, 0)
+    assert confirm(alone, stale=False) == Refusal(ReadFailureReason.UNCONFIRMED, 0)
 
 
 def test_a_replica_that_never_heard_of_a_leader_does_not_know_its_age() -> None:
     alone = FakeServer(age=inf, confirms=False)
-    assert confirm(alone, stale=True, age_ms=AGE_MS_MAX) == Refusal(Trouble.TOO_OLD, UNKNOWN_AGE_MS)
+    assert confirm(alone, stale=True, age_ms=AGE_MS_MAX) == Refusal(
+        ReadFailureReason.TOO_OLD, UNKNOWN_AGE_MS
+    )
 
 
 def test_what_a_session_has_seen_is_waited_for() -> None:
@@ -254,13 +260,13 @@ def test_a_reply_is_bounded_and_says_what_had_no_room() -> None:
 
     server = Large()
     server.replica.store = server  # type: ignore[attr-defined]
-    questions = tuple([Question(b"%d" % n, NOTHING) for n in range(9)])
+    questions = tuple([KeyRead(b"%d" % n, NOTHING) for n in range(9)])
     frame = ReadFrame(G, 0, True, 5000, questions)
     reply = run(ReplicaReads(server).answer(frame))  # type: ignore[arg-type]
 
     full = -(-REPLY_BYTES_MAX // VALUE_BYTES_MAX)  # the one that passes the bound has room yet
-    assert reply.results[:full] == (Served(large, 4),) * full
-    assert reply.results[full:] == (Refusal(Trouble.REPLY_FULL),) * (9 - full)
+    assert reply.results[:full] == (ServedRow(large, 4),) * full
+    assert reply.results[full:] == (Refusal(ReadFailureReason.REPLY_FULL),) * (9 - full)
 
 
 def test_a_question_about_a_shard_that_is_about_to_come_in_waits_for_it() -> None:
@@ -282,9 +288,9 @@ def test_a_question_about_a_shard_that_is_about_to_come_in_waits_for_it() -> Non
         server.holds = Holds()  # type: ignore[attr-defined]
         server.holds.begin(S)  # type: ignore[attr-defined]
         asyncio.get_running_loop().call_later(0.05, server.holds.end, S)  # type: ignore[attr-defined]
-        frame = ReadFrame(G, 0, True, 5000, (Question(b"k", NOTHING),))
+        frame = ReadFrame(G, 0, True, 5000, (KeyRead(b"k", NOTHING),))
         reply = await ReplicaReads(server).answer(frame)  # type: ignore[arg-type]
-        assert reply.results == (Served(Row(b"in", Version(1)), 4),)
+        assert reply.results == (ServedRow(Row(b"in", Version(1)), 4),)
 
     run(main())
 

@@ -33,7 +33,7 @@ from shardkv.protocol.verify import (
     Condemned,
     Marked,
     ShardDigest,
-    Told,
+    VerifyProgress,
 )
 from shardkv.verify import comparison, digests
 from shardkv.verify.comparison import Comparison, Group, Odd, Verdict, Verifier, judge
@@ -222,12 +222,12 @@ class Node:
     stays; None is no answer."""
 
     begins: int | Refused | None = 1
-    tells: tuple[Told | Refused | None, ...] = ()
+    tells: tuple[VerifyProgress | Refused | None, ...] = ()
     outcome: str = "held"  # held, another mark, or why it is not compared
 
 
-def told(state: str, index: int = 5, term: int = 2) -> Told:
-    return Told(state, index, term, 100, (ShardDigest(7, b"a"),) if state == DONE else ())
+def told(state: str, index: int = 5, term: int = 2) -> VerifyProgress:
+    return VerifyProgress(state, index, term, 100, (ShardDigest(7, b"a"),) if state == DONE else ())
 
 
 FINE = Node(tells=(told(WAITING, 0, 0), told(READING), told(DONE)))

@@ -20,11 +20,11 @@ from shardkv.errors import ShardKVError, TooStale
 from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.kv import Result, Status
 from shardkv.protocol.reads import (
+    ReadFailureReason,
     ReadFrame,
     ReadReply,
     Refusal,
-    Served,
-    Trouble,
+    ServedRow,
     decode_read,
     encode_read_reply,
 )
@@ -34,7 +34,7 @@ from shardkv.types import Answer, Code, Row, Version
 G, NUMBER = GroupId(1), 7
 MEMBERS = tuple(Address(name) for name in "abc")
 BEHIND = Answer(Code.WRONG_GROUP, (NUMBER - 1,))
-SERVED = Served(Row(b"v", Version(1)), 4)
+SERVED = ServedRow(Row(b"v", Version(1)), 4)
 
 
 class Group:
@@ -125,7 +125,7 @@ def test_a_bound_that_no_member_keeps_is_told_after_each_was_asked_twice() -> No
         assert sorted(to for to, _ in group.frames) == sorted(MEMBERS * 2)
         assert group.rounds_in_vain > 0, "the members may be others by now"
 
-    told(lambda to: Refusal(Trouble.TOO_OLD, ages[Address(to)]), story)
+    told(lambda to: Refusal(ReadFailureReason.TOO_OLD, ages[Address(to)]), story)
 
 
 @pytest.mark.parametrize("knows", ["a", "b", "c", "nobody"])

@@ -23,7 +23,7 @@ from shardkv.file_errors import FileIsThere, FileNotWritten, NoSuchFile
 from shardkv.node import file_gc
 from shardkv.node.file_gc import FileCleaning
 from shardkv.protocol.files import HIDDEN, RECORDS, Record, decode_head, decode_record
-from shardkv.protocol.kv import Life as LifeLeft
+from shardkv.protocol.kv import TtlResult as LifeLeft
 from shardkv.protocol.lists import Listed
 from shardkv.server.key_expiry import Passed
 from shardkv.statemachine.rows import DATA_KEY_BYTES, encode_row

@@ -15,7 +15,7 @@ from shardctrler.types import ConfigNumber, Directory, GroupInfo, ShardConfig, S
 from shardkv.client.engine.group_calls import Network
 from shardkv.client.txn.optimistic import Transaction
 from shardkv.client.txn.snapshots import Why, read_together
-from shardkv.protocol.kv import Leader, Reply, Status, Trouble, decode_frame, encode_reply
+from shardkv.protocol.kv import FailureReason, Leader, Reply, Status, decode_frame, encode_reply
 from shardkv.types import LOCKED, Answer, Code, Row, Version
 
 G = GroupId(1)
@@ -81,9 +81,9 @@ def test_all_rows_come_from_one_answer() -> None:
 @pytest.mark.parametrize(
     ("replies", "why"),
     [
-        ([answered(row(1), Trouble.REPLY_FULL)], Why.APART),
-        ([answered(LOCKED, Trouble.REPLY_FULL)], Why.APART),
-        ([answered(row(1), Trouble.BUSY)], Why.LATER),
+        ([answered(row(1), FailureReason.REPLY_FULL)], Why.APART),
+        ([answered(LOCKED, FailureReason.REPLY_FULL)], Why.APART),
+        ([answered(row(1), FailureReason.BUSY)], Why.LATER),
         ([answered(row(1), Answer(Code.WRONG_GROUP, (4, 2)))], Why.LATER),
         ([answered(row(1), LOCKED)], Why.LATER),
         ([Reply(Status.NOT_LEADER)], Why.LATER),

@@ -67,22 +67,25 @@ def test_each_method_that_a_node_serves_has_a_rule(tmp_path: Path) -> None:
 def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
     """Of each method with keys: questions that read this key of shard 0, and those that write."""
     commit = encode(Commit(0, 9, 1, 1, (Part(0, (), (BatchWrite(Op.PUT, key, b"1"),)),)))
-    page = lists.ListFrame(gid, 0, False, 0, key, True, 9, 999, (lists.From(0, None, NOTHING),))
-    read = reads.ReadFrame(gid, 0, False, 0, (reads.Question(key, NOTHING),))
-    watch = change_feed.NewsQuestion(gid, 0, 0, key, True, (change_feed.Place((0,), None),))
+    page = lists.ListFrame(
+        gid, 0, False, 0, key, True, 9, 999, (lists.ShardCursor(0, None, NOTHING),)
+    )
+    read = reads.ReadFrame(gid, 0, False, 0, (reads.KeyRead(key, NOTHING),))
+    watch = change_feed.NewsQuestion(gid, 0, 0, key, True, (change_feed.WatchPosition((0,), None),))
     reading = {
         kv.KV: kv.encode_frame(gid, 0, [kv.Get(key)]),
-        kv.KV_3: kv.encode_frame(gid, 0, [kv.GetLife(key)]),
-        kv.KV_4: kv.encode_frame(gid, 0, [kv.GetLiving(key)]),
+        kv.KV_3: kv.encode_frame(gid, 0, [kv.GetTtl(key)]),
+        kv.KV_4: kv.encode_frame(gid, 0, [kv.GetWithTtl(key)]),
         reads.READ: reads.encode_read(read),
         lists.LIST: lists.encode_list(page),
-        change_feed.NEWS: change_feed.encode_news(watch),
+        change_feed.CHANGE_FEED: change_feed.encode_feed_request(watch),
         locks.QUEUE: locks.encode_queue(locks.QueueQuestion(gid, 0, 0, key, key)),
         hinted_handoff.KEEP: hinted_handoff.encode_question(
-            hinted_handoff.Question(hinted_handoff.Act.GET, key, None, 1000)
+            hinted_handoff.Question(hinted_handoff.HintedOp.GET, key, None, 1000)
         ),
         hinted_handoff.KEEP_2: hinted_handoff.encode_question(
-            hinted_handoff.Question(hinted_handoff.Act.PEEK, key, None, 1), hinted_handoff.KEEP_2
+            hinted_handoff.Question(hinted_handoff.HintedOp.PEEK, key, None, 1),
+            hinted_handoff.KEEP_2,
         ),
     }
     writing = {
@@ -91,10 +94,11 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
         kv.KV_3: kv.encode_frame(gid, 0, [encode(Prolong(0, ((key, 1),)))]),
         kv.KV_4: kv.encode_frame(gid, 0, [commit]),
         hinted_handoff.KEEP: hinted_handoff.encode_question(
-            hinted_handoff.Question(hinted_handoff.Act.PUT, key, b"1", 1000)
+            hinted_handoff.Question(hinted_handoff.HintedOp.PUT, key, b"1", 1000)
         ),
         hinted_handoff.KEEP_2: hinted_handoff.encode_question(
-            hinted_handoff.Question(hinted_handoff.Act.PUT, key, b"1", 1), hinted_handoff.KEEP_2
+            hinted_handoff.Question(hinted_handoff.HintedOp.PUT, key, b"1", 1),
+            hinted_handoff.KEEP_2,
         ),
     }
     return reading, writing
