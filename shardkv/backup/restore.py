@@ -93,7 +93,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.settings import backup_settings, sources, values
 from shardkv.settings.table import ConfigError
-from shardkv.statemachine.epochs import EPOCH, beginning
+from shardkv.statemachine.epochs import EPOCH, epoch_start
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import (
     CONFIG_KEY,
@@ -432,7 +432,7 @@ def rewrite_group(rows: Rows, config: ShardConfig) -> None:
     # This version creates every node of the new cluster, so all of them read the newest format.
     rows.put(CONFIG_KEY, encode_config_row(encode_config(config), NEWEST_FORMAT))
     drawn = int.from_bytes(blake2b(encode_config(config), digest_size=8).digest()) % (EPOCH // 2)
-    begins = beginning(config.number) + EPOCH + drawn
+    begins = epoch_start(config.number) + EPOCH + drawn
     for key, row in list(rows.range(*RECORDS)):
         record = decode_record(key, row)
         if record.phase is not Phase.ABSENT:

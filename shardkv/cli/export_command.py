@@ -156,7 +156,7 @@ class ExportWriter:
         self._out.write(gathered)
 
     def finish(self) -> None:
-        """Write the last line, and let the file appear. It may wait, as `hand_on`."""
+        """Write the last line, and let the file appear. It may wait, as `apply_buffered_writes`."""
         assert self._out is not None, "within the block"
         if not self._is_whole:
             self._write({"end": True, "rows": self.rows, "digest": self._digest.hexdigest()})

@@ -32,7 +32,7 @@ from shardkv.server import idle_sessions as idle_notes
 from shardkv.server.group import GroupServer
 from shardkv.server.idle_sessions import Stand
 from shardkv.server.leader_task import LeaderTask
-from shardkv.statemachine.idempotency import PASS_SECONDS, Life
+from shardkv.statemachine.idempotency import PASS_SECONDS, IdempotencyStats
 from shardkv.types import Answer, Code, SessionId
 
 log = logging.getLogger("shardkv.sessions")
@@ -144,7 +144,7 @@ class Reign:
         shard: ShardId,
         note: int,
         last: int,
-        life: Life,
+        life: IdempotencyStats,
         clients: Sequence[Stand],
         before: _Seen,
     ) -> None:

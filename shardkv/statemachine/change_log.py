@@ -50,12 +50,12 @@ class ChangeLog:
         self._taken = 0  # bytes that `_latest` takes
         self.bytes_max = LATEST_BYTES_MAX
 
-    def noting(self, rows: Rows, index: Index) -> "NotingRows":
+    def noting(self, rows: Rows, index: Index) -> "ChangeTrackingRows":
         """`rows`, but each change to them gets its change row, as one of the entry at `index`."""
         if index != self._index:
             self._index = index
             self._noted.clear()
-        return NotingRows(rows, self)
+        return ChangeTrackingRows(rows, self)
 
     def note(self, key: bytes, rows: Rows) -> None:
         """The row at `key` is put or deleted."""
@@ -76,7 +76,7 @@ class ChangeLog:
         return self._latest.get(row, -1) > counter
 
 
-class NotingRows:
+class ChangeTrackingRows:
     """Rows of one shard that is being copied, as its commands see and change them."""
 
     __slots__ = ("_log", "_rows")

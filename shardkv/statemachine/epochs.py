@@ -25,7 +25,7 @@ which a backup is put back: the cluster that was backed up may have gone on, and
 by a configuration of the same number."""
 
 
-def beginning(config: ConfigNumber) -> int:
+def epoch_start(config: ConfigNumber) -> int:
     """Where this configuration's span begins: what was given before is below, the span above."""
     return config * SPAN
 
@@ -37,7 +37,7 @@ def config_of(version: int) -> ConfigNumber:
 
 def renewed_copy(config: ConfigNumber, index: Index) -> CopyId:
     """The id of a copy that the entry at `index` begins anew after a recovery."""
-    return CopyId(beginning(config) + index)
+    return CopyId(epoch_start(config) + index)
 
 
 def is_renewed(copy_id: CopyId) -> bool:

@@ -54,7 +54,7 @@ _FORMAT: Final = 1
 _FORMAT_BYTE: Final = bytes([_FORMAT])
 _HEAD: Final = Struct(">BQ8s")
 _WHEN: Final = Struct(">Q")
-_LIFE: Final = Struct(">BQQ")
+_STATS: Final = Struct(">BQQ")
 _FORGOTTEN_BY_A_NAME: Final = 2
 """How many old names a new one makes the shard forget: more than one, so that old names go faster
 than new ones come."""
@@ -66,11 +66,11 @@ class OnceRowDamaged(Exception):
     """A row does not read as this version writes it: the replica must stop."""
 
 
-class Reused(NamedTuple):
+class ReusedKey(NamedTuple):
     """The name belongs to another request of the last day."""
 
 
-class Forgotten:
+class ExpiryCursor:
     """How far the names of one copy are forgotten, in the order of their age.
 
     To look for the oldest name from the front would mean to walk over all that were ever forgotten.
@@ -84,7 +84,7 @@ class Forgotten:
         self.up_to = b""  # the key behind the last one that is forgotten
 
 
-class Names:
+class IdempotencyTable:
     """The names that one shard knows, for the length of one command.
 
     Args:
@@ -98,15 +98,15 @@ class Names:
         rows: Rows,
         prefix: bytes,
         names_max: int = NAMES_MAX,
-        forgotten: Forgotten | None = None,
+        forgotten: ExpiryCursor | None = None,
     ) -> None:
         self._rows = rows
         self._prefix = prefix
-        self._forgotten = Forgotten() if forgotten is None else forgotten
-        self._age, self._count = life(rows, prefix)
+        self._forgotten = ExpiryCursor() if forgotten is None else forgotten
+        self._age, self._count = idempotency_stats(rows, prefix)
         self._names_max = names_max
 
-    def recall(self, once: IdempotencyKey, digest: bytes) -> bytes | Reused | None:
+    def recall(self, once: IdempotencyKey, digest: bytes) -> bytes | ReusedKey | None:
         """What the request of this name was answered; None if the name is new, or older than a day.
 
         Args:
@@ -118,7 +118,7 @@ class Names:
         when, known, answer = _decoded(row)
         if when + KEEP_MS <= self._age:
             return None
-        return answer if known == digest else Reused()
+        return answer if known == digest else ReusedKey()
 
     def make_room(self) -> bool:
         """Forget a few old names; returns whether there is room for one more."""
@@ -146,7 +146,9 @@ class Names:
 
     def _forget(self, most: int) -> None:
         forgotten = self._forgotten
-        old = list(islice(old_names(self._rows, self._prefix, self._age, forgotten), most))
+        old = list(
+            islice(expired_idempotency_keys(self._rows, self._prefix, self._age, forgotten), most)
+        )
         if len(old) == most:
             forgotten.up_to = old[-1] + b"\0"
         elif self._age >= KEEP_MS:
@@ -157,31 +159,33 @@ class Names:
         self._count -= len(old)
 
     def _save(self) -> None:
-        self._rows.put(self._prefix + NAMES, _LIFE.pack(_FORMAT, self._age, self._count))
+        self._rows.put(self._prefix + NAMES, _STATS.pack(_FORMAT, self._age, self._count))
 
     def _age_key(self, when: int, token: bytes) -> bytes:
         return self._prefix + _AGES + _WHEN.pack(when) + token
 
 
-class Life(NamedTuple):
+class IdempotencyStats(NamedTuple):
     """A shard's age in milliseconds, and how many names it knows."""
 
     age: int
     names: int
 
 
-def life(rows: Reader, prefix: bytes) -> Life:
+def idempotency_stats(rows: Reader, prefix: bytes) -> IdempotencyStats:
     """The age and the number of names of the shard whose copy has this prefix."""
     row = rows.get(prefix + NAMES)
     if row is None:
-        return Life(0, 0)
-    if len(row) != _LIFE.size or row[0] != _FORMAT:
+        return IdempotencyStats(0, 0)
+    if len(row) != _STATS.size or row[0] != _FORMAT:
         raise OnceRowDamaged(f"row of {len(row)} bytes begins {row[:16].hex()}")
-    _, age, names = _LIFE.unpack(row)
-    return Life(age, names)
+    _, age, names = _STATS.unpack(row)
+    return IdempotencyStats(age, names)
 
 
-def old_names(rows: Reader, prefix: bytes, age: int, forgotten: Forgotten) -> Iterator[bytes]:
+def expired_idempotency_keys(
+    rows: Reader, prefix: bytes, age: int, forgotten: ExpiryCursor
+) -> Iterator[bytes]:
     """The keys of the names that a shard of this age may forget, the oldest first."""
     if age >= KEEP_MS:
         lo, hi = max(prefix + _AGES, forgotten.up_to), _old_end(prefix, age)

@@ -92,7 +92,7 @@ from shardkv.types import DONE, NO_COPY, Answer, Code
 _BAD_COMMAND: Final = Answer(Code.BAD_COMMAND)
 
 
-class Facts(NamedTuple):
+class OwnershipStatus(NamedTuple):
     """What a group knows of configurations and shards: for status, oracles and tests."""
 
     gid: GroupId
@@ -183,9 +183,9 @@ class OwnedShards:
             held.note()
 
     @property
-    def facts(self) -> Facts:
+    def facts(self) -> OwnershipStatus:
         """Everything that the mirrors say, as a value; costs a pass over all shards."""
-        return Facts(self.gid, self.config, tuple(shard.record for shard in self._shards))
+        return OwnershipStatus(self.gid, self.config, tuple(shard.record for shard in self._shards))
 
     @property
     def unsettled(self) -> tuple[tuple[ShardId, ShardRecord], ...]:
@@ -362,14 +362,14 @@ class OwnedShards:
         """Of a shard whose rows are here: give no session number and no version that a lost entry
         may have given, by what configuration `number` tells."""
         held.sessions.skip(rows, SESSIONS_SKIPPED)
-        held.begin_epoch(epochs.beginning(number), rows)
+        held.begin_epoch(epochs.epoch_start(number), rows)
         self._mirror(held, rows)
 
     def _begin_after(self, held: HeldShard, number: ConfigNumber, rows: Rows) -> None:
         """A shard whose rows are lost begins anew: with session numbers and versions that it cannot
         have given before, so that nobody who remembers one is taken for another (C3, S4). It may do
         so several times on the way to configuration `number`: before that nobody is let in."""
-        beyond = epochs.beginning(number)
+        beyond = epochs.epoch_start(number)
         held.sessions.skip(rows, beyond)
         held.begin_epoch(beyond, rows)
         self._mirror(held, rows)

@@ -37,7 +37,7 @@ from shardkv.protocol.commands import NO_STAMP, Stamp
 from shardkv.statemachine.batches import BatchAnswers
 from shardkv.statemachine.change_log import ChangeLog, count_changes
 from shardkv.statemachine.epochs import config_of
-from shardkv.statemachine.idempotency import Forgotten
+from shardkv.statemachine.idempotency import ExpiryCursor
 from shardkv.statemachine.key_history import KeyHistory
 from shardkv.statemachine.phases import SERVES, Phase
 from shardkv.statemachine.rows import (
@@ -55,8 +55,8 @@ from shardkv.statemachine.rows import (
     end_of_copy,
     prefix_of,
 )
-from shardkv.statemachine.ttl import Lifetimes
-from shardkv.statemachine.two_phase_commit import Unfinished
+from shardkv.statemachine.ttl import TtlTable
+from shardkv.statemachine.two_phase_commit import TransactionTable
 from shardkv.types import NO_GENERATION, CopyId, Generation
 
 GIVEN_OUT: Final = (Phase.MOVING, Phase.LEAVING)
@@ -108,10 +108,10 @@ class HeldShard:
         self.changes: ChangeLog | None = None  # while it is on its way from here
         self.sessions = sessions
         self.batches = BatchAnswers(self.prefix)
-        self.forgotten = Forgotten()  # of the names of requests
-        self.lifetimes = Lifetimes(self.prefix, self.data_prefix)  # of keys that end
+        self.forgotten = ExpiryCursor()  # of the names of requests
+        self.lifetimes = TtlTable(self.prefix, self.data_prefix)  # of keys that end
         self.history = KeyHistory(self.prefix)  # for hinted writes
-        self.unfinished = Unfinished(self.prefix)  # of transactions over several groups
+        self.unfinished = TransactionTable(self.prefix)  # of transactions over several groups
 
     def begin_copy(self) -> None:
         """The record has a new copy id, so there are no change rows of that copy yet. They are not

@@ -75,7 +75,13 @@ from shardkv.protocol.files import HEAD
 from shardkv.protocol.transaction_codec import commit_format
 from shardkv.protocol.ttl_codec import FORMAT, oldest_format
 from shardkv.statemachine import transactions
-from shardkv.statemachine.idempotency import NAMES_MAX, Life, Names, life, old_names
+from shardkv.statemachine.idempotency import (
+    NAMES_MAX,
+    IdempotencyStats,
+    IdempotencyTable,
+    expired_idempotency_keys,
+    idempotency_stats,
+)
 from shardkv.statemachine.ownership import OwnedShards
 from shardkv.statemachine.rows import (
     DATA,
@@ -90,8 +96,8 @@ from shardkv.statemachine.rows import (
 )
 from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.transactions import number_in
-from shardkv.statemachine.ttl import Lifetime, Lifetimes
-from shardkv.statemachine.two_phase_commit import KEEPS, KeptPart, KeptWrite
+from shardkv.statemachine.ttl import TtlEntry, TtlTable
+from shardkv.statemachine.two_phase_commit import KEEPS, PreparedPart, PreparedWrite
 from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, Row, SessionId, Version
 
 _BAD_COMMAND: Final = Answer(Code.BAD_COMMAND)
@@ -104,7 +110,7 @@ _APPEND: Final = Op.APPEND
 _PUT: Final = Op.PUT
 _FRESH: Final = Verdict.FRESH
 _NAMES_FULL: Final = Code.NAMES_FULL
-KEPT_BYTES_MAX: Final = 512
+LAZY_DIGEST_BYTES_MAX: Final = 512
 """A command of more bytes is known to its session by its digest from the beginning, so that what
 sessions remember is short."""
 _Several: TypeAlias = Batch | Commit | Prepare | Prolong
@@ -114,7 +120,7 @@ _Puts: TypeAlias = tuple[BatchWrite, ...]
 LATE_BIRTH_LEVEL: Final = 4
 """From here on the ttl of a key that a part writes begins when the part is finished. Before that it
 began with the `Prepare`, and replicas of one group must agree."""
-Told: TypeAlias = Commit | Prepare | Prolong | Finish
+TimedCommand: TypeAlias = Commit | Prepare | Prolong | Finish
 """What may come with the time."""
 
 
@@ -239,15 +245,17 @@ class StoreMachine(OwnedShards):
         row = rows.get(key)
         return "" if row is None else decode_owner(key, row)
 
-    def names(self, rows: Reader, shard: ShardId) -> Life | None:
+    def names(self, rows: Reader, shard: ShardId) -> IdempotencyStats | None:
         """How old a shard served here is, and how many named requests it knows; else None."""
         held = self._shards[shard]
-        return life(rows, held.prefix) if self._answers_about(held) else None
+        return idempotency_stats(rows, held.prefix) if self._answers_about(held) else None
 
     def has_old_names(self, rows: Reader, shard: ShardId, age: int) -> bool:
         """Whether a shard of this age that is served here knows names which it may forget."""
         held = self._shards[shard]
-        return next(old_names(rows, held.prefix, age, held.forgotten), None) is not None
+        return (
+            next(expired_idempotency_keys(rows, held.prefix, age, held.forgotten), None) is not None
+        )
 
     # Apply
 
@@ -348,7 +356,7 @@ class StoreMachine(OwnedShards):
                 rows = held.changes.noting(rows, self._index)
             locked = held.unfinished.locks(command.key)
         op, _, session, seq, floor, key, value, if_version, once = command
-        known_by = command if len(key) + len(value) <= KEPT_BYTES_MAX else command.digest
+        known_by = command if len(key) + len(value) <= LAZY_DIGEST_BYTES_MAX else command.digest
         outcome = held.sessions.check(rows, session, seq, floor, known_by)
         if outcome is _FRESH:
             if locked:
@@ -491,7 +499,7 @@ class StoreMachine(OwnedShards):
         if not held.serves:
             return self._elsewhere(held)
         noting = self._noting(held, rows)
-        Names(noting, held.prefix, forgotten=held.forgotten).pass_time(command.ms)
+        IdempotencyTable(noting, held.prefix, forgotten=held.forgotten).pass_time(command.ms)
         return DONE
 
     # What a write does to the rows of its shard, and how its answer is remembered
@@ -508,7 +516,7 @@ class StoreMachine(OwnedShards):
                 held.highest, held.highest_deleted = highest, highest_deleted
                 return Answer(code, (*facts, at))
             versions += facts
-        hand_on(unseen, rows)
+        apply_buffered_writes(unseen, rows)
         return Answer(Code.OK, tuple(versions))
 
     def _write(
@@ -596,7 +604,7 @@ class StoreMachine(OwnedShards):
         Args:
             digest: What the request is known by.
         """
-        names = Names(rows, held.prefix, self._names_max, held.forgotten)
+        names = IdempotencyTable(rows, held.prefix, self._names_max, held.forgotten)
         known = names.recall(once, digest)
         if type(known) is bytes:
             return decode_answer(known)
@@ -779,7 +787,7 @@ class StoreMachine(OwnedShards):
         for shard, checks, _ in parts:
             if checks:
                 data_prefix = self._shards[shard].data_prefix
-                untrue = transactions.first_untrue(rows, data_prefix, checks)
+                untrue = transactions.first_failed_check(rows, data_prefix, checks)
                 if untrue is not None:
                     return Answer(Code.CHECK_FAILED, (before + untrue[0], untrue[1]))
                 before += len(checks)
@@ -809,7 +817,7 @@ class StoreMachine(OwnedShards):
                 facts += new
                 at += 1
         for held, tried in zip(shards, unseen, strict=True):
-            hand_on(tried, self._noting(held, rows))
+            apply_buffered_writes(tried, self._noting(held, rows))
         return Answer(Code.OK, tuple(facts))
 
     def _are_mere_puts(self, parts: tuple[Part, ...]) -> bool:
@@ -890,17 +898,17 @@ class StoreMachine(OwnedShards):
             or unfinished.excludes(command.checks, writes)
         ):
             return _TAKEN
-        untrue = transactions.first_untrue(rows, held.data_prefix, command.checks)
+        untrue = transactions.first_failed_check(rows, held.data_prefix, command.checks)
         if untrue is not None:
             return Answer(Code.CHECK_FAILED, untrue)
         highest = held.highest, held.highest_deleted
         facts: list[int] = []
-        kept: list[KeptWrite] = []
+        kept: list[PreparedWrite] = []
         if _are_puts(writes):  # nothing of it can be refused, so it need not be tried
             for put in cast(_Puts, writes):
                 held.highest += 1
                 facts.append(held.highest)
-                kept.append(KeptWrite(_PUT, put.key, put.value, held.highest))
+                kept.append(PreparedWrite(_PUT, put.key, put.value, held.highest))
         else:
             tried = Overlay(rows)
             for at, write in enumerate(writes):
@@ -913,7 +921,7 @@ class StoreMachine(OwnedShards):
         if highest != (held.highest, held.highest_deleted):
             held.store_versions(rows)
         checked = tuple(sorted({check.key for check in command.checks})) if command.checks else ()
-        unfinished.keep(rows, KeptPart(command.id, command.home_floor, checked, tuple(kept)))
+        unfinished.keep(rows, PreparedPart(command.id, command.home_floor, checked, tuple(kept)))
         held.note()
         self.parts_made += 1
         return Answer(Code.OK, tuple(facts))
@@ -935,14 +943,14 @@ class StoreMachine(OwnedShards):
 
     # Keys that end by themselves
 
-    def lifetimes(self, shard: ShardId) -> Lifetimes | None:
+    def lifetimes(self, shard: ShardId) -> TtlTable | None:
         """Of the keys of a shard that is served here; else None."""
         held = self._shards[shard]
         return held.lifetimes if held.serves else None
 
     def life(
         self, rows: Reader, shard: ShardId, key: bytes
-    ) -> tuple[Row, Lifetime | None] | Answer:
+    ) -> tuple[Row, TtlEntry | None] | Answer:
         """The key's row, and its life if it has one; or why this group cannot say. As `get`."""
         held = self._shards[shard]
         if not self._answers_about(held):
@@ -956,7 +964,7 @@ class StoreMachine(OwnedShards):
         row = decode_row(row_key, data)
         return row, held.lifetimes.of(rows, key, row.version)
 
-    def _hear(self, at: At, rows: Rows) -> Told | Answer:
+    def _hear(self, at: At, rows: Rows) -> TimedCommand | Answer:
         """The leader says what time it is in some shards, and brings a command for them.
 
         Returns:
@@ -1056,7 +1064,7 @@ def _base_of(held: HeldShard, version: int) -> tuple[int, int]:
     return version, 0 if version else held.highest_deleted
 
 
-def hand_on(unseen: Overlay, rows: Rows) -> None:
+def apply_buffered_writes(unseen: Overlay, rows: Rows) -> None:
     """Do what was tried on rows of its own."""
     for key, row in unseen.writes():
         if row is None:
@@ -1075,17 +1083,17 @@ def _are_puts(writes: Sequence[BatchWrite | Addition]) -> bool:
     return True
 
 
-def _kept(write: BatchWrite | Addition, facts: Sequence[int], now: int) -> KeptWrite:
+def _kept(write: BatchWrite | Addition, facts: Sequence[int], now: int) -> PreparedWrite:
     """A write that was tried, as it is done later. `now` is the shard's time."""
     ttl = KEEPS if write.ttl_ms == KEEP_MS else write.ttl_ms or 0
     due = now + ttl if ttl > 0 else 0
     if isinstance(write, Addition):
         total = -facts[1] if facts[2] else facts[1]
-        return KeptWrite(Op.PUT, write.key, b"%d" % total, facts[0], ttl, due)
-    return KeptWrite(write.op, write.key, write.value, facts[0], ttl, due)
+        return PreparedWrite(Op.PUT, write.key, b"%d" % total, facts[0], ttl, due)
+    return PreparedWrite(write.op, write.key, write.value, facts[0], ttl, due)
 
 
-def _do(held: HeldShard, write: KeptWrite, rows: Rows, *, late: bool) -> None:
+def _do(held: HeldShard, write: PreparedWrite, rows: Rows, *, late: bool) -> None:
     """The key is as it was when the write was tried: nobody could change it.
 
     Args:

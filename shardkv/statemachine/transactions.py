@@ -47,7 +47,7 @@ def number_in(value: bytes | None) -> int | None:
     return number if -INTEGER_MAX <= number <= INTEGER_MAX else None
 
 
-def first_untrue(
+def first_failed_check(
     rows: Reader, data_prefix: bytes, checks: Sequence[Check]
 ) -> tuple[int, int] | None:
     """The first check of a shard that is not true, by its place from 0, and its key's version."""

@@ -42,12 +42,12 @@ from shardkv.protocol.locks import CLAIM
 from shardkv.statemachine.rows import RowDamaged, after_prefix, row_version
 
 CLOCK: Final = b"e"
-_LIVES: Final = b"l"
+_TTL_PREFIX: Final = b"l"
 _PLACES: Final = b"x"
 _FORMAT: Final = 1
 _FORMAT_BYTE: Final = bytes([_FORMAT])
 _CLOCK_ROW: Final = Struct(">BQQ")
-_LIFE_ROW: Final = Struct(">BQQQQ")
+_TTL_ROW: Final = Struct(">BQQQQ")
 _FILED: Final = Struct(">Q")
 LOCKED_MS: Final = 1000
 """A key that a transaction has locked when it is due is looked at again after so long."""
@@ -55,7 +55,7 @@ NEVER: Final = INTEGER_MAX
 CLAIMS_MAX: Final = 4096
 
 
-class Lifetime(NamedTuple):
+class TtlEntry(NamedTuple):
     """Of the key's row at `version`. All but that in milliseconds of the shard's clock."""
 
     version: int
@@ -65,7 +65,7 @@ class Lifetime(NamedTuple):
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
-class Lifetimes:
+class TtlTable:
     """The keys of one copy of a shard that end by themselves, and the shard's clock.
 
     Args:
@@ -89,7 +89,7 @@ class Lifetimes:
     def __init__(self, prefix: bytes, data_prefix: bytes) -> None:
         self._prefix = prefix
         self._data = data_prefix
-        self._lives = prefix + _LIVES
+        self._lives = prefix + _TTL_PREFIX
         self._front = prefix + _PLACES
         self._end = after_prefix(self._front)
         self.are_loaded = False
@@ -143,7 +143,7 @@ class Lifetimes:
                 rows.delete(self._place(known.filed, key))
             filed = due
             self._file(rows, filed, key)
-        self._put(rows, key, Lifetime(version, ttl, due, filed))
+        self._put(rows, key, TtlEntry(version, ttl, due, filed))
 
     def keep(self, rows: Rows, key: bytes, before: int, version: int) -> None:
         """Let a key that was just written, at `version`, end when it would have at the version
@@ -194,7 +194,7 @@ class Lifetimes:
             rows.delete(self._lives + key)
         return True
 
-    def of(self, rows: Reader, key: bytes, version: int) -> Lifetime | None:
+    def of(self, rows: Reader, key: bytes, version: int) -> TtlEntry | None:
         """The life of a key whose row has this version; None: it stays."""
         life = self._life(rows, key)
         return None if life is None or life.version != version else life
@@ -251,7 +251,7 @@ class Lifetimes:
         self,
         rows: Rows,
         key: bytes,
-        life: Lifetime,
+        life: TtlEntry,
         is_locked: Callable[[bytes], bool],
         delete: Callable[[bytes, int], None],
     ) -> tuple[bool, int]:
@@ -298,21 +298,21 @@ class Lifetimes:
             raise RowDamaged(place, b"")
         return _FILED.unpack_from(place, at)[0], place[at + _FILED.size :]
 
-    def _put(self, rows: Rows, key: bytes, life: Lifetime) -> None:
+    def _put(self, rows: Rows, key: bytes, life: TtlEntry) -> None:
         if CLAIM in key:
             self.claims[key] = None
             self.claims.move_to_end(key)
             if len(self.claims) > CLAIMS_MAX:
                 self.claims.popitem(last=False)
-        rows.put(self._lives + key, _LIFE_ROW.pack(_FORMAT, *life))
+        rows.put(self._lives + key, _TTL_ROW.pack(_FORMAT, *life))
 
-    def _life(self, rows: Reader, key: bytes) -> Lifetime | None:
+    def _life(self, rows: Reader, key: bytes) -> TtlEntry | None:
         row = rows.get(self._lives + key)
         if row is None:
             return None
-        if len(row) != _LIFE_ROW.size or row[0] != _FORMAT:
+        if len(row) != _TTL_ROW.size or row[0] != _FORMAT:
             raise RowDamaged(self._lives + key, row)
-        return Lifetime(*_LIFE_ROW.unpack(row)[1:])
+        return TtlEntry(*_TTL_ROW.unpack(row)[1:])
 
     def version(self, rows: Reader, key: bytes) -> int:
         """Of the key's row; 0: it is absent."""

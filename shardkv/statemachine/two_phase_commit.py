@@ -65,9 +65,9 @@ _PARTS: Final = b"p"
 _END: Final = b"q"
 _SLOT: Final = Struct(">H")
 _FORMAT: Final = 1
-KEPT_BYTES_MAX: Final = 1024
+CACHED_BYTES_MAX: Final = 1024
 """Of a part's keys and values, where it is held in memory beside its row ..."""
-KEPT_KEYS_MAX: Final = 32
+CACHED_KEYS_MAX: Final = 32
 """... and has no more keys: each takes far more than a short key's bytes."""
 _pack: Final[Callable[[Any], bytes]] = msgpack.Packer().pack
 
@@ -76,7 +76,7 @@ KEEPS: Final = -1
 """Only in groups of level 4."""
 
 
-class KeptWrite(NamedTuple):
+class PreparedWrite(NamedTuple):
     """A write of a part, with the version that its key will have. An addition is a put by then."""
 
     op: Op
@@ -89,20 +89,20 @@ class KeptWrite(NamedTuple):
     """When it ends at the earliest, by the shard's clock: a ttl from the `Prepare` on."""
 
 
-class KeptPart(NamedTuple):
+class PreparedPart(NamedTuple):
     """A part as it is kept; also its row, as a `raft.ports.LateRow`: as a rule it is gone before
     the database is told of it."""
 
     id: TransactionId
     home_floor: int
     checked: tuple[bytes, ...]
-    writes: tuple[KeptWrite, ...]
+    writes: tuple[PreparedWrite, ...]
 
     def encode(self) -> bytes:
         return encode_part(self)
 
 
-class Unfinished:
+class TransactionTable:
     """The parts and outcomes of one copy of a shard, and the keys that are locked: a mirror of
     their rows, while the shard is served."""
 
@@ -127,7 +127,7 @@ class Unfinished:
         """Each with the floor of its client's session in the home."""
         self.ending: set[TransactionId] = set()
         """Those of which a write gives its key a ttl."""
-        self._kept: dict[TransactionId, KeptPart] = {}  # those that are small
+        self._kept: dict[TransactionId, PreparedPart] = {}  # those that are small
         self.outcomes: dict[TransactionId, tuple[ShardId, ...]] = {}
         """Each with the other shards that had a part."""
         self.written: dict[bytes, None] = {}
@@ -167,7 +167,7 @@ class Unfinished:
             or [write for write in writes if write.key in written or write.key in checked]
         )
 
-    def _lock(self, part: KeptPart) -> None:
+    def _lock(self, part: PreparedPart) -> None:
         self.parts[part.id] = part.home_floor
         for write in part.writes:
             self.written[write.key] = None
@@ -183,7 +183,7 @@ class Unfinished:
         """Whether the shard takes another part."""
         return len(self.parts) < PARTS_MAX
 
-    def keep(self, rows: Rows, part: KeptPart) -> None:
+    def keep(self, rows: Rows, part: PreparedPart) -> None:
         """Keep a part, and lock its keys. None of them is locked in a way that excludes it."""
         key = self._prefix + _PARTS + _SLOT.pack(self._part_slots.take(part.id))
         if _is_small(part):
@@ -193,7 +193,7 @@ class Unfinished:
             rows.put(key, encode_part(part))
         self._lock(part)
 
-    def take(self, rows: Rows, id_: TransactionId) -> KeptPart | None:
+    def take(self, rows: Rows, id_: TransactionId) -> PreparedPart | None:
         """Take the part of a transaction out, and unlock its keys; None: there is none."""
         if id_ not in self.parts:
             return None
@@ -256,11 +256,11 @@ class _Slots:
         return slot
 
 
-def _is_small(part: KeptPart) -> bool:
+def _is_small(part: PreparedPart) -> bool:
     """Whether a part may stay in memory: a shard has up to `PARTS_MAX` of them."""
-    if len(part.checked) + len(part.writes) > KEPT_KEYS_MAX:
+    if len(part.checked) + len(part.writes) > CACHED_KEYS_MAX:
         return False
-    left = KEPT_BYTES_MAX
+    left = CACHED_BYTES_MAX
     for key in part.checked:
         left -= len(key)
     for write in part.writes:
@@ -268,14 +268,14 @@ def _is_small(part: KeptPart) -> bool:
     return left >= 0
 
 
-def encode_part(part: KeptPart) -> bytes:
+def encode_part(part: PreparedPart) -> bytes:
     return msgpack.packb((_FORMAT, *part))
 
 
-def decode_part(key: bytes, row: bytes) -> KeptPart:
+def decode_part(key: bytes, row: bytes) -> PreparedPart:
     id_, home_floor, checked, writes = _fields(key, row, 4)
-    kept = [KeptWrite(Op(fields[0]), *fields[1:]) for fields in writes]
-    return KeptPart(_id(id_), home_floor, tuple(checked), tuple(kept))
+    kept = [PreparedWrite(Op(fields[0]), *fields[1:]) for fields in writes]
+    return PreparedPart(_id(id_), home_floor, tuple(checked), tuple(kept))
 
 
 def encode_outcome(id_: TransactionId, others: tuple[ShardId, ...]) -> bytes:

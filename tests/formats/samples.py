@@ -206,17 +206,19 @@ MESSAGES: tuple[AnyMessage | SnapshotChunk | ChunkReply, ...] = (
 )
 OVER_GROUPS = get_args(store.Transaction)
 TRANSACTION = store.TransactionId(ShardId(3), SessionId(8), 5)
-PART = two_phase_commit.KeptPart(
+PART = two_phase_commit.PreparedPart(
     TRANSACTION,
     4,
     (b"checked",),
     (
-        two_phase_commit.KeptWrite(store.Op.APPEND, b"key", b"value", 7),
-        two_phase_commit.KeptWrite(store.Op.PUT, b"ends", b"1", 8, 60_000, 1_060_000),
+        two_phase_commit.PreparedWrite(store.Op.APPEND, b"key", b"value", 7),
+        two_phase_commit.PreparedWrite(store.Op.PUT, b"ends", b"1", 8, 60_000, 1_060_000),
     ),
 )
 KEEPING = PART._replace(
-    writes=(two_phase_commit.KeptWrite(store.Op.PUT, b"key", b"value", 7, two_phase_commit.KEEPS),)
+    writes=(
+        two_phase_commit.PreparedWrite(store.Op.PUT, b"key", b"value", 7, two_phase_commit.KEEPS),
+    )
 )
 STORE: tuple[store.Command, ...] = (
     store.Mutation(store.Op.PUT, ShardId(3), 7, 2, 1, b"key", b"value", 4),

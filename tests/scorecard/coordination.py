@@ -25,8 +25,8 @@ from shardkv.statemachine import store_machine
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.store_machine import StoreMachine
-from shardkv.statemachine.ttl import Lifetime, Lifetimes
-from shardkv.statemachine.two_phase_commit import KeptWrite
+from shardkv.statemachine.ttl import TtlEntry, TtlTable
+from shardkv.statemachine.two_phase_commit import PreparedWrite
 from shardkv.transactions import Done
 from shardkv.types import Answer
 from simulator import lock_runs, watch_runs
@@ -120,23 +120,23 @@ def clock_runs_late(patch: pytest.MonkeyPatch) -> None:
 
 def shorter_ttl_keeps_the_later_place(patch: pytest.MonkeyPatch) -> None:
     def begin(
-        self: Lifetimes, rows: Rows, key: bytes, version: int, ttl: int, due: int | None = None
+        self: TtlTable, rows: Rows, key: bytes, version: int, ttl: int, due: int | None = None
     ) -> None:
         due = self.time + ttl if due is None else due
         known = self._life(rows, key)
         filed = due if known is None else known.filed
         if known is None:
             self._file(rows, filed, key)
-        self._put(rows, key, Lifetime(version, ttl, due, filed))
+        self._put(rows, key, TtlEntry(version, ttl, due, filed))
 
-    patch.setattr(Lifetimes, "begin", begin)
+    patch.setattr(TtlTable, "begin", begin)
 
 
 def part_forgets_the_ttl(patch: pytest.MonkeyPatch) -> None:
     """What a transaction writes in another group stays for good."""
     do = store_machine._do
 
-    def broken(held: HeldShard, write: KeptWrite, rows: Rows, *, late: bool) -> None:
+    def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, late: bool) -> None:
         do(held, write._replace(ttl=0, due=0), rows, late=late)
 
     patch.setattr(store_machine, "_do", broken)
@@ -146,7 +146,7 @@ def late_part_has_lived_meanwhile(patch: pytest.MonkeyPatch) -> None:
     """A key may then end before anybody could see it."""
     do = store_machine._do
 
-    def broken(held: HeldShard, write: KeptWrite, rows: Rows, *, late: bool) -> None:
+    def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, late: bool) -> None:
         do(held, write, rows, late=False)
 
     patch.setattr(store_machine, "_do", broken)
@@ -154,14 +154,14 @@ def late_part_has_lived_meanwhile(patch: pytest.MonkeyPatch) -> None:
 
 def ends_what_is_locked(patch: pytest.MonkeyPatch) -> None:
     """A key that a transaction has checked is gone before it is done."""
-    expire = Lifetimes.expire
+    expire = TtlTable.expire
 
     def broken(
-        self: Lifetimes, rows: Rows, most: int, named: Sequence[bytes], _: object, delete: Any
+        self: TtlTable, rows: Rows, most: int, named: Sequence[bytes], _: object, delete: Any
     ) -> int:
         return expire(self, rows, most, named, lambda key: False, delete)
 
-    patch.setattr(Lifetimes, "expire", broken)
+    patch.setattr(TtlTable, "expire", broken)
 
 
 def leaves_the_version_free(patch: pytest.MonkeyPatch) -> None:
@@ -177,10 +177,10 @@ def leaves_the_version_free(patch: pytest.MonkeyPatch) -> None:
 
 
 def looks_for_nothing_after_a_restart(patch: pytest.MonkeyPatch) -> None:
-    def broken(self: Lifetimes, rows: Reader) -> None:
+    def broken(self: TtlTable, rows: Reader) -> None:
         """The first place is not looked for."""
 
-    patch.setattr(Lifetimes, "_find_first", broken)
+    patch.setattr(TtlTable, "_find_first", broken)
 
 
 def no_grace(patch: pytest.MonkeyPatch) -> None:

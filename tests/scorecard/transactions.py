@@ -45,10 +45,10 @@ from shardkv.protocol.commands import (
 from shardkv.server.abandoned_transactions import Settling
 from shardkv.server.group import GroupServer
 from shardkv.statemachine import store_machine
-from shardkv.statemachine.change_log import NotingRows
+from shardkv.statemachine.change_log import ChangeTrackingRows
 from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.store_machine import StoreMachine
-from shardkv.statemachine.two_phase_commit import KeptPart, KeptWrite, Unfinished
+from shardkv.statemachine.two_phase_commit import PreparedPart, PreparedWrite, TransactionTable
 from shardkv.transactions import Done
 from shardkv.types import Answer, Code
 from shardkv.types import Row as Row_
@@ -118,7 +118,7 @@ def commits_pass_locks(patch: pytest.MonkeyPatch) -> None:
 
     def broken(self: StoreMachine, home: HeldShard, command: Commit, rows: Rows) -> Answer:
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(Unfinished, "excludes", lambda self, checks, writes: False)
+            inner.setattr(TransactionTable, "excludes", lambda self, checks, writes: False)
             return commit(self, home, command, rows)
 
     patch.setattr(StoreMachine, "_commit", broken)
@@ -161,7 +161,7 @@ def prepared_without_a_number(patch: pytest.MonkeyPatch) -> None:
 
 
 def checks_lock_nothing(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Unfinished, "locks", lambda self, key: key in self.written)
+    patch.setattr(TransactionTable, "locks", lambda self, key: key in self.written)
 
 
 def plain_writes_pass_locks(patch: pytest.MonkeyPatch) -> None:
@@ -169,7 +169,7 @@ def plain_writes_pass_locks(patch: pytest.MonkeyPatch) -> None:
 
     def broken(self: StoreMachine, command: Mutation, rows: Rows) -> Answer:
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(Unfinished, "locks", lambda self, key: False)
+            inner.setattr(TransactionTable, "locks", lambda self, key: False)
             return mutate(self, command, rows)
 
     patch.setattr(StoreMachine, "_mutate", broken)
@@ -177,9 +177,9 @@ def plain_writes_pass_locks(patch: pytest.MonkeyPatch) -> None:
 
 def the_first_of_two_unlocks(patch: pytest.MonkeyPatch) -> None:
     """Two transactions have checked a key, and one of them is finished."""
-    take = Unfinished.take
+    take = TransactionTable.take
 
-    def broken(self: Unfinished, rows: Rows, id_: TransactionId) -> KeptPart | None:
+    def broken(self: TransactionTable, rows: Rows, id_: TransactionId) -> PreparedPart | None:
         part = take(self, rows, id_)
         for key in () if part is None else part.checked:
             if key in self._checked:
@@ -187,7 +187,7 @@ def the_first_of_two_unlocks(patch: pytest.MonkeyPatch) -> None:
                 self._checked = _Free(self._checked)
         return part
 
-    patch.setattr(Unfinished, "take", broken)
+    patch.setattr(TransactionTable, "take", broken)
 
 
 class _Free(dict[bytes, int]):
@@ -224,12 +224,12 @@ def refusals_leave_versions(patch: pytest.MonkeyPatch) -> None:
 
 def parts_miss_the_copy(patch: pytest.MonkeyPatch) -> None:
     """A shard is copied while a part is kept: the copy does not hear of it."""
-    keep = Unfinished.keep
+    keep = TransactionTable.keep
 
-    def broken(self: Unfinished, rows: Rows, part: KeptPart) -> None:
-        keep(self, rows._rows if isinstance(rows, NotingRows) else rows, part)
+    def broken(self: TransactionTable, rows: Rows, part: PreparedPart) -> None:
+        keep(self, rows._rows if isinstance(rows, ChangeTrackingRows) else rows, part)
 
-    patch.setattr(Unfinished, "keep", broken)
+    patch.setattr(TransactionTable, "keep", broken)
 
 
 def gets_pass_write_locks(patch: pytest.MonkeyPatch) -> None:
@@ -245,7 +245,7 @@ def gets_pass_write_locks(patch: pytest.MonkeyPatch) -> None:
 def versions_are_given_at_the_finish(patch: pytest.MonkeyPatch) -> None:
     do = store_machine._do
 
-    def broken(held: HeldShard, write: KeptWrite, rows: Rows, *, late: bool) -> None:
+    def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, late: bool) -> None:
         do(held, write._replace(version=held.highest + 1), rows, late=late)
 
     patch.setattr(store_machine, "_do", broken)
@@ -253,7 +253,7 @@ def versions_are_given_at_the_finish(patch: pytest.MonkeyPatch) -> None:
 
 def locks_stay_behind_when_a_shard_moves(patch: pytest.MonkeyPatch) -> None:
     """The rows come along, and nobody reads them."""
-    patch.setattr(Unfinished, "load", lambda self, rows: self._clear())
+    patch.setattr(TransactionTable, "load", lambda self, rows: self._clear())
 
 
 # The client

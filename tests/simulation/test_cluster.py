@@ -25,7 +25,7 @@ from shardkv.protocol.commands import COPY_END, Install, Mutation
 from shardkv.protocol.migration import SettledReply
 from shardkv.server.group import ProposalFilter
 from shardkv.server.group_machine import GroupStateMachine
-from shardkv.statemachine.change_log import NotingRows
+from shardkv.statemachine.change_log import ChangeTrackingRows
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import SESSIONS
 from shardkv.statemachine.shard import HeldShard
@@ -266,7 +266,7 @@ def test_a_shard_that_comes_without_its_sessions_is_caught(monkeypatch: pytest.M
 @pytest.mark.release
 def test_a_delete_without_its_change_row_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """H01: the row stays at the destination, which had copied it before."""
-    monkeypatch.setattr(NotingRows, "delete", lambda self, key: self._rows.delete(key))
+    monkeypatch.setattr(ChangeTrackingRows, "delete", lambda self, key: self._rows.delete(key))
     config = ScenarioConfig(
         seconds=6.0, faults=("changes",), knobs=Knobs(chunk_bytes=64), change_pause_max=0.3
     )

@@ -18,7 +18,7 @@ from shardctrler import machine
 from shardkv.client.clerk import Clerk
 from shardkv.protocol.commands import IdempotencyKey
 from shardkv.server.config_feed import ConfigFeed
-from shardkv.statemachine.idempotency import Names
+from shardkv.statemachine.idempotency import IdempotencyTable
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer, Append, Code, Put, Version
 from simulator import weaker_reads
@@ -163,7 +163,7 @@ def test_a_condition_on_a_key_that_is_gone_breaks_c12(monkeypatch: pytest.Monkey
 
 def test_a_name_that_nobody_remembers_breaks_c3(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever comes again under it has a session of his own, which knows nothing of the first."""
-    monkeypatch.setattr(Names, "recall", lambda self, once, digest: None)
+    monkeypatch.setattr(IdempotencyTable, "recall", lambda self, once, digest: None)
 
     assert until_broken(range(2), SMALL) == "C3"
 

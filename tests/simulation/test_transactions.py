@@ -137,7 +137,7 @@ def half_of_it(patch: pytest.MonkeyPatch) -> None:
 
 
 def checks_are_taken_for_true(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(transactions, "first_untrue", lambda rows, prefix, checks: None)
+    patch.setattr(transactions, "first_failed_check", lambda rows, prefix, checks: None)
 
 
 def sessions_forget(patch: pytest.MonkeyPatch) -> None:

@@ -19,7 +19,7 @@ from shardkv.protocol.commands import At, Prolong
 from shardkv.protocol.kv import Proposal
 from shardkv.server import key_expiry
 from shardkv.server.key_expiry import KeyExpirer, ShardClocks
-from shardkv.statemachine.ttl import Lifetime, Lifetimes
+from shardkv.statemachine.ttl import TtlEntry, TtlTable
 from shardkv.types import Put
 from simulator.nemesis import Nemesis
 from simulator.node import SimNode
@@ -94,14 +94,14 @@ def test_with_a_stable_leader_keys_end_within_two_seconds() -> None:
 
 def forgets_versions(patch: pytest.MonkeyPatch) -> None:
     """The row's version is not compared with that of the life."""
-    look = Lifetimes._look
+    look = TtlTable._look
 
     def broken(self: Any, rows: Any, key: bytes, life: Any, *rest: Any) -> Any:
         row = rows.get(self._data + key)
         version = life.version if row is None else int.from_bytes(row[1:9])
         return look(self, rows, key, life._replace(version=version), *rest)
 
-    patch.setattr(Lifetimes, "_look", broken)
+    patch.setattr(TtlTable, "_look", broken)
 
 
 def files_twice(patch: pytest.MonkeyPatch) -> None:
@@ -112,9 +112,9 @@ def files_twice(patch: pytest.MonkeyPatch) -> None:
     ) -> None:
         filed = self.time + ttl
         self._file(rows, filed, key)
-        self._put(rows, key, Lifetime(version, ttl, filed, filed))
+        self._put(rows, key, TtlEntry(version, ttl, filed, filed))
 
-    patch.setattr(Lifetimes, "begin", broken)
+    patch.setattr(TtlTable, "begin", broken)
 
 
 @pytest.mark.parametrize(

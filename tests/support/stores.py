@@ -17,7 +17,7 @@ from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Chunk, Command, Configure, Mutation, Op, OpenSession
 from shardkv.protocol.migration import PullRequest
 from shardkv.statemachine.chunks import Pulled
-from shardkv.statemachine.ownership import Facts
+from shardkv.statemachine.ownership import OwnershipStatus
 from shardkv.statemachine.phases import SERVES
 from shardkv.statemachine.rows import CHANGES, COPIES, prefix_of
 from shardkv.statemachine.shard import prefixes
@@ -60,7 +60,7 @@ def configures(*rows: Sequence[int]) -> list[Configure]:
 
 
 Mirrors = tuple[
-    Facts,
+    OwnershipStatus,
     tuple[tuple[ShardId, object], ...],
     tuple[tuple[int, int, int, int], ...],
     tuple[tuple[bytes, bool, int], ...],

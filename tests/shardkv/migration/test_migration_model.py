@@ -48,7 +48,7 @@ from shardkv.protocol.commands import (
 )
 from shardkv.protocol.migration import PullRequest
 from shardkv.statemachine import chunks, transitions
-from shardkv.statemachine.change_log import ChangeLog, NotingRows
+from shardkv.statemachine.change_log import ChangeLog, ChangeTrackingRows
 from shardkv.statemachine.phases import SERVES, SETTLED, Phase
 from shardkv.statemachine.rows import (
     CHANGES,
@@ -563,7 +563,7 @@ def no_change_row(patch: pytest.MonkeyPatch, skipped: Callable[[bytes, int], boo
 
 
 def no_change_row_for_a_delete(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(NotingRows, "delete", lambda self, key: self._rows.delete(key))
+    patch.setattr(ChangeTrackingRows, "delete", lambda self, key: self._rows.delete(key))
 
 
 def no_change_row_for_a_session(patch: pytest.MonkeyPatch) -> None:
@@ -596,8 +596,8 @@ def no_change_row_for_the_versions(patch: pytest.MonkeyPatch) -> None:
 def noted_once_for_ever(patch: pytest.MonkeyPatch) -> None:
     """Not once an entry."""
 
-    def broken(self: ChangeLog, rows: Rows, index: Index) -> NotingRows:
-        return NotingRows(rows, self)
+    def broken(self: ChangeLog, rows: Rows, index: Index) -> ChangeTrackingRows:
+        return ChangeTrackingRows(rows, self)
 
     patch.setattr(ChangeLog, "noting", broken)
 

@@ -29,11 +29,11 @@ from shardkv.protocol.commands import (
     Raise,
 )
 from shardkv.statemachine import store_machine, transactions
-from shardkv.statemachine.change_log import NotingRows
+from shardkv.statemachine.change_log import ChangeTrackingRows
 from shardkv.statemachine.phases import SERVES, Phase
 from shardkv.statemachine.rows import encode_row
 from shardkv.statemachine.store_machine import StoreMachine
-from shardkv.statemachine.transactions import first_untrue
+from shardkv.statemachine.transactions import first_failed_check
 from shardkv.types import ABSENT, Answer, Code, Row, SessionId, Version
 from tests.shardkv.migration.test_migration_model import (
     ELSEWHERE,
@@ -263,16 +263,16 @@ def only_the_home_is_asked_whether_it_serves(patch: pytest.MonkeyPatch) -> None:
 
 def what_another_shard_gets_is_not_copied(patch: pytest.MonkeyPatch) -> None:
     """Rows are handed on without a change row."""
-    hand_on = store_machine.hand_on
+    apply_buffered_writes = store_machine.apply_buffered_writes
 
     def broken(unseen: Overlay, rows: Rows) -> None:
-        hand_on(unseen, rows._rows if isinstance(rows, NotingRows) else rows)
+        apply_buffered_writes(unseen, rows._rows if isinstance(rows, ChangeTrackingRows) else rows)
 
-    patch.setattr(store_machine, "hand_on", broken)
+    patch.setattr(store_machine, "apply_buffered_writes", broken)
 
 
 def checks_are_taken_for_true(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(transactions, "first_untrue", lambda rows, prefix, checks: None)
+    patch.setattr(transactions, "first_failed_check", lambda rows, prefix, checks: None)
 
 
 def refusals_keep_the_versions_in_memory(patch: pytest.MonkeyPatch) -> None:
@@ -317,5 +317,5 @@ def test_at_least_is_true_of_numbers_alone() -> None:
         rows = MemoryRows({} if value is None else {b"k": encode_row(1, value)})
         check = Check(CheckKind.AT_LEAST, b"k", least)
 
-        holds = first_untrue(rows, b"", [check]) is None
+        holds = first_failed_check(rows, b"", [check]) is None
         assert holds == is_true(check, Row(value, Version(1))), (value, least)

@@ -7,7 +7,7 @@ import pytest
 
 from shardkv.statemachine import ttl as lifetimes
 from shardkv.statemachine.rows import encode_row
-from shardkv.statemachine.ttl import CLOCK, LOCKED_MS, NEVER, Lifetime, Lifetimes
+from shardkv.statemachine.ttl import CLOCK, LOCKED_MS, NEVER, TtlEntry, TtlTable
 from tests.support.memory_rows import MemoryRows
 from tests.support.seeds import some
 
@@ -17,7 +17,7 @@ PREFIX, DATA = b"s", b"sd"
 class Store:
     """A copy of a shard with its rows, and what must be true of them."""
 
-    def __init__(self, seed: int, make: Callable[[bytes, bytes], Lifetimes] = Lifetimes) -> None:
+    def __init__(self, seed: int, make: Callable[[bytes, bytes], TtlTable] = TtlTable) -> None:
         self.rng = Random(seed)
         self.make = make
         self.rows = MemoryRows()
@@ -69,7 +69,7 @@ class Store:
         assert self.lives.first <= min(filed, default=NEVER)
 
 
-def play(seed: int, make: Callable[[bytes, bytes], Lifetimes] = Lifetimes) -> int:
+def play(seed: int, make: Callable[[bytes, bytes], TtlTable] = TtlTable) -> int:
     """A long life of five keys; returns how many ended."""
     store, ended = Store(seed, make), 0
     for _ in range(3_000):
@@ -142,7 +142,7 @@ def test_claims_that_were_left_are_forgotten_when_they_would_have_ended() -> Non
     assert [*store.lives.claims] == [b"{a}/lock/held"]
 
 
-class BlindToVersions(Lifetimes):
+class BlindToVersions(TtlTable):
     def _look(self, rows, key, life, is_locked, delete):  # type: ignore[no-untyped-def]
         row = rows.get(DATA + key)
         if row is not None:
@@ -150,20 +150,20 @@ class BlindToVersions(Lifetimes):
         return super()._look(rows, key, life, is_locked, delete)
 
 
-class KeepsItsPlace(Lifetimes):
+class KeepsItsPlace(TtlTable):
     def begin(self, rows, key, version, ttl, due=None):  # type: ignore[no-untyped-def]
         known = self._life(rows, key)
         if known is None:
             super().begin(rows, key, version, ttl, due)
         else:
-            self._put(rows, key, Lifetime(version, ttl, self.time + ttl, known.filed))
+            self._put(rows, key, TtlEntry(version, ttl, self.time + ttl, known.filed))
 
 
-class LeavesItsPlace(Lifetimes):
+class LeavesItsPlace(TtlTable):
     def begin(self, rows, key, version, ttl, due=None):  # type: ignore[no-untyped-def]
         due = self.time + ttl
         self._file(rows, due, key)
-        self._put(rows, key, Lifetime(version, ttl, due, due))
+        self._put(rows, key, TtlEntry(version, ttl, due, due))
 
 
 @pytest.mark.parametrize(
@@ -174,7 +174,7 @@ class LeavesItsPlace(Lifetimes):
         pytest.param(LeavesItsPlace, id="the old place is not deleted"),
     ],
 )
-def test_each_rule_is_needed(mistake: Callable[[bytes, bytes], Lifetimes]) -> None:
+def test_each_rule_is_needed(mistake: Callable[[bytes, bytes], TtlTable]) -> None:
     with pytest.raises((AssertionError, KeyError)):
         for seed in range(5):
             play(seed, mistake)
@@ -208,7 +208,7 @@ def test_who_is_named_ends_before_its_turn() -> None:
 
 
 def test_the_time_never_goes_back() -> None:
-    lives, rows = Lifetimes(PREFIX, DATA), MemoryRows()
+    lives, rows = TtlTable(PREFIX, DATA), MemoryRows()
     lives.load(rows)
     assert not lives.is_timed
 
@@ -217,7 +217,7 @@ def test_the_time_never_goes_back() -> None:
     lives.say(rows, 100, 18)
     lives.say(rows, 50, 19)
 
-    again = Lifetimes(PREFIX, DATA)
+    again = TtlTable(PREFIX, DATA)
     again.load(rows)
     assert (again.time, again.wall, again.is_timed) == (100, 18, True)
 

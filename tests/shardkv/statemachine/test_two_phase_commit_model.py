@@ -34,11 +34,11 @@ from shardkv.protocol.commands import (
     Settle,
     TransactionId,
 )
-from shardkv.statemachine.change_log import NotingRows
+from shardkv.statemachine.change_log import ChangeTrackingRows
 from shardkv.statemachine.phases import SERVES
 from shardkv.statemachine.shard import HeldShard
 from shardkv.statemachine.store_machine import StoreMachine
-from shardkv.statemachine.two_phase_commit import KeptPart, Unfinished
+from shardkv.statemachine.two_phase_commit import PreparedPart, TransactionTable
 from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, Row, SessionId
 from tests.shardkv.migration.test_migration_model import (
     ELSEWHERE,
@@ -459,21 +459,23 @@ def silence_is_taken_for_no(patch: pytest.MonkeyPatch) -> None:
 
 
 def checks_take_no_locks(patch: pytest.MonkeyPatch) -> None:
-    lock = Unfinished._lock
-    patch.setattr(Unfinished, "_lock", lambda self, part: lock(self, part._replace(checked=())))
+    lock = TransactionTable._lock
+    patch.setattr(
+        TransactionTable, "_lock", lambda self, part: lock(self, part._replace(checked=()))
+    )
 
 
 def locks_stay_behind_when_a_shard_moves(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Unfinished, "load", lambda self, rows: None)
+    patch.setattr(TransactionTable, "load", lambda self, rows: None)
 
 
 def parts_have_no_change_rows(patch: pytest.MonkeyPatch) -> None:
-    keep = Unfinished.keep
+    keep = TransactionTable.keep
 
-    def broken(self: Unfinished, rows: Any, part: KeptPart) -> None:
-        keep(self, rows._rows if isinstance(rows, NotingRows) else rows, part)
+    def broken(self: TransactionTable, rows: Any, part: PreparedPart) -> None:
+        keep(self, rows._rows if isinstance(rows, ChangeTrackingRows) else rows, part)
 
-    patch.setattr(Unfinished, "keep", broken)
+    patch.setattr(TransactionTable, "keep", broken)
 
 
 def reserved_versions_are_not_stored(patch: pytest.MonkeyPatch) -> None:
