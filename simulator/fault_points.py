@@ -35,7 +35,7 @@ from shardkv.protocol.kv import Frame, Reply, Status
 from shardkv.protocol.migration import PullReply, PullRequest, SettledReply, SettledRequest
 from shardkv.server.config_feed import ConfigFeed
 from shardkv.server.group import GroupServer
-from shardkv.server.transfer_source import CopySource
+from shardkv.server.transfer_source import TransferSource
 from shardkv.types import Code
 from simulator.cluster import SimCluster, SimNode
 
@@ -118,7 +118,7 @@ class Points:
             # answers
             "the answer is lost": (_Call, "respond", self._loses(_Call.respond)),
             "ask somebody else": (GroupServer, "answer", self._elsewhere(GroupServer.answer)),
-            "no chunk yet": (CopySource, "pull", self._no_chunk(CopySource.pull)),
+            "no chunk yet": (TransferSource, "pull", self._no_chunk(TransferSource.pull)),
             "not settled yet": (GroupServer, "settled", self._unsettled(GroupServer.settled)),
             # hand-over and configurations
             "a step twice": (
@@ -287,7 +287,7 @@ class Points:
         return answer
 
     def _no_chunk(self, usual: Callable[..., Any]) -> object:
-        async def pull(source: CopySource, request: PullRequest) -> PullReply:
+        async def pull(source: TransferSource, request: PullRequest) -> PullReply:
             if self.fires("no chunk yet"):
                 return PullReply(code=Code.OUT_OF_STEP)
             reply: PullReply = await usual(source, request)

@@ -18,7 +18,7 @@ from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.protocol.migration import PullReply, PullRequest, SettledReply, SettledRequest
 from shardkv.server.group import GroupServer
-from shardkv.server.transfer_source import CopySource
+from shardkv.server.transfer_source import TransferSource
 from shardkv.statemachine.epochs import is_renewed
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import ShardRecord
@@ -97,17 +97,17 @@ class Waits:
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Look at what groups answer each other, for the time of a run."""
-        pull, settled = CopySource.pull, GroupServer.settled
-        setattr(CopySource, "pull", self._pull(pull))  # noqa: B010 - mypy lets no method be set
+        pull, settled = TransferSource.pull, GroupServer.settled
+        setattr(TransferSource, "pull", self._pull(pull))  # noqa: B010 - mypy lets no method be set
         setattr(GroupServer, "settled", self._settled(settled))  # noqa: B010
         try:
             yield
         finally:
-            setattr(CopySource, "pull", pull)  # noqa: B010
+            setattr(TransferSource, "pull", pull)  # noqa: B010
             setattr(GroupServer, "settled", settled)  # noqa: B010
 
     def _pull(self, usual: Callable[..., Awaitable[PullReply]]) -> object:
-        async def pull(source: CopySource, request: PullRequest) -> PullReply:
+        async def pull(source: TransferSource, request: PullRequest) -> PullReply:
             could = _could_give(source, request)
             reply = await usual(source, request)
             record = source.machine.record(request.shard)
@@ -129,7 +129,7 @@ class Waits:
         return settled
 
     def _withheld(
-        self, asked: CopySource | GroupServer, request: PullRequest | SettledRequest, what: str
+        self, asked: TransferSource | GroupServer, request: PullRequest | SettledRequest, what: str
     ) -> None:
         record = asked.machine.record(request.shard)
         self._observer.broke(
@@ -138,7 +138,7 @@ class Waits:
         )
 
 
-def _could_give(source: CopySource, request: PullRequest) -> bool:
+def _could_give(source: TransferSource, request: PullRequest) -> bool:
     """Whether a shard is on its way under that configuration, by what is applied here; of a group
     that was recovered, once its copy is renewed (`transitions.renew`)."""
     if source.rsm.stopped_because is not None or request.shard >= source.machine.nshards:

@@ -50,13 +50,13 @@ from shardkv.protocol.views import Page
 from shardkv.recovery.replay import concerns_shards, foreseen
 from shardkv.recovery.service import RecoveryService
 from shardkv.routing import Routing, SlotRouting
-from shardkv.server.abandoned_transactions import Settling
-from shardkv.server.authorization import LimitedService
-from shardkv.server.change_feed import NewsService
+from shardkv.server.abandoned_transactions import TransactionResolver
+from shardkv.server.authorization import AuthorizingService
+from shardkv.server.change_feed import ChangeFeedService
 from shardkv.server.chunk_owners import ChunkOwners
 from shardkv.server.cluster_level import ClusterLevel
 from shardkv.server.config_feed import ConfigFeed
-from shardkv.server.feature_levels import Levels
+from shardkv.server.feature_levels import FeatureLevelUpgrader
 from shardkv.server.group import GroupServer
 from shardkv.server.group_machine import GroupStateMachine
 from shardkv.server.locks import QueueService, locks_held
@@ -83,7 +83,7 @@ class _Group(NamedTuple):
 
     server: GroupServer
     migration: MigrationDriver
-    settling: Settling
+    settling: TransactionResolver
     files: FileCleaning
     sessions: SessionExpiry
 
@@ -136,10 +136,12 @@ class Assembly:
         )
         self.service = StoreService(transport, services := services or NodeServices())
         self.reads = ReadService(transport, self.service, lambda: self.feed.view, self.page)
-        self.news = NewsService(transport, self.service)
+        self.news = ChangeFeedService(transport, self.service)
         self.queues = QueueService(transport, self.news)
         owners = SessionOwners(transport, self.service.groups, lambda: self.feed.view)
-        self.limited = LimitedService(self.service, self.reads, owners, ChunkOwners(self._clean_by))
+        self.limited = AuthorizingService(
+            self.service, self.reads, owners, ChunkOwners(self._clean_by)
+        )
         self.controller: ControllerServer | None = None
         self.backups = BackupService(host, self, rng)
         self.recovery = RecoveryService(host, self, self.client, self.feed, host.boot)
@@ -217,7 +219,7 @@ class Assembly:
             self.feed,
             self._routing,
             roomy=lambda: services.roomy() and host.has_room(gid),
-            levels=Levels(replica, rsm, machine, self.cluster_level),
+            levels=FeatureLevelUpgrader(replica, rsm, machine, self.cluster_level),
             services=services,
         )
         rsm.listen(partial(self._put_up_sign, machine))
@@ -226,7 +228,7 @@ class Assembly:
         self.groups[gid] = _Group(
             server,
             migration,
-            Settling(server, self._settle_by),
+            TransactionResolver(server, self._settle_by),
             FileCleaning(server, self._clean_by),
             SessionExpiry(server),
         )

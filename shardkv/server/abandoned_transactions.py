@@ -45,7 +45,7 @@ _Left: TypeAlias = tuple[ShardId, TransactionId]
 """A part, by its shard, or an outcome, by its home."""
 
 
-class Settling:
+class TransactionResolver:
     """Done for one group by the replica that leads it.
 
     Args:

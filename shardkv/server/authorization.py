@@ -15,7 +15,7 @@ nothing is added for operators, nodes and open clusters. What must hold:
    changes, and a record is replaced only at the very version that was looked at. A chunk is read by
    a right to its file (`chunk_owners.py`), so a download ends with that right.
 4. *Judged again.* If rights change while a call waits, its answer has no key that the user may no
-   longer read (`what_is_left`). A write that was let in stays done, and is answered.
+   longer read (`filter_reply`). A write that was let in stays done, and is answered.
 
 A list or a watch is judged by its prefix. The rows are taken from that prefix alone, whatever place
 the question names (`StoreMachine.spans`).
@@ -99,7 +99,7 @@ _NO_CHUNK: Final[ReadResult] = ServedRow(ABSENT, 0)
 _UNCONFIRMED: Final[ReadResult] = Refusal(ReadTrouble.UNCONFIRMED)
 
 
-class Asker:
+class RestrictedCaller:
     """A limited user on one connection, with the rights of the moment.
 
     Args:
@@ -128,7 +128,7 @@ class Asker:
         return Denied(str(error))
 
 
-class LimitedService:
+class AuthorizingService:
     """Of one node."""
 
     def __init__(
@@ -136,7 +136,9 @@ class LimitedService:
     ) -> None:
         self._service, self._reads, self._owners, self._files = service, reads, owners, files
 
-    def handler(self, asker: Asker, method: str, body: bytes, usual: CallHandler) -> CallHandler:
+    def handler(
+        self, asker: RestrictedCaller, method: str, body: bytes, usual: CallHandler
+    ) -> CallHandler:
         """What answers a call with keys. Raises NotAllowed, or Refused: it is no such call."""
         if method in FRAMES:
             return partial(self._kv, asker, method)
@@ -145,7 +147,7 @@ class LimitedService:
         _expect_question(asker.reach, method, body)
         return usual
 
-    async def _kv(self, asker: Asker, method: str, body: bytes) -> bytes:
+    async def _kv(self, asker: RestrictedCaller, method: str, body: bytes) -> bytes:
         try:
             frame = decode_frame(body, method)
         except BadFrame as error:
@@ -173,7 +175,7 @@ class LimitedService:
         return await self._others(method, frame._replace(operations=tuple(operations)), said)
 
     def _judge(
-        self, asker: Asker, operations: Sequence[Operation]
+        self, asker: RestrictedCaller, operations: Sequence[Operation]
     ) -> tuple[dict[int, Result], dict[int, Asked], dict[int, bytes]]:
         """By their places: the results of those that are refused, the commands of which more has to
         be found out, and the chunks that are read. This is all that most operations cost."""
@@ -210,7 +212,7 @@ class LimitedService:
         return said, open_, chunks
 
     async def _chunks(
-        self, asker: Asker, chunks: Mapping[int, bytes], absent: T, later: T
+        self, asker: RestrictedCaller, chunks: Mapping[int, bytes], absent: T, later: T
     ) -> dict[int, T | Denied]:
         """The results of those reads of chunks that do not go on, by their places.
 
@@ -227,7 +229,7 @@ class LimitedService:
         return said
 
     async def _look(
-        self, asker: Asker, server: GroupServer, commands: Mapping[int, Asked]
+        self, asker: RestrictedCaller, server: GroupServer, commands: Mapping[int, Asked]
     ) -> dict[int, Result]:
         """The results of those that do not go on, by their places."""
         if server.holds:
@@ -274,7 +276,7 @@ class LimitedService:
                 epochs += [0 if at in said else next(told) for _ in range(_marks([operation]))]
         return encode_reply(reply._replace(results=results, epochs=tuple(epochs)))
 
-    async def _read(self, asker: Asker, body: bytes) -> bytes:
+    async def _read(self, asker: RestrictedCaller, body: bytes) -> bytes:
         try:
             frame = decode_read(body)
         except BadFrame as error:
@@ -297,14 +299,14 @@ class LimitedService:
         return encode_read_reply(reply)
 
 
-def what_is_left(asker: Asker, method: str, body: bytes, answer: bytes) -> bytes:
+def filter_reply(asker: RestrictedCaller, method: str, body: bytes, answer: bytes) -> bytes:
     """What may leave of an answer, by rights that have changed since the call was let in.
 
     Raises:
         NotAllowed, Refused: nothing of it may.
     """
     if (method in FRAMES or method == READ) and (part := valid_part(method, body)):
-        return part.full_reply(what_is_left(asker, method, part.body, part.own_reply(answer)))
+        return part.full_reply(filter_reply(asker, method, part.body, part.own_reply(answer)))
     if method in FRAMES:
         operations = decode_frame(body, method).operations
         reply = decode_reply(answer, _marks(operations))
@@ -341,7 +343,7 @@ def _expect_question(reach: KeyPermissions, method: str, body: bytes) -> None:
         raise refusal(reach.name, "write every key")
 
 
-def _may_read(asker: Asker, key: bytes) -> bool:
+def _may_read(asker: RestrictedCaller, key: bytes) -> bool:
     try:
         expect_read(asker.reach, key)
     except NotAllowed:
@@ -349,7 +351,7 @@ def _may_read(asker: Asker, key: bytes) -> bool:
     return True
 
 
-def _unreadable(asker: Asker, frame: ReadFrame) -> dict[int, Denied]:
+def _unreadable(asker: RestrictedCaller, frame: ReadFrame) -> dict[int, Denied]:
     said: dict[int, Denied] = {}
     for at, (key, _) in enumerate(frame.questions):
         if not key.startswith(asker.reads):
@@ -390,7 +392,7 @@ def _elsewhere(server: GroupServer, shard: ShardId) -> Result | None:
     return None if answer is None else machine.pointing(answer, shard)
 
 
-def _record_refusal(asker: Asker, server: GroupServer, put: Mutation) -> Result | None:
+def _record_refusal(asker: RestrictedCaller, server: GroupServer, put: Mutation) -> Result | None:
     """Why a record is not replaced; None: it is, if it has the version. After a read barrier."""
     assert put.if_version, "it names a version"
     row = server.machine.get(server.replica.store.reader, put.shard, put.key)

@@ -89,7 +89,7 @@ Changed = tuple[ShardId, bytes]
 """A key, and its shard."""
 
 
-class Memory:
+class RecentChanges:
     """Which keys changed last, and with which entry (pure).
 
     Args:
@@ -144,7 +144,7 @@ class _Waiter:
             self.future.set_result(None)
 
 
-class _Waiting:
+class _WaiterIndex:
     """Who waits, found by the keys that change: one look-up for each length of their prefixes, and
     not one comparison for each of them."""
 
@@ -184,22 +184,22 @@ class _Waiting:
                     waiter.wake()
 
 
-class _Stands(NamedTuple):
+class _OwnershipStamp(NamedTuple):
     """What tells that a shard came or left."""
 
     number: int
     moving: tuple[tuple[ShardId, Phase], ...]
 
 
-class News:
+class ChangeFeed:
     """What one group's replica tells watches while it leads."""
 
     def __init__(self, server: GroupServer) -> None:
         self.server = server
         self._loop = asyncio.get_running_loop()
-        self._memory: Memory | None = None
-        self._waiting = _Waiting()
-        self._stands = _Stands(0, ())
+        self._memory: RecentChanges | None = None
+        self._waiting = _WaiterIndex()
+        self._stands = _OwnershipStamp(0, ())
         self._asked = 0.0  # when, by the loop's clock
         self._hurries = 0  # how often all who waited were to be answered
         self._answers: dict[tuple[bytes, bool, tuple[WatchPosition, ...]], bytes] = {}
@@ -245,12 +245,12 @@ class News:
             if found is not None and not key.startswith(HIDDEN, DATA_KEY_BYTES):
                 yield found, key[DATA_KEY_BYTES:]
 
-    def _stand(self) -> _Stands:
+    def _stand(self) -> _OwnershipStamp:
         machine = self.server.machine
         if not machine.unsettled_count:
-            return _Stands(machine.number, ())
+            return _OwnershipStamp(machine.number, ())
         moving = [(shard, record.phase) for shard, record in machine.unsettled]
-        return _Stands(machine.number, tuple(moving))
+        return _OwnershipStamp(machine.number, tuple(moving))
 
     def end(self) -> None:
         """Forget everything, and answer everybody: this replica leads no more, or nobody asks."""
@@ -335,11 +335,11 @@ class News:
             timer.cancel()
             self._waiting.remove(waiter)
 
-    def _remember(self) -> Memory:
+    def _remember(self) -> RecentChanges:
         """The memory, which begins now if there is none."""
         self._asked = self._loop.time()
         if self._memory is None:
-            self._memory = Memory(self.server.replica.applied)
+            self._memory = RecentChanges(self.server.replica.applied)
             self._stands = self._stand()
             self.server.rsm.noted = self.noted
         return self._memory
@@ -384,7 +384,7 @@ class News:
         return found
 
     def _rows(
-        self, memory: Memory, question: NewsQuestion, begins: dict[ShardId, Index]
+        self, memory: RecentChanges, question: NewsQuestion, begins: dict[ShardId, Index]
     ) -> tuple[Index, tuple[Listed, ...]]:
         """Up to where the answer goes, and its rows, the oldest change first."""
         applied = self.server.replica.applied
@@ -421,14 +421,14 @@ class News:
 _known = lru_cache(maxsize=64)(decode_feed_request)
 
 
-class NewsService:
+class ChangeFeedService:
     """Hands each question for news to the replica of the group that it names."""
 
     def __init__(self, transport: Transport, service: StoreService) -> None:
         self.questions = 0
         """Those that are open."""
         self._service = service
-        self._news: dict[GroupId, News] = {}
+        self._news: dict[GroupId, ChangeFeed] = {}
         self._waiting: SingleFlight[bytes, bytes] = SingleFlight()
         self._closed = False
         transport.serve(CHANGE_FEED, self.news)
@@ -460,14 +460,14 @@ class NewsService:
         """Whether one more question may wait."""
         return self.questions < QUESTIONS_MAX
 
-    def of(self, gid: GroupId) -> News | None:
+    def of(self, gid: GroupId) -> ChangeFeed | None:
         """What this node's replica of a group tells; None: it has none."""
         server = self._service.groups.get(gid)
         if server is None or self._closed:
             return None
         news = self._news.get(gid)
         if news is None or news.server is not server:  # the replica began anew
-            news = self._news[gid] = News(server)
+            news = self._news[gid] = ChangeFeed(server)
         return news
 
     def hurry(self) -> None:

@@ -49,7 +49,7 @@ Formats = Mapping[str, int | None]
 """The newest format that each node reads, or None if the node did not answer."""
 
 
-async def speaks(_: bytes) -> bytes:
+async def handle_format_query(_: bytes) -> bytes:
     """Answer `SPEAKS`."""
     return pack((1, NEWEST_FORMAT))
 

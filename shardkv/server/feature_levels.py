@@ -50,7 +50,7 @@ CONFIRM_SECONDS: Final = REACH_SECONDS / 2
 _IN_PROGRESS: Final = "the feature level is being raised; retry"
 
 
-class Levels:
+class FeatureLevelUpgrader:
     """Raises one group's feature level while this replica leads the group."""
 
     def __init__(

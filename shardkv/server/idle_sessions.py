@@ -26,7 +26,7 @@ from shardkv.protocol.commands import Mutation, Op
 from shardkv.protocol.files import HIDDEN
 from shardkv.types import SessionId, Version
 
-Stand: TypeAlias = tuple[int, int]
+SessionPosition: TypeAlias = tuple[int, int]
 """A session, and the last sequence that it has used."""
 
 _AGE_ZERO: Final = 2**60
@@ -41,12 +41,14 @@ def since(last: int) -> int | None:
     return None if last < _NOTES else (last - _AGE_ZERO) // SESSION_WINDOW
 
 
-def digest(stand: Stand) -> bytes:
+def digest(stand: SessionPosition) -> bytes:
     """By what a note knows that a session stands so."""
     return _line(ShardId(0), SessionId(0), 0, 0, stand).digest
 
 
-def lines(shard: ShardId, note: SessionId, age: int, idle: Sequence[Stand]) -> Iterator[Mutation]:
+def lines(
+    shard: ShardId, note: SessionId, age: int, idle: Sequence[SessionPosition]
+) -> Iterator[Mutation]:
     """What to say in a session that was just opened, and becomes a note: that all of these were
     idle since the shard had this age. At most `SESSION_WINDOW`."""
     assert len(idle) <= SESSION_WINDOW, idle
@@ -55,6 +57,8 @@ def lines(shard: ShardId, note: SessionId, age: int, idle: Sequence[Stand]) -> I
         yield _line(shard, note, first + at, first, stand)
 
 
-def _line(shard: ShardId, note: SessionId, seq: int, floor: int, stand: Stand) -> Mutation:
+def _line(
+    shard: ShardId, note: SessionId, seq: int, floor: int, stand: SessionPosition
+) -> Mutation:
     key = HIDDEN + b"idle/%d/%d" % stand
     return Mutation(Op.DELETE, shard, note, seq, floor, key, if_version=Version(INTEGER_MAX))

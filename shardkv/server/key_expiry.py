@@ -170,7 +170,7 @@ KEYS_MIN: Final = 64
 KEYS_MAX: Final = 2_048
 
 
-class Passed(NamedTuple):
+class TtlElapsed(NamedTuple):
     """Of a key's life, in milliseconds of its shard's clock."""
 
     ttl: int
@@ -360,7 +360,7 @@ class KeyExpirer:
         now = self._over(shard) if self._may_tell else lives.time
         return TtlResult(row.version, min(max(life.due - now, 0), life.ttl), any_ends)
 
-    def passed(self, shard: ShardId, key: bytes) -> Passed | None:
+    def passed(self, shard: ShardId, key: bytes) -> TtlElapsed | None:
         """How much of its life a key has behind it, by what is applied here; None: it stays, is
         absent, or is not served here. So whoever leads next goes on where this leader was."""
         found = self._machine.life(self._replica.store.reader, shard, key)
@@ -369,7 +369,7 @@ class KeyExpirer:
             return None
         left = self.left(shard, key)
         assert isinstance(left, TtlResult) and left.left_ms is not None, "it was found just now"
-        return Passed(life.ttl, life.ttl - left.left_ms)
+        return TtlElapsed(life.ttl, life.ttl - left.left_ms)
 
     def _wall_ms(self) -> int:
         return 0 if self._wall is None else max(self._wall(), 0)

@@ -38,7 +38,7 @@ from shardkv.protocol.locks import (
     encode_standing,
     lock_of,
 )
-from shardkv.server.change_feed import News, NewsService
+from shardkv.server.change_feed import ChangeFeed, ChangeFeedService
 from shardkv.server.group import GroupServer
 from shardkv.server.service import INVALID
 from shardkv.statemachine.rows import DATA, DATA_KEY_BYTES, row_version
@@ -59,7 +59,7 @@ class QueueService:
         news: Knows who waits for changes of the groups' keys. Questions count among its own.
     """
 
-    def __init__(self, transport: Transport, news: NewsService) -> None:
+    def __init__(self, transport: Transport, news: ChangeFeedService) -> None:
         self._news = news
         self._loop = asyncio.get_running_loop()
         transport.serve(QUEUE, self.queue)
@@ -82,7 +82,7 @@ class QueueService:
             self._news.questions -= 1
         return encode_standing(Status.ANSWERED, standing)
 
-    async def _standing(self, news: News, question: QueueQuestion) -> QueueStatus:
+    async def _standing(self, news: ChangeFeed, question: QueueQuestion) -> QueueStatus:
         """Where the key stands, as soon as it is the first or the time is over."""
         server = news.server
         server.look_for(question.config_number)

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from raft.host.tracing import EntryTracer
 from raft.types import GroupId
 from shardkv.protocol.kv import Frame
-from shardkv.server.request_metrics import Meter
+from shardkv.server.request_metrics import RequestMetrics
 
 
 class Tracing(Protocol):
@@ -35,16 +35,16 @@ def always() -> bool:
     return True
 
 
-def loop_meter() -> Meter:
+def loop_meter() -> RequestMetrics:
     """By the loop's clock, which is the only one that a simulated node has."""
-    return Meter(asyncio.get_running_loop().time)
+    return RequestMetrics(asyncio.get_running_loop().time)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeServices:
     """What a node lends to its groups. As it is by default, nothing is traced or refused."""
 
-    meter: Meter = field(default_factory=loop_meter)
+    meter: RequestMetrics = field(default_factory=loop_meter)
     roomy: Callable[[], bool] = always
     """Whether the node's disk has room for what clients write."""
     give_way: Callable[[], object] | None = None

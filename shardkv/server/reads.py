@@ -196,7 +196,7 @@ def _page(
         # Whether its row or the next one is to be shown nobody knows yet: the page ends before it.
         locked = machine.first_locked([shards[place] for place in places], spans)
         end = None if locked is None else locked[0]
-        least = Least(reader, _until(spans, end), rows_max, DATA_KEY_BYTES)
+        least = SmallestKeys(reader, _until(spans, end), rows_max, DATA_KEY_BYTES)
         rows = least.take(rows_max, bytes_max, frame.values)
         if rows or locked is None:
             break
@@ -219,7 +219,7 @@ def _until(spans: Sequence[Range], end: bytes | None) -> Sequence[Range]:
     return [(lo, max(lo, min(hi, lo[:DATA_KEY_BYTES] + end))) for lo, hi in spans]
 
 
-class Least:
+class SmallestKeys:
     """The least keys of many spans of one state, in order: read and used in one step of the loop.
 
     A few rows of each span are read at once. Of the few spans that turn out to have more among the

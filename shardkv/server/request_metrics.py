@@ -6,7 +6,7 @@ from raft.histogram import Histogram
 from shardkv.protocol.admin import NodeLoad
 
 
-class Meter:
+class RequestMetrics:
     """What a node counts.
 
     Args:
@@ -41,7 +41,7 @@ class Meter:
 
 def node_load(
     boot: int,
-    meter: Meter | None,
+    meter: RequestMetrics | None,
     waiting: int,
     http: tuple[int, int],
     syncs: Histogram | None = None,

@@ -30,7 +30,7 @@ from shardkv.protocol.commands import (
 )
 from shardkv.server import idle_sessions as idle_notes
 from shardkv.server.group import GroupServer
-from shardkv.server.idle_sessions import Stand
+from shardkv.server.idle_sessions import SessionPosition
 from shardkv.server.leader_task import LeaderTask
 from shardkv.statemachine.idempotency import PASS_SECONDS, IdempotencyStats
 from shardkv.types import Answer, Code, SessionId
@@ -57,7 +57,7 @@ class SessionExpiry:
 
     def __init__(self, server: GroupServer) -> None:
         self._server = server
-        self._reign: Reign | None = None
+        self._reign: LeaderExpiryState | None = None
         self._task = LeaderTask(server.rsm, self._forget_old, "sessions that nobody uses stay")
 
     async def close(self) -> None:
@@ -65,7 +65,7 @@ class SessionExpiry:
         await self._task.close()
 
     async def _forget_old(self) -> None:
-        reign = self._reign = Reign(self._server)
+        reign = self._reign = LeaderExpiryState(self._server)
         while True:
             await reign.look()
             await asyncio.sleep(SURVEY_SECONDS)
@@ -74,7 +74,7 @@ class SessionExpiry:
 
     async def forget_all(self) -> None:
         """Forget all sessions that there are: whoever had one ended before the store was opened."""
-        await Reign(self._server).forget_all()
+        await LeaderExpiryState(self._server).forget_all()
 
     async def say(self) -> None:
         """Say how old the shards are, before the store is closed."""
@@ -82,7 +82,7 @@ class SessionExpiry:
             await self._reign.say()
 
 
-class Reign:
+class LeaderExpiryState:
     """What one leader knows of the sessions and names of its shards, from the first look on."""
 
     def __init__(self, server: GroupServer) -> None:
@@ -93,7 +93,7 @@ class Reign:
         self._seen_at = 0.0  # when the last look began
         self._told: dict[ShardId, float] = {}
         """Until when a shard's age has been told, where something in it grows old."""
-        self._notes: dict[tuple[ShardId, int], frozenset[Stand]] = {}
+        self._notes: dict[tuple[ShardId, int], frozenset[SessionPosition]] = {}
         """What each note says that was still so at the last look."""
 
     async def look(self) -> None:
@@ -110,7 +110,9 @@ class Reign:
             await self._write_notes()
         self._looks += 1
 
-    def _look_at(self, shard: ShardId, used: Sequence[Stand], before: _Seen) -> list[Command]:
+    def _look_at(
+        self, shard: ShardId, used: Sequence[SessionPosition], before: _Seen
+    ) -> list[Command]:
         """What is due in one shard."""
         machine, rows = self._server.machine, self._server.replica.store.reader
         life, now = machine.names(rows, shard), self._loop.time()
@@ -145,7 +147,7 @@ class Reign:
         note: int,
         last: int,
         life: IdempotencyStats,
-        clients: Sequence[Stand],
+        clients: Sequence[SessionPosition],
         before: _Seen,
     ) -> None:
         """Learn what an earlier leader has seen."""
@@ -184,7 +186,7 @@ class Reign:
     async def _write_notes(self) -> None:
         """Write down who was idle since the last look at least, where no note says it: so many at
         a time, those first that are idle for longest."""
-        idle: dict[ShardId, list[tuple[float, Stand]]] = {}
+        idle: dict[ShardId, list[tuple[float, SessionPosition]]] = {}
         forgotten = self._seen_at - SESSION_IDLE_SECONDS
         noted = {(shard, stand) for (shard, _), said in self._notes.items() for stand in said}
         for (shard, session), (last, since) in self._seen.items():
@@ -219,9 +221,9 @@ class Reign:
             for outcome in outcomes
         ]
 
-    async def _sessions_of(self, shard: ShardId) -> list[Stand]:
+    async def _sessions_of(self, shard: ShardId) -> list[SessionPosition]:
         """The sessions of a shard with the highest sequence of each, looked at in slices."""
-        used: list[Stand] = []
+        used: list[SessionPosition] = []
         while True:
             rows = self._server.replica.store.reader
             after = used[-1][0] if used else 0
@@ -246,7 +248,7 @@ def _passed_ms(seconds: float) -> int:
 
 def idle_sessions(
     shard: ShardId,
-    used: list[Stand],
+    used: list[SessionPosition],
     now: float,
     before: _Seen,
     seen: _Seen,

@@ -40,7 +40,7 @@ from shardkv.types import Answer, Code, CopyId
 log = logging.getLogger("shardkv.giving")
 
 
-class Pace:
+class TransferProgress:
     """How one copy gets on.
 
     It does while at most half as many change rows are written as are copied meanwhile: then what is
@@ -90,7 +90,7 @@ class Pace:
         return min(self._paid_until - now, HOLD_SECONDS)
 
 
-class CopySource:
+class TransferSource:
     """Gives out the shards that leave one group, from this replica.
 
     Args:
@@ -114,7 +114,7 @@ class CopySource:
         self.machine = machine
         self._feed = feed
         self._due = due
-        self._paces: dict[tuple[ShardId, CopyId], Pace] = {}
+        self._paces: dict[tuple[ShardId, CopyId], TransferProgress] = {}
         self._loop = asyncio.get_running_loop()
 
     async def pull(self, request: PullRequest) -> PullReply:
@@ -166,12 +166,12 @@ class CopySource:
             log.debug("group %d: shard %d is not frozen: %s", machine.gid, shard, error)
         self._due()
 
-    def _pace(self, shard: ShardId, copy_id: CopyId) -> Pace:
+    def _pace(self, shard: ShardId, copy_id: CopyId) -> TransferProgress:
         pace = self._paces.get((shard, copy_id))
         if pace is None:
             for other in [key for key in self._paces if key[0] == shard]:
                 del self._paces[other]
-            pace = self._paces[shard, copy_id] = Pace()
+            pace = self._paces[shard, copy_id] = TransferProgress()
         return pace
 
     async def slow_down(self, writes: Iterable[tuple[ShardId, int]]) -> None:

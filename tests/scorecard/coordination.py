@@ -19,7 +19,7 @@ from shardkv.client.txn import ttl_client
 from shardkv.client.watch_state import Following, Stage
 from shardkv.protocol.commands import Expire
 from shardkv.server import key_expiry
-from shardkv.server.change_feed import News
+from shardkv.server.change_feed import ChangeFeed
 from shardkv.server.key_expiry import ShardClocks, SteadyClock
 from shardkv.statemachine import store_machine
 from shardkv.statemachine.phases import Phase
@@ -191,24 +191,24 @@ def no_grace(patch: pytest.MonkeyPatch) -> None:
 
 
 def remembers_over_elections(patch: pytest.MonkeyPatch) -> None:
-    def look(self: News) -> None:
+    def look(self: ChangeFeed) -> None:
         if self._memory is not None and not self.server.rsm.leads:
             self._answers.clear()
             self._waiting.wake_all()
 
-    patch.setattr(News, "_look_who_leads", look)
+    patch.setattr(ChangeFeed, "_look_who_leads", look)
 
 
 def passes_over_what_leaves(patch: pytest.MonkeyPatch) -> None:
     """What is written to a shard while it is copied is told by its next owner alone."""
-    changed = News._changed
+    changed = ChangeFeed._changed
 
-    def broken(self: News, rows: Rows) -> Iterator[tuple[ShardId, bytes]]:
+    def broken(self: ChangeFeed, rows: Rows) -> Iterator[tuple[ShardId, bytes]]:
         for shard, key in changed(self, rows):
             if self.server.machine.record(shard).phase is Phase.SERVING:
                 yield shard, key
 
-    patch.setattr(News, "_changed", broken)
+    patch.setattr(ChangeFeed, "_changed", broken)
 
 
 def follows_right_after_a_list(patch: pytest.MonkeyPatch) -> None:

@@ -42,7 +42,7 @@ from shardkv.protocol.commands import (
     Settle,
     TransactionId,
 )
-from shardkv.server.abandoned_transactions import Settling
+from shardkv.server.abandoned_transactions import TransactionResolver
 from shardkv.server.group import GroupServer
 from shardkv.statemachine import store_machine
 from shardkv.statemachine.change_log import ChangeTrackingRows
@@ -434,18 +434,20 @@ def backups() -> Iterator[Trial]:
 
 def nobody_settles(patch: pytest.MonkeyPatch) -> None:
     """Leaders see old parts, and do nothing."""
-    patch.setattr(Settling, "_begin", lambda self, left, work: work.close())
+    patch.setattr(TransactionResolver, "_begin", lambda self, left, work: work.close())
 
 
 def leader_forgets_what_nobody_has_heard(patch: pytest.MonkeyPatch) -> None:
     """The home's leader asks the others to finish, and does not wait for their answers."""
 
-    async def broken(self: Settling, id_: TransactionId, others: tuple[ShardId, ...]) -> None:
+    async def broken(
+        self: TransactionResolver, id_: TransactionId, others: tuple[ShardId, ...]
+    ) -> None:
         for shard in others:
             await self._ask(Finish(shard, id_, True))
         await self._ask(Forget(id_.home, (id_,)))
 
-    patch.setattr(Settling, "_finish", broken)
+    patch.setattr(TransactionResolver, "_finish", broken)
 
 
 def begins_anew_where_it_may_be_done(patch: pytest.MonkeyPatch) -> None:

@@ -25,7 +25,7 @@ from shardkv.protocol.commands import Command, Mutation
 from shardkv.protocol.kv import Frame, Reply
 from shardkv.protocol.migration import PullReply, PullRequest
 from shardkv.server.group import GroupServer
-from shardkv.server.transfer_source import CopySource
+from shardkv.server.transfer_source import TransferSource
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import ShardRecord
 from shardkv.statemachine.store_machine import StoreMachine
@@ -130,14 +130,14 @@ def the_door_sends_away_what_stays_while_others_move(patch: Patch) -> None:
 
 def one_hand_over_at_a_time(patch: Patch) -> None:
     """Like safeguard F21: a group that has more than one shard to see to gives none."""
-    pull = CopySource.pull
+    pull = TransferSource.pull
 
-    async def broken(self: CopySource, request: PullRequest) -> PullReply:
+    async def broken(self: TransferSource, request: PullRequest) -> PullReply:
         if self.machine.unsettled_count > 1:
             return PullReply(code=Code.OUT_OF_STEP)
         return await pull(self, request)
 
-    patch.setattr(CopySource, "pull", broken)
+    patch.setattr(TransferSource, "pull", broken)
 
 
 def whoever_has_given_up_is_still_worked_for(patch: Patch) -> None:
@@ -230,10 +230,10 @@ def test_a_node_that_comes_back_and_does_not_believe_its_leader_breaks_l9(
 def test_a_handler_that_fails_breaks_h1(monkeypatch: Patch) -> None:
     """Whoever asks hears that the server failed and asks again; so nothing else would show it."""
 
-    async def broken(self: CopySource, request: PullRequest) -> PullReply:
+    async def broken(self: TransferSource, request: PullRequest) -> PullReply:
         raise TypeError("a mistake")
 
-    monkeypatch.setattr(CopySource, "pull", broken)
+    monkeypatch.setattr(TransferSource, "pull", broken)
 
     with pytest.raises(Played, match=r"the handler of shard\.pull failed: TypeError") as failed:
         play("teeth/0", small("changes"))

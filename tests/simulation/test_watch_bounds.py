@@ -33,7 +33,7 @@ def draw(rng: Random, patch: pytest.MonkeyPatch) -> None:
     rows = rng.choice((1, 2, 3, 1_000))
     for module in (change_feed, client_news, watch_state):
         patch.setattr(module, "ROWS", rows)
-    defaults = change_feed.Memory.__init__.__kwdefaults__
+    defaults = change_feed.RecentChanges.__init__.__kwdefaults__
     patch.setitem(defaults, "keys_max", rng.choice((1, 3, 10_000)))
     patch.setitem(defaults, "bytes_max", rng.choice((400, 2_000_000)))
     patch.setattr(change_feed, "VALUES_BYTES_MAX", rng.choice((0, 15, 1_000_000)))

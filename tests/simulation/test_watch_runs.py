@@ -9,7 +9,7 @@ from shardctrler.types import ShardId
 from shardkv.client.watch_state import Following
 from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import ChangeFeedReply, NewsQuestion, WatchPosition
-from shardkv.server.change_feed import Changed, Memory, News
+from shardkv.server.change_feed import Changed, ChangeFeed, RecentChanges
 from simulator.nemesis import COSTLY_FAULTS, RARE_FAULTS
 from simulator.observer import InvariantBroken
 from simulator.scenario import ScenarioConfig, drawn_faults
@@ -49,20 +49,20 @@ def lists_before_it_asks(patch: pytest.MonkeyPatch) -> None:
 
 
 def answers_from_a_memory_that_was_trimmed(patch: pytest.MonkeyPatch) -> None:
-    note = Memory.note
+    note = RecentChanges.note
 
-    def forgetful(self: Memory, index: Index, changed: Iterable[Changed]) -> None:
+    def forgetful(self: RecentChanges, index: Index, changed: Iterable[Changed]) -> None:
         self._keys_max, since = 2, self.since
         note(self, index, changed)
         self.since = since
 
-    patch.setattr(Memory, "note", forgetful)
+    patch.setattr(RecentChanges, "note", forgetful)
 
 
 def compares_no_epochs(patch: pytest.MonkeyPatch) -> None:
-    look = News._look
+    look = ChangeFeed._look
 
-    def careless(self: News, question: NewsQuestion) -> ChangeFeedReply:
+    def careless(self: ChangeFeed, question: NewsQuestion) -> ChangeFeedReply:
         places = [
             place
             if place.mark is None
@@ -72,7 +72,7 @@ def compares_no_epochs(patch: pytest.MonkeyPatch) -> None:
         ]
         return look(self, question._replace(places=tuple(places)))
 
-    patch.setattr(News, "_look", careless)
+    patch.setattr(ChangeFeed, "_look", careless)
 
 
 @pytest.mark.release

@@ -29,10 +29,10 @@ from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.peer_admission import KnownNodes, NodeGuard, is_node
 from shardkv.protocol.access import CALLERS, CALLERS_MAX, WHO, AllConnected, Connected, Who
 from shardkv.protocol.admin import Nothing, rpc_handler
-from shardkv.server.authorization import Asker, LimitedService, what_is_left
+from shardkv.server.authorization import AuthorizingService, RestrictedCaller, filter_reply
 from shardkv.util.text import shown
 
-Keys = Callable[[], LimitedService | None]
+Keys = Callable[[], AuthorizingService | None]
 """What serves calls with keys to limited users; None: the node is starting."""
 
 
@@ -48,7 +48,7 @@ class Limited:
         self, user: User, version: int, keys: Keys, tell: Callable[[NotAllowed], None]
     ) -> None:
         self._user, self._version, self._keys = user, version, keys
-        self._asker = None if ALL in user.writes else Asker(user.reach, version, tell)
+        self._asker = None if ALL in user.writes else RestrictedCaller(user.reach, version, tell)
         """None: no key needs to be looked at."""
 
     def handler(self, method: str, body: bytes, usual: CallHandler) -> CallHandler:
@@ -67,7 +67,7 @@ class Limited:
         if METHODS.get(method) is not Rule.KEYS or self._asker is None:
             return answer
         try:
-            return what_is_left(self._asker, method, body, answer)
+            return filter_reply(self._asker, method, body, answer)
         except NotAllowed as error:
             raise refused(error, self._version) from None
 

@@ -1,8 +1,8 @@
 """A watch against a store that moves shards, loses leaders and forgets: a model, by seeds.
 
-The real halves of a watch meet here, the leader's `Memory` and the client's `Following`, in a world
-of one shard. Replicas apply the log at their own pace. At rest what the watch told equals the
-store, and no key ever went back to an older version while nothing was lost.
+The real halves of a watch meet here, the leader's `RecentChanges` and the client's `Following`, in
+a world of one shard. Replicas apply the log at their own pace. At rest what the watch told equals
+the store, and no key ever went back to an older version while nothing was lost.
 """
 
 from collections.abc import Callable
@@ -17,7 +17,7 @@ from shardkv.coordination import Change
 from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import CaughtUp, HistoryLost, ShardChanges, WatchPosition
 from shardkv.protocol.lists import Listed
-from shardkv.server.change_feed import Memory
+from shardkv.server.change_feed import RecentChanges
 from shardkv.types import Version
 
 S = ShardId(0)
@@ -46,7 +46,7 @@ class World:
     def begin(self) -> None:
         """All replicas are up to date, and remember nothing."""
         self.applied = [len(self.rows) - 1] * REPLICAS
-        self.memories: list[Memory | None] = [None] * REPLICAS
+        self.memories: list[RecentChanges | None] = [None] * REPLICAS
 
     # The store
 
@@ -89,13 +89,15 @@ class World:
 
     # Its leader
 
-    def remember(self, replica: int) -> Memory:
+    def remember(self, replica: int) -> RecentChanges:
         memory = self.memories[replica]
         if memory is None:
-            memory = self.memories[replica] = Memory(Index(self.applied[replica]), keys_max=KEPT)
+            memory = self.memories[replica] = RecentChanges(
+                Index(self.applied[replica]), keys_max=KEPT
+            )
         return memory
 
-    def forgot(self, memory: Memory, mark: Mark) -> bool:
+    def forgot(self, memory: RecentChanges, mark: Mark) -> bool:
         return mark.epoch != self.epoch or mark.index < memory.since
 
     def answer(
@@ -207,12 +209,12 @@ def test_the_model_comes_to_what_it_is_about() -> None:
 
 
 class EpochsAreNotCompared(World):
-    def forgot(self, memory: Memory, mark: Mark) -> bool:
+    def forgot(self, memory: RecentChanges, mark: Mark) -> bool:
         return mark.index < memory.since
 
 
 class WhatWasTrimmedIsNotNoticed(World):
-    def remember(self, replica: int) -> Memory:
+    def remember(self, replica: int) -> RecentChanges:
         memory = super().remember(replica)
         memory.since = Index(0)
         return memory

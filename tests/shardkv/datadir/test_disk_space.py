@@ -20,7 +20,7 @@ from shardkv.datadir.disk_space import (
 )
 from shardkv.limits import MIB
 from shardkv.protocol.commands import Batch, BatchWrite, Mutation, Op, OpenSession
-from shardkv.server.group import makes_room
+from shardkv.server.group import is_allowed_when_disk_full
 from shardkv.types import SessionId
 
 S0 = ShardId(0)
@@ -37,8 +37,8 @@ def test_a_full_disk_takes_what_makes_room_and_what_costs_none() -> None:
 
     taken = [mutation(Op.DELETE), batch(Op.DELETE, Op.DELETE), OpenSession(S0)]
     refused = [mutation(Op.PUT), mutation(Op.APPEND), batch(Op.PUT), batch(Op.DELETE, Op.APPEND)]
-    assert all(map(makes_room, taken))
-    assert not any(map(makes_room, refused))
+    assert all(map(is_allowed_when_disk_full, taken))
+    assert not any(map(is_allowed_when_disk_full, refused))
 
 
 def test_the_two_marks_lie_apart() -> None:

@@ -17,7 +17,7 @@ from shardkv.errors import LockTimeout
 from shardkv.http.metrics import _node, buckets_of
 from shardkv.protocol.admin import percentile_ms
 from shardkv.protocol.command_codec import NEWEST_FORMAT
-from shardkv.server.request_metrics import Meter
+from shardkv.server.request_metrics import RequestMetrics
 from tests.shardkv.admin.test_moving_replicas import node
 from tests.support.http import World, series, with_world
 
@@ -236,7 +236,7 @@ def test_a_histogram_counts_each_observation_in_its_bucket() -> None:
 
 def test_a_meter_tells_reads_from_writes_by_the_frame() -> None:
     now = [1.0]
-    meter = Meter(lambda: now[0])
+    meter = RequestMetrics(lambda: now[0])
     now[0] = 1.002
     meter.answered(3, 0, 1.0)
     meter.answered(1, 1, 1.001)

@@ -22,7 +22,7 @@ from shardkv.migration.driver import MigrationDriver
 from shardkv.protocol.commands import Freeze
 from shardkv.protocol.migration import SETTLED, SettledReply, decode_settled, encode_settled_reply
 from shardkv.server.config_feed import CONFIGS_MAX, ConfigFeed
-from shardkv.server.group import Holds
+from shardkv.server.group import IncomingShardWaiters
 from shardkv.statemachine.phases import Phase
 from shardkv.util.backoff import CopyPace
 from tests.support.stores import S0, A, B, C, Group, History, configure, group_info
@@ -56,7 +56,7 @@ class CopySource:
         self.asked: list[str] = []
         self.looked_up: list[ConfigNumber] = []
         self.machine, self.gid = self.group.machine, A
-        self.holds = Holds()
+        self.holds = IncomingShardWaiters()
         self.rsm = self
         self.leads = True
 

@@ -25,7 +25,7 @@ from shardkv.protocol.change_feed import (
 from shardkv.protocol.kv import BadFrame, Status, pack
 from shardkv.protocol.lists import Listed
 from shardkv.server import change_feed
-from shardkv.server.change_feed import KEY_OVERHEAD_BYTES, Memory
+from shardkv.server.change_feed import KEY_OVERHEAD_BYTES, RecentChanges
 from shardkv.types import Answer, Code, Version
 
 G, S = GroupId(1), ShardId(3)
@@ -93,12 +93,12 @@ def test_what_is_no_part_of_an_answer_is_refused(part: object) -> None:
         decode_feed_reply(pack([1, 0, 7, "", 5, [part], []]))
 
 
-def keys(memory: Memory, index: int) -> list[bytes]:
+def keys(memory: RecentChanges, index: int) -> list[bytes]:
     return [key for (_, key), _ in memory.behind(Index(index))]
 
 
 def test_the_memory_has_the_last_change_of_each_key() -> None:
-    memory = Memory(Index(10))
+    memory = RecentChanges(Index(10))
     memory.note(Index(11), [(S, b"a"), (S, b"b")])
     memory.note(Index(14), [(S, b"c"), (S, b"a")])
 
@@ -110,7 +110,7 @@ def test_the_memory_has_the_last_change_of_each_key() -> None:
 
 def test_an_answer_that_is_full_ends_with_a_whole_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever asks next asks for what came behind it."""
-    memory = Memory(Index(10))
+    memory = RecentChanges(Index(10))
     memory.note(Index(11), [(S, b"a"), (S, b"b")])
     memory.note(Index(12), [(S, b"c")])
     memory.note(Index(13), [(S, b"d")])
@@ -120,13 +120,13 @@ def test_an_answer_that_is_full_ends_with_a_whole_entry(monkeypatch: pytest.Monk
     )
     question = NewsQuestion(G, 7, 0, b"", False, ())
 
-    told, rows = change_feed.News._rows(cast(Any, leader), memory, question, {S: Index(10)})
+    told, rows = change_feed.ChangeFeed._rows(cast(Any, leader), memory, question, {S: Index(10)})
 
     assert (told, sorted(key for _, key in cast(Any, rows))) == (11, [b"a", b"b"])
 
 
 def test_what_it_lets_go_it_does_not_claim_to_know() -> None:
-    memory = Memory(Index(10), keys_max=2)
+    memory = RecentChanges(Index(10), keys_max=2)
     for at, key in enumerate((b"a", b"b", b"a", b"c"), 11):
         memory.note(Index(at), [(S, key)])
 
@@ -135,7 +135,7 @@ def test_what_it_lets_go_it_does_not_claim_to_know() -> None:
 
 
 def test_long_keys_are_fewer() -> None:
-    memory = Memory(Index(0), bytes_max=3 * (KEY_OVERHEAD_BYTES + 100))
+    memory = RecentChanges(Index(0), bytes_max=3 * (KEY_OVERHEAD_BYTES + 100))
     for at in range(1, 8):
         memory.note(Index(at), [(S, b"%d" % at * 100)])
 

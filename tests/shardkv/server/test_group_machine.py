@@ -8,7 +8,7 @@ from shardctrler.types import ShardId
 from shardkv.protocol.commands import Expire
 from shardkv.server.group_machine import GroupStateMachine
 from shardkv.server.node_services import NodeServices
-from shardkv.server.request_metrics import Meter
+from shardkv.server.request_metrics import RequestMetrics
 from shardkv.statemachine.store_machine import StoreMachine
 from tests.support.memory_rows import MemoryRows
 
@@ -28,7 +28,7 @@ def test_what_others_do_in_the_same_entry_is_not_taken_for_the_ends_of_keys() ->
 
     async def main() -> None:
         machine = Slow()
-        services = NodeServices(meter=Meter(lambda: machine.now))
+        services = NodeServices(meter=RequestMetrics(lambda: machine.now))
         rsm = GroupStateMachine(StoreMachine(GroupId(1), 2), services)
         rsm.machine = cast(Any, machine)
         end = Expire(ShardId(1), 5, 0, 256)

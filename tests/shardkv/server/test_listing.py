@@ -21,7 +21,7 @@ from shardkv.protocol.causal_tokens import NOTHING
 from shardkv.protocol.kv import BadFrame, pack
 from shardkv.protocol.lists import Listed, ListFrame, ListReply, ShardCursor, ShardPage
 from shardkv.server import reads as server_lists
-from shardkv.server.reads import Least, answer_list
+from shardkv.server.reads import SmallestKeys, answer_list
 from shardkv.statemachine.rows import encode_row
 from shardkv.types import Version
 from tests.support.stores import S0, A, Group, configures, put
@@ -44,9 +44,9 @@ class Store:
             shard = self.shards[key] = rng.randrange(SHARDS)
             self.disk.write([(b"%c" % shard + key, row)])
 
-    def least(self, rows_max: int, shards: Sequence[int] = range(SHARDS)) -> Least:
+    def least(self, rows_max: int, shards: Sequence[int] = range(SHARDS)) -> SmallestKeys:
         spans = [(b"%c" % shard, b"%c" % (shard + 1)) for shard in shards]
-        return Least(self.disk, spans, rows_max, skip=1)
+        return SmallestKeys(self.disk, spans, rows_max, skip=1)
 
 
 def keys(rng: Random, count: int) -> list[bytes]:

@@ -39,7 +39,7 @@ from shardkv.protocol.reads import (
     encode_read,
     encode_read_reply,
 )
-from shardkv.server.group import REPLY_BYTES_MAX, Holds
+from shardkv.server.group import REPLY_BYTES_MAX, IncomingShardWaiters
 from shardkv.server.reads import ReplicaReads
 from shardkv.types import ABSENT, Answer, Code, Row, Version
 
@@ -285,7 +285,7 @@ def test_a_question_about_a_shard_that_is_about_to_come_in_waits_for_it() -> Non
     async def main() -> None:
         server = Arriving()
         server.replica.store = server  # type: ignore[attr-defined]
-        server.holds = Holds()  # type: ignore[attr-defined]
+        server.holds = IncomingShardWaiters()  # type: ignore[attr-defined]
         server.holds.begin(S)  # type: ignore[attr-defined]
         asyncio.get_running_loop().call_later(0.05, server.holds.end, S)  # type: ignore[attr-defined]
         frame = ReadFrame(G, 0, True, 5000, (KeyRead(b"k", NOTHING),))

@@ -23,8 +23,8 @@ from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import ROWS_DONE, Command, OpenSession, changes_cursor
 from shardkv.protocol.migration import PullReply, PullRequest
 from shardkv.server import transfer_source
-from shardkv.server.group import Holds
-from shardkv.server.transfer_source import CopySource, Pace
+from shardkv.server.group import IncomingShardWaiters
+from shardkv.server.transfer_source import TransferProgress, TransferSource
 from shardkv.statemachine.phases import Phase
 from shardkv.types import NO_COPY, CopyId
 from shardkv.util.backoff import CopyPace
@@ -50,7 +50,7 @@ class Source:
         self.proposed: list[Command] = []
         self.store = self
         self.looked = 0
-        self.giver = CopySource(self, self, self.group.machine, self, self._due)  # type: ignore[arg-type]
+        self.giver = TransferSource(self, self, self.group.machine, self, self._due)  # type: ignore[arg-type]
 
     @property
     def reader(self) -> Any:
@@ -238,7 +238,7 @@ def test_copies_give_way_to_clients_only_where_there_are_some() -> None:
 
 
 def test_writers_are_slowed_after_rounds_in_vain_and_more_with_each() -> None:
-    pace, at = Pace(), (0, 1000)
+    pace, at = TransferProgress(), (0, 1000)
     gets_on, in_vain = (100, 50), (100, 51)
     for copied, written in [(0, 0), gets_on, *[in_vain] * ROUNDS_UNTIL_SLOWER]:
         assert pace.pay(10**6, 0, now=0.0) == 0.0
@@ -257,7 +257,7 @@ def test_writers_are_slowed_after_rounds_in_vain_and_more_with_each() -> None:
 def test_a_large_copy_that_gets_on_is_not_frozen_however_many_rounds_it_takes() -> None:
     """A hundred chunks of change rows, and each finds fewer. They were counted against the copy:
     the shard was frozen after 24 of them, with all the others still to go."""
-    pace, left, counter = Pace(), 400_000, 0
+    pace, left, counter = TransferProgress(), 400_000, 0
     total = left
     while counter < total:
         pace.round(counter, total)
@@ -268,7 +268,7 @@ def test_a_large_copy_that_gets_on_is_not_frozen_however_many_rounds_it_takes() 
 
 def test_a_large_copy_may_have_slow_rounds_all_the_way() -> None:
     """On any disk one in ten is: that has no more to do with whether the copy ends."""
-    pace, counter, total, rounds = Pace(), 0, 1_200_000, 0
+    pace, counter, total, rounds = TransferProgress(), 0, 1_200_000, 0
     while counter < total:
         pace.round(counter, total)
         assert not pace.is_vain
@@ -278,7 +278,7 @@ def test_a_large_copy_may_have_slow_rounds_all_the_way() -> None:
 
 def test_rounds_in_vain_end_a_copy_also_with_others_between_them() -> None:
     """L4."""
-    pace, counter, total, rounds = Pace(), 0, 10_000, 0
+    pace, counter, total, rounds = TransferProgress(), 0, 10_000, 0
     while not pace.is_vain:
         pace.round(counter, total)
         rounds += 1
@@ -288,7 +288,7 @@ def test_rounds_in_vain_end_a_copy_also_with_others_between_them() -> None:
 
 
 def test_a_slowed_writer_pays_for_its_bytes_and_never_waits_for_long() -> None:
-    pace = Pace()
+    pace = TransferProgress()
     pace.level = 2
     cost = int(0.05 * SLOWED_BYTES_PER_SECOND / 2)
 
@@ -297,7 +297,9 @@ def test_a_slowed_writer_pays_for_its_bytes_and_never_waits_for_long() -> None:
     assert waits[:3] == pytest.approx([0.05, 0.1, 0.15], abs=1e-3)
     assert waits[4] == HOLD_SECONDS
     assert pace.pay(cost, 0, now=9.0) == pytest.approx(0.05, abs=1e-3)
-    assert Pace().pay(cost, 1, now=0.0) == pytest.approx(0.025, abs=1e-3), "a restart counts"
+    assert TransferProgress().pay(cost, 1, now=0.0) == pytest.approx(0.025, abs=1e-3), (
+        "a restart counts"
+    )
 
 
 def test_only_writers_of_the_shard_that_moves_wait() -> None:
@@ -317,7 +319,7 @@ def test_only_writers_of_the_shard_that_moves_wait() -> None:
 
 def test_requests_wait_until_the_shard_is_in() -> None:
     async def story(source: Source) -> float:
-        holds, loop = Holds(), asyncio.get_running_loop()
+        holds, loop = IncomingShardWaiters(), asyncio.get_running_loop()
         assert not holds
         holds.begin(S0)
         loop.call_later(0.02, holds.end, S0)
@@ -333,7 +335,7 @@ def test_requests_wait_until_the_shard_is_in() -> None:
 
 def test_they_do_not_wait_for_ever() -> None:
     async def story(source: Source) -> float:
-        holds = Holds()
+        holds = IncomingShardWaiters()
         holds.begin(S0)
 
         await holds.wait([S0])
@@ -345,7 +347,7 @@ def test_they_do_not_wait_for_ever() -> None:
 
 def test_a_leader_that_is_none_any_more_lets_them_go() -> None:
     async def story(source: Source) -> float:
-        holds = Holds()
+        holds = IncomingShardWaiters()
         for shard in (S0, S1):
             holds.begin(shard)
         asyncio.get_running_loop().call_later(0.01, holds.end_all)

@@ -25,7 +25,7 @@ from shardkv.node.file_gc import FileCleaning
 from shardkv.protocol.files import HIDDEN, RECORDS, Record, decode_head, decode_record
 from shardkv.protocol.kv import TtlResult as LifeLeft
 from shardkv.protocol.lists import Listed
-from shardkv.server.key_expiry import Passed
+from shardkv.server.key_expiry import TtlElapsed
 from shardkv.statemachine.rows import DATA_KEY_BYTES, encode_row
 from shardkv.transactions import Done
 from shardkv.transactions import Version as Check
@@ -185,12 +185,12 @@ class Keys:
 
     # As a group's replica
 
-    def passed(self, shard: int, key: bytes) -> Passed | None:
+    def passed(self, shard: int, key: bytes) -> TtlElapsed | None:
         life = self.lives[key] if self.now(key).version and key[-1] % 2 == shard else None
         if life is None or life.ttl is None or life.due is None:
             return None
         begun = life.due - life.ttl
-        return Passed(int(1000 * life.ttl), int(1000 * (self.loop.time() - begun)))
+        return TtlElapsed(int(1000 * life.ttl), int(1000 * (self.loop.time() - begun)))
 
     def server(self) -> Any:
         """One group with two shards: it has the records whose last digit is even, or odd."""
