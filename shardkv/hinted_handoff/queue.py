@@ -1,7 +1,7 @@
 """A node's queue of hinted writes: the I/O around the rules in `writes.py`.
 
 A write goes to its group as long as the group responds. The node hints it at once if its replica
-has no leader or the group already owes a response, and otherwise after `PATIENCE_SECONDS`.
+has no leader or the group already owes a response, and otherwise after `QUORUM_WAIT_SECONDS`.
 
 Memory always holds the newest state of the queue, and the disk follows in the same order. Nothing
 is acknowledged or resent before the disk has synced it. After a crash the node therefore resumes
@@ -33,10 +33,10 @@ from shardkv.client.engine.deliveries import (
 )
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.hinted_handoff import writes
-from shardkv.hinted_handoff.replicas import Replicas, Seen
-from shardkv.hinted_handoff.rows import encoded, kept_on
+from shardkv.hinted_handoff.replicas import KeyState, Replicas
+from shardkv.hinted_handoff.rows import encoded, load_hints
 from shardkv.hinted_handoff.view import LOOK_SECONDS, NodeView, size_of
-from shardkv.hinted_handoff.writes import Hint, Kept, Number
+from shardkv.hinted_handoff.writes import DedupId, Hint, KeyHints
 from shardkv.protocol.commands import NO_BASE, NO_STAMP, Base, Stamp
 from shardkv.protocol.hinted_handoff import (
     HINTED_BYTES_MAX,
@@ -54,9 +54,9 @@ from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.kept")
 
-PATIENCE_SECONDS: Final = 2.0
+QUORUM_WAIT_SECONDS: Final = 2.0
 """How long a group may take to respond before a write is hinted; longer than an election."""
-PATIENCE_SHARE: Final = 0.7
+QUORUM_WAIT_SHARE: Final = 0.7
 """The largest share of the caller's timeout that is spent waiting for the group."""
 CONDITIONAL_ATTEMPTS: Final = 3
 """After this many conflicts in a row, the write is sent as an ordinary one and is never hinted."""
@@ -66,7 +66,7 @@ WAIT_SECONDS: Final = 1.0
 """The delay before retrying a write that was refused for a passing reason, such as a full disk."""
 
 
-class _Turn:
+class _KeyLock:
     """Serializes the writes to one key."""
 
     __slots__ = ("handed_over", "lock", "waiting")
@@ -119,11 +119,11 @@ class HintedWriteQueue:
         self._view = NodeView(replicas, clerk, deliveries.network, routing)
         self._wall_ms, self._roomy = wall_ms, roomy
         self._loop = asyncio.get_running_loop()
-        self._kept: dict[bytes, Kept] = {}
+        self._kept: dict[bytes, KeyHints] = {}
         self._shards: dict[ShardId, dict[bytes, None]] = {}  # the queued keys of each shard
         self._size = 0
         self._damaged = 0
-        self._turns: dict[bytes, _Turn] = {}
+        self._turns: dict[bytes, _KeyLock] = {}
         self._no_turns = asyncio.Event()
         self._in_flight: dict[bytes, Delivery] = {}
         self._handing: dict[ShardId, asyncio.Task[None]] = {}
@@ -133,7 +133,7 @@ class HintedWriteQueue:
 
     def open(self) -> None:
         """Load the writes that an earlier process queued, and begin to deliver them."""
-        for key, held in kept_on(self._disk):
+        for key, held in load_hints(self._disk):
             if held is None:
                 self._damaged += 1
                 log.error("the hinted write of %r is damaged and cannot be delivered", key)
@@ -163,7 +163,7 @@ class HintedWriteQueue:
         if self._turns:
             self._no_turns.clear()
             with suppress(TimeoutError):  # the remaining callers get an error below
-                await asyncio.wait_for(self._no_turns.wait(), PATIENCE_SECONDS + LOOK_SECONDS)
+                await asyncio.wait_for(self._no_turns.wait(), QUORUM_WAIT_SECONDS + LOOK_SECONDS)
         self._closed = True
         self._warn()
         await cancel_and_wait(*self._chores, *self._handing.values())
@@ -205,7 +205,7 @@ class HintedWriteQueue:
         seen = self._replicas.seen(key)
         return HintedReply(HintedStatus.NOT_HERE) if seen is None else self._shown(seen, stamp)
 
-    def _shown(self, seen: Seen, reader: Stamp) -> HintedReply:
+    def _shown(self, seen: KeyState, reader: Stamp) -> HintedReply:
         end = HintedStatus.SUPERSEDED if reader.follows(seen.stamp) else HintedStatus.DONE
         return HintedReply(
             end, seen.base.version, seen.value, self.node, "", seen.base, seen.changed_at
@@ -238,7 +238,7 @@ class HintedWriteQueue:
         deadline = self._loop.time() + seconds
         turn = self._turns.get(key)
         if turn is None:
-            turn = self._turns[key] = _Turn()
+            turn = self._turns[key] = _KeyLock()
         turn.waiting += 1
         try:
             async with asyncio.timeout_at(deadline):
@@ -262,7 +262,7 @@ class HintedWriteQueue:
 
     async def _write(self, key: bytes, hint: Hint, deadline: float) -> HintedReply:
         now = self._loop.time()
-        until = now + min(PATIENCE_SECONDS, PATIENCE_SHARE * (deadline - now))
+        until = now + min(QUORUM_WAIT_SECONDS, QUORUM_WAIT_SHARE * (deadline - now))
         if key in self._kept:
             return await self._write_behind(key, hint, until)
         with suppress(ShardKVError):  # the base stays unknown, so a conflict is more likely
@@ -271,7 +271,7 @@ class HintedWriteQueue:
         base = hint.base
         for _ in range(CONDITIONAL_ATTEMPTS):
             if not self._may_answer(key) or self._loop.time() >= until:
-                return await self._keep(key, Kept(head=hint, since_ms=self._wall_ms()))
+                return await self._keep(key, KeyHints(head=hint, since_ms=self._wall_ms()))
             attempt = await self._attempt(key, hint, base, until)
             if not attempt.future.done():
                 return await self._keep_attempt(key, hint, attempt)
@@ -343,11 +343,11 @@ class HintedWriteQueue:
         """Hint a write to which the group has not responded in time."""
         if not attempt.unknown:
             self._deliveries.withdraw(attempt)
-            return await self._keep_unanswered(key, Kept(head=hint, since_ms=self._wall_ms()))
+            return await self._keep_unanswered(key, KeyHints(head=hint, since_ms=self._wall_ms()))
         # The attempt may still be applied, so it becomes the delivery, with its ID and its base.
         assert attempt.base is not None, "an unconditional attempt is never hinted"
-        head, number = hint._replace(base=attempt.base), Number(*attempt.number)
-        held = Kept(head=head, number=number, since_ms=self._wall_ms())
+        head, number = hint._replace(base=attempt.base), DedupId(*attempt.number)
+        held = KeyHints(head=head, number=number, since_ms=self._wall_ms())
         try:
             self._expect_room(key, held)
         except Unavailable as error:
@@ -358,13 +358,13 @@ class HintedWriteQueue:
         self._in_flight[key] = attempt
         return await self._keep_unanswered(key, held)
 
-    async def _keep_unanswered(self, key: bytes, held: Kept) -> HintedReply:
+    async def _keep_unanswered(self, key: bytes, held: KeyHints) -> HintedReply:
         """As `_keep`, and stop waiting for the key's group until it responds to a delivery."""
         self._expect_room(key, held)  # without a queued write, no delivery would end the silence
         self._silent[self._routing(key)] = None
         return await self._keep(key, held)
 
-    async def _keep(self, key: bytes, held: Kept) -> HintedReply:
+    async def _keep(self, key: bytes, held: KeyHints) -> HintedReply:
         """Make this the key's queue, and return once it is durable.
 
         Raises:
@@ -378,7 +378,7 @@ class HintedWriteQueue:
         self.counts["kept"] += 1
         return HintedReply(HintedStatus.KEPT, node=self.node, base=held.newest.base)
 
-    def _expect_room(self, key: bytes, held: Kept) -> None:
+    def _expect_room(self, key: bytes, held: KeyHints) -> None:
         before = self._kept.get(key)
         grown = size_of(key, held.size) - (0 if before is None else size_of(key, before.size))
         keys = len(self._kept) + (before is None)
@@ -395,7 +395,7 @@ class HintedWriteQueue:
                 "nothing was done"
             )
 
-    def _become(self, key: bytes, held: Kept | None) -> "asyncio.Future[None]":
+    def _become(self, key: bytes, held: KeyHints | None) -> "asyncio.Future[None]":
         """Replace the key's queue. The future resolves when the change is durable."""
         shard = self._routing(key)
         before = self._kept.pop(key, None)
@@ -409,7 +409,7 @@ class HintedWriteQueue:
         row: Write = (KEPT + key, None if held is None else encoded(held))
         return self._disk.sync([row])
 
-    def _hold(self, key: bytes, held: Kept) -> None:
+    def _hold(self, key: bytes, held: KeyHints) -> None:
         shard = self._routing(key)
         self._kept[key] = held
         self._size += size_of(key, held.size)
@@ -448,7 +448,7 @@ class HintedWriteQueue:
             await self._become(key, after)
             self._deliveries.settle(delivery)
 
-    def _begin(self, key: bytes, held: Kept, before: Delivery | None) -> Delivery:
+    def _begin(self, key: bytes, held: KeyHints, before: Delivery | None) -> Delivery:
         future, head = self._loop.create_future(), held.head
         if held.sibling:
             target = writes.sibling_key(key, held.sibling)
@@ -465,9 +465,9 @@ class HintedWriteQueue:
         return delivery
 
     def _note(self, key: bytes, session: SessionId, seq: int) -> "asyncio.Future[None]":
-        return self._become(key, writes.numbered(self._kept[key], Number(session, seq)))
+        return self._become(key, writes.numbered(self._kept[key], DedupId(session, seq)))
 
-    async def _outcome(self, key: bytes, delivery: Delivery) -> Kept | None:
+    async def _outcome(self, key: bytes, delivery: Delivery) -> KeyHints | None:
         """Wait for a delivery to end, and return the key's queue after it."""
         try:
             result: Base = await asyncio.shield(delivery.future)
@@ -490,7 +490,7 @@ class HintedWriteQueue:
         self.counts["dropped"] += self._kept[key].head.value is None
         return writes.passed(self._kept[key])
 
-    async def _resolve_conflict(self, key: bytes) -> Kept | None:
+    async def _resolve_conflict(self, key: bytes) -> KeyHints | None:
         """Make the head a sibling, unless the key already is as the head would leave it."""
         row = await self._clerk.row_of(key)
         held = self._kept[key]
@@ -501,7 +501,7 @@ class HintedWriteQueue:
         self.counts["delivered"] += 1
         return writes.passed(held)
 
-    def _delivered(self, key: bytes, result: Base) -> Kept | None:
+    def _delivered(self, key: bytes, result: Base) -> KeyHints | None:
         self.counts["delivered"] += 1
         self._view.wrote(key, self._kept[key].head, result)
         return writes.applied(self._kept[key], result)

@@ -20,7 +20,7 @@ TRACK_SECONDS: Final = 0.25
 """How often a leader checks that its shards track the prefixes of `keep_writes`."""
 
 
-class Seen(NamedTuple):
+class KeyState(NamedTuple):
     """A state of a key, as a node knows it."""
 
     value: bytes | None
@@ -30,7 +30,7 @@ class Seen(NamedTuple):
     stamp: Stamp = NO_STAMP
     """The stamp of the write that made this state, if it is known."""
 
-    def or_newer(self, other: "Seen | None") -> "Seen":
+    def or_newer(self, other: "KeyState | None") -> "KeyState":
         return self if other is None or self.base.or_newer(other.base) is self.base else other
 
 
@@ -45,7 +45,7 @@ class Replicas:
         self._groups = groups
         self._loop = asyncio.get_running_loop()
 
-    def seen(self, key: bytes) -> Seen | None:
+    def seen(self, key: bytes) -> KeyState | None:
         """Return the key's applied state, however stale, or None if no replica here has it."""
         found = self._found(key)
         if found is None:
@@ -54,9 +54,9 @@ class Replicas:
         rows, shard = server.replica.store.reader, server.routing(key)
         stamp = server.machine.writer(rows, shard, key, version)
         if version:
-            return Seen(value, Base(version), version, stamp)
+            return KeyState(value, Base(version), version, stamp)
         horizon, last_delete = server.machine.absence(rows, shard, key)
-        return Seen(None, Base(version, horizon), last_delete, stamp)
+        return KeyState(None, Base(version, horizon), last_delete, stamp)
 
     def hears_leader(self, key: bytes) -> bool:
         """Return False only if a replica here knows that the key's group has no leader."""

@@ -16,26 +16,26 @@ import msgpack
 from raft.disk.records import KEPT, USE_NEWER
 from raft.errors import DataUnusable
 from raft.ports import Reader
-from shardkv.hinted_handoff.writes import Hint, Kept, Number
+from shardkv.hinted_handoff.writes import DedupId, Hint, KeyHints
 from shardkv.protocol.commands import NO_BASE, Base, Stamp
 
 _FORMAT: Final = 2
 _CRC_BYTES: Final = 4
 
 
-def kept_on(disk: Reader) -> Iterator[tuple[bytes, Kept | None]]:
+def load_hints(disk: Reader) -> Iterator[tuple[bytes, KeyHints | None]]:
     """Yield each key that has hinted writes on a disk, with its queue; None if it is damaged."""
     for row_key, row in disk.range(KEPT, bytes([KEPT[0] + 1])):
         yield row_key[len(KEPT) :], decoded(row)
 
 
-def encoded(held: Kept) -> bytes:
+def encoded(held: KeyHints) -> bytes:
     fields = (_FORMAT, held.head, held.sibling, held.number, held.later, held.since_ms)
     body: bytes = msgpack.packb(fields)
     return crc32(body).to_bytes(_CRC_BYTES) + body
 
 
-def decoded(row: bytes) -> Kept | None:
+def decoded(row: bytes) -> KeyHints | None:
     """Return the queue in a row, or None if the row is damaged.
 
     Raises:
@@ -50,10 +50,10 @@ def decoded(row: bytes) -> Kept | None:
     if format_ != _FORMAT:
         raise DataUnusable(f"hinted writes of format {format_} are too new. {USE_NEWER}")
     head, sibling, number, later, since_ms = fields
-    return Kept(
+    return KeyHints(
         head=_hint(head),
         sibling=sibling,
-        number=number and Number(*number),
+        number=number and DedupId(*number),
         later=later and _hint(later),
         since_ms=since_ms,
     )
@@ -64,18 +64,18 @@ def _hint(fields: list[Any]) -> Hint:
     return Hint(value, Base(*base), Stamp(*stamp), is_plain)
 
 
-def _of_format_1(fields: list[Any]) -> Kept:
+def _of_format_1(fields: list[Any]) -> KeyHints:
     value, version, sibling, number, later, since_ms = fields
     if sibling and (version or value is None):
         # This row updates a sibling in place, which format 2 does not do. The key's base was not
         # stored, so the write conflicts again and becomes another sibling.
-        return Kept(head=Hint(later[0] if later else value, NO_BASE), since_ms=since_ms)
+        return KeyHints(head=Hint(later[0] if later else value, NO_BASE), since_ms=since_ms)
     # A plain write is the command that 0.3.0 sent, so the group recognises its ID.
     head = Hint(value, Base(version), is_plain=not sibling)
-    return Kept(
+    return KeyHints(
         head=head,
         sibling=sibling,
-        number=number and Number(*number),
+        number=number and DedupId(*number),
         later=head._replace(value=later[0]) if later else None,
         since_ms=since_ms,
     )

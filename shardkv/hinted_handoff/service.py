@@ -28,7 +28,7 @@ ANSWER_SECONDS: Final = 0.2
 """The part of the caller's timeout that is reserved for sending the response."""
 
 
-class KeepService:
+class HintedHandoffService:
     """Serves the methods of `protocol/hinted_handoff.py` on a transport."""
 
     def __init__(self, keeper: HintedWriteQueue) -> None:

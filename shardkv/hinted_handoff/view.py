@@ -16,7 +16,7 @@ from raft.host.background import cancel_and_wait
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.group_calls import Network
 from shardkv.errors import ShardKVError, Unavailable
-from shardkv.hinted_handoff.replicas import Replicas, Seen
+from shardkv.hinted_handoff.replicas import KeyState, Replicas
 from shardkv.hinted_handoff.writes import Hint
 from shardkv.limits import MIB
 from shardkv.protocol.commands import NO_STAMP, Base, Stamp
@@ -56,12 +56,12 @@ class NodeView:
     ) -> None:
         self._replicas, self._clerk = replicas, clerk
         self._network, self._routing = network, routing
-        self._recent: dict[bytes, Seen] = {}  # oldest first
+        self._recent: dict[bytes, KeyState] = {}  # oldest first
         self._recent_bytes = 0
 
     async def seen(
         self, key: bytes, seconds: float = LOOK_SECONDS, reader: Stamp = NO_STAMP
-    ) -> Seen:
+    ) -> KeyState:
         """Return the newest state of a key that this node can find.
 
         Args:
@@ -81,7 +81,9 @@ class NodeView:
                 return self._recent[key]
         return found.or_newer(self._recent.get(key))
 
-    async def read(self, key: bytes, seconds: float, reader: Stamp, *, has_quorum: bool) -> Seen:
+    async def read(
+        self, key: bytes, seconds: float, reader: Stamp, *, has_quorum: bool
+    ) -> KeyState:
         """As `seen`, but confirm a remembered write if a replica could not be compared with it."""
         found = await self.seen(key, seconds, reader)
         if has_quorum and found is self._recent.get(key) and self._replicas.seen(key) is None:
@@ -95,7 +97,7 @@ class NodeView:
     def wrote(self, key: bytes, write: Hint, result: Base) -> None:
         """Remember that a write through this node left the key in this state."""
         self._forget(key)
-        self._recent[key] = Seen(write.value, result, result.position, write.stamp)
+        self._recent[key] = KeyState(write.value, result, result.position, write.stamp)
         self._recent_bytes += size_of(key, len(write.value or b""))
         while self._recent_bytes > RECENT_BYTES_MAX:
             self._forget(next(iter(self._recent)))
@@ -105,7 +107,7 @@ class NodeView:
         if seen is not None:
             self._recent_bytes -= size_of(key, len(seen.value or b""))
 
-    async def _remote(self, key: bytes, seconds: float, reader: Stamp) -> Seen:
+    async def _remote(self, key: bytes, seconds: float, reader: Stamp) -> KeyState:
         """Read a key from any node that has a replica of it."""
         try:
             async with asyncio.timeout(seconds):
@@ -115,7 +117,7 @@ class NodeView:
         except TimeoutError:
             raise Unavailable("this node has no replica of the key, and none responds") from None
 
-    async def _peek_any(self, key: bytes, reader: Stamp) -> Seen | None:
+    async def _peek_any(self, key: bytes, reader: Stamp) -> KeyState | None:
         """Ask the members of the key's group, the leader first, and return the first answer."""
         view = await self._network.view(False, True)
         if view is None:
@@ -123,7 +125,7 @@ class NodeView:
         gid = view.config.shards[self._routing(key)]
         leader = self._network.leader(gid)
         members = sorted(self._network.members(view, gid), key=lambda member: member != leader)
-        ended: asyncio.Queue[asyncio.Task[Seen | None]] = asyncio.Queue()
+        ended: asyncio.Queue[asyncio.Task[KeyState | None]] = asyncio.Queue()
         peeks = [
             asyncio.create_task(self._peek(member, key, reader, HEDGE_SECONDS * rank))
             for rank, member in enumerate(members)
@@ -138,7 +140,9 @@ class NodeView:
             await cancel_and_wait(*peeks)
         return None
 
-    async def _peek(self, node: Address, key: bytes, reader: Stamp, delay: float) -> Seen | None:
+    async def _peek(
+        self, node: Address, key: bytes, reader: Stamp, delay: float
+    ) -> KeyState | None:
         await asyncio.sleep(delay)
         question = encode_question(Question(HintedOp.PEEK, key, None, 1, stamp=reader), KEEP_2)
         try:
@@ -147,9 +151,11 @@ class NodeView:
         except (RpcError, BadFrame):
             return None  # another member may respond
         if told.end is HintedStatus.SUPERSEDED:  # the state is an earlier write of the reader
-            return Seen(told.value, told.base, told.changed_at, Stamp(reader.writer, 0))
+            return KeyState(told.value, told.base, told.changed_at, Stamp(reader.writer, 0))
         return (
-            Seen(told.value, told.base, told.changed_at) if told.end is HintedStatus.DONE else None
+            KeyState(told.value, told.base, told.changed_at)
+            if told.end is HintedStatus.DONE
+            else None
         )
 
 
@@ -158,5 +164,5 @@ def size_of(key: bytes, value_bytes: int) -> int:
     return KEY_OVERHEAD_BYTES + len(key) + value_bytes
 
 
-def _of_row(row: Row) -> Seen:
-    return Seen(row.value, Base(row.version), row.version or None)
+def _of_row(row: Row) -> KeyState:
+    return KeyState(row.value, Base(row.version), row.version or None)

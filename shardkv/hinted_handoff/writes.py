@@ -43,7 +43,7 @@ from shardkv.protocol.hinted_handoff import sibling_id, sibling_prefix
 from shardkv.types import SessionId
 
 
-class Number(NamedTuple):
+class DedupId(NamedTuple):
     """The deduplication ID under which a group knows a write."""
 
     session: SessionId
@@ -69,14 +69,14 @@ class Hint(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Kept:
+class KeyHints:
     """The queue of one key. Only its last write has to arrive, so it holds at most two."""
 
     head: Hint
     """The write to deliver next."""
     sibling: bytes = b""
     """The ID of the sibling that `head` goes to; empty while it goes to the key itself."""
-    number: Number | None = None
+    number: DedupId | None = None
     """The ID under which `head` may have been sent; None if it never was."""
     later: Hint | None = None
     """The last write accepted since `head` was sent."""
@@ -93,43 +93,43 @@ class Kept:
         return len(self.head.value or b"") + (len(self.later.value or b"") if self.later else 0)
 
 
-def queued(held: Kept, hint: Hint) -> Kept:
+def queued(held: KeyHints, hint: Hint) -> KeyHints:
     """Add a write. It replaces any write in the queue that has not been sent."""
     hint = hint.after(held.newest)
     if held.number is None:
-        return Kept(head=hint, since_ms=held.since_ms)
+        return KeyHints(head=hint, since_ms=held.since_ms)
     return replace(held, later=hint)
 
 
-def numbered(held: Kept, number: Number) -> Kept:
+def numbered(held: KeyHints, number: DedupId) -> KeyHints:
     """The head is about to be sent under this ID."""
     return replace(held, number=number)
 
 
-def applied(held: Kept, result: Base) -> Kept | None:
+def applied(held: KeyHints, result: Base) -> KeyHints | None:
     """The head was applied to the key and left it in this state."""
     if held.later is None:
         return None
     head = held.later._replace(base=held.later.base.or_newer(result))
-    return Kept(head=head, since_ms=held.since_ms)
+    return KeyHints(head=head, since_ms=held.since_ms)
 
 
-def passed(held: Kept) -> Kept | None:
+def passed(held: KeyHints) -> KeyHints | None:
     """The head is finished without having changed the key, so the next write keeps its base."""
-    return None if held.later is None else Kept(head=held.later, since_ms=held.since_ms)
+    return None if held.later is None else KeyHints(head=held.later, since_ms=held.since_ms)
 
 
-def conflicted(held: Kept, random: bytes) -> Kept:
+def conflicted(held: KeyHints, random: bytes) -> KeyHints:
     """The key has changed since the head's base. Unless a later write replaces it, it is a sibling.
 
     Args:
         random: Random bytes for the sibling's ID.
     """
     sibling = sibling_id(random, is_deletion=held.head.value is None)
-    return passed(held) or Kept(head=held.head, sibling=sibling, since_ms=held.since_ms)
+    return passed(held) or KeyHints(head=held.head, sibling=sibling, since_ms=held.since_ms)
 
 
-def forgotten(held: Kept) -> Kept:
+def forgotten(held: KeyHints) -> KeyHints:
     """The head's session expired, so its outcome is unknown. Retry the newest write."""
     return passed(held) or replace(held, number=None)
 

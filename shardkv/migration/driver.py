@@ -37,16 +37,16 @@ from shardkv.migration.abandoned import waits_for_lost, what_to_propose
 from shardkv.migration.peers import Peers
 from shardkv.migration.plan import (
     Advance,
-    Ask,
+    ConfirmTakeover,
     GiveUp,
     MigrationStep,
     Pull,
     answers,
+    due_steps,
     install,
     owners_since,
-    todo,
 )
-from shardkv.migration.progress import Meter, Progress
+from shardkv.migration.progress import Progress, ProgressMeter
 from shardkv.protocol import migration
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
@@ -111,7 +111,7 @@ def _seen(task: "asyncio.Task[_Batch]") -> None:
         task.exception()
 
 
-class _Silent:
+class _UnresponsiveGroup:
     """A group that gave nothing when it was asked last."""
 
     __slots__ = ("asked", "backoff")
@@ -121,12 +121,12 @@ class _Silent:
         self.backoff = Backoff(rng)
 
 
-class _Since:
+class _OwnerHistory:
     """Who was to have a shard since it was given away, as far as the history was looked at."""
 
     __slots__ = ("ask", "number", "owners")
 
-    def __init__(self, ask: Ask) -> None:
+    def __init__(self, ask: ConfirmTakeover) -> None:
         self.ask = ask
         self.number = ask.number  # of the next configuration
         self.owners: dict[GroupId, None] = {}
@@ -151,11 +151,11 @@ class MigrationDriver:
         self._loop = asyncio.get_running_loop()
         self._steps: dict[ShardId, tuple[MigrationStep, asyncio.Task[None]]] = {}
         self._backoffs: dict[ShardId, Backoff] = {}
-        self._silent: dict[GroupId, _Silent] = {}
+        self._silent: dict[GroupId, _UnresponsiveGroup] = {}
         self._held_up = ""  # why this group does not know the rows of shards that are to come
         self._miscounted = ConfigNumber(0)  # the last configuration not taken for its shards
-        self._since: dict[ShardId, _Since] = {}
-        self._meters: dict[ShardId, Meter] = {}
+        self._since: dict[ShardId, _OwnerHistory] = {}
+        self._meters: dict[ShardId, ProgressMeter] = {}
         self._ahead: dict[ShardId, tuple[Pull, asyncio.Task[_Batch]]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
@@ -181,7 +181,7 @@ class MigrationDriver:
         machine = self._server.machine
         unsettled = machine.unsettled
         recovered = self._recovered()
-        steps = todo(machine.number, unsettled, machine.changes, CHANGE_ROWS_MAX, recovered)
+        steps = due_steps(machine.number, unsettled, machine.changes, CHANGE_ROWS_MAX, recovered)
         for step in sorted(self._due(steps), key=_is_of_rows):  # who may be frozen comes first
             self._begin(step)
         if waits_for_lost(unsettled, self._feed.view):
@@ -269,7 +269,7 @@ class MigrationDriver:
             if done:
                 self._silent.pop(step.source, None)
                 return
-            silent = self._silent.setdefault(step.source, _Silent(self._rng))
+            silent = self._silent.setdefault(step.source, _UnresponsiveGroup(self._rng))
             silent.asked = shard
             await asyncio.sleep(silent.backoff.next())
         elif done:
@@ -289,7 +289,7 @@ class MigrationDriver:
                 return await self._propose(encode(await self._freeze_or_restart(step)))
             case Restart() | Renew():
                 return await self._propose(encode(step))
-            case Ask():
+            case ConfirmTakeover():
                 return await self._ask(step)
             case GiveUp():
                 return await self._give_up()
@@ -501,7 +501,7 @@ class MigrationDriver:
                 return freeze
         return Restart(freeze.shard, freeze.number, freeze.copy_id)
 
-    async def _ask(self, ask: Ask) -> bool:
+    async def _ask(self, ask: ConfirmTakeover) -> bool:
         """Ask who may have taken the shard since; the first yes lets it be dropped here.
 
         First whom it was given to, and who owns it now: one of them nearly always says it, and the
@@ -522,12 +522,12 @@ class MigrationDriver:
         others = [owner for owner in owners if owner not in likely]
         return await self._any_is_in(others, ask) and await self._propose(drop)
 
-    async def _owners_since(self, ask: Ask) -> Iterable[GroupId]:
+    async def _owners_since(self, ask: ConfirmTakeover) -> Iterable[GroupId]:
         """Who was to have the shard since; none while the controller does not say all of it. Each
         configuration is looked at once, however often who is silent is asked."""
         since = self._since.get(ask.shard)
         if since is None or since.ask != ask:
-            since = self._since[ask.shard] = _Since(ask)
+            since = self._since[ask.shard] = _OwnerHistory(ask)
         while since.number <= self._feed.number:
             config = await self._feed.config(since.number)
             if config is None:
@@ -536,7 +536,7 @@ class MigrationDriver:
             since.number = ConfigNumber(since.number + 1)
         return since.owners
 
-    async def _any_is_in(self, owners: Iterable[GroupId], ask: Ask) -> bool:
+    async def _any_is_in(self, owners: Iterable[GroupId], ask: ConfirmTakeover) -> bool:
         for owner in owners:
             if owner == self._server.gid:
                 if self._server.machine.is_in(ask.shard, ask.number):
@@ -565,11 +565,11 @@ class MigrationDriver:
         """How far the copy of an arriving shard has come; rates are known where it is pulled."""
         meter = self._meters.get(shard)
         if meter is None or meter.copy_id != record.copy_id:
-            meter = Meter(record.copy_id, self._loop.time())
+            meter = ProgressMeter(record.copy_id, self._loop.time())
         return meter.progress(record.cursor, self._loop.time())
 
-    def _meter(self, shard: ShardId, copy_id: CopyId) -> Meter:
+    def _meter(self, shard: ShardId, copy_id: CopyId) -> ProgressMeter:
         meter = self._meters.get(shard)
         if meter is None or meter.copy_id != copy_id:
-            meter = self._meters[shard] = Meter(copy_id, self._loop.time())
+            meter = self._meters[shard] = ProgressMeter(copy_id, self._loop.time())
         return meter

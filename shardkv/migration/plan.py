@@ -1,10 +1,10 @@
 """What the leader of a group has to do next about configurations and shards (pure).
 
-`todo` looks at what the state machine knows and lists the steps that are due. The replica that
+`due_steps` looks at what the state machine knows and lists the steps that are due. The replica that
 leads the group carries them out (`driver.py`), as many at a time as it likes and in any order,
-and asks again. `todo` has no memory of its own: a new leader finds in the applied state where the
-last one stopped. A step that two leaders both propose takes effect once, because the state machine
-takes a step only where it fits (`statemachine/ownership.py`).
+and asks again. `due_steps` has no memory of its own: a new leader finds in the applied state where
+the last one stopped. A step that two leaders both propose takes effect once, because the state
+machine takes a step only where it fits (`statemachine/ownership.py`).
 
 =====================  ===========================================================================
 a shard here is        the step
@@ -15,15 +15,17 @@ ARRIVING               `Pull`: ask any replica of the source for the next chunk,
                        frozen, and where its change rows end: with the last one propose `Install`
 MOVING                 none, until it has too many change rows: then propose `Restart`. After
                        `RESTARTS_MAX` of those propose `Freeze`, if the next owner is copying
-LEAVING                `Ask` the owners since configuration n whether one of them has taken the
+LEAVING                `ConfirmTakeover` the owners since configuration n whether one of them has
+taken the
                        shard over, under n or later; after a yes propose `Drop`
 MOVING or LEAVING, in  `Renew` before anything else: this group may have forgotten what it did with
 a recovered group      the shard, and others may know it (`steps.renew`)
 none is unsettled      `Advance`: find the next configuration, propose `Configure`
 =====================  ===========================================================================
 
-One step is not in the list of `todo`, since the applied state does not call for it: `GiveUp`, which
-the leader begins when it hears that a group it waits for was given up for lost (`abandoned.py`).
+One step is not in the list of `due_steps`, since the applied state does not call for it: `GiveUp`,
+which the leader begins when it hears that a group it waits for was given up for lost
+(`abandoned.py`).
 
 No step waits for another (invariant L12): a group answers pulls and questions from its applied
 state, however far its own copies are. So two groups that swap shards each give while they take.
@@ -61,7 +63,7 @@ class Pull(NamedTuple):
     cursor: bytes
 
 
-class Ask(NamedTuple):
+class ConfirmTakeover(NamedTuple):
     """Ask the owners of `shard` since configuration `number` whether one of them has taken it over.
 
     `owners_since` lists them, `owner` first. The later ones are asked too, because `owner` may have
@@ -85,10 +87,10 @@ class GiveUp(NamedTuple):
     number: ConfigNumber  # of the group's own configuration
 
 
-MigrationStep: TypeAlias = Pull | Freeze | Restart | Renew | Ask | Advance | GiveUp
+MigrationStep: TypeAlias = Pull | Freeze | Restart | Renew | ConfirmTakeover | Advance | GiveUp
 
 
-def todo(
+def due_steps(
     number: ConfigNumber,
     unsettled: Sequence[tuple[ShardId, ShardRecord]],
     changes: Callable[[ShardId], int],
@@ -129,7 +131,7 @@ def _step(
         case Phase.ARRIVING:
             return Pull(shard, record.number, record.peer, record.copy_id, record.cursor)
         case Phase.LEAVING:
-            return Ask(shard, record.number, record.peer)
+            return ConfirmTakeover(shard, record.number, record.peer)
         case Phase.MOVING:
             if changes(shard) <= changes_max:
                 return None

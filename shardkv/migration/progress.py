@@ -15,7 +15,7 @@ class Progress(NamedTuple):
     bytes_per_second: int = 0
 
 
-class Meter:
+class ProgressMeter:
     """Counts what one leader stages of one copy."""
 
     def __init__(self, copy_id: CopyId, now: float) -> None:

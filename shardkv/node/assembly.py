@@ -34,7 +34,7 @@ from shardkv.client.engine.deliveries import Deliveries
 from shardkv.client.txn.transaction_runner import Errands
 from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.hinted_handoff.replicas import Replicas
-from shardkv.hinted_handoff.service import KeepService
+from shardkv.hinted_handoff.service import HintedHandoffService
 from shardkv.limits import LATE_SECONDS
 from shardkv.migration.driver import MigrationDriver
 from shardkv.node.controller_redirect import ControllerRedirect
@@ -285,7 +285,7 @@ class Assembly:
             roomy=self._services.roomy,
         )
         self.keeper.open()
-        KeepService(self.keeper).serve(self.transport)
+        HintedHandoffService(self.keeper).serve(self.transport)
         return self.keeper
 
     def _settle_by(self) -> Errands:

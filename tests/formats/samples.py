@@ -60,7 +60,7 @@ from shardctrler.types import (
     View,
 )
 from shardkv.hinted_handoff import rows as hinted_rows
-from shardkv.hinted_handoff.writes import Hint, Kept, Number, sibling_key
+from shardkv.hinted_handoff.writes import DedupId, Hint, KeyHints, sibling_key
 from shardkv.protocol import admin, hinted_handoff, kv, views
 from shardkv.protocol import commands as store
 from shardkv.protocol.command_codec import decode, encode
@@ -122,30 +122,30 @@ EFFECTS: dict[str, tuple[list[Any], list[Any]]] = {
 
 BASE, STAMP = store.Base(Version(7)), store.Stamp(0xABCDEF, 2)
 KEPT_WRITES = {
-    "a put": Kept(head=Hint(b"tea", BASE, STAMP), since_ms=1_800_000_000_000),
-    "a delete that was sent, and a put behind it": Kept(
+    "a put": KeyHints(head=Hint(b"tea", BASE, STAMP), since_ms=1_800_000_000_000),
+    "a delete that was sent, and a put behind it": KeyHints(
         head=Hint(None, BASE, is_plain=True),
-        number=Number(SessionId(3), 5),
+        number=DedupId(SessionId(3), 5),
         later=Hint(b"milk", store.Base(Version(0), 9), STAMP),
     ),
-    "a sibling": Kept(head=Hint(b"tea", BASE), sibling=bytes(range(8))),
+    "a sibling": KeyHints(head=Hint(b"tea", BASE), sibling=bytes(range(8))),
 }
 NO_LONGER_WRITTEN: dict[str, tuple[Callable[[bytes], Any], Any]] = {
     "disk: kept write, a put": (
         hinted_rows.decoded,
-        Kept(head=Hint(b"tea", BASE, is_plain=True), since_ms=1_800_000_000_000),
+        KeyHints(head=Hint(b"tea", BASE, is_plain=True), since_ms=1_800_000_000_000),
     ),
     "disk: kept write, a delete that was sent, and a put behind it": (
         hinted_rows.decoded,
-        Kept(
+        KeyHints(
             head=Hint(None, BASE, is_plain=True),
-            number=Number(SessionId(3), 5),
+            number=DedupId(SessionId(3), 5),
             later=Hint(b"milk", BASE, is_plain=True),
         ),
     ),
     "disk: kept write, a copy": (
         hinted_rows.decoded,
-        Kept(head=Hint(b"tea", store.NO_BASE), sibling=bytes(range(8))),
+        KeyHints(head=Hint(b"tea", store.NO_BASE), sibling=bytes(range(8))),
     ),
 }
 """Formats that are only read: how, and what they are converted to."""

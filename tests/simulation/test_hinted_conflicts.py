@@ -11,7 +11,7 @@ from labrpc.errors import Refused
 from shardkv.client.clerk import Clerk
 from shardkv.client.siblings import merge_seen
 from shardkv.errors import OutcomeUnknown
-from shardkv.hinted_handoff.service import KeepService
+from shardkv.hinted_handoff.service import HintedHandoffService
 from shardkv.protocol import hinted_handoff
 from shardkv.protocol.hinted_handoff import HintedStatus
 from shardkv.types import Delete, Put
@@ -366,7 +366,7 @@ def test_a_client_moves_to_the_next_node_when_its_node_shuts_down() -> None:
         assert await kv.put(OLD, "second", consistency="one") > 0
         assert await kv.get(OLD, consistency="one") == b"second"
         with pytest.raises(Refused, match="shutting down") as refusal:  # as a 0.3.0 client asks
-            await KeepService(keeper).keep(
+            await HintedHandoffService(keeper).keep(
                 hinted_handoff.encode_question(hinted_handoff.Question(3, OLD, None, 1000))
             )
         assert refusal.value.code == "UNAVAILABLE"

@@ -12,7 +12,7 @@ from labrpc.grpc import kv_pb2 as kv
 from shardkv.access.permissions import KeyPermissions
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotAllowed
-from shardkv.hinted_handoff.service import KeepService
+from shardkv.hinted_handoff.service import HintedHandoffService
 from shardkv.node.auth.authorized_store import Guarded
 from shardkv.node.grpc_kv import TypedService
 from simulator.node import KEPT
@@ -25,7 +25,7 @@ async def cut_off(world: World) -> tuple[Clerk, Clerk]:
     node, clerk = front.node, front.clerk
     assert node.assembly is not None and clerk is not None
     keeper = node.assembly.keep_writes(node.drive.disk(KEPT), ["cart/"], wall_ms=lambda: 0)
-    clerk.keeps_by(KeepService(keeper).ask)
+    clerk.keeps_by(HintedHandoffService(keeper).ask)
     assert (await world.http.put("/kv/cart/7?consistency=one", "tea")).json()["version"] == 1
     await clerk.put("cart/8", "salt")
     await asyncio.sleep(1)

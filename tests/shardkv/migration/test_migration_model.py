@@ -20,13 +20,13 @@ from shardctrler.types import ConfigNumber, ShardId
 from shardkv.limits import SESSION_WINDOW
 from shardkv.migration.plan import (
     Advance,
-    Ask,
+    ConfirmTakeover,
     MigrationStep,
     Pull,
     answers,
+    due_steps,
     install,
     owners_since,
-    todo,
 )
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
@@ -233,7 +233,7 @@ class World:
 
     def due(self, replica: Group) -> tuple[MigrationStep, ...]:
         machine = replica.machine
-        return todo(machine.number, machine.unsettled, machine.changes, CHANGES_MAX)
+        return due_steps(machine.number, machine.unsettled, machine.changes, CHANGES_MAX)
 
     def pull_ahead(self, gid: GroupId, replica: Group, chunk: Chunk) -> None:
         """Somebody asks for what follows a chunk that is not staged yet."""
@@ -264,7 +264,7 @@ class World:
                 return [] if late else [configure(self.history.configs[number])]
             case Pull():
                 return self.pull(step)
-            case Ask(shard, number, _):
+            case ConfirmTakeover(shard, number, _):
                 asked = self.rng.choice(owners_since(shard, number, self.history.configs))
                 taken = self.replica(asked).machine.is_in(shard, number)
                 return [Drop(shard, number)] if taken else []

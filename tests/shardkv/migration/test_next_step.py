@@ -7,8 +7,16 @@ import pytest
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.limits import RESTARTS_MAX
-from shardkv.migration.plan import Advance, Ask, MigrationStep, Pull, answers, install, owners_since
-from shardkv.migration.plan import todo as due
+from shardkv.migration.plan import (
+    Advance,
+    ConfirmTakeover,
+    MigrationStep,
+    Pull,
+    answers,
+    install,
+    owners_since,
+)
+from shardkv.migration.plan import due_steps as due
 from shardkv.protocol.commands import ROWS_DONE, Chunk, Freeze, Install, Restart, changes_cursor
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import ShardRecord
@@ -50,7 +58,7 @@ def test_each_shard_on_its_way_has_one_step_and_none_waits_for_another() -> None
     assert steps == (
         Pull(S0, N2, A, NO_COPY, b""),
         Pull(S1, N2, A, CopyId(7), b"dk"),
-        Ask(S2, N2, C),
+        ConfirmTakeover(S2, N2, C),
         Pull(ShardId(9), N2, A, CopyId(7), changes_cursor(3)),
     )
 
@@ -91,7 +99,7 @@ def test_the_machine_and_the_steps_agree() -> None:
     (pull,) = todo(N2, b.machine.unsettled)
     assert pull == Pull(S0, N2, A, chunk.copy_id, ROWS_DONE)
     a.apply(Freeze(S0, N2, chunk.copy_id))
-    assert todo(N2, a.machine.unsettled) == (Ask(S0, N2, B),)
+    assert todo(N2, a.machine.unsettled) == (ConfirmTakeover(S0, N2, B),)
     rest = a.pulled(S0, 2, ROWS_DONE)
     assert isinstance(pull, Pull) and rest == (None, 0, 0)
     last = install(pull, rest.chunk, rest.end)

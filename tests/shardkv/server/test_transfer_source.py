@@ -18,7 +18,7 @@ from shardkv.limits import (
     SLOWED_BYTES_PER_SECOND,
     WRITE_OVERHEAD_BYTES,
 )
-from shardkv.migration.progress import Meter, Progress
+from shardkv.migration.progress import Progress, ProgressMeter
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import ROWS_DONE, Command, OpenSession, changes_cursor
 from shardkv.protocol.migration import PullReply, PullRequest
@@ -366,8 +366,8 @@ def test_a_meter_says_how_far_a_copy_has_come() -> None:
     async def story(source: Source) -> None:
         source.write(range(2, 6))
         copy_id = source.group.machine.record(S0).copy_id
-        meter = Meter(copy_id, now=10.0)
-        assert Meter(NO_COPY, 0.0).progress(b"", 1.0) == Progress("waiting")
+        meter = ProgressMeter(copy_id, now=10.0)
+        assert ProgressMeter(NO_COPY, 0.0).progress(b"", 1.0) == Progress("waiting")
 
         rows = await source.pull(b"", freeze=False)
         assert rows.chunk is not None

@@ -11,7 +11,7 @@ from shardctrler.codec import encode_config
 from shardctrler.machine import SESSIONS_SKIPPED
 from shardctrler.types import NO_GROUP, ConfigNumber, GroupInfo, ShardConfig, ShardId
 from shardkv.backup.restore import rewrite_group
-from shardkv.migration.plan import Ask, Pull, todo
+from shardkv.migration.plan import ConfirmTakeover, Pull, due_steps
 from shardkv.protocol.command_codec import NEWEST_FORMAT, encode
 from shardkv.protocol.commands import (
     Abandoned,
@@ -389,7 +389,9 @@ def test_what_leaves_a_recovered_group_is_copied_anew_from_what_it_remembers() -
     assert survivor.apply(frozen_too) == DONE
     assert survivor.asked(S0, N2, cursor) == behind, "nor frozen"
     step = Renew(S0, N2, ConfigNumber(3), arriving=False)
-    assert todo(N2, survivor.machine.unsettled, survivor.machine.changes, recovered=N3)[0] == step
+    assert (
+        due_steps(N2, survivor.machine.unsettled, survivor.machine.changes, recovered=N3)[0] == step
+    )
     assert survivor.apply(step) == DONE
     record = survivor.machine.record(S0)
     assert survivor.apply(step) == DONE
@@ -407,8 +409,8 @@ def test_what_leaves_a_recovered_group_is_copied_anew_from_what_it_remembers() -
     assert to.get(b"k") == row(b"v", 1)
     assert to.open() > SESSIONS_SKIPPED, "one that was lost was opened for somebody"
     assert to.apply(put(1, 4, b"k", b"w")) == ok(3 * SPAN + 1), "2 was another value"
-    assert todo(N2, survivor.machine.unsettled, survivor.machine.changes, recovered=N3) == (
-        Ask(S0, N2, B),
+    assert due_steps(N2, survivor.machine.unsettled, survivor.machine.changes, recovered=N3) == (
+        ConfirmTakeover(S0, N2, B),
     )
     assert survivor.apply(Drop(S0, N2)) == DONE
     survivor.restart()
@@ -459,7 +461,7 @@ def test_a_group_that_was_leaving_when_it_was_lost_serves_nothing_that_it_forgot
     survivor.machine.be(NEW)
 
     assert survivor.get(b"k") == Answer(Code.WRONG_GROUP, (2,))
-    steps = todo(N2, survivor.machine.unsettled, survivor.machine.changes, recovered=N3)
+    steps = due_steps(N2, survivor.machine.unsettled, survivor.machine.changes, recovered=N3)
     assert steps == tuple(Renew(shard, N2, N3, arriving=False) for shard in (S0, S1))
     survivor.restart()
 
@@ -487,7 +489,7 @@ def test_what_a_recovered_group_had_taken_and_forgotten_begins_anew() -> None:
     shard = ShardId(2)
     step = Renew(shard, N2, N3, arriving=True)
     group.machine.be(NEW)
-    pull = todo(N2, group.machine.unsettled, group.machine.changes, recovered=N3)
+    pull = due_steps(N2, group.machine.unsettled, group.machine.changes, recovered=N3)
     assert pull == (Pull(shard, N2, B, NO_COPY, b""),)
     record = source.machine.record(shard)
     assert isinstance(source.asked(shard, N2, b""), Pulled)
@@ -512,7 +514,7 @@ def test_what_a_recovered_group_had_taken_and_forgotten_begins_anew() -> None:
 def test_a_group_that_is_what_it_was_renews_nothing() -> None:
     survivor, _, _ = forgotten()
 
-    assert todo(N2, survivor.machine.unsettled, survivor.machine.changes) == ()
+    assert due_steps(N2, survivor.machine.unsettled, survivor.machine.changes) == ()
     assert survivor.apply(Renew(S1, N2, N3, arriving=False)).code is Code.OUT_OF_STEP
     assert survivor.apply(Renew(S0, N3, N3, arriving=False)).code is Code.OUT_OF_STEP
     assert survivor.apply(Renew(S0, N2, N3, arriving=True)).code is Code.OUT_OF_STEP
