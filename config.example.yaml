@@ -117,10 +117,12 @@ node: n1
 # (whole number, 0 to 10000000; SHARDKV_RAFT_LOG_KEEP_ENTRIES, --raft-log-keep-entries)
 #raft_log_keep_entries: 2000
 
-# of the keys whose writes with consistency one this node keeps on its own disk while a majority is
-# away, to hand them over later; * is every key. Until then they are lost with that one disk
-# (prefixes; SHARDKV_KEEP_WRITES, --keep-writes)
-#keep_writes: []
+# key prefixes for hinted handoff; * is every key. Without a quorum, this node stores writes with
+# consistency one on its own disk and delivers them later. Until then, they are lost if that disk
+# fails
+# (prefixes; SHARDKV_HINTED_HANDOFF_PREFIXES, --hinted-handoff-prefixes)
+# (older name: keep_writes; SHARDKV_KEEP_WRITES, --keep-writes)
+#hinted_handoff_prefixes: []
 
 # whether the cluster mends itself: replicas of dead nodes are made anew elsewhere, leaderships go
 # where they cost least

@@ -224,8 +224,8 @@ def restore(
     its own: nodes and clients of the old one are refused by it, and refuse it.
 
     The new cluster keeps the replication factor and the settings that the old one's guarantees
-    depended on, such as keep_writes. To run it in containers or on several machines, copy each
-    node's directory there and start `shardkv auto` as usual.
+    depended on, such as hinted_handoff_prefixes. To run it in containers or on several machines,
+    copy each node's directory there and start `shardkv auto` as usual.
     """
     from shardkv.backup.restore import Shape, restore_to
 

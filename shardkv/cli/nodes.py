@@ -69,10 +69,16 @@ def with_settings(*, but: Sequence[str]) -> Callable[[Any], Any]:
                 bare: dict[str, Any] = (
                     {"is_flag": False, "flag_value": "true"} if row.kind is values.TRUTH else {}
                 )
-                option = click.option(
-                    sources.flag(key), key, metavar=_metavar(row), help=text, **bare
-                )
-                command = option(command)
+                for name in table.names_of(key):
+                    option = click.option(
+                        sources.flag(name),
+                        name,
+                        metavar=_metavar(row),
+                        help=text,
+                        hidden=name in table.RENAMED,
+                        **bare,
+                    )
+                    command = option(command)
         return command
 
     return decorate
@@ -257,11 +263,12 @@ Examples:
 @click.option("--config", "file", type=Place(), help="Settings for all nodes.")
 @click.option("--redis", is_flag=True, help="Serve Redis clients, too, at the base port + 3.")
 @click.option(
-    "--keep-writes",
+    "--hinted-handoff-prefixes",
     metavar="PREFIX,...",
-    help="Of these keys (*: all) a node keeps writes with `--consistency one` while a majority is "
-    "away. Until it has handed them over they are lost with its disk.",
+    help="Without a quorum, a single node accepts writes with `--consistency one` to these keys "
+    "(*: all). Until it has delivered them, they are lost if its disk fails.",
 )
+@click.option("--keep-writes", hidden=True, help="The older name of --hinted-handoff-prefixes.")
 def up(
     nodes: int | None,
     groups: int | None,
@@ -271,7 +278,7 @@ def up(
     data: Path,
     file: Path | None,
     redis: bool,
-    keep_writes: str | None,
+    **flags: str | None,
 ) -> int:
     """Run a cluster of node processes; Ctrl-C stops it, and `up` again finds everything.
 
@@ -284,7 +291,9 @@ def up(
     the shell that lets them is printed on standard error.
     """
     wished = None if file is None else check_for_all(file)
-    sources.load(flags={"node": "n1", "keep_writes": keep_writes or ""})  # refuses what is wrong
+    given = {name: text for name, text in flags.items() if text is not None}
+    sources.load(flags={"node": "n1", **given})  # Rejects invalid or conflicting prefixes.
+    prefixes = given.get("hinted_handoff_prefixes", given.get("keep_writes"))
     with location_check.unusable(data):
         is_new = not (data / datadir_cluster_file.NAME).exists()
     location_check.check(data, new=is_new)
@@ -297,7 +306,7 @@ def up(
         shards=wished if shards is None else shards,
         base_port=base_port,
         config=None if file is None else file.absolute(),
-        keep_writes=tuple(keep_writes.split(",")) if keep_writes else (),
+        keep_writes=tuple(prefixes.split(",")) if prefixes else (),
     )
 
     with location_check.unusable(data):

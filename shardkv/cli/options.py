@@ -135,13 +135,13 @@ the same."""
 READS_HELP: Final = (
     "Who answers: linearizable: the leader, with all that was acknowledged before; spread: the "
     "same, from any replica; stale: any replica by itself, perhaps --max-age old. Words of other "
-    "stores: one is stale; quorum and all are linearizable. Of keys that the setting keep_writes "
-    "names, one reads what a single node has, however old."
+    "stores: one is stale; quorum and all are linearizable. For keys under the setting "
+    "hinted_handoff_prefixes, one reads what a single node has, however old."
 )
 KEEPS_HELP: Final = (
     "one: if a majority is away one node keeps the write on its disk, and hands it over later; for "
-    "keys that the setting keep_writes names, and without other options. Else it changes nothing: "
-    "a write is acknowledged once a majority has it on disk, not more for all."
+    "keys under the setting hinted_handoff_prefixes, and without other options. Else it changes "
+    "nothing: a write is acknowledged once a majority has it on disk, not more for all."
 )
 WRITES_HELP: Final = (
     "Accepted, and changes nothing: every write is acknowledged once a majority of the replicas "

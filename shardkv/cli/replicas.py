@@ -257,7 +257,13 @@ Examples:
 )
 @click.argument("node")
 @dry_run_option
-@click.option("--lose-kept", is_flag=True, help="Also if its directory has kept writes.")
+@click.option(
+    "--discard-hinted-writes",
+    "--lose-kept",
+    "lose_kept",
+    is_flag=True,
+    help="Forget NODE even if its directory has hinted writes that were not delivered.",
+)
 @talking(TIMEOUT_SECONDS)
 def forget(request: Request, node: str, dry_run: bool, lose_kept: bool) -> None:
     """Let the cluster forget NODE, which is gone for good. Nothing, if it is not known.

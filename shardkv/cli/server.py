@@ -17,7 +17,7 @@ from shardkv.cli.request import Place, Whole, parse_endpoints, short
 from shardkv.datadir import cluster_file, location_check, node_directory
 from shardkv.process.standard_streams import never_wait
 from shardkv.settings import sources, values
-from shardkv.settings.table import ConfigError
+from shardkv.settings.table import ConfigError, names_of
 
 ADDRESS_DEFAULT: Final = "localhost:8080"
 PORTS_BESIDE: Final = {"peer": 10_000, "http": 20_000}
@@ -121,7 +121,8 @@ def server(
     for line in (f"clients at {address}{at}, data and log in {short(str(data_dir))}", *notes):
         click.echo(f"{node_id}: {line}", err=True)
     flags = {"node": node_id, "seeds": ",".join(seeds), **place}
-    if read_quorum == write_quorum == 1 and sources.variable(KEEPS) not in sources.environment():
+    is_set = any(sources.variable(name) in sources.environment() for name in names_of(KEEPS))
+    if read_quorum == write_quorum == 1 and not is_set:
         flags[KEEPS] = values.EVERY_KEY
     with ports_chosen("by --address"):
         return run(

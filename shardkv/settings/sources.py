@@ -16,7 +16,15 @@ from shardkv.settings.env import PREFIX
 from shardkv.settings.env import environment as environment
 from shardkv.settings.env import flag as flag
 from shardkv.settings.env import variable as variable
-from shardkv.settings.table import SECRET_FILE, TABLE, Key, NodeConfig, quotation
+from shardkv.settings.table import (
+    KEY_BY_NAME,
+    SECRET_FILE,
+    TABLE,
+    Key,
+    NodeConfig,
+    names_of,
+    quotation,
+)
 from shardkv.settings.values import OFF, did_you_mean
 from shardkv.settings.values import ConfigError as ConfigError
 from shardkv.util.text import quoted
@@ -55,7 +63,7 @@ def load(
     """Find the value of every setting: flag, environment, file, default, in this order.
 
     Args:
-        flags: Key to text, only those given.
+        flags: The text of each flag that was given, by any name of its setting.
         environment: All of it; names count that begin with `SHARDKV_` and are keys.
         file: A YAML file; it must exist if it is named.
         fallback: Values that take precedence only over the defaults.
@@ -66,13 +74,16 @@ def load(
     given = dict(fallback or {})
     if file is not None:
         given |= read_file(file)
-    given |= {
-        key: Given(environment[variable(key)], variable(key), "environment")
-        for key in TABLE
-        if environment is not None and variable(key) in environment
-    }
-    for key, text in (flags or {}).items():
-        given[key] = Given(text, flag(key), "flag")
+    given |= _by_key(
+        {
+            name: Given(environment[variable(name)], variable(name), "environment")
+            for name in KEY_BY_NAME
+            if environment is not None and variable(name) in environment
+        }
+    )
+    given |= _by_key(
+        {name: Given(text, flag(name), "flag") for name, text in (flags or {}).items()}
+    )
     values = {key: _read(TABLE[key], one) for key, one in given.items()}
     missing = [key for key, row in TABLE.items() if row.required and key not in values]
     if missing:
@@ -84,10 +95,33 @@ def load(
     return Settings(config, origins, tuple(warnings))
 
 
+def _by_key(named: Mapping[str, Given]) -> dict[str, Given]:
+    """Return the values of one source by their keys in `TABLE`, whichever name it used.
+
+    Raises:
+        ConfigError: The source gives different values for two names of one setting.
+    """
+    given: dict[str, Given] = {}
+    for name, one in named.items():
+        key = KEY_BY_NAME[name]
+        first = given.setdefault(key, one)
+        if first is not one and not _same_value(TABLE[key], first, one):
+            raise ConfigError(
+                f"{first.where} and {one.where} give different values for one setting: {key} is "
+                f"the older name of {names_of(key)[0]}. Remove one of them"
+            )
+    return given
+
+
+def _same_value(key: Key, first: Given, second: Given) -> bool:
+    one, other = _read(key, first), _read(key, second)
+    return set(one) == set(other) if key.kind.many else bool(one == other)
+
+
 def _mistyped(environment: Mapping[str, str]) -> list[str]:
     """Warnings about names that are nearly those of settings. Other names with our prefix may mean
     something: Kubernetes sets some for each service, and commands have some of their own."""
-    known = {variable(key): key for key in TABLE}
+    known = {variable(name) for name in KEY_BY_NAME}
     found = []
     for name in sorted(environment):
         if name.startswith(PREFIX) and name not in known and not _OF_A_SERVICE.search(name):
@@ -117,19 +151,20 @@ def read_file(file: Path) -> dict[str, Given]:
 
     given: dict[str, Given] = {}
     for key, value in yaml_file.read(file).fields(SETTINGS_RULE).items():
-        if key not in TABLE:
+        if key not in KEY_BY_NAME:
             raise ConfigError(
                 f"{file} line {value.line}: unknown key {quoted(key)}"
-                f"{did_you_mean(key, list(TABLE))}"
+                f"{did_you_mean(key, list(KEY_BY_NAME))}"
             )
-        if value.is_null and not TABLE[key].required:
+        row = TABLE[KEY_BY_NAME[key]]
+        if value.is_null and not row.required:
             continue  # the default applies
         if value.is_list:
             items = [item.text("must be a list of plain values") for item in value.items()]
             given[key] = Given(items, value.where, "file")
         else:
-            given[key] = Given(value.text(f"must be {TABLE[key].rule}"), value.where, "file")
-    return given
+            given[key] = Given(value.text(f"must be {row.rule}"), value.where, "file")
+    return _by_key(given)
 
 
 def example() -> str:
@@ -146,11 +181,13 @@ def example() -> str:
     ]
     for key, row in TABLE.items():
         lines += [f"# {line}" for line in textwrap.wrap(row.help, 98, break_on_hyphens=False)]
-        lines.append(f"# ({row.rule}; {variable(key)}, {flag(key)})")
+        name, *older = names_of(key)
+        lines.append(f"# ({row.rule}; {variable(name)}, {flag(name)})")
+        lines += [f"# (older name: {old}; {variable(old)}, {flag(old)})" for old in older]
         if row.required:
-            lines.append(f"{key}: n1")
+            lines.append(f"{name}: n1")
         else:
-            lines.append(f"#{key}: {_yaml(row.default)}")
+            lines.append(f"#{name}: {_yaml(row.default)}")
         lines.append("")
     return "\n".join(lines)
 

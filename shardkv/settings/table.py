@@ -210,10 +210,11 @@ class NodeConfig:
             "what fits in half of raft_log_bytes_max",
             default=2_000, low=0, high=10_000_000)
     )  # fmt: skip
+    # Users know this setting as hinted_handoff_prefixes; see `RENAMED`.
     keep_writes: tuple[str, ...] = _key(
-        Key(PREFIXES, "of the keys whose writes with consistency one this node keeps on its own "
-            "disk while a majority is away, to hand them over later; * is every key. Until then "
-            "they are lost with that one disk", default=())
+        Key(PREFIXES, "key prefixes for hinted handoff; * is every key. Without a quorum, this "
+            "node stores writes with consistency one on its own disk and delivers them later. "
+            "Until then, they are lost if that disk fails", default=())
     )  # fmt: skip
     heal: bool = _key(
         Key(TRUTH, "whether the cluster mends itself: replicas of dead nodes are made anew "
@@ -377,6 +378,21 @@ class NodeConfig:
 TABLE: Final[Mapping[str, Key]] = {
     field.name: field.metadata["key"] for field in dataclasses.fields(NodeConfig)
 }
+
+RENAMED: Final[Mapping[str, str]] = {"keep_writes": "hinted_handoff_prefixes"}
+"""The current names of settings that were renamed, by their keys in `TABLE`.
+
+Help shows the current name, and every source accepts both. The key stays the original name, because
+it is written to `node.yaml`, backups and RPC responses, which older releases must be able to read.
+"""
+
+
+def names_of(key: str) -> tuple[str, ...]:
+    """Return the names that a setting is accepted under, the current one first."""
+    return (RENAMED[key], key) if key in RENAMED else (key,)
+
+
+KEY_BY_NAME: Final[Mapping[str, str]] = {name: key for key in TABLE for name in names_of(key)}
 
 
 def quotation(text: str) -> str:

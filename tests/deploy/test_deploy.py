@@ -27,7 +27,7 @@ OF_THE_PROGRAM = {
     "SHARDKV_CONFIG", "SHARDKV_DATA", "SHARDKV_GROUPS", "SHARDKV_REPLICAS", "SHARDKV_ENDPOINTS"
 }  # fmt: skip
 """Names that are no keys of a node's settings: of `shardkv auto`, and of commands in the pod."""
-KNOWN = {sources.variable(key) for key in table.TABLE} | OF_THE_PROGRAM | {credentials.CLEAR}
+KNOWN = {sources.variable(key) for key in table.KEY_BY_NAME} | OF_THE_PROGRAM | {credentials.CLEAR}
 FILES = sorted(
     path
     for path in DEPLOY.rglob("*")
@@ -213,7 +213,7 @@ def test_the_example_of_the_settings_has_every_key_with_its_default(tmp_path: Pa
     assert text == sources.example()
 
     for key in table.TABLE:
-        assert re.search(rf"^#?{key}: ", text, re.MULTILINE), key
+        assert re.search(rf"^#?{table.names_of(key)[0]}: ", text, re.MULTILINE), key
     everything = tmp_path / "node.yaml"
     everything.write_text(re.sub(r"^#(\w+: )", r"\1", text, flags=re.MULTILINE))
     assert sources.load(file=everything).config == table.NodeConfig(node="n1")

@@ -20,3 +20,5 @@
   values: {auth: {password: in the clear}}
 - says: location
   values: {location: /zone-a}
+- values: {settings: {hinted_handoff_prefixes: cart/, keep_writes: draft/}}
+  says: have different values

@@ -40,6 +40,15 @@ app.kubernetes.io/component: node
 {{- if and .Values.tls.enabled (not .Values.tls.secretName) }}
 {{- fail "tls.secretName must name a secret with tls.crt, tls.key and ca.crt" }}
 {{- end }}
+{{- with .Values.settings }}
+{{- if and (hasKey . "hinted_handoff_prefixes") (hasKey . "keep_writes") }}
+{{- $current := toString .hinted_handoff_prefixes | splitList "," | sortAlpha }}
+{{- $older := toString .keep_writes | splitList "," | sortAlpha }}
+{{- if not (deepEqual $current $older) }}
+{{- fail "settings.hinted_handoff_prefixes and its older name settings.keep_writes have different values. Remove one of them" }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- if gt (int .Values.foundingNodes) (int .Values.replicaCount) }}
 {{- fail (printf "foundingNodes (%d) must not be above replicaCount (%d): the cluster waits for all of them" (int .Values.foundingNodes) (int .Values.replicaCount)) }}
 {{- end }}

@@ -160,7 +160,12 @@ spec:
             - name: SHARDKV_NODE_SECRET_FILE
               value: /etc/shardkv/auth/node-secret
             {{- end }}
-            {{- range $key, $value := .Values.settings }}
+            {{- /* Every image reads the older name, so the pods get that one for either value. */}}
+            {{- $settings := omit (default dict .Values.settings) "hinted_handoff_prefixes" }}
+            {{- if hasKey (default dict .Values.settings) "hinted_handoff_prefixes" }}
+            {{- $_ := set $settings "keep_writes" .Values.settings.hinted_handoff_prefixes }}
+            {{- end }}
+            {{- range $key, $value := $settings }}
             - name: SHARDKV_{{ upper $key }}
               {{- /* Helm reads numbers as floats, and writes those of seven digits as 1e+06 */}}
               value: {{ kindIs "float64" $value | ternary (toJson $value) $value | quote }}
