@@ -123,7 +123,7 @@ _ROWS = (
         "W16", "a silent shard keeps a lease's other keys from being renewed", LEASES,
         Edit(
             "shardkv.client.recipes.leases",
-            "if under_way is None or unacked_data.done():",
+            "if under_way is None or under_way.done():",
             "if all(one.done() for one in self._under_way.values()):",
         ),
     ),

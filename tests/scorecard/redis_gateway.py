@@ -9,22 +9,22 @@ _ROWS = (
     (
         "Q01", "a write says anew how long its key has left",
         "linearizable.py::test_a_counter_ends_in_time_however_often_it_is_written",
-        "rows", "if seen.data is None or kept.ends != seen.ends:", "if True:",
+        "data.rows", "if seen.data is None or kept.ends != seen.ends:", "if True:",
     ),
     (
         "Q02", "a value is used again after a run that was given up",
         "linearizable.py::test_a_run_that_lacked_a_row_leaves_no_trace_in_a_remembered_value",
-        "rows", " and not seen.value.effects", "",
+        "data.rows", " and not seen.value.effects", "",
     ),
     (
         "Q03", "a remembered value answers whatever its version",
         "linearizable.py::test_two_gateways_are_as_one_server[0]",
-        "quick", " or known.row.version != life.version", "",
+        "fast_path", " or known.row.version != life.version", "",
     ),
     (
         "Q04", "what a command was told is appended, not its effect",
         "types.py::test_stored_effects_make_what_commands_left[0]",
-        "lists", "        value.splice(0, 0, items[::-1])",
+        "commands.lists", "        value.splice(0, 0, items[::-1])",
         "        value.splice(0, 0, items[::-1]); value.effects[-1] = ('RPUSH', *items)",
     ),
     (
@@ -35,12 +35,12 @@ _ROWS = (
     (
         "Q06", "EXEC does not check keys that were only watched",
         "executor.py::test_a_transaction_does_nothing_if_a_watched_key_was_written",
-        "rows", "expected.update(watched)", "pass",
+        "data.rows", "expected.update(watched)", "pass",
     ),
     (
         "Q07", "the answers of a round go to the wrong clients",
         "batching.py::test_a_hundred_clients_push_to_a_queue_in_two_log_entries",
-        "rounds", "left = iter(answers)", "left = reversed(answers)",
+        "batching", "left = iter(answers)", "left = reversed(answers)",
     ),
     (
         "Q08", "an unknown outcome is to be tried again",
@@ -50,18 +50,18 @@ _ROWS = (
     (
         "Q09", "pieces are deleted before the commit that drops them",
         "list_segments.py::test_a_queue_is_whole_wherever_its_gateway_dies",
-        "running", "begun = self._time()",
-        "await sweeping.delete(self._kv, later); begun = self._time()",
+        "executor", "begun = self._time()",
+        "await segment_gc.delete(self._kv, later); begun = self._time()",
     ),
     (
         "Q11", "the keys of a channel have no braces",
         "pubsub.py::test_messages_of_a_channel_keep_their_order",
-        "messages", 'xffpub{"', 'xffpub("',
+        "data.pubsub_messages", 'xffpub{"', 'xffpub("',
     ),
     (
         "Q14", "a busy gateway leaves no gap",
         "waiters.py::test_a_busy_gateway_lets_another_one_in",
-        "pace", "if each.count >= each.allowed]", "if False]",
+        "contention_backoff", "if each.count >= each.allowed]", "if False]",
     ),
     (
         "Q15", "what was taken for a client that has gone is not put back",
@@ -76,7 +76,7 @@ _ROWS = (
     (
         "Q17", "a short message passes a long one that had no room",
         "pubsub.py::test_a_short_message_does_not_pass_long_ones_that_fill_an_answer",
-        "..server.news", "if fits else -1", "if fits else room",
+        "..server.change_feed", "if fits else -1", "if fits else room",
     ),
 )  # fmt: skip
 
