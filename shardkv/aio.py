@@ -19,7 +19,7 @@ from labrpc.limits import CLIENT
 from labrpc.transport import Address
 from shardctrler.client import ControllerClient
 from shardkv.client.clerk import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Clerk
-from shardkv.client.engine.arguments import no_time, seconds_of
+from shardkv.client.engine.arguments import invalid_timeout_error, seconds_of
 from shardkv.client.txn.optimistic import Transaction as Transaction
 from shardkv.errors import InvalidArgument
 from shardkv.util.closing import to_the_end
@@ -156,7 +156,7 @@ def _usual(timeout: object) -> float:
     """How long operations may take whose callers name no timeout, in seconds."""
     seconds = seconds_of(timeout)
     if not seconds > 0:
-        raise no_time(seconds)
+        raise invalid_timeout_error(seconds)
     return min(seconds, TIMEOUT_SECONDS_MAX)
 
 
@@ -211,7 +211,7 @@ def connect(
         from shardkv.client import credentials
 
     try:
-        login, endpoints = credentials.of_arguments(
+        login, endpoints = credentials.login_from_arguments(
             endpoints, token, user, password, clear_login=clear_login
         )
     except InvalidArgument:
@@ -255,14 +255,14 @@ async def connected(
         except ValueError as error:
             raise InvalidArgument(f"endpoints: {quoted(address)} {error}") from None
     secured = tls.dialling(time.monotonic) if tls is not None else None
-    login = login or credentials.of_environment(env.environment())
+    login = login or credentials.login_from_environment(env.environment())
     if login is not None:
         login.check(addresses, secured)
     found = await find_cluster(addresses, timeout=timeout, tls=secured, again=again)
     if login is not None:
         seconds = min(timeout, WHO_SECONDS)
         login = await credentials.with_stored_spelling(login, found, secured, addresses, seconds)
-    shown = await credentials.shown_by(login, found, secured)
+    shown = await credentials.credential_for(login, found, secured)
 
     book = AddressBook()  # the controller's client fills it for all transports
 
@@ -274,7 +274,7 @@ async def connected(
     transport = dialling()
     if shown is not None and (found.is_protected or credentials.has_credential(shown)):
         try:
-            await credentials.see_who(transport, addresses, min(timeout, WHO_SECONDS))
+            await credentials.fetch_identity(transport, addresses, min(timeout, WHO_SECONDS))
         except BaseException:
             await transport.close()
             raise

@@ -163,7 +163,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
                     for name, text in texts.items()
                 }
                 tls = of_texts(texts, str) if any(texts.values()) else None
-            login, nodes = credentials.of_arguments(
+            login, nodes = credentials.login_from_arguments(
                 endpoints or given.get(VARIABLE, ENDPOINTS),
                 token,
                 user,
@@ -188,7 +188,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
         if isinstance(kept.get("token"), str):
             del kept["token"]
         if "endpoints" in kept:
-            kept["endpoints"] = credentials.parted(kept["endpoints"])[1]
+            kept["endpoints"] = credentials.split_login(kept["endpoints"])[1]
         self._options_kept = kept
 
     @property
@@ -197,7 +197,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
 
     @storage_args.setter
     def storage_args(self, given: tuple[Any, ...]) -> None:
-        self._args_kept = tuple(credentials.parted(each)[1] for each in given)
+        self._args_kept = tuple(credentials.split_login(each)[1] for each in given)
 
     def close(self) -> None:
         """Close the store; this file system cannot be used any more."""

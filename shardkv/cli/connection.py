@@ -21,7 +21,7 @@ from shardctrler.errors import OutcomeUnknown as ChangeUnknown
 from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardkv.access.rules import refusal, refusal_of
 from shardkv.cli.request import Request, all_down, known_homes
-from shardkv.client.credentials import Login, see_who, shown_by, with_stored_spelling
+from shardkv.client.credentials import Login, credential_for, fetch_identity, with_stored_spelling
 from shardkv.client.discovery import find_cluster
 from shardkv.datadir import node_secret
 from shardkv.diagnosis.survey import STATUS_SECONDS, Survey, ask_all, survey
@@ -153,14 +153,16 @@ async def reach(request: Request, name: str, login: Login | None = None) -> Asyn
         asker = asker._replace(login=None, node_secret=secret)
     if asker.login is not None:
         login = await with_stored_spelling(asker.login, found, tls, addresses, STATUS_SECONDS)
-        shown = await shown_by(login, found, tls)
+        shown = await credential_for(login, found, tls)
     else:
         shown = node_secret.proof(asker.node_secret, found.cluster, asker.name)
     transport = GrpcTransport(found.cluster, asker.name, tls=tls, credential=shown)
     reached = Reached(transport, addresses, found.cluster)
     try:
         if shown is not None and asker.login is not None:
-            reached = replace(reached, who=await see_who(transport, addresses, STATUS_SECONDS))
+            reached = replace(
+                reached, who=await fetch_identity(transport, addresses, STATUS_SECONDS)
+            )
         yield reached
     except Unfinished:  # the text says what is waited for
         raise

@@ -135,10 +135,10 @@ async def _list(request: Request) -> None:
 
 async def _show(request: Request, name: bytes) -> int:
     """Print the queue, the holder first; returns how long it is."""
-    from shardkv.client.recipes.lock_queue import place_of, queue
+    from shardkv.client.recipes.lock_queue import claim_prefix, queue
 
     async with request.store() as store:
-        claims = queue([row async for row in store.list(place_of(name), values=True)])
+        claims = queue([row async for row in store.list(claim_prefix(name), values=True)])
     for at, claim in enumerate(claims):
         value = claim.value or b""
         if request.as_json:

@@ -18,7 +18,7 @@ from shardkv.cli.connection import find, reach
 from shardkv.cli.failures import misused, refused
 from shardkv.cli.request import Request, run, say_done, talks
 from shardkv.client import credentials
-from shardkv.client.credentials import Login, see_who
+from shardkv.client.credentials import Login, fetch_identity
 from shardkv.datadir.cluster_file import replace_file
 from shardkv.errors import Unavailable, WrongLogin
 from shardkv.protocol.access import Who
@@ -88,7 +88,7 @@ def login(request: Request, name: str | None) -> None:
 
 def _accepted(request: Request, tokens: Sequence[Credential]) -> tuple[Credential, Who]:
     """Return the first token that the cluster accepts, and its user. Raises WrongLogin."""
-    clear = credentials.may_be_seen(sources.environment())
+    clear = credentials.allows_cleartext_login(sources.environment())
     for token in tokens:
         with suppress(WrongLogin):
             who = run(who_asks(request, Login(token, may_be_seen=clear)))
@@ -123,7 +123,9 @@ def whoami(request: Request) -> None:
 async def who_asks(request: Request, login: Login | None = None) -> Who:
     """Whom the cluster takes the asker for. Raises NotLoggedIn, Unavailable."""
     async with reach(request, "whoami", login) as reached:
-        who = reached.who or await see_who(reached.transport, reached.addresses, request.timeout)
+        who = reached.who or await fetch_identity(
+            reached.transport, reached.addresses, request.timeout
+        )
     if who is None:
         raise Unavailable("the node does not say who you are: it starts, or is of an older version")
     return who
@@ -147,7 +149,7 @@ def read_password(prompt: str) -> Typed:
 
 
 def kept_file(cluster: bytes) -> Path:
-    return credentials.kept_file(sources.environment(), cluster)
+    return credentials.saved_login_path(sources.environment(), cluster)
 
 
 def keep(cluster: bytes, token: Credential) -> None:

@@ -70,7 +70,7 @@ def redis(
     It keeps nothing, so any number may run; best one beside each program. It has no login of its
     own: clients say by AUTH who they are. Until there is a cluster they are told LOADING.
     """
-    from shardkv.client.credentials import may_be_seen
+    from shardkv.client.credentials import allows_cleartext_login
     from shardkv.process import gateway, logs
 
     host, port = _address("--listen", listen)
@@ -92,7 +92,7 @@ def redis(
         files=files,
         listen_tls=listen_tls,
         tls_client_auth=tls_client_auth,
-        clear_login=may_be_seen(sources.environment()),
+        clear_login=allows_cleartext_login(sources.environment()),
         lifeline=lifeline,
         scripts=not no_scripts,
     )

@@ -240,15 +240,15 @@ class Request:
         from shardkv.client import credentials
 
         environment = env.environment()
-        clear = credentials.may_be_seen(environment)
+        clear = credentials.allows_cleartext_login(environment)
         if self.token_file is not None:
             file = secret_files.path_of(self.token_file, "--token-file").absolute()
             return credentials.Login(file=file, may_be_seen=clear)
-        login = credentials.of_environment(environment)
+        login = credentials.login_from_environment(environment)
         if login is None and self.endpoints is None:
             nodes = environment.get(ENDPOINTS_VARIABLE, "")
-            login, _ = credentials.parted(nodes, clear_login=clear)
-        return login or credentials.as_kept(environment)
+            login, _ = credentials.split_login(nodes, clear_login=clear)
+        return login or credentials.saved_login(environment)
 
 
 LOCK: Final = "SHARDKV_LOCK"

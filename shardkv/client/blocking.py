@@ -28,7 +28,14 @@ from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, get_args
 
 from shardkv.client.engine.arguments import key_of
-from shardkv.client.txn.optimistic import Notes, Trials, leave_turn, next_turn, stood, to_ask
+from shardkv.client.txn.optimistic import (
+    ReadWriteSet,
+    RetryPolicy,
+    build_commit,
+    leave_turn,
+    next_turn,
+    try_commit,
+)
 from shardkv.errors import Closed, InvalidArgument, ShardKVError
 from shardkv.types import Keep, Put, Row
 
@@ -45,7 +52,7 @@ ROWS_AT_ONCE: Final = 256
 _MADE: Final = (tuple, list, dict, str, bytes, bytearray, memoryview)
 
 
-class Ask(Protocol):
+class LoopCaller(Protocol):
     """Has a coroutine function called in the loop's thread; returns, or raises, what came of it."""
 
     def __call__(
@@ -53,7 +60,7 @@ class Ask(Protocol):
     ) -> T: ...
 
 
-class StandsFor(Protocol[Own_co]):
+class BlockingWrapper(Protocol[Own_co]):
     """An object for threads."""
 
     @property
@@ -62,17 +69,17 @@ class StandsFor(Protocol[Own_co]):
         ...
 
     @property
-    def _ask(self) -> Ask: ...
+    def _ask(self) -> LoopCaller: ...
 
 
 def blocking(
     call: Callable[Concatenate[Own, P], Awaitable[T]],
-) -> Callable[Concatenate[StandsFor[Own], P], T]:
+) -> Callable[Concatenate[BlockingWrapper[Own], P], T]:
     """The same call, which returns when it is done."""
     name = call.__name__
 
     @wraps(call)
-    def ask(stands: StandsFor[Own], /, *arguments: P.args, **named: P.kwargs) -> T:
+    def ask(stands: BlockingWrapper[Own], /, *arguments: P.args, **named: P.kwargs) -> T:
         own: Callable[P, Awaitable[T]] = getattr(stands._own, name)
         return stands._ask(own, *arguments, **named)
 
@@ -81,13 +88,13 @@ def blocking(
 
 def blocking_on_several(
     call: Callable[Concatenate[Own, P], Awaitable[T]],
-) -> Callable[Concatenate[StandsFor[Own], P], T]:
+) -> Callable[Concatenate[BlockingWrapper[Own], P], T]:
     """The same for a call that is given several keys or writes. What makes them may ask the store
     itself, which the loop's thread cannot wait for. So they are made before it is asked."""
     asking: Callable[..., T] = blocking(call)
 
     @wraps(call)
-    def ask(stands: StandsFor[Own], /, *arguments: P.args, **named: P.kwargs) -> T:
+    def ask(stands: BlockingWrapper[Own], /, *arguments: P.args, **named: P.kwargs) -> T:
         made = {name: _made(value) for name, value in named.items()}
         return asking(stands, *map(_made, arguments), **made)
 
@@ -102,12 +109,14 @@ def _made(argument: object) -> object:
 
 def iterating(
     call: Callable[Concatenate[Own, P], AsyncIterator[T]],
-) -> Callable[Concatenate[StandsFor[Own], P], Iterator[T]]:
+) -> Callable[Concatenate[BlockingWrapper[Own], P], Iterator[T]]:
     """The same iterator, for `for`."""
     name = call.__name__
 
     @wraps(call)
-    def iterate(stands: StandsFor[Own], /, *arguments: P.args, **named: P.kwargs) -> Iterator[T]:
+    def iterate(
+        stands: BlockingWrapper[Own], /, *arguments: P.args, **named: P.kwargs
+    ) -> Iterator[T]:
         rows: AsyncIterator[T] = getattr(stands._own, name)(*arguments, **named)
         while some := stands._ask(_some, rows):
             yield from some
@@ -141,7 +150,7 @@ class Transaction:
     def __init__(self, read: Callable[[bytes], Row]) -> None:
         self._read = read
         self._thread = threading.get_ident()
-        self.notes = Notes()
+        self.notes = ReadWriteSet()
 
     def get(self, key: bytes | str, default: Any = None) -> Any:
         """The key's value, after what the function wrote itself; `default` where it is absent."""
@@ -172,7 +181,7 @@ class Transaction:
         """As `t[key] = value`; the key ends by itself after `ttl` seconds."""
         self._open().put(key, value, ttl)
 
-    def _open(self) -> Notes:
+    def _open(self) -> ReadWriteSet:
         if threading.get_ident() != self._thread:
             raise InvalidArgument("`t` belongs to the thread that its function runs in")
         self.notes.expect_open()
@@ -180,7 +189,7 @@ class Transaction:
 
 
 def transact(
-    ask: Ask, clerk: "Clerk", function: Callable[[Transaction], T], timeout: float | None
+    ask: LoopCaller, clerk: "Clerk", function: Callable[[Transaction], T], timeout: float | None
 ) -> T:
     """`optimistic.transact` for a function that runs in this thread."""
     trials = clerk.trials(timeout)
@@ -203,8 +212,8 @@ def transact(
                 failure = error
             finally:
                 notes.end()
-            question = to_ask(notes, failure)
-            if question is None or ask(stood, clerk, question, trials):
+            question = build_commit(notes, failure)
+            if question is None or ask(try_commit, clerk, question, trials):
                 if failure is not None:
                     raise failure
                 return result
@@ -215,7 +224,7 @@ def transact(
             _leave_turn(ask, clerk, trials)
 
 
-def _leave_turn(ask: Ask, clerk: "Clerk", trials: Trials) -> None:
+def _leave_turn(ask: LoopCaller, clerk: "Clerk", trials: RetryPolicy) -> None:
     """Let others have their turn. Whatever strikes here, what was done stays done: a store that
     another thread has just closed is no reason to say otherwise."""
     try:

@@ -33,9 +33,15 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from labrpc.errors import RpcError, Unknown, Unreachable
-from shardkv.client.blocking import Ask
-from shardkv.client.clerk import Clerk, no_file
-from shardkv.client.engine.arguments import idempotency_key_of, key_of, seen, write, write_with_ttl
+from shardkv.client.blocking import LoopCaller
+from shardkv.client.clerk import Clerk, reject_file_head
+from shardkv.client.engine.arguments import (
+    check_session,
+    idempotency_key_of,
+    key_of,
+    write,
+    write_with_ttl,
+)
 from shardkv.client.engine.leader_link import Attempt, LeaderLink
 from shardkv.client.engine.operation import TICK_SECONDS, Pending
 from shardkv.client.engine.operations import Operations
@@ -82,7 +88,7 @@ class CallingThread:
         ask: Runs a coroutine function on that loop, and waits for it.
     """
 
-    def __init__(self, clerk: Clerk, pool: "BlockingPool", ask: Ask) -> None:
+    def __init__(self, clerk: Clerk, pool: "BlockingPool", ask: LoopCaller) -> None:
         self._clerk, self._pool, self._ask = clerk, pool, ask
         self._cluster = clerk.session().cluster
         self._engine = clerk.engine
@@ -109,7 +115,9 @@ class CallingThread:
     ) -> object:
         is_plain = consistency is _LINEARIZABLE and max_age is None and session is None
         if is_plain and not self._clerk.watches_reads:
-            row = no_file(key, self._run(self._engine, Pending(self._unsent, key_of(key)), timeout))
+            row = reject_file_head(
+                key, self._run(self._engine, Pending(self._unsent, key_of(key)), timeout)
+            )
         else:
             row = self.get_row(
                 key, consistency=consistency, max_age=max_age, session=session, timeout=timeout
@@ -136,8 +144,8 @@ class CallingThread:
                 timeout=timeout,
             )
         pending = Pending(self._unsent, key_of(key))
-        pending.marks = seen(session, self._cluster)
-        return no_file(key, self._run(self._engine, pending, timeout))
+        pending.marks = check_session(session, self._cluster)
+        return reject_file_head(key, self._run(self._engine, pending, timeout))
 
     def row_of(self, key: bytes) -> Row:
         row: Row = self._run(self._engine, Pending(self._unsent, key), None)
@@ -223,7 +231,7 @@ class CallingThread:
         timeout: float | None,
     ) -> Version:
         if ttl is None:
-            marks = None if session is None else seen(session, self._cluster)
+            marks = None if session is None else check_session(session, self._cluster)
             pending = write(self._unsent, op, key, value, if_version, once, marks)
             version: Version = self._run(self._engine, pending, timeout)
             self._clerk.remember(pending.key, version, op is _DELETE)
@@ -242,7 +250,7 @@ class CallingThread:
     ) -> Done:
         """Run a transaction of one write. It has one shard, so it never needs two-phase commit."""
         pending = TransactionPending(self._unsent, (), (one,))
-        pending.once, pending.marks = once, seen(session, self._cluster)
+        pending.once, pending.marks = once, check_session(session, self._cluster)
         kind = one.ttl_ms is not None, needs_fine_grained_ttl(pending.writes)
         engine = self._transaction_engines.get(kind)
         if engine is None:

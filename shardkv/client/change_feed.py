@@ -38,7 +38,7 @@ from shardkv.types import Version
 _Known: TypeAlias = tuple[ShardId, bytes, Version]
 
 
-class Heard:
+class FeedResponse:
     """An answer, and its rows as a program is told them: made once for all that asked."""
 
     __slots__ = ("_versions", "changes", "place", "reply", "unread")
@@ -77,21 +77,21 @@ def _place_behind(reply: ChangeFeedReply) -> WatchPosition | None:
     )
 
 
-Take = Callable[[Heard], bool]
+Take = Callable[[FeedResponse], bool]
 """Takes an answer, at once and without an error, if there is nothing to do but tell it. False: it
 was not touched."""
 
 
-class _Towed:
+class _PiggybackedWatch:
     """A watch whose questions another one asks."""
 
     __slots__ = ("end", "take")
 
-    def __init__(self, take: Take, end: "asyncio.Future[Heard | None]") -> None:
+    def __init__(self, take: Take, end: "asyncio.Future[FeedResponse | None]") -> None:
         self.take = take
         self.end = end
 
-    def goes_on(self, heard: Heard) -> bool:
+    def goes_on(self, heard: FeedResponse) -> bool:
         if self.end.done():
             return False  # it was cancelled
         if self.take(heard):
@@ -100,13 +100,13 @@ class _Towed:
         return False
 
 
-class Questions:
+class ChangeFeedPoller:
     """Asks what the watches of one clerk want to know."""
 
     def __init__(self, transport: Transport) -> None:
         self._monitor = LeaderMonitor(transport)
         self._loop = asyncio.get_running_loop()
-        self._convoys: dict[tuple[Address, bytes], list[_Towed]] = {}
+        self._convoys: dict[tuple[Address, bytes], list[_PiggybackedWatch]] = {}
         """Of each question that waits for news: for whom, beside the one who asks it."""
 
     async def close(self) -> None:
@@ -114,7 +114,7 @@ class Questions:
 
     async def ask(
         self, to: Address, question: NewsQuestion, timeout: float, members: Sequence[Address] = ()
-    ) -> Heard:
+    ) -> FeedResponse:
         """Ask by itself: the answer holds what was acknowledged before, if it does not wait.
 
         Args:
@@ -127,8 +127,8 @@ class Questions:
             to, encode_feed_request(question), timeout, _target(question, members)
         )
 
-    async def _ask(self, to: Address, body: bytes, timeout: float, target: Target) -> Heard:
-        return Heard(
+    async def _ask(self, to: Address, body: bytes, timeout: float, target: Target) -> FeedResponse:
+        return FeedResponse(
             decode_feed_reply(await self._monitor.poll(to, CHANGE_FEED, body, timeout, target))
         )
 
@@ -139,7 +139,7 @@ class Questions:
         timeout: float,
         take: Take,
         members: Sequence[Address] = (),
-    ) -> Heard | None:
+    ) -> FeedResponse | None:
         """Ask for news on and on, behind each answer that is taken. Returns the first that is not;
         None: who asked has left, and it is to be asked anew, behind what was taken.
 
@@ -148,7 +148,7 @@ class Questions:
         """
         key = to, encode_feed_request(question)
         target = _target(question, members)
-        others: list[_Towed] = []
+        others: list[_PiggybackedWatch] = []
         try:
             while (convoy := self._convoys.get(key)) is None:
                 self._convoys[key] = others
@@ -166,7 +166,7 @@ class Questions:
                     config_number=heard.reply.config_number, places=(heard.place,)
                 )
                 key = to, encode_feed_request(question)
-            towed = _Towed(take, self._loop.create_future())
+            towed = _PiggybackedWatch(take, self._loop.create_future())
             convoy += [towed, *others]
             others = []
             return await towed.end

@@ -21,16 +21,16 @@ from typing import TYPE_CHECKING, Final, TypeVar, overload
 from labrpc.transport import Address, Transport
 from shardctrler.types import ShardConfig, ShardId
 from shardkv.client.engine.arguments import (
+    check_session,
+    collection_items,
+    file_head_error,
+    idempotency_digest,
     idempotency_key_of,
+    invalid_timeout_error,
     key_of,
-    life_ms,
     mapping,
-    named,
-    no_time,
-    no_value,
+    new_ttl_ms,
     octets,
-    seen,
-    several,
     ttl_ms,
     version,
     write,
@@ -44,8 +44,8 @@ from shardkv.client.engine.replica_link import ReadPending
 from shardkv.client.engine.shared_state import Tracer
 from shardkv.client.listing import ListPage, Lists
 from shardkv.client.siblings import merge, with_copies
-from shardkv.client.txn.key_queues import Turns
-from shardkv.client.txn.optimistic import Transaction, Trials, transact
+from shardkv.client.txn.key_queues import KeyQueues
+from shardkv.client.txn.optimistic import RetryPolicy, Transaction, transact
 from shardkv.client.txn.snapshots import snapshot
 from shardkv.client.txn.transaction import (
     HomedPending,
@@ -101,7 +101,7 @@ from shardkv.transactions import Add, Checked, Done, Written
 from shardkv.types import Append, BatchOperation, Delete, Keep, Living, Put, Row, Version
 
 if TYPE_CHECKING:
-    from shardkv.client.hint_nodes import Keepers
+    from shardkv.client.hint_nodes import HintNodes
     from shardkv.client.own_writes import Acknowledged
     from shardkv.client.recipes.cache import Cache
     from shardkv.client.recipes.files import Files
@@ -133,7 +133,7 @@ _LINEARIZABLE: Final = Consistency.LINEARIZABLE
 _PUT: Final = Op.PUT  # to look it up in the enum takes 60 ns
 
 OneNode = Callable[[HintedOp, bytes, bytes | None, float], Awaitable[HintedReply | None]]
-"""As `Keepers.ask`."""
+"""As `HintNodes.ask`."""
 
 
 class Clerk:
@@ -188,14 +188,14 @@ class Clerk:
         self._nodes = nodes
         self.clock = clock or self._loop.time
         self.rng = rng
-        self.turns = Turns()
+        self.turns = KeyQueues()
         """Where functions of this client wait for keys that several want."""
         # Each of these is there from the first call on that needs it.
         self._transactions: Transactions | None = None
         self._ttl: TtlClient | None = None
         self._fine_ttl: FineTtlClient | None = None
         self._watches: Watches | None = None
-        self._keepers: Keepers | None = None
+        self._keepers: HintNodes | None = None
         self._one_node: OneNode | None = None
         self._acknowledged: Acknowledged = deque(maxlen=ACKNOWLEDGED_MAX)
         self._whole: Callable[[], Awaitable[object]] | None = None
@@ -301,13 +301,13 @@ class Clerk:
         if how.consistency is _LINEARIZABLE:
             pending = Pending(future, key_of(key))
             if session is not None:
-                pending.marks = seen(session, self._cluster)
+                pending.marks = check_session(session, self._cluster)
         else:
-            pending = ReadPending(future, key_of(key), how, seen(session, self._cluster))
+            pending = ReadPending(future, key_of(key), how, check_session(session, self._cluster))
             if consistency == ONE and session is None and max_age is None:
                 told = await self.at_one_node(HintedOp.GET, key_of(key), None, timeout)
                 if told is not None:
-                    return no_file(key, Row(told.value, told.version))
+                    return reject_file_head(key, Row(told.value, told.version))
         row: Row
         if self._keepers is None:
             row = await self._operations.run(pending, timeout)
@@ -363,7 +363,7 @@ class Clerk:
             return await self._write_one(
                 _PUT, key, value, ttl, if_version, session=session, once=once, timeout=timeout
             )
-        future, marks = self._loop.create_future(), seen(session, self._cluster)
+        future, marks = self._loop.create_future(), check_session(session, self._cluster)
         pending = write(future, _PUT, key, value, if_version, once, marks)
         version: Version = await self._operations.run(pending, timeout)
         self._acknowledged.append((pending.key, version, False))
@@ -393,7 +393,7 @@ class Clerk:
             return await self._write_one(
                 Op.APPEND, key, value, ttl, None, session=session, once=once, timeout=timeout
             )
-        future, marks = self._loop.create_future(), seen(session, self._cluster)
+        future, marks = self._loop.create_future(), check_session(session, self._cluster)
         pending = write(future, Op.APPEND, key, value, None, once, marks)
         version: Version = await self._operations.run(pending, timeout)
         self._acknowledged.append((pending.key, version, False))
@@ -417,7 +417,7 @@ class Clerk:
         if consistency is not None and may_be_kept(consistency, if_version, session, once):
             await self.write_or_keep(key, None, timeout=timeout)
             return
-        future, marks = self._loop.create_future(), seen(session, self._cluster)
+        future, marks = self._loop.create_future(), check_session(session, self._cluster)
         pending = write(future, Op.DELETE, key, b"", if_version, once, marks)
         if tombstone := await self._operations.run(pending, timeout):
             self._acknowledged.append((pending.key, tombstone, True))
@@ -447,7 +447,7 @@ class Clerk:
                 key, consistency=consistency, max_age=max_age, session=session, timeout=timeout
             )
 
-        found, failure = await each_of(one, several(keys))
+        found, failure = await for_each_key(one, collection_items(keys))
         if failure is not None:
             raise failure
         return found
@@ -474,7 +474,7 @@ class Clerk:
         async def one(key: Key) -> Version:
             return await self.put(key, asked[key], session=session, timeout=timeout)
 
-        done, failure = await each_of(one, [*asked])
+        done, failure = await for_each_key(one, [*asked])
         if failure is not None:
             failure.add_note(f"put_many: {len(done)} of {len(asked)} keys were written")
             raise failure
@@ -515,8 +515,8 @@ class Clerk:
         check_batch(writes)
         if any(write.ttl_ms is not None for write in writes):
             return await self._write_ending(writes, session, once, timeout)
-        pending = BatchPending(self._loop.create_future(), writes, named(once))
-        pending.marks = seen(session, self._cluster)
+        pending = BatchPending(self._loop.create_future(), writes, idempotency_digest(once))
+        pending.marks = check_session(session, self._cluster)
         begun = self._loop.time()
         try:
             versions: Sequence[Version] = await self._operations.run(pending, timeout)
@@ -611,11 +611,11 @@ class Clerk:
         self._operations.expect_open()
         seconds = self._operations.seconds(timeout)
         if self._one_node is None and self._nodes is not None:
-            from shardkv.client.hint_nodes import Keepers  # few need it
+            from shardkv.client.hint_nodes import HintNodes  # few need it
             from shardkv.client.own_writes import OwnWrites
 
             own = OwnWrites(self._acknowledged, self.rng)
-            self._keepers = Keepers(self._operations.network.transport, self._nodes, own)
+            self._keepers = HintNodes(self._operations.network.transport, self._nodes, own)
             self._one_node = self._keepers.ask
         if self._one_node is None or not seconds > 0:
             return None
@@ -721,7 +721,7 @@ class Clerk:
                 than 16 MiB together.
             Unavailable: No answer in time, or the keys were changed all the time.
         """
-        asked = dict.fromkeys(several(keys))
+        asked = dict.fromkeys(collection_items(keys))
         names = {key: key_of(key) for key in asked}
         if not names:
             return {}
@@ -762,7 +762,7 @@ class Clerk:
             values=values,
             consistency=consistency,
             max_age=max_age,
-            session=seen(session, self._cluster),
+            session=check_session(session, self._cluster),
             timeout=timeout,
         )
 
@@ -803,7 +803,7 @@ class Clerk:
             values=values,
             consistency=consistency,
             max_age=max_age,
-            session=seen(session, self._cluster),
+            session=check_session(session, self._cluster),
             timeout=timeout,
         )
 
@@ -816,7 +816,7 @@ class Clerk:
             InvalidArgument: A key breaks a limit.
             Unavailable: No configuration in time, which says how many shards there are.
         """
-        wanted = [key_of(key) for key in several(keys)]
+        wanted = [key_of(key) for key in collection_items(keys)]
         routing = await self._operations.routing(timeout)
         return [routing(key) for key in wanted]
 
@@ -857,7 +857,7 @@ class Clerk:
         Raises:
             What `put` raises.
         """
-        return await self._live(key_of(key), life_ms(ttl), timeout)
+        return await self._live(key_of(key), new_ttl_ms(ttl), timeout)
 
     async def persist(self, key: bytes | str, *, timeout: float | None = None) -> bool:
         """Let a key that is there stay for good. As `expire`."""
@@ -910,9 +910,9 @@ class Clerk:
         """
         self._operations.expect_open()
         if self._watches is None:
-            from shardkv.client.watches import Means, Watches  # few need it
+            from shardkv.client.watches import WatchContext, Watches  # few need it
 
-            means = Means(self._operations.network, self.row_of, self._routing, self.rng)
+            means = WatchContext(self._operations.network, self.row_of, self._routing, self.rng)
             self._watches = Watches(means, self._operations.seconds(None), self._questions)
         return self._watches.watch(prefix, key, existing, timeout)
 
@@ -1104,12 +1104,12 @@ class Clerk:
             keys, at_once, timeout, lambda part, left: client.give_life(part, ms, left)
         )
 
-    def trials(self, timeout: float | None) -> Trials:
+    def trials(self, timeout: float | None) -> RetryPolicy:
         """For a function that may run several times; it may be asked by any thread."""
         seconds = self._operations.seconds(timeout)
         if not seconds > 0:
-            raise no_time(seconds)
-        return Trials(self._loop.time, self._loop.time() + seconds, self.rng)
+            raise invalid_timeout_error(seconds)
+        return RetryPolicy(self._loop.time, self._loop.time() + seconds, self.rng)
 
     # For blocking calls (`calling_thread.py`); any thread may use these
 
@@ -1139,7 +1139,7 @@ class Clerk:
     ) -> Awaitable[Done]:
         client = self.engine_for(writes)
         pending = transaction(self._loop.create_future(), checks, writes)
-        pending.marks = seen(session, self._cluster)
+        pending.marks = check_session(session, self._cluster)
         return client.transact(pending, timeout)
 
     def engine_for(self, writes: Sequence[Write]) -> Transactions:
@@ -1200,8 +1200,8 @@ class Clerk:
         """Writes of which some give their key a ttl, all or none."""
         check_transaction([Part(ShardId(0), (), writes)])
         client = self._fine_ttl_client() if needs_fine_grained_ttl(writes) else self._ttl_client()
-        marks = seen(session, self._cluster)
-        done = await client.write(writes, named(once), marks, timeout)
+        marks = check_session(session, self._cluster)
+        done = await client.write(writes, idempotency_digest(once), marks, timeout)
         return self._note(writes, done.versions)
 
     def _note(self, writes: Sequence[Write], versions: Sequence[int]) -> Sequence[Version]:
@@ -1255,7 +1255,7 @@ class Clerk:
         return said
 
 
-async def each_of(
+async def for_each_key(
     act: Callable[[Key], Awaitable[T]], keys: Sequence[Key]
 ) -> tuple[dict[Key, T], BaseException | None]:
     """Do it for each key, many at once; returns what came of them, and the first error."""
@@ -1272,7 +1272,7 @@ async def each_of(
     return done, failure
 
 
-def no_file(key: bytes | str, row: Row) -> Row:
+def reject_file_head(key: bytes | str, row: Row) -> Row:
     """Return the row, or raise IsAFile if it is the head of a file."""
     if is_head(row.value):
         raise IsAFile(key_of(key))
@@ -1295,7 +1295,7 @@ def _batch_write(at: int, operation: BatchOperation) -> BatchWrite:
                 )
         content = octets(value, "value")
         if content.startswith(HEAD):
-            raise no_value()
+            raise file_head_error()
         return BatchWrite(
             op,
             octets(key, "key"),

@@ -139,7 +139,7 @@ async def with_stored_spelling(
             found.cluster, "login", tls=tls, credential=shown, calls_only=True
         )
         try:
-            who = await see_who(transport, addresses, seconds)
+            who = await fetch_identity(transport, addresses, seconds)
         except NotLoggedIn:
             continue
         finally:
@@ -151,7 +151,7 @@ async def with_stored_spelling(
     return clean
 
 
-async def shown_by(
+async def credential_for(
     login: Login | None, found: ClusterInfo, tls: Tls | None
 ) -> Callable[[str], bytes] | None:
     """What a client shows to the nodes of a cluster; None: nothing.
@@ -167,7 +167,9 @@ async def shown_by(
     return show
 
 
-async def see_who(transport: Transport, addresses: Iterable[str], seconds: float) -> Who | None:
+async def fetch_identity(
+    transport: Transport, addresses: Iterable[str], seconds: float
+) -> Who | None:
     """Whom the nodes take this client for; None: none of them says.
 
     Raises:
@@ -209,7 +211,7 @@ def read_file(file: Path) -> Credential:
 E = TypeVar("E")
 
 
-def of_arguments(
+def login_from_arguments(
     endpoints: E,
     token: str | PathLike[str] | None,
     user: str | None,
@@ -222,7 +224,7 @@ def of_arguments(
     Raises InvalidArgument.
     """
     try:
-        before, rest = parted(endpoints, clear_login=clear_login)
+        before, rest = split_login(endpoints, clear_login=clear_login)
         login = given(token, user, password, clear_login=clear_login)
         if before is not None and login is not None:
             raise InvalidArgument("there is a login before the endpoints, and another beside them")
@@ -238,7 +240,7 @@ def given(
     *,
     clear_login: bool,
 ) -> Login | None:
-    """See `of_arguments`."""
+    """See `login_from_arguments`."""
     try:
         if token is not None:
             if user is not None or password is not None:
@@ -272,7 +274,7 @@ def _is_text(password: object) -> bool:
     return isinstance(password, str) and not any("\ud800" <= one <= "\udfff" for one in password)
 
 
-def parted(endpoints: E, *, clear_login: bool = False) -> tuple[Login | None, E]:
+def split_login(endpoints: E, *, clear_login: bool = False) -> tuple[Login | None, E]:
     """The login that stands before endpoints, as in `web:SECRET@host:7400,host:7410`; None: none.
     And the endpoints without it.
 
@@ -303,9 +305,9 @@ def parted(endpoints: E, *, clear_login: bool = False) -> tuple[Login | None, E]
         logins.clear()
 
 
-def of_environment(environment: Mapping[str, str]) -> Login | None:
+def login_from_environment(environment: Mapping[str, str]) -> Login | None:
     """The login that the environment says; None: none. Raises ConfigError."""
-    clear = may_be_seen(environment)
+    clear = allows_cleartext_login(environment)
     if file := environment.get(TOKEN_FILE):
         return Login(file=Path(file).absolute(), may_be_seen=clear)
     token, password = environment.get(TOKEN) or None, environment.get(PASSWORD) or None
@@ -326,17 +328,19 @@ def without_logins(environment: Mapping[str, str]) -> dict[str, str]:
     return {name: text for name, text in environment.items() if name not in own}
 
 
-def may_be_seen(environment: Mapping[str, str]) -> bool:
+def allows_cleartext_login(environment: Mapping[str, str]) -> bool:
     """Whether the environment lets a login go in the clear."""
     return boolean(environment.get(CLEAR, "")) is True
 
 
-def as_kept(environment: Mapping[str, str]) -> Login:
+def saved_login(environment: Mapping[str, str]) -> Login:
     """The login that commands keep for a cluster; if there is one, it is used."""
-    return Login(kept=partial(kept_file, environment), may_be_seen=may_be_seen(environment))
+    return Login(
+        kept=partial(saved_login_path, environment), may_be_seen=allows_cleartext_login(environment)
+    )
 
 
-def kept_file(environment: Mapping[str, str], cluster: bytes) -> Path:
+def saved_login_path(environment: Mapping[str, str], cluster: bytes) -> Path:
     """Where commands keep the login for a cluster, by its id: a line with a token."""
     base = environment.get("XDG_CONFIG_HOME")
     home = Path(base) if base else Path.home() / ".config"

@@ -44,13 +44,13 @@ SURE_SECONDS: Final = 5.0
 ANSWER_SECONDS: Final = 6.0
 """How long a node may take: it waits some seconds for the key's group, and then for its disk."""
 PAUSE_SECONDS: Final = 0.02
-NOBODY: Final = HintQueueStatus("")
+NO_HINT_NODE: Final = HintQueueStatus("")
 """What is known of the nodes where none keeps anything, or none answers."""
 _NOT_TAKEN: Final = frozenset({"UNAVAILABLE", "RESOURCE_EXHAUSTED", "UNIMPLEMENTED"})
 """Refusals of a node that another may not give."""
 
 
-class Keepers:
+class HintNodes:
     """Asks one node after the other.
 
     Args:
@@ -65,7 +65,7 @@ class Keepers:
         self._old_until = -inf  # until when the home node is taken to lack `KEEP_2`
         self._loop = asyncio.get_running_loop()
         self._home: Address | None = None
-        self._about = NOBODY
+        self._about = NO_HINT_NODE
         self._heard_at = -inf
         self._looking: asyncio.Task[None] | None = None
 
@@ -184,7 +184,7 @@ class Keepers:
             return
         answers = await self._answers(self._nodes(), FIND_SECONDS)
         if not self._stay(answers):
-            self._home, self._about = None, NOBODY
+            self._home, self._about = None, NO_HINT_NODE
             self._heard_at = self._loop.time() if answers else -inf
 
     def _stay(self, answers: Mapping[Address, HintQueueStatus]) -> bool:
@@ -212,7 +212,7 @@ class Keepers:
 
         def is_open() -> bool:
             """Whether a node is still asked that comes before all that keep something."""
-            heard = (said.get(node) or NOBODY for node in takewhile(said.__contains__, nodes))
+            heard = (said.get(node) or NO_HINT_NODE for node in takewhile(said.__contains__, nodes))
             return any(node not in said for node in nodes) and not any(a.prefixes for a in heard)
 
         asks = [
@@ -235,7 +235,7 @@ class Keepers:
         try:
             return await answer_of(self._transport, node, ABOUT, HintQueueStatus, seconds=seconds)
         except Refused as refusal:
-            return NOBODY if refusal.code == "UNIMPLEMENTED" else None  # an older version
+            return NO_HINT_NODE if refusal.code == "UNIMPLEMENTED" else None  # an older version
         except (RpcError, BadAdmin):
             return None
 

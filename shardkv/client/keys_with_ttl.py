@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from shardctrler.types import ShardId
-from shardkv.client.clerk import Clerk, each_of
+from shardkv.client.clerk import Clerk, for_each_key
 from shardkv.protocol.kv import TtlResult
 
 
@@ -30,7 +30,7 @@ async def keys_with_ttl(clerk: Clerk, keys: Sequence[bytes]) -> frozenset[bytes]
 
 
 async def _lives(clerk: Clerk, keys: Sequence[bytes]) -> dict[bytes, TtlResult]:
-    found, failure = await each_of(clerk.life, keys)
+    found, failure = await for_each_key(clerk.life, keys)
     if failure is not None:
         raise failure
     return found

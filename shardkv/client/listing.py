@@ -30,10 +30,10 @@ from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ShardId, View
 from shardkv.access.rules import refusal_of as denial_of
-from shardkv.client.engine.arguments import no_time, seconds_of
+from shardkv.client.engine.arguments import invalid_timeout_error, seconds_of
 from shardkv.client.engine.group_calls import Network, Route
 from shardkv.client.engine.read_session import ReadSession, seal, unseal
-from shardkv.client.engine.redirects import Next
+from shardkv.client.engine.redirects import RetryAction
 from shardkv.consistency import Consistency, Reading, reading
 from shardkv.errors import InvalidArgument, ShardKVError, TooStale, Unavailable
 from shardkv.limits import (
@@ -68,7 +68,7 @@ FRAME_BYTES_MIN: Final = 16 * KIB
 CALL_SECONDS: Final = 2.0
 
 
-class Way(NamedTuple):
+class ListOptions(NamedTuple):
     """How the pages of one list are read."""
 
     prefix: bytes
@@ -92,10 +92,10 @@ def pinned_shard(routing: Routing, prefix: bytes) -> ShardId | None:
     return routing(prefix) if start >= 0 and end > start + 1 else None
 
 
-class Pages:
+class PageFetcher:
     """Asks groups for pages of their shards until all have come, or the time is over."""
 
-    def __init__(self, network: Network, way: Way) -> None:
+    def __init__(self, network: Network, way: ListOptions) -> None:
         self._network = network
         self._way = way
         self._loop = asyncio.get_running_loop()
@@ -119,7 +119,7 @@ class Pages:
 
     async def fetch(
         self, cursors: dict[ShardId, bytes | None], rows_max: int | None, of: int
-    ) -> list["Run"]:
+    ) -> list["SortedRun"]:
         """The next rows of these shards, each after its cursor.
 
         Args:
@@ -129,7 +129,7 @@ class Pages:
         Raises:
             TooStale, Unavailable: not all of them came in time; the text has the last trouble.
         """
-        runs: list[Run] = []
+        runs: list[SortedRun] = []
         self._age_ms = None
         missing = dict(cursors)
         until = self._loop.time() + self._way.timeout
@@ -151,15 +151,15 @@ class Pages:
                 starts = {shard: missing[shard] for shard in shards[:FRAME_OPERATIONS_MAX]}
                 rows = rows_wanted(rows_max, len(starts), of)
                 asked.append(self._ask(view, gid, starts, rows, len(groups), until))
-            steps: list[Next] = []
+            steps: list[RetryAction] = []
             for run, step in await asyncio.gather(*asked):
                 for shard in run.shards:
                     del missing[shard]
                 if run.rows:
                     runs.append(run)
-                steps.append(Next.GO if run.shards else step)
-            refresh = Next.REFRESH in steps
-            if Next.GO not in steps:
+                steps.append(RetryAction.GO if run.shards else step)
+            refresh = RetryAction.REFRESH in steps
+            if RetryAction.GO not in steps:
                 await self._pause(until)
 
     async def _view(self, *, refresh: bool, until: float) -> View | None:
@@ -196,11 +196,11 @@ class Pages:
         rows_max: int,
         groups: int,
         until: float,
-    ) -> tuple["Run", Next]:
+    ) -> tuple["SortedRun", RetryAction]:
         """Ask one replica once. Returns the rows that it gave; if none, what to do next."""
         members = self._route.members(view, gid, tuple(cursors))
         if not members:
-            return NO_RUN, Next.REFRESH
+            return NO_RUN, RetryAction.REFRESH
         to = self._route.member(gid, members)
         bytes_max = min(self._room, max(FRAME_BYTES_MIN, HELD_BYTES_MAX // groups))
         frame = self._frame(view, gid, cursors, rows_max, bytes_max)
@@ -253,13 +253,13 @@ class Pages:
 
     def _read(
         self, view: View, gid: GroupId, cursors: dict[ShardId, bytes | None], reply: ListReply
-    ) -> tuple["Run", Next]:
+    ) -> tuple["SortedRun", RetryAction]:
         """What a replica has said of these shards, in their order."""
         session = self._way.session
         found: list[ShardId] = []
         open_: dict[ShardId, bytes] = {}
         through = reply.rows[-1].key if reply.rows else b""
-        steps: list[Next] = []
+        steps: list[RetryAction] = []
         in_vain = False
         for shard, part in zip(cursors, reply.parts, strict=True):
             if isinstance(part, ShardPage):
@@ -278,18 +278,23 @@ class Pages:
                 steps.append(self._route.elsewhere(view, gid, shard, part))
         if in_vain or self._spreads:  # on to the next replica
             self._route.turn(gid)
-        step = next((one for one in (Next.REFRESH, Next.GO) if one in steps), Next.PAUSE)
-        return Run(deque(reply.rows), found, open_), step
+        step = next(
+            (one for one in (RetryAction.REFRESH, RetryAction.GO) if one in steps),
+            RetryAction.PAUSE,
+        )
+        return SortedRun(deque(reply.rows), found, open_), step
 
     def _in_vain(
         self, gid: GroupId, to: Address, trouble: str, members: Sequence[Address]
-    ) -> tuple["Run", Next]:
+    ) -> tuple["SortedRun", RetryAction]:
         """This member could not answer: the next question goes to another one."""
         self._route.trouble = f"{to}: {trouble}"
-        return NO_RUN, Next.REFRESH if self._route.in_vain(gid, to, members) else Next.PAUSE
+        return NO_RUN, RetryAction.REFRESH if self._route.in_vain(
+            gid, to, members
+        ) else RetryAction.PAUSE
 
 
-class Run:
+class SortedRun:
     """Rows of some shards of a group, in order: all that these shards hold up to the last of the
     rows.
 
@@ -309,7 +314,7 @@ class Run:
         self.low = len(rows) // 4
 
 
-NO_RUN: Final = Run(deque(), (), {})
+NO_RUN: Final = SortedRun(deque(), (), {})
 
 
 def rows_wanted(rows_max: int | None, shards: int, of: int) -> int:
@@ -331,12 +336,12 @@ class Scan:
     """
 
     def __init__(
-        self, pages: Pages, shards: Sequence[ShardId], after: bytes | None, limit: int | None
+        self, pages: PageFetcher, shards: Sequence[ShardId], after: bytes | None, limit: int | None
     ) -> None:
         self._pages = pages
         self._limit = limit
         self._wanted: dict[ShardId, bytes | None] = dict.fromkeys(shards, after)
-        self._runs: dict[int, Run] = {}
+        self._runs: dict[int, SortedRun] = {}
         self._number = 0  # of the last run
         self._heads: list[tuple[bytes, int]] = []  # the next row of each run
 
@@ -393,7 +398,7 @@ class Scan:
 
 
 async def visible(
-    pages: Pages,
+    pages: PageFetcher,
     shards: Sequence[ShardId],
     prefix: bytes,
     after: bytes | None = None,
@@ -464,9 +469,9 @@ class Lists:
             _check_limit(limit)
         seconds = self._timeout if timeout is None else seconds_of(timeout)
         if not seconds > 0:
-            raise no_time(seconds)
+            raise invalid_timeout_error(seconds)
         how = reading(consistency, max_age)
-        pages = Pages(self._network, Way(prefix, values, how, session, seconds))
+        pages = PageFetcher(self._network, ListOptions(prefix, values, how, session, seconds))
         nshards = await pages.shards()
         pinned = pinned_shard(self._routing or SlotRouting(nshards), prefix)
         shards = [ShardId(s) for s in range(nshards)] if pinned is None else [pinned]

@@ -34,7 +34,7 @@ _whose: ContextVar[Tasks | None] = ContextVar("shardkv_tasks", default=None)
 """Where the tasks are noted that come from a store's calls, and from those tasks."""
 
 
-class Answer(Generic[T]):
+class LoopResult(Generic[T]):
     """The result of work that was given to the loop, for the thread that waits for it.
 
     A signal's handler runs in the middle of that wait, and may itself ask the loop for something.
@@ -248,7 +248,7 @@ _shared: dict[int, LoopThread] = {}
 _births: dict[int, threading.RLock] = {}
 
 
-def birth() -> threading.RLock:
+def process_init_lock() -> threading.RLock:
     """A lock for what each process has once. It is the process's own: one that was taken in another
     thread when this process was forked would stay taken."""
     return _births.setdefault(os.getpid(), threading.RLock())
@@ -256,7 +256,7 @@ def birth() -> threading.RLock:
 
 def shared() -> LoopThread:
     """The thread of all clients of this process."""
-    with birth():
+    with process_init_lock():
         if (thread := _shared.get(os.getpid())) is None:
             thread = LoopThread()
             try:
@@ -278,7 +278,7 @@ def _noting(loop: asyncio.AbstractEventLoop, work: Any, **named: Any) -> "asynci
     return task
 
 
-class Running(Generic[Own]):
+class RunningStore(Generic[Own]):
     """A store that is open in one process, on a loop's thread."""
 
     own: Own
@@ -356,10 +356,10 @@ class Running(Generic[Own]):
 
     def _hand_over(
         self, work: Callable[P, Awaitable[T]], *arguments: P.args, **named: P.kwargs
-    ) -> Answer[T]:
+    ) -> LoopResult[T]:
         """Raises RuntimeError where the loop is closed."""
         assert threading.current_thread() is not self._thread, "the loop must not wait for itself"
-        return Answer(partial(work, *arguments, **named), self._thread.loop, self._tasks)
+        return LoopResult(partial(work, *arguments, **named), self._thread.loop, self._tasks)
 
     # A store that is half open or half closed could not be opened again while the process lives. So
     # if these two are given up they are cancelled once, and `_end_loop` waits until they are done.
@@ -381,7 +381,7 @@ class Running(Generic[Own]):
         assert task is not None
         self._whole.append(task)
 
-    def _result(self, answer: Answer[T]) -> T:
+    def _result(self, answer: LoopResult[T]) -> T:
         try:
             return answer.result()
         except BaseException:

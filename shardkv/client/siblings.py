@@ -11,7 +11,7 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from shardkv.client.engine.arguments import several
+from shardkv.client.engine.arguments import collection_items
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable, VersionMismatch
 from shardkv.limits import TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.hinted_handoff import original_of
@@ -29,7 +29,7 @@ COPIES_MAX: Final = (TRANSACTION_OPERATIONS_MAX - 1) // 2
 """So many are merged in one step: each is checked and deleted."""
 
 
-class Merging(Protocol):
+class SiblingStore(Protocol):
     """A clerk, or what stands for one."""
 
     async def get_row(self, key: bytes, /, *, timeout: float | None) -> Row: ...
@@ -70,14 +70,18 @@ class NotAllSeen(VersionMismatch):
         return "the key or its copies have changed since they were read: nothing was merged"
 
 
-async def siblings(store: Merging, key: bytes, timeout: float | None = None) -> Siblings:
+async def siblings(store: SiblingStore, key: bytes, timeout: float | None = None) -> Siblings:
     """What there is of a key now."""
     copies = await store.copies(key, timeout=timeout)
     return Siblings(await store.get_row(key, timeout=timeout), copies)
 
 
 async def merge_seen(
-    store: Merging, key: bytes, value: bytes | None, seen: str | None, timeout: float | None = None
+    store: SiblingStore,
+    key: bytes,
+    value: bytes | None,
+    seen: str | None,
+    timeout: float | None = None,
 ) -> tuple[Version, int]:
     """Merge a key and its copies. Returns its version, and how many copies went.
 
@@ -125,7 +129,7 @@ async def merge(
     """
     checks: list[Checked] = []
     writes: list[Written] = [] if value is None else [Put(key, value, if_version)]
-    for copy in several(copies, "copies", "kv.copies(key)"):
+    for copy in collection_items(copies, "copies", "kv.copies(key)"):
         if not isinstance(copy, Listed) or original_of(copy.key) != key:
             raise InvalidArgument(f"copies must be what copies({quoted(key)}) returns")
         checks.append(At(copy.key, copy.version))

@@ -29,7 +29,7 @@ from enum import Enum, auto
 from typing import Final
 
 from shardctrler.types import ShardId
-from shardkv.client.change_feed import Heard
+from shardkv.client.change_feed import FeedResponse
 from shardkv.coordination import Change
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.causal_tokens import Mark
@@ -58,7 +58,7 @@ class Stage(Enum):
     FOLLOW = auto()
 
 
-class _Place:
+class _Position:
     """Where some shards stand, all alike. Most follow one leader, and go on together: so an answer
     about all of them changes one of these, and not each shard."""
 
@@ -73,7 +73,7 @@ class _Place:
 class _Shard:
     __slots__ = ("known", "listed", "new", "place")
 
-    def __init__(self, place: _Place) -> None:
+    def __init__(self, place: _Position) -> None:
         self.place = place
         self.known: dict[bytes, Version] = {}  # as the program was told, or found by itself
         self.listed = False  # once at least
@@ -84,7 +84,7 @@ def too_many(most: int) -> InvalidArgument:
     return InvalidArgument(f"a watch follows at most {most} keys: watch a longer prefix")
 
 
-class Following:
+class WatchState:
     """The shards of one watch.
 
     Args:
@@ -101,7 +101,7 @@ class Following:
         existing: bool,
         keys_max: int = KEYS_MAX,
     ) -> None:
-        self._shards = {shard: _Shard(_Place((shard,), Stage.LOST, None)) for shard in shards}
+        self._shards = {shard: _Shard(_Position((shard,), Stage.LOST, None)) for shard in shards}
         self._shard_of = shard_of
         self._existing = existing
         self._keys_max = self._keys_left = self._list_left = keys_max
@@ -178,9 +178,9 @@ class Following:
         if place.shards == shards:
             place.stage, place.mark = stage, mark
             return
-        self._move(_Place(shards, stage, mark))
+        self._move(_Position(shards, stage, mark))
 
-    def _move(self, place: _Place) -> None:
+    def _move(self, place: _Position) -> None:
         """Let shards stand there. Where they stood before, those that stay are no whole place."""
         for shard in place.shards:
             held = self._shards[shard]
@@ -196,7 +196,7 @@ class Following:
         self._know(held, key, version)
         return Change(key, value, version)
 
-    def learn_all(self, heard: Heard) -> Sequence[Change]:
+    def learn_all(self, heard: FeedResponse) -> Sequence[Change]:
         """These keys have changed; returns what is news, and remembers it. As `changed`, for a
         hundred watches that hear the same: next to nothing is done for each of them."""
         shards, known_already = self._shards, set()
@@ -257,7 +257,7 @@ class Following:
                 for key, version in new.items():
                     self._know(held, key, version)
             held.listed = True
-            self._move(_Place((shard,), Stage.CHECK, held.place.mark))
+            self._move(_Position((shard,), Stage.CHECK, held.place.mark))
         return gone, differ
 
     def _know(self, held: _Shard, key: bytes, version: Version) -> None:

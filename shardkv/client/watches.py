@@ -36,14 +36,14 @@ from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.types import ShardId, View
 from shardkv.access.rules import refusal_of
-from shardkv.client.blocking import Ask
-from shardkv.client.change_feed import Heard, Questions
-from shardkv.client.engine.arguments import key_of, no_time, octets, seconds_of
+from shardkv.client.blocking import LoopCaller
+from shardkv.client.change_feed import ChangeFeedPoller, FeedResponse
+from shardkv.client.engine.arguments import invalid_timeout_error, key_of, octets, seconds_of
 from shardkv.client.engine.group_calls import Network, Route
 from shardkv.client.engine.leader_monitor import LeaderMoved
-from shardkv.client.engine.redirects import Next
-from shardkv.client.listing import Pages, Way, _check_prefix, pinned_shard, visible
-from shardkv.client.watch_state import Following, Stage
+from shardkv.client.engine.redirects import RetryAction
+from shardkv.client.listing import ListOptions, PageFetcher, _check_prefix, pinned_shard, visible
+from shardkv.client.watch_state import Stage, WatchState
 from shardkv.consistency import Consistency, reading
 from shardkv.coordination import Change
 from shardkv.errors import Closed, InvalidArgument, ShardKVError, Unavailable
@@ -75,7 +75,7 @@ READS_MAX: Final = 64
 PAGE_SECONDS: Final = 10.0
 
 
-class Wanted(NamedTuple):
+class WatchTarget(NamedTuple):
     """What a watch follows: the keys that begin with `key`, or, if `whole`, that very key."""
 
     key: bytes
@@ -83,7 +83,7 @@ class Wanted(NamedTuple):
     existing: bool
 
 
-class Means(NamedTuple):
+class WatchContext(NamedTuple):
     """How a watch asks: all of it is the clerk's."""
 
     network: Network
@@ -95,12 +95,14 @@ class Means(NamedTuple):
 class Feed:
     """What one watch does, until `aclose`. Its tasks know this object; a program has a `Watch`."""
 
-    def __init__(self, means: Means, questions: Questions, wanted: Wanted) -> None:
+    def __init__(
+        self, means: WatchContext, questions: ChangeFeedPoller, wanted: WatchTarget
+    ) -> None:
         self._means = means
         self._questions = questions
         self._wanted = wanted
         self._loop = asyncio.get_running_loop()
-        self._following: Following | None = None  # None: it is not known how many shards there are
+        self._following: WatchState | None = None  # None: it is not known how many shards there are
         self._route = Route(means.network, asks_leaders=True)
         self._backoffs: dict[GroupId, Backoff] = {}
         self._idle: dict[ShardId, None] = {}  # nothing is being done about these
@@ -277,14 +279,14 @@ class Feed:
             await self._look.wait()
             self._look.clear()
 
-    def _follow(self, nshards: int) -> Following:
+    def _follow(self, nshards: int) -> WatchState:
         key, whole, existing = self._wanted
         routing = self._means.routing or SlotRouting(nshards)
         one = routing(key) if whole else pinned_shard(routing, key)
         shards = [ShardId(shard) for shard in range(nshards)] if one is None else [one]
-        return Following(shards, routing, existing=existing)
+        return WatchState(shards, routing, existing=existing)
 
-    def _begin(self, view: View, following: Following) -> None:
+    def _begin(self, view: View, following: WatchState) -> None:
         self._route.adopt(view)
         idle, self._idle = self._idle, {}
         lists: list[ShardId] = []
@@ -370,9 +372,9 @@ class Feed:
             if not self._begun.is_set() and following.has_begun:
                 self._begun.set()
             await self._hear(following, heard)
-            if Next.REFRESH in turns:
+            if RetryAction.REFRESH in turns:
                 await self._means.network.view(True, False)
-            elif Next.PAUSE in turns:
+            elif RetryAction.PAUSE in turns:
                 await self._pause(gid)
             if turns:
                 return
@@ -380,7 +382,7 @@ class Feed:
                 await asyncio.sleep(self._means.rng.uniform(0, AGAIN_SECONDS))
 
     def _takes(
-        self, following: Following, gid: GroupId, to: Address, shards: Shards, heard: Heard
+        self, following: WatchState, gid: GroupId, to: Address, shards: Shards, heard: FeedResponse
     ) -> bool:
         """Take an answer about what these shards' watches follow, if it is no more than news."""
         place = heard.place
@@ -404,14 +406,14 @@ class Feed:
         self._waits[gid] = task, shards
         return True
 
-    async def _hear(self, following: Following, heard: Heard) -> None:
+    async def _hear(self, following: WatchState, heard: FeedResponse) -> None:
         """Tell what is news; what came without its value is read first."""
         self._tell_at_once(following.learn_all(heard))
         if heard.unread:
             is_news = following.is_news
             await self._read(following, [key for key, v in heard.unread if is_news(key, v)])
 
-    async def _read(self, following: Following, keys: Sequence[bytes]) -> None:
+    async def _read(self, following: WatchState, keys: Sequence[bytes]) -> None:
         for at in range(0, len(keys), READS_MAX):
             await self._room.wait()
             some = keys[at : at + READS_MAX]
@@ -435,7 +437,7 @@ class Feed:
 
     async def _question(
         self, view: View, gid: GroupId, members: Sequence[Address], shards: Shards, stage: Stage
-    ) -> Heard | None:
+    ) -> FeedResponse | None:
         """One question to one member; None if it brought nothing, after a pause."""
         following = self._following
         assert following is not None, "there are shards"
@@ -549,7 +551,7 @@ class Feed:
             yield [Listed(key, row.version, row.value)] if row.version else []
             return
         how = reading(Consistency.LINEARIZABLE, None)
-        pages = Pages(self._means.network, Way(key, values, how, None, PAGE_SECONDS))
+        pages = PageFetcher(self._means.network, ListOptions(key, values, how, None, PAGE_SECONDS))
         async for rows in visible(pages, shards, key):
             yield rows
 
@@ -566,7 +568,7 @@ def _size(change: Change) -> int:
     return len(change.key) + len(change.value or b"")
 
 
-def in_parts(changes: Sequence[Change], bytes_max: int) -> Iterator[Sequence[Change]]:
+def split_changes(changes: Sequence[Change], bytes_max: int) -> Iterator[Sequence[Change]]:
     """The same changes in parts of at most `bytes_max`; a longer one is a part of its own."""
     begin = size = 0
     for at, change in enumerate(changes):
@@ -698,11 +700,11 @@ class Watches:
     """
 
     def __init__(
-        self, means: Means, seconds: float, questions: Callable[[], Transport] | None
+        self, means: WatchContext, seconds: float, questions: Callable[[], Transport] | None
     ) -> None:
         self._own = None if questions is None else questions()
         self._means = means
-        self._questions = Questions(self._own or means.network.transport)
+        self._questions = ChangeFeedPoller(self._own or means.network.transport)
         self._seconds = seconds
         self._feeds: dict[Feed, None] = {}
         self._closed = False
@@ -712,14 +714,16 @@ class Watches:
         if key is not None and prefix != b"" and prefix != "":
             raise InvalidArgument("watch a prefix or a key, not both")
         whole = key is not None
-        wanted = Wanted(key_of(key) if whole else octets(prefix, "prefix"), whole, bool(existing))
+        wanted = WatchTarget(
+            key_of(key) if whole else octets(prefix, "prefix"), whole, bool(existing)
+        )
         _check_prefix(wanted.key)
         seconds = self._seconds if timeout is None else seconds_of(timeout)
         if not seconds > 0:
-            raise no_time(seconds)
+            raise invalid_timeout_error(seconds)
         return Watch(partial(self._begin, wanted), seconds)
 
-    def _begin(self, wanted: Wanted) -> Feed:
+    def _begin(self, wanted: WatchTarget) -> Feed:
         if self._closed:
             raise Closed()
         for feed in [feed for feed in self._feeds if feed.ended]:
@@ -758,7 +762,7 @@ class Changes(Iterator[Change]):
         watch: It has begun.
     """
 
-    def __init__(self, ask: Ask, watch: Watch) -> None:
+    def __init__(self, ask: LoopCaller, watch: Watch) -> None:
         self._ask = ask
         self._watch = watch
         self._batch = _Batch(0, iter(()))

@@ -82,7 +82,7 @@ class HintedHandoffService:
         own: Base = NO_BASE,
         stamp: Stamp = NO_STAMP,
     ) -> HintedReply | None:
-        """As `Keepers.ask`, on this node. HTTP and typed gRPC requests call this directly."""
+        """As `HintNodes.ask`, on this node. HTTP and typed gRPC requests call this directly."""
         keeper = self._keeper
         if act is HintedOp.PEEK:
             return keeper.peek(key, stamp)

@@ -11,7 +11,7 @@ import json
 from collections.abc import AsyncIterator
 from typing import Final
 
-from shardkv.client.watches import Watch, in_parts
+from shardkv.client.watches import Watch, split_changes
 from shardkv.coordination import Change
 from shardkv.errors import ShardKVError
 from shardkv.http.conditions import Condition
@@ -70,7 +70,7 @@ class KeyWatches:
             yield b"retry: %d\n\n" % RETRY_MS
             try:
                 while changes := await watch.some(CHANGES_AT_ONCE, until_listed=True):
-                    for part in in_parts(changes, PART_BYTES):
+                    for part in split_changes(changes, PART_BYTES):
                         yield b"".join(map(_event, part))
                 yield READY
                 while True:
@@ -82,7 +82,7 @@ class KeyWatches:
                         continue
                     if not changes:
                         return
-                    for part in in_parts(changes, PART_BYTES):
+                    for part in split_changes(changes, PART_BYTES):
                         yield b"".join(map(_event, part))
             except ShardKVError as error:
                 yield b"event: problem\ndata: %b\n\n" % problem_of(error).body()

@@ -14,7 +14,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, NoReturn
 
-from shardkv.client.engine.arguments import life_ms
+from shardkv.client.engine.arguments import new_ttl_ms
 from shardkv.consistency import ONE, Consistency, reading
 from shardkv.errors import InvalidArgument
 from shardkv.http.limits import (
@@ -539,7 +539,7 @@ def json_life(value: object, what: str) -> float:
 
 def checked_ttl(seconds: float) -> float:
     try:
-        life_ms(seconds)
+        new_ttl_ms(seconds)
     except InvalidArgument as error:
         raise Bad(str(error)) from None
     return seconds

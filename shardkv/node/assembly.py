@@ -31,7 +31,7 @@ from shardkv.backup.service import BackupService
 from shardkv.backup.transaction_pause import stand_still
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.deliveries import Deliveries
-from shardkv.client.txn.transaction_runner import Errands
+from shardkv.client.txn.transaction_runner import ControlOperations
 from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.hinted_handoff.replicas import Replicas
 from shardkv.hinted_handoff.service import HintedHandoffService
@@ -150,7 +150,7 @@ class Assembly:
         self._closed = False
         self._sign: asyncio.Task[None] | None = None  # writes it
         self._signed_level = LEVEL_WITHOUT_SIGN
-        self._errands: Errands | None = None
+        self._errands: ControlOperations | None = None
         self._cleaner: Clerk | None = None
         self.keeper: HintedWriteQueue | None = None
         host.watch_disk(services.roomy)
@@ -288,10 +288,10 @@ class Assembly:
         HintedHandoffService(self.keeper).serve(self.transport)
         return self.keeper
 
-    def _settle_by(self) -> Errands:
+    def _settle_by(self) -> ControlOperations:
         """The client by which leaders settle what dead clients left; there from the first on."""
         if self._errands is None:
-            self._errands = Errands(
+            self._errands = ControlOperations(
                 self.transport, self.client, rng=self._rng, routing=self._routing
             )
         return self._errands

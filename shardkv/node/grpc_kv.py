@@ -26,7 +26,7 @@ from shardkv.access.table import User
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.siblings import merge_seen, siblings
-from shardkv.client.watches import Watch, in_parts
+from shardkv.client.watches import Watch, split_changes
 from shardkv.consistency import ONE, Consistency, may_be_kept
 from shardkv.coordination import Change
 from shardkv.errors import (
@@ -336,12 +336,12 @@ class TypedService:
             )
             async with watching as watch:
                 while changes := await watch.some(CHANGES_AT_ONCE, until_listed=True):
-                    for part in in_parts(changes, MIB):
+                    for part in split_changes(changes, MIB):
                         await self._still()
                         yield _changed(part)
                 yield kv.WatchReply(ready=True)
                 while changes := await self._next_changes(watch):
-                    for part in in_parts(changes, MIB):
+                    for part in split_changes(changes, MIB):
                         await self._still()
                         yield _changed(part)
         except ShardKVError as error:

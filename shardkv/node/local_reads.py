@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from raft.types import GroupId
 from shardctrler.types import View
-from shardkv.client.clerk import Clerk, no_file
+from shardkv.client.clerk import Clerk, reject_file_head
 from shardkv.client.engine.arguments import key_of
 from shardkv.client.engine.leader_link import FRAME_OPERATIONS
 from shardkv.client.engine.read_session import ReadSession
@@ -162,7 +162,7 @@ class NodeClerk(Clerk):
             begun = self.clock()
             row = await read
             if row is not None:
-                return no_file(key, row)
+                return reject_file_head(key, row)
             timeout -= self.clock() - begun
         return await super().get_row(
             key, consistency=consistency, max_age=max_age, session=session, timeout=timeout

@@ -20,7 +20,7 @@ from labrpc.grpc.discovery import ClusterInfo
 from labrpc.grpc.transport import GrpcTransport
 from shardkv import aio
 from shardkv.access.tokens import NOBODY, Credential
-from shardkv.client.credentials import Login, see_who
+from shardkv.client.credentials import Login, fetch_identity
 from shardkv.client.discovery import find_cluster
 from shardkv.errors import NotLoggedIn, Unavailable
 from shardkv.http.message import Request
@@ -133,7 +133,7 @@ class Cluster:
                 await transport.close()
                 transport, name = dialling(wanted), wanted
             for _ in config.endpoints:
-                if who := await see_who(transport, nodes[:1], aio.WHO_SECONDS):
+                if who := await fetch_identity(transport, nodes[:1], aio.WHO_SECONDS):
                     return who
                 nodes.append(nodes.pop(0))  # the next question does not wait for it again
             return None

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
 from shardkv.client.clerk import Clerk
-from shardkv.client.txn.optimistic import Trials, next_turn
+from shardkv.client.txn.optimistic import RetryPolicy, next_turn
 from shardkv.errors import CheckFailed, ShardKVError, VersionMismatch
 from shardkv.file_errors import IsAFile
 from shardkv.limits import MIB, TRANSACTION_OPERATIONS_MAX
@@ -197,7 +197,7 @@ class Runner:
         self._chores.add(task)
         task.add_done_callback(end)
 
-    async def _knock(self, name: bytes, trials: Trials) -> None:
+    async def _knock(self, name: bytes, trials: RetryPolicy) -> None:
         """Give a key a new version, and change nothing else. A gateway that has its value at hand
         is always ahead of one that has to read it. Now it has to read, too, and learns that later.
 
@@ -210,7 +210,7 @@ class Runner:
                 [Version(name)], [Append(name, b"", None, KEEP)], timeout=trials.left
             )
 
-    async def _next_try(self, names: Sequence[bytes], trials: Trials, took: float) -> None:
+    async def _next_try(self, names: Sequence[bytes], trials: RetryPolicy, took: float) -> None:
         """Wait after a commit in vain that took so many seconds. Another gateway leaves only short
         gaps (`contention_backoff.py`), so pauses do not grow.
 
@@ -268,7 +268,7 @@ class Runner:
         return found
 
     async def _committed(
-        self, checks: Sequence[Version], writes: Sequence[Written], trials: Trials
+        self, checks: Sequence[Version], writes: Sequence[Written], trials: RetryPolicy
     ) -> tuple[Done | None, bytes]:
         """Do the writes if all is still so. Else names the key that is not; b"" if others have
         their turn first."""
@@ -302,7 +302,9 @@ class Runner:
             with suppress(ShardKVError):  # it is done all the same, and must be answered so
                 await asyncio.gather(*[self._kv.get_living(name) for name in last.values()])
 
-    async def _read(self, names: Iterable[bytes], seen: dict[bytes, Seen], trials: Trials) -> None:
+    async def _read(
+        self, names: Iterable[bytes], seen: dict[bytes, Seen], trials: RetryPolicy
+    ) -> None:
         """Add these rows to those that were read, some side by side."""
         todo = list(names)
         size = sum([len(row.data or b"") for row in seen.values()]) if todo else 0
@@ -319,7 +321,7 @@ class Runner:
             if size > ROWS_BYTES_MAX:
                 raise Refused(f"ERR too much for one transaction: values of {size} bytes")
 
-    async def _row(self, name: bytes, trials: Trials) -> Seen:
+    async def _row(self, name: bytes, trials: RetryPolicy) -> Seen:
         """The row as it is now."""
         if name.startswith(MESSAGES):
             return self._audience_of(name)

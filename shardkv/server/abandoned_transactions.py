@@ -19,8 +19,8 @@ from typing import Final, TypeAlias
 
 from raft.host.background import Work, cancel_and_wait, start_background_task
 from shardctrler.types import ShardId
-from shardkv.client.txn.transaction import Errand, Unnumbered
-from shardkv.client.txn.transaction_runner import Errands
+from shardkv.client.txn.transaction import ControlPending, Unnumbered
+from shardkv.client.txn.transaction_runner import ControlOperations
 from shardkv.errors import ShardKVError
 from shardkv.protocol.commands import Finish, Forget, Settle, TransactionId
 from shardkv.server.group import GroupServer
@@ -53,7 +53,7 @@ class TransactionResolver:
             who wait for these very keys.
     """
 
-    def __init__(self, server: GroupServer, errands: Callable[[], Errands]) -> None:
+    def __init__(self, server: GroupServer, errands: Callable[[], ControlOperations]) -> None:
         self._server = server
         self._errands = errands
         self._loop = asyncio.get_running_loop()
@@ -163,7 +163,7 @@ class TransactionResolver:
         self.settled += 1
 
     async def _ask(self, command: Unnumbered) -> Answer | ShardKVError:
-        errand = Errand(self._loop.create_future(), command)
+        errand = ControlPending(self._loop.create_future(), command)
         self._errands().start(errand, ASK_SECONDS)
         try:
             answer: Answer = await errand.future

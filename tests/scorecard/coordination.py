@@ -16,7 +16,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.recipes import leases, lock_queue, locks, self_deadlock
 from shardkv.client.recipes.locks import Claim
 from shardkv.client.txn import ttl_client
-from shardkv.client.watch_state import Following, Stage
+from shardkv.client.watch_state import Stage, WatchState
 from shardkv.protocol.commands import Expire
 from shardkv.server import key_expiry
 from shardkv.server.change_feed import ChangeFeed
@@ -213,15 +213,15 @@ def passes_over_what_leaves(patch: pytest.MonkeyPatch) -> None:
 
 def follows_right_after_a_list(patch: pytest.MonkeyPatch) -> None:
     """Or after a read: the next answer may be older than what that has shown."""
-    move = Following._move
+    move = WatchState._move
 
-    def broken(self: Following, place: Any) -> None:
+    def broken(self: WatchState, place: Any) -> None:
         if place.stage is Stage.CHECK:
             place.stage = Stage.FOLLOW
         move(self, place)
 
-    patch.setattr(Following, "_move", broken)
-    patch.setattr(Following, "read", lambda self, key: None)
+    patch.setattr(WatchState, "_move", broken)
+    patch.setattr(WatchState, "read", lambda self, key: None)
 
 
 # Locks

@@ -17,17 +17,17 @@ from shardkv.backup import create
 from shardkv.backup.create import Taker
 from shardkv.client.txn import coordinator, snapshots
 from shardkv.client.txn.coordinator import (
-    AskHome,
+    AllocatedId,
     Coordinator,
     Decide,
     FinishAll,
     Forgettable,
-    Number,
     PrepareAll,
+    QueryOutcome,
 )
-from shardkv.client.txn.snapshots import Why
-from shardkv.client.txn.transaction import Share, Tally, TransactionPending
-from shardkv.client.txn.transaction_runner import Errands
+from shardkv.client.txn.snapshots import IncompleteReason
+from shardkv.client.txn.transaction import ShardPart, Tally, TransactionPending
+from shardkv.client.txn.transaction_runner import ControlOperations
 from shardkv.client.txn.transactions import Transactions, _PlanAnew
 from shardkv.node import assembly
 from shardkv.protocol.backup import Stood
@@ -261,7 +261,7 @@ def locks_stay_behind_when_a_shard_moves(patch: pytest.MonkeyPatch) -> None:
 
 def forgotten_before_the_finish(patch: pytest.MonkeyPatch) -> None:
     def broken(
-        transaction: TransactionId, away: Sequence[Share], *, done: bool
+        transaction: TransactionId, away: Sequence[ShardPart], *, done: bool
     ) -> Generator[Any, Any, None]:
         if away and done:
             yield Forgettable(transaction)
@@ -276,7 +276,7 @@ def silence_is_taken_for_no(patch: pytest.MonkeyPatch) -> None:
     decide = Coordinator._decide
 
     def broken(
-        self: Coordinator, number: Number, here: Any, away: Any, tally: Tally
+        self: Coordinator, number: AllocatedId, here: Any, away: Any, tally: Tally
     ) -> Generator[Any, Any, Any]:
         steps = decide(self, number, here, away, tally)
         reply = None
@@ -288,7 +288,7 @@ def silence_is_taken_for_no(patch: pytest.MonkeyPatch) -> None:
             reply = yield step
             if isinstance(step, Decide) and reply is None:
                 reply = Answer(Code.TAKEN)
-            elif isinstance(step, AskHome):
+            elif isinstance(step, QueryOutcome):
                 reply = Answer(Code.OK, (0,))
 
     patch.setattr(Coordinator, "_decide", broken)
@@ -299,7 +299,7 @@ def a_new_plan_under_the_same_number(patch: pytest.MonkeyPatch) -> None:
     decide = Coordinator._decide
 
     def broken(
-        self: Coordinator, number: Number, here: Any, away: Any, tally: Tally
+        self: Coordinator, number: AllocatedId, here: Any, away: Any, tally: Tally
     ) -> Generator[Any, Any, Done | Any]:
         if len(here) > 1:
             parts = tuple([share.part for share in here])
@@ -365,11 +365,11 @@ def rows_are_read_one_by_one(patch: pytest.MonkeyPatch) -> None:
 
     async def broken(
         network: Any, routing: Any, keys: Sequence[bytes], until: float
-    ) -> list[Row_] | Why:
+    ) -> list[Row_] | IncompleteReason:
         found: list[Row_] = []
         for key in keys:
             rows = await together(network, routing, [key], until)
-            if isinstance(rows, Why):
+            if isinstance(rows, IncompleteReason):
                 return rows
             found += rows
         return found
@@ -465,14 +465,14 @@ def begins_anew_where_it_may_be_done(patch: pytest.MonkeyPatch) -> None:
 
 def expired_is_taken_for_refused(patch: pytest.MonkeyPatch) -> None:
     """A home that has forgotten a client's session may have done what the client has sent."""
-    not_done = Errands._not_done
+    not_done = ControlOperations._not_done
 
-    def broken(self: Errands, gid: Any, pending: Any, result: Any) -> None:
+    def broken(self: ControlOperations, gid: Any, pending: Any, result: Any) -> None:
         if isinstance(result, Answer) and result.code is Code.SESSION_EXPIRED:
             pending.doubtful = False
         not_done(self, gid, pending, result)
 
-    patch.setattr(Errands, "_not_done", broken)
+    patch.setattr(ControlOperations, "_not_done", broken)
 
 
 def rows() -> list[Row]:

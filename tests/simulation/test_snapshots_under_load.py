@@ -10,7 +10,7 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from shardkv.client.clerk import Clerk
 from shardkv.client.txn import snapshots
-from shardkv.client.txn.snapshots import Why
+from shardkv.client.txn.snapshots import IncompleteReason
 from shardkv.client.txn.transactions import Transactions
 from shardkv.errors import OutcomeUnknown
 from shardkv.routing import SlotRouting
@@ -96,8 +96,8 @@ def test_a_key_that_never_rests_keeps_no_snapshot_from_its_end(
 ) -> None:
     """It lies in the home, and is written several times in one round trip."""
 
-    async def too_long(*_: object) -> Why:
-        return Why.APART
+    async def too_long(*_: object) -> IncompleteReason:
+        return IncompleteReason.APART
 
     monkeypatch.setattr(snapshots, "read_together", too_long)  # the values are, for one reply
 

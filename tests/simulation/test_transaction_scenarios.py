@@ -20,7 +20,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.cluster_view import ClusterView
-from shardkv.client.txn.transaction_runner import Runner
+from shardkv.client.txn.transaction_runner import TransactionRunner
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import ExpireSessions
@@ -420,7 +420,7 @@ def test_a_home_that_remembers_all_that_it_may_takes_more_once_its_leader_has_se
     """Clients that never say what may be forgotten fill it up."""
     for module in (two_phase_commit, transaction_map):
         monkeypatch.setattr(module, "OUTCOMES_MAX", 3)
-    monkeypatch.setattr(Runner, "forgettable", lambda self, transaction: None)
+    monkeypatch.setattr(TransactionRunner, "forgettable", lambda self, transaction: None)
 
     async def story(scene: Scene) -> None:
         loop = asyncio.get_running_loop()

@@ -6,7 +6,7 @@ import pytest
 
 from raft.types import Index
 from shardctrler.types import ShardId
-from shardkv.client.watch_state import Following
+from shardkv.client.watch_state import WatchState
 from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import ChangeFeedReply, NewsQuestion, WatchPosition
 from shardkv.server.change_feed import Changed, ChangeFeed, RecentChanges
@@ -37,15 +37,15 @@ def test_at_rest_a_watch_has_told_what_the_store_holds(seed: int) -> None:
 
 def lists_before_it_asks(patch: pytest.MonkeyPatch) -> None:
     """The leader remembers from behind the list on."""
-    end = Following.end_list
+    end = WatchState.end_list
 
-    def end_list(self: Following, shards: Sequence[ShardId]) -> object:
+    def end_list(self: WatchState, shards: Sequence[ShardId]) -> object:
         found = end(self, shards)
         for shard in shards:
             self._shards[shard].place.mark = None
         return found
 
-    patch.setattr(Following, "end_list", end_list)
+    patch.setattr(WatchState, "end_list", end_list)
 
 
 def answers_from_a_memory_that_was_trimmed(patch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,7 @@ from raft.host.host import CompactionConfig
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.client import watches
-from shardkv.client.change_feed import Questions
+from shardkv.client.change_feed import ChangeFeedPoller
 from shardkv.client.clerk import Clerk
 from shardkv.client.watches import Feed, Watch
 from shardkv.coordination import Change
@@ -279,7 +279,7 @@ def test_what_must_hold_all_that_was_acknowledged_is_asked_by_each() -> None:
 
     async def main() -> None:
         leader = Leader()
-        questions = Questions(leader)  # type: ignore[arg-type]
+        questions = ChangeFeedPoller(leader)  # type: ignore[arg-type]
         to, place = Address("n1:1"), WatchPosition((ShardId(0),), Mark(1, 1))
         for wait_ms, applied in ((0, [1, 2, 3]), (1_000, [4, 4, 4])):
             question = NewsQuestion(GroupId(1), 1, wait_ms, b"", False, (place,))

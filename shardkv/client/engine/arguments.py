@@ -52,8 +52,8 @@ def write(
         check_key(key_bytes)
         check_value(value_bytes)
     if value_bytes.startswith(HEAD):
-        raise no_value()
-    request = None if once is None else named(once)
+        raise file_head_error()
+    request = None if once is None else idempotency_digest(once)
     name = None if request is None else request.for_key(key_bytes)
     pending = Pending(future, key_bytes, op, value_bytes, expected, name)
     pending.marks = marks
@@ -66,13 +66,13 @@ def write_with_ttl(
     """Return a write with a TTL, and its idempotency key. Raises InvalidArgument."""
     name, content = octets(key, "key"), octets(value, "value")
     if content.startswith(HEAD) and not name.startswith(HIDDEN):  # a file may hold anything
-        raise no_value()
+        raise file_head_error()
     one = BatchWrite(op, name, content, version(if_version), ttl_ms(ttl))
-    request = named(once)
+    request = idempotency_digest(once)
     return one, None if request is None else request.for_key(name)
 
 
-def no_value() -> ShardKVError:
+def file_head_error() -> ShardKVError:
     """The error for a value that was taken from the key of a file. A second key with it would be a
     second name for the same chunks, and they end with the first one."""
     return InvalidArgument(
@@ -81,7 +81,8 @@ def no_value() -> ShardKVError:
 
 
 def seconds_of(timeout: object, what: str = "timeout") -> float:
-    """A timeout as a number. Whether it leaves any time is for the caller to judge (`no_time`).
+    """A timeout as a number. Whether it leaves any time is for the caller to judge
+    (`invalid_timeout_error`).
 
     Args:
         what: The argument's name.
@@ -91,14 +92,14 @@ def seconds_of(timeout: object, what: str = "timeout") -> float:
     raise InvalidArgument(f"{what} must be a number of seconds, not {type(timeout).__name__}")
 
 
-def no_time(seconds: float, what: str = "timeout") -> ShardKVError:
+def invalid_timeout_error(seconds: float, what: str = "timeout") -> ShardKVError:
     """The error for a timeout that is not above 0, or is no number."""
     if math.isnan(seconds):
         return InvalidArgument(f"{what} must be a number of seconds, not NaN")
     return Unavailable(f"a {what} of {seconds:g} s leaves no time: nothing was sent")
 
 
-def seen(session: object, cluster: bytes) -> ReadSession | None:
+def check_session(session: object, cluster: bytes) -> ReadSession | None:
     """The session to tell what was shown, checked before anything is sent.
 
     An object that is no session would only fail when the answer is there: a write that was done
@@ -125,7 +126,9 @@ def key_of(key: object) -> bytes:
     return data
 
 
-def several(items: Iterable[T], what: str = "keys", example: str = "[key]") -> tuple[T, ...]:
+def collection_items(
+    items: Iterable[T], what: str = "keys", example: str = "[key]"
+) -> tuple[T, ...]:
     """Return the items of an argument that must be a collection.
 
     Args:
@@ -144,13 +147,14 @@ def several(items: Iterable[T], what: str = "keys", example: str = "[key]") -> t
 
 
 def mapping(given: Mapping[Key, T], what: str, example: str) -> dict[Key, T]:
-    """Return a mapping, or an iterable of pairs, as a dict. The arguments are as in `several`."""
+    """Return a mapping, or an iterable of pairs, as a dict. The arguments are as in
+    `collection_items`."""
     if hasattr(given, "keys"):
         return dict(given)
     items: Iterable[Any] = given  # not the keys of a mapping, which compiled code would check for
     pairs: list[Any] = [
-        several(pair, f"each item of {what}", "(key, value)")
-        for pair in several(items, what, example)
+        collection_items(pair, f"each item of {what}", "(key, value)")
+        for pair in collection_items(items, what, example)
     ]
     if any(len(pair) != 2 for pair in pairs):
         raise InvalidArgument(f"{what} must be a mapping such as {example}, or a list of pairs")
@@ -167,10 +171,10 @@ def idempotency_key_of(idempotency_key: object, once: object) -> IdempotencyKey 
         raise InvalidArgument(
             "idempotency_key and once are two names for one argument; pass only idempotency_key"
         )
-    return named(idempotency_key, "idempotency_key")
+    return idempotency_digest(idempotency_key, "idempotency_key")
 
 
-def named(once: object, what: str = "once") -> IdempotencyKey | None:
+def idempotency_digest(once: object, what: str = "once") -> IdempotencyKey | None:
     """The name of a request as it travels: a digest."""
     if once is None or isinstance(once, IdempotencyKey):
         return once
@@ -210,10 +214,10 @@ def ttl_ms(seconds: object) -> int | None:
     """The ttl of a write as it travels. Raises InvalidArgument."""
     if seconds is None:
         return None
-    return KEEP_MS if seconds is KEEP else life_ms(seconds)
+    return KEEP_MS if seconds is KEEP else new_ttl_ms(seconds)
 
 
-def life_ms(seconds: object) -> int:
+def new_ttl_ms(seconds: object) -> int:
     """How long a key lives from now on. Raises InvalidArgument."""
     if type(seconds) not in (int, float):
         kind = type(seconds).__name__

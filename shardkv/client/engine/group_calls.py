@@ -11,7 +11,7 @@ from typing import NamedTuple
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardId, View
-from shardkv.client.engine.redirects import Next, Redirects
+from shardkv.client.engine.redirects import Redirects, RetryAction
 from shardkv.types import Answer, Code
 
 
@@ -107,7 +107,7 @@ class Route:
             if self._network.members(view, view.config.previous[shard]):
                 self.redirects.unheard(view.config, shard, gid)
 
-    def elsewhere(self, view: View, gid: GroupId, shard: ShardId, answer: Answer) -> Next:
+    def elsewhere(self, view: View, gid: GroupId, shard: ShardId, answer: Answer) -> RetryAction:
         """The group that was asked does not serve the shard now (`redirects.py`)."""
         self.trouble = f"group {gid} answers {answer.code.name} for shard {shard}"
         if answer.code is Code.NOT_READY:
@@ -115,4 +115,4 @@ class Route:
             return self.redirects.not_ready(view.config, shard, gid, number, GroupId(source))
         if answer.code is Code.WRONG_GROUP:
             return self.redirects.wrong_group(view.config, shard, gid, answer.facts)
-        return Next.PAUSE
+        return RetryAction.PAUSE

@@ -346,7 +346,7 @@ class LeaderLink(Link[Pending]):
 
     def _note(self, batch: Sequence[Pending], reply: Reply) -> None:
         for pending, result, epoch in zip(batch, reply.results, reply.epochs, strict=True):
-            if pending.marks is not None and tells_of_keys(result):
+            if pending.marks is not None and reveals_state(result):
                 pending.marks.note(pending.shard, epoch, reply.applied)
 
     def _put_back(self, batch: list[Pending]) -> None:
@@ -427,6 +427,6 @@ def traced(batch: Sequence[Pending], contexts: Mapping[Pending, str]) -> Sequenc
     return found[:TRACES_MAX]
 
 
-def tells_of_keys(result: Result) -> bool:
+def reveals_state(result: Result) -> bool:
     """Whether an answer shows something of the state that it was given from."""
     return isinstance(result, Row) or (isinstance(result, Answer) and result.code in _SHOWN)

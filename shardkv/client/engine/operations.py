@@ -41,13 +41,13 @@ from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId, View
 from shardkv.access.rules import denial_of
-from shardkv.client.engine.arguments import no_time, seconds_of
+from shardkv.client.engine.arguments import invalid_timeout_error, seconds_of
 from shardkv.client.engine.cluster_view import ClusterView, Controller, Subscriber, members_of
 from shardkv.client.engine.group_calls import Network
 from shardkv.client.engine.leader_link import Attempt, LeaderLink
 from shardkv.client.engine.link import Router
 from shardkv.client.engine.operation import NO_SHARD, Deadlines, Pending, ShardSessions
-from shardkv.client.engine.redirects import Next, Redirects
+from shardkv.client.engine.redirects import Redirects, RetryAction
 from shardkv.client.engine.replica_link import ReadPending, ReplicaLink, ReplicaLinks
 from shardkv.client.engine.shared_state import SharedState, Tracer
 from shardkv.errors import (
@@ -246,7 +246,7 @@ class Operations:
             raise self._of_another_loop()
         seconds = self._timeout if timeout is None else seconds_of(timeout)
         if not seconds > 0:
-            raise no_time(seconds)
+            raise invalid_timeout_error(seconds)
         if seconds > TIMEOUT_SECONDS_MAX:
             seconds = TIMEOUT_SECONDS_MAX
         if not self._budget.has_room(pending.size):
@@ -553,13 +553,13 @@ class Operations:
             # It was given up for lost, and whoever names it is behind: to wait for its answer would
             # be to wait for ever, now or after the pause.
             self._redirects.forget(pending.shard)
-            turn = Next.PAUSE if turn is Next.GO else turn
-        if turn is Next.GO:
+            turn = RetryAction.PAUSE if turn is RetryAction.GO else turn
+        if turn is RetryAction.GO:
             if not pending.future.done():
                 self._route(pending)
             return
         self._park(pending)
-        if turn is Next.REFRESH:
+        if turn is RetryAction.REFRESH:
             self._known.refresh()
 
     def _no_room(self, gid: GroupId, pending: Pending) -> None:

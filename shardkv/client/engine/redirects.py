@@ -28,7 +28,7 @@ HOPS_MAX: Final = 2
 """How often a shard's question may change groups without an answer before the clerk pauses."""
 
 
-class Next(Enum):
+class RetryAction(Enum):
     """What to do with an operation that was not answered."""
 
     GO = auto()  # ask again at once, at the group that `Redirects.group` names now
@@ -77,25 +77,25 @@ class Redirects:
 
     def not_ready(
         self, config: ShardConfig, shard: ShardId, gid: GroupId, number: int, source: GroupId
-    ) -> Next:
+    ) -> RetryAction:
         """By configuration `number` the shard is still on its way from `source` to group `gid`."""
         if number > config.number:
-            return Next.REFRESH
+            return RetryAction.REFRESH
         if source in (gid, NO_GROUP):
-            return Next.PAUSE
+            return RetryAction.PAUSE
         return self._turn(shard, source)
 
     def wrong_group(
         self, config: ShardConfig, shard: ShardId, gid: GroupId, facts: Sequence[int]
-    ) -> Next:
+    ) -> RetryAction:
         """Group `gid` does not have the shard. It has applied configuration `facts[0]`, by which
         group `facts[1]` had the shard last."""
         number, holder = facts[0], GroupId(facts[1]) if len(facts) > 1 else NO_GROUP
         if number > config.number:
-            return Next.REFRESH
+            return RetryAction.REFRESH
         asked = self.group(config, shard)
         if gid != asked:
-            return Next.GO  # it was asked before the last turn
+            return RetryAction.GO  # it was asked before the last turn
         if number < config.number and holder not in (gid, NO_GROUP):
             return self._turn(shard, None if holder == config.shards[shard] else holder)
         owner, previous = config.shards[shard], config.previous[shard]
@@ -104,7 +104,7 @@ class Redirects:
             return self._turn(shard, None)
         if number < config.number and previous not in (owner, NO_GROUP):
             return self._turn(shard, previous)
-        return Next.PAUSE
+        return RetryAction.PAUSE
 
     def unheard(self, config: ShardConfig, shard: ShardId, gid: GroupId) -> None:
         """No member of `gid` answers, and it may be the one that is asked about the shard."""
@@ -112,7 +112,7 @@ class Redirects:
         if gid == self.group(config, shard) and previous not in (owner, NO_GROUP):
             self._turn(shard, previous if gid == owner else None)
 
-    def _turn(self, shard: ShardId, gid: GroupId | None) -> Next:
+    def _turn(self, shard: ShardId, gid: GroupId | None) -> RetryAction:
         redirect = self._redirects.get(shard)
         if redirect is None:
             redirect = self._redirects[shard] = _Redirect()
@@ -121,5 +121,5 @@ class Redirects:
             redirect.hops += 1
         if redirect.hops > HOPS_MAX:
             redirect.hops = 0
-            return Next.PAUSE
-        return Next.GO
+            return RetryAction.PAUSE
+        return RetryAction.GO

@@ -11,7 +11,7 @@ import warnings
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, overload
 
-from shardkv.client.blocking import Ask, StandsFor, blocking, iterating
+from shardkv.client.blocking import BlockingWrapper, LoopCaller, blocking, iterating
 from shardkv.client.recipes import files
 from shardkv.client.recipes.files import FileReader, FileWriter
 from shardkv.protocol.files import CHUNK_BYTES
@@ -32,7 +32,7 @@ class HasFiles(Protocol):
 class Files:
     """The files of a store, or those that are written through a lock."""
 
-    def __init__(self, whose: StandsFor[HasFiles]) -> None:
+    def __init__(self, whose: BlockingWrapper[HasFiles]) -> None:
         self._whose = whose
 
     @property
@@ -40,7 +40,7 @@ class Files:
         return self._whose._own.files
 
     @property
-    def _ask(self) -> Ask:
+    def _ask(self) -> LoopCaller:
         return self._whose._ask
 
     @overload
@@ -97,7 +97,7 @@ class Files:
 class Reader(io.BufferedReader):
     """An open file: what was there when it was opened, whoever writes it meanwhile."""
 
-    def __init__(self, file: FileReader, ask: Ask) -> None:
+    def __init__(self, file: FileReader, ask: LoopCaller) -> None:
         super().__init__(_Source(file, ask), GATHERED_BYTES)
         self.info = file.info
         self.size = file.size
@@ -106,7 +106,7 @@ class Reader(io.BufferedReader):
 class _Source(io.RawIOBase):
     """What the buffer of an open file is filled from."""
 
-    def __init__(self, file: FileReader, ask: Ask) -> None:
+    def __init__(self, file: FileReader, ask: LoopCaller) -> None:
         super().__init__()
         self._file = file
         self._ask = ask
@@ -142,7 +142,7 @@ class _Source(io.RawIOBase):
 class Writer(io.BufferedIOBase):
     """A file that is being written. It is seen when it is closed, whole; or not at all."""
 
-    def __init__(self, file: FileWriter, ask: Ask) -> None:
+    def __init__(self, file: FileWriter, ask: LoopCaller) -> None:
         super().__init__()
         self._file = file
         self._ask = ask

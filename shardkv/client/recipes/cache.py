@@ -21,7 +21,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from shardkv.client.blocking import Ask, StandsFor, blocking
+from shardkv.client.blocking import BlockingWrapper, LoopCaller, blocking
 from shardkv.client.engine.arguments import key_of, octets, seconds_of
 from shardkv.client.watches import CHANGES_AT_ONCE, Watch
 from shardkv.errors import Closed, InvalidArgument, ShardKVError, Unavailable
@@ -260,7 +260,7 @@ class BlockingCache:
     share it, and a forked process begins its own. It ends with `with`, `close`, and its store."""
 
     def __init__(
-        self, store: "StandsFor[Clerk]", prefix: bytes | str, mib: float, max_age: float
+        self, store: "BlockingWrapper[Clerk]", prefix: bytes | str, mib: float, max_age: float
     ) -> None:
         self._store = store
         self._arguments = prefix, mib, max_age
@@ -305,7 +305,7 @@ class BlockingCache:
         self.close()
 
     @property
-    def _ask(self) -> Ask:
+    def _ask(self) -> LoopCaller:
         return self._store._ask
 
     @property

@@ -138,7 +138,8 @@ NOTE_SECONDS: Final = 24 * 3600.0
 
 
 class PutHead(Put):
-    """Lets a file be seen. Callers' own `Put` of such a value is refused (`arguments.no_value`)."""
+    """Lets a file be seen. Callers' own `Put` of such a value is refused
+    (`arguments.file_head_error`)."""
 
 
 class FileInfo(NamedTuple):
@@ -317,7 +318,7 @@ class Opening(Generic[File]):
             await self._file.discard()
 
 
-class Pace:
+class UploadWindow:
     """How many chunks a writer has on their way (pure).
 
     A chunk is half a MiB in a log that others write to as well, and they wait behind it. So one
@@ -362,7 +363,7 @@ class FileWriter:
         self.key = key
         self.size = 0
         """Bytes written so far."""
-        self.pace = Pace(IN_FLIGHT_MAX)
+        self.pace = UploadWindow(IN_FLIGHT_MAX)
         self.otherwise: Callable[[], Awaitable[RowVersion]] | None = None
         """Asked if the key has another version at the end than was wanted: says at which to write
         after all, or raises. None: the file is not written."""

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from raft.host.background import cancel_and_wait, start_background_task
 from shardctrler.types import ShardId
-from shardkv.client.blocking import Ask, blocking
+from shardkv.client.blocking import LoopCaller, blocking
 from shardkv.client.engine.arguments import ttl_ms
 from shardkv.errors import (
     Closed,
@@ -222,7 +222,7 @@ class BlockingLease:
         lost: As a `Lease`'s, for threads.
     """
 
-    def __init__(self, make: Callable[[], Lease], asking: Callable[[], Ask]) -> None:
+    def __init__(self, make: Callable[[], Lease], asking: Callable[[], LoopCaller]) -> None:
         self.lost = threading.Event()
         self._make = make
         self._asking = asking

@@ -31,7 +31,7 @@ _LOST: Final = 9 / 10
 """Of a ttl, since the last renewal that was answered was sent."""
 
 
-def place_of(name: bytes) -> bytes:
+def claim_prefix(name: bytes) -> bytes:
     """What the keys of a lock's claims begin with: they share a shard, by their `{tag}`.
 
     Raises:
@@ -55,7 +55,7 @@ def _version(claim: Listed) -> Version:
     return claim.version
 
 
-class Tenure:
+class ClaimValidity:
     """For how long a claim is there, as its owner knows.
 
     Args:

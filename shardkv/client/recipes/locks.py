@@ -26,11 +26,11 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 from raft.host.background import Work, start_background_task
-from shardkv.client.blocking import Ask, Transaction, blocking, blocking_on_several, transact
-from shardkv.client.engine.arguments import no_time, octets, seconds_of
+from shardkv.client.blocking import LoopCaller, Transaction, blocking, blocking_on_several, transact
+from shardkv.client.engine.arguments import invalid_timeout_error, octets, seconds_of
 from shardkv.client.recipes.fenced import Fenced
 from shardkv.client.recipes.leases import LEAVE_SECONDS, lease_seconds
-from shardkv.client.recipes.lock_queue import VALUE_BYTES_MAX, Tenure, place_of, queue
+from shardkv.client.recipes.lock_queue import VALUE_BYTES_MAX, ClaimValidity, claim_prefix, queue
 from shardkv.client.recipes.self_deadlock import Block
 from shardkv.coordination import Holder
 from shardkv.errors import (
@@ -71,7 +71,7 @@ LOOK_SECONDS: Final = 5.0
 LOST_SECONDS: Final = 1.0
 """How often a holder looks at the clock."""
 AGAIN_SECONDS: Final = 0.05
-PARTING_SECONDS: Final = 1.0
+WITHDRAW_SECONDS: Final = 1.0
 """Who gives up waits so long at most until its claim is gone."""
 _UNKNOWN: Final = (OutcomeUnknown, SessionError)
 """After these a claim may be there."""
@@ -79,7 +79,7 @@ _UNKNOWN: Final = (OutcomeUnknown, SessionError)
 
 async def holder(clerk: "Clerk", name: object, timeout: float | None) -> Holder | None:
     """Who holds a lock; None: nobody."""
-    rows = clerk.list(place_of(octets(name, "name")), values=True, timeout=timeout)
+    rows = clerk.list(claim_prefix(octets(name, "name")), values=True, timeout=timeout)
     claims = queue([row async for row in rows])
     return Holder(claims[0].value or b"", claims[0].version) if claims else None
 
@@ -99,10 +99,10 @@ class Lock:
         self, clerk: "Clerk", name: object, wait: object, ttl: object, value: object
     ) -> None:
         self._clerk = clerk
-        self._place = place_of(octets(name, "name"))
+        self._place = claim_prefix(octets(name, "name"))
         self._wait = inf if wait is None else seconds_of(wait, "wait")
         if not self._wait >= 0:
-            raise no_time(self._wait, "wait")
+            raise invalid_timeout_error(self._wait, "wait")
         self._ttl = lease_seconds(ttl)
         self._value = octets(value, "value")
         if len(self._value) > VALUE_BYTES_MAX:
@@ -347,7 +347,7 @@ class Claim:
         self.lost = asyncio.Event()
         self._clerk = clerk
         self._ttl = ttl
-        self._tenure = Tenure(ttl, sent)
+        self._tenure = ClaimValidity(ttl, sent)
         self._patience: asyncio.Timeout | None = None
         self._renewing = start_background_task(self._renew(), "a lock is lost")
         self._asking: set[asyncio.Task[None]] = set()
@@ -450,7 +450,7 @@ async def _begun(work: Work) -> None:
     next, and nothing more would be sent."""
     task = start_background_task(work, "a claim ends by itself")
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(PARTING_SECONDS):
+        async with asyncio.timeout(WITHDRAW_SECONDS):
             await asyncio.shield(task)
 
 
@@ -477,7 +477,7 @@ class Held(Fenced):
         lost: Set when the lock is lost. The body of `async with` is then cancelled.
     """
 
-    _inside: "_Inside | None" = None
+    _inside: "_GuardedTask | None" = None
 
     def __init__(self, clerk: "Clerk", claim: Claim) -> None:
         super().__init__(clerk, claim.key, claim.token)
@@ -504,7 +504,7 @@ class Held(Fenced):
         blocks that one task enters and others work in. None: nobody is cancelled."""
         if self._inside is not None:
             self._inside.leave()
-        self._inside = None if task is None else _Inside(self, task)
+        self._inside = None if task is None else _GuardedTask(self, task)
 
     def ends(self, kind: type[BaseException] | None) -> bool:
         """The block is over; returns whether it ended since the lock is lost."""
@@ -527,7 +527,7 @@ class Held(Fenced):
         return await self._claim.release() and not self.lost.is_set()
 
 
-class _Inside:
+class _GuardedTask:
     """The task that works under a lock: cancelled when that is lost, as by `asyncio.timeout`."""
 
     def __init__(self, held: Held, task: "asyncio.Task[Any]") -> None:
@@ -568,7 +568,7 @@ class BlockingHeld:
             the end of its `with` block.
     """
 
-    def __init__(self, held: Held, ask: Ask) -> None:
+    def __init__(self, held: Held, ask: LoopCaller) -> None:
         self.token = held.token
         self.lost = threading.Event()
         self._own = held
@@ -610,10 +610,10 @@ class BlockingHeld:
 class BlockingLock:
     """A lock for a `with` statement; see `Store.lock`."""
 
-    def __init__(self, make: Callable[[], Lock], asking: Callable[[], Ask]) -> None:
+    def __init__(self, make: Callable[[], Lock], asking: Callable[[], LoopCaller]) -> None:
         """
         Args:
-            asking: Gives the store's `Ask`: another one in a forked process.
+            asking: Gives the store's `LoopCaller`: another one in a forked process.
         """
         self._make, self._asking = make, asking
         self._ask = self._asked = asking()

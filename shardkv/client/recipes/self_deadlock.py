@@ -29,7 +29,7 @@ WARN_SECONDS: Final = 1.0
 REFUSE_SECONDS: Final = 10.0
 
 
-class Kept(Protocol):
+class HeldLockLike(Protocol):
     """A lock that is held."""
 
     claim: bytes
@@ -50,9 +50,9 @@ class Block:
         self._who = who
         self._frame = frame
         self._clerk: object = None
-        self.held: Kept | None = None
+        self.held: HeldLockLike | None = None
 
-    def keep(self, clerk: object, held: Kept) -> None:
+    def keep(self, clerk: object, held: HeldLockLike) -> None:
         """The lock is held from now on."""
         self._clerk, self.held = clerk, held
         _kept.setdefault(self._who, []).append(self)

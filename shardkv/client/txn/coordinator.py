@@ -29,7 +29,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardId
-from shardkv.client.txn.transaction import Share, Tally, Write, refusal
+from shardkv.client.txn.transaction import ShardPart, Tally, Write, refusal
 from shardkv.errors import (
     NotAllowed,
     NotOneShard,
@@ -80,22 +80,22 @@ class Locate(NamedTuple):
     shards: tuple[ShardId, ...]
 
 
-class Reach(NamedTuple):
+class ProbeHome(NamedTuple):
     """See whether the home's group takes such transactions. Answered by "", or by why it does not;
     by an error where it did not answer."""
 
     home: ShardId
 
 
-class Take(NamedTuple):
-    """Take a number of the client's session in the home. Answered by a `Number`, or by an error: it
-    gave none in time."""
+class AllocateId(NamedTuple):
+    """Take a number of the client's session in the home. Answered by a `AllocatedId`, or by an
+    error: it gave none in time."""
 
     home: ShardId
 
 
-class Number(NamedTuple):
-    """What `Take` is answered with: the transaction's id, and its session's floor."""
+class AllocatedId(NamedTuple):
+    """What `AllocateId` is answered with: the transaction's id, and its session's floor."""
 
     id: TransactionId
     floor: int
@@ -105,7 +105,7 @@ class PrepareAll(NamedTuple):
     """Send each part to its shard, and repeat it. Answered by a `Reply` for each; an error where no
     answer came within so many seconds."""
 
-    number: Number
+    number: AllocatedId
     parts: tuple[Part, ...]
     seconds: float
 
@@ -114,23 +114,23 @@ class Decide(NamedTuple):
     """Send the `Commit`, and repeat the same bytes. Answered by a `Reply`; None: so many seconds
     are over, and it is still being sent."""
 
-    number: Number
+    number: AllocatedId
     parts: tuple[Part, ...]
     others: tuple[ShardId, ...]
     seconds: float
 
 
-class AskHome(NamedTuple):
+class QueryOutcome(NamedTuple):
     """Send a `Settle`, and repeat it. Answered as `Decide`."""
 
-    number: Number
+    number: AllocatedId
     seconds: float
 
 
 class Release(NamedTuple):
     """The number is needed no more. Answered by None."""
 
-    number: Number
+    number: AllocatedId
 
 
 class FinishAll(NamedTuple):
@@ -149,13 +149,13 @@ class Forgettable(NamedTuple):
     id: TransactionId
 
 
-class Beside(NamedTuple):
+class RunInBackground(NamedTuple):
     """Carry these steps out beside what follows here. Answered by None, at once."""
 
     steps: "Generator[Step, Any, None]"
 
 
-class Tell(NamedTuple):
+class ReportResult(NamedTuple):
     """The caller's answer; it comes once. Answered by None."""
 
     outcome: Done | ShardKVError
@@ -176,16 +176,16 @@ class Pause(NamedTuple):
 Reply: TypeAlias = Answer | ShardKVError
 Step: TypeAlias = (
     Locate
-    | Reach
-    | Take
+    | ProbeHome
+    | AllocateId
     | PrepareAll
     | Decide
-    | AskHome
+    | QueryOutcome
     | Release
     | FinishAll
     | Forgettable
-    | Beside
-    | Tell
+    | RunInBackground
+    | ReportResult
     | Await
     | Pause
 )
@@ -204,7 +204,7 @@ class Coordinator:
 
     def __init__(
         self,
-        shares: Sequence[Share],
+        shares: Sequence[ShardPart],
         writes: Sequence[Write],
         *,
         clock: Callable[[], float],
@@ -240,12 +240,12 @@ class Coordinator:
         while True:
             outcome = yield from self._attempt()
             if outcome is not None:
-                yield Tell(outcome)
+                yield ReportResult(outcome)
                 return
             if self._clock() < self.deadline:
                 yield Pause(self._pause())
             if self._clock() >= self.deadline:
-                yield Tell(Unavailable(f"{self._trouble}: nothing was done"))
+                yield ReportResult(Unavailable(f"{self._trouble}: nothing was done"))
                 return
 
     def _pause(self) -> float:
@@ -264,12 +264,12 @@ class Coordinator:
         groups = yield Locate(tuple([share.part.shard for share in self._shares]))
         here = [share for share in self._shares if self._goes_with_home(share, groups)]
         away = [share for share in self._shares if share not in here]
-        why = yield Reach(self._home)  # W4
+        why = yield ProbeHome(self._home)  # W4
         if isinstance(why, ShardKVError):
             return self._refused(here, why)
         if why:
             return self._too_early(why, groups)
-        number = yield Take(self._home)
+        number = yield AllocateId(self._home)
         if isinstance(number, ShardKVError):
             return self._refused(here, number)
         tally = Tally(self._writes)
@@ -282,11 +282,11 @@ class Coordinator:
                 return (yield from self._decide(number, found, away, tally))
             error = self._refused(here, found)
         yield Release(number)  # W1: no `Commit` was sent under it, and none will be
-        yield Beside(_finish(number.id, away, done=False))
+        yield RunInBackground(_finish(number.id, away, done=False))
         return error
 
     def _prepare(
-        self, number: Number, away: Sequence[Share], tally: Tally
+        self, number: AllocatedId, away: Sequence[ShardPart], tally: Tally
     ) -> "Generator[Step, Any, tuple[bool, ShardKVError | None]]":
         """Have the shares in other groups' shards checked and locked. As `_judge`."""
         seconds = min(PREPARE_SECONDS, self._left)
@@ -294,13 +294,13 @@ class Coordinator:
         return self._judge(away, replies, tally)
 
     def _look(
-        self, here: Sequence[Share]
-    ) -> "Generator[Step, Any, Sequence[Share] | ShardKVError]":
+        self, here: Sequence[ShardPart]
+    ) -> "Generator[Step, Any, Sequence[ShardPart] | ShardKVError]":
         """What goes into the `Commit`, now that all else is locked."""
         yield from ()
         return here
 
-    def _goes_with_home(self, share: Share, groups: Mapping[ShardId, GroupId]) -> bool:
+    def _goes_with_home(self, share: ShardPart, groups: Mapping[ShardId, GroupId]) -> bool:
         """Whether a share goes into the `Commit` itself: the home's group has its shard, too."""
         shard = share.part.shard
         if shard == self._home:
@@ -325,7 +325,7 @@ class Coordinator:
         return None
 
     def _judge(
-        self, away: Sequence[Share], replies: Sequence[Reply], tally: Tally
+        self, away: Sequence[ShardPart], replies: Sequence[Reply], tally: Tally
     ) -> tuple[bool, ShardKVError | None]:
         """Whether all shards are prepared; if not, the error that ends it, if any does."""
         is_ready, error = True, None
@@ -337,7 +337,7 @@ class Coordinator:
             error = error or self._refused((share,), reply)
         return is_ready, error
 
-    def _refused(self, shares: Sequence[Share], reply: Reply | None) -> ShardKVError | None:
+    def _refused(self, shares: Sequence[ShardPart], reply: Reply | None) -> ShardKVError | None:
         """The caller's error for what was not done; None: it may be done by another attempt."""
         if reply is None:
             return None  # and it has been told
@@ -359,7 +359,11 @@ class Coordinator:
         return error_of(refusal(shares, reply), shard=shares[0].part.shard, group=NO_GROUP)
 
     def _decide(
-        self, number: Number, here: Sequence[Share], away: Sequence[Share], tally: Tally
+        self,
+        number: AllocatedId,
+        here: Sequence[ShardPart],
+        away: Sequence[ShardPart],
+        tally: Tally,
     ) -> "Generator[Step, Any, Done | ShardKVError | None]":
         """Send the `Commit`, and go by what the home says."""
         parts = tuple([share.part for share in here])
@@ -369,17 +373,17 @@ class Coordinator:
         done = isinstance(reply, Answer) and reply.code is Code.OK
         if not isinstance(reply, Answer) or reply.code not in _DECIDED:  # W1, W3
             self._alone = True
-            settled = yield from self._patiently(AskHome(number, self._left))
+            settled = yield from self._patiently(QueryOutcome(number, self._left))
             if not isinstance(settled, Answer) or settled.code is not Code.OK:
                 yield Release(number)
                 if isinstance(settled, Answer) and settled.code is Code.GONE:
                     # If a part still waits it was not done, or the home would know of it (W5).
-                    yield Beside(_finish(number.id, away, done=False))
+                    yield RunInBackground(_finish(number.id, away, done=False))
                 if isinstance(reply, NotAllowed):  # each copy of the `Commit` was refused
                     return reply
                 return OutcomeUnknown("its home does not know any more whether it was done")
             done = settled.facts == (1,)
-        yield Beside(_finish(number.id, away, done=done))
+        yield RunInBackground(_finish(number.id, away, done=done))
         if done and (not isinstance(reply, Answer) or reply.code is not Code.OK):
             reply = yield commit._replace(seconds=self._left)  # the same again, for its answer
         yield Release(number)
@@ -390,17 +394,19 @@ class Coordinator:
         tally.note(here, reply.facts)
         return tally.done
 
-    def _patiently(self, question: Decide | AskHome) -> "Generator[Step, Any, Reply | None]":
+    def _patiently(self, question: Decide | QueryOutcome) -> "Generator[Step, Any, Reply | None]":
         """Ask the home until it answers. If the caller's time is over before, go on without it."""
         reply: Reply | None = yield question
         if reply is None:
-            yield Tell(OutcomeUnknown(f"no answer in time: shard {self._home} may yet do it"))
+            yield ReportResult(
+                OutcomeUnknown(f"no answer in time: shard {self._home} may yet do it")
+            )
             reply = yield question._replace(seconds=LINGER_SECONDS)
         return reply
 
 
 def _finish(
-    transaction: TransactionId, away: Sequence[Share], *, done: bool
+    transaction: TransactionId, away: Sequence[ShardPart], *, done: bool
 ) -> "Generator[Step, Any, None]":
     """Tell the shards that were asked to prepare what became of it."""
     shards = tuple([share.part.shard for share in away])
@@ -411,7 +417,7 @@ def _finish(
         yield Forgettable(transaction)
 
 
-def _given(share: Share) -> tuple[bool, tuple[int, ...], tuple[int, ...]]:
+def _given(share: ShardPart) -> tuple[bool, tuple[int, ...], tuple[int, ...]]:
     """Sorts shares as the caller gave them: by the first write, and after these by checks."""
     return not share.writes, share.writes, share.checks
 

@@ -23,7 +23,7 @@ class _Waiting:
         self.passed = 0
 
 
-class Turns:
+class KeyQueues:
     """Who may go on, and who waits, the longest first."""
 
     def __init__(self) -> None:

@@ -36,7 +36,7 @@ PAUSE_SECONDS_MAX: Final = 0.064
 not wait much longer than who has just come, or it would lose for ever."""
 
 
-class Notes:
+class ReadWriteSet:
     """What one run of a function has read and written (pure)."""
 
     def __init__(self) -> None:
@@ -90,7 +90,7 @@ class Notes:
         return len(self.rows) <= 1 and not self._written
 
 
-class Trials:
+class RetryPolicy:
     """How often a function may run again, and after which pauses (pure).
 
     Args:
@@ -138,7 +138,7 @@ class Transaction:
 
     def __init__(self, read: Callable[[bytes], Awaitable[Row]]) -> None:
         self._read = read
-        self.notes = Notes()
+        self.notes = ReadWriteSet()
 
     async def get(self, key: bytes | str, default: Any = None) -> Any:
         """The key's value, after what the function wrote itself; `default` where it is absent."""
@@ -186,8 +186,8 @@ async def transact(
                 failure = error
             finally:
                 notes.end()
-            question = to_ask(notes, failure)
-            if question is None or await stood(clerk, question, trials):
+            question = build_commit(notes, failure)
+            if question is None or await try_commit(clerk, question, trials):
                 if failure is not None:
                     raise failure
                 return result
@@ -204,7 +204,7 @@ def _running(given: Awaitable[T]) -> Awaitable[T]:
     return given
 
 
-def to_ask(notes: Notes, failure: Exception | None) -> Question | None:
+def build_commit(notes: ReadWriteSet, failure: Exception | None) -> Question | None:
     """The checks and writes of the transaction that ends a run; None if there is nothing to ask. A
     function that failed writes nothing."""
     writes = notes.writes if failure is None else ()
@@ -213,7 +213,7 @@ def to_ask(notes: Notes, failure: Exception | None) -> Question | None:
     return notes.checks, writes
 
 
-async def stood(clerk: "Clerk", question: Question, trials: Trials) -> bool:
+async def try_commit(clerk: "Clerk", question: Question, trials: RetryPolicy) -> bool:
     """Whether all that was read is still so; then all writes are done. Whoever has not waited for
     its turn lets those go first who wait for its keys."""
     checks, writes = question
@@ -226,7 +226,7 @@ async def stood(clerk: "Clerk", question: Question, trials: Trials) -> bool:
     return True
 
 
-async def next_turn(clerk: "Clerk", keys: Sequence[bytes], trials: Trials) -> None:
+async def next_turn(clerk: "Clerk", keys: Sequence[bytes], trials: RetryPolicy) -> None:
     """After a run in vain: wait until the function may run again, now with the turn at its keys.
 
     Raises:
@@ -245,7 +245,7 @@ async def next_turn(clerk: "Clerk", keys: Sequence[bytes], trials: Trials) -> No
         raise Unavailable("others waited for its keys, too: nothing was done") from None
 
 
-async def leave_turn(clerk: "Clerk", trials: Trials) -> None:
+async def leave_turn(clerk: "Clerk", trials: RetryPolicy) -> None:
     """Let others have their turn: for functions that run in another thread."""
     clerk.turns.leave(trials.turn)
 

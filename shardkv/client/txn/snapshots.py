@@ -13,9 +13,9 @@ them, and everybody can read them. Then all rows are read, and the `Commit` chec
 home by their versions. So at that instant all is as it was read.
 
 If a key of the home is written faster than it can be read and checked, that check is never true.
-Then another transaction holds the home's keys still meanwhile (`HomeStill`). Another shard is its
-home, which is never asked to commit it. The snapshot does not rely on it: should somebody settle it
-early, a check is false, and the snapshot begins anew.
+Then another transaction holds the home's keys still meanwhile (`HomeShardLock`). Another shard is
+its home, which is never asked to commit it. The snapshot does not rely on it: should somebody
+settle it early, a check is false, and the snapshot begins anew.
 
 No other coordinator waits while it holds locks: these do, for shards whose keys others are about to
 write. Nobody waits for them in turn. Whoever meets one of their locks with a lock in hand lets go
@@ -37,18 +37,18 @@ from shardkv.client.engine.operations import LOCKED_SECONDS_MAX, LOCKED_SECONDS_
 from shardkv.client.txn.coordinator import (
     FINISH_SECONDS,
     PREPARE_SECONDS,
+    AllocatedId,
     Await,
-    Beside,
     Coordinator,
     FinishAll,
-    Number,
     Pause,
     PrepareAll,
     Release,
+    RunInBackground,
     Step,
 )
-from shardkv.client.txn.optimistic import Trials
-from shardkv.client.txn.transaction import Share, Tally, sort
+from shardkv.client.txn.optimistic import RetryPolicy
+from shardkv.client.txn.transaction import ShardPart, Tally, split_by_shard
 from shardkv.errors import CheckFailed, InvalidArgument, OutcomeUnknown, SessionError, ShardKVError
 from shardkv.file_errors import IsAFile
 from shardkv.limits import SNAPSHOT_BYTES_MAX
@@ -101,10 +101,10 @@ async def snapshot(
         if len(keys) == 1:
             return rows
         with suppress(*_IN_VAIN):
-            if together is Why.APART and lost >= LOST_MAX:
+            if together is IncompleteReason.APART and lost >= LOST_MAX:
                 read = partial(_read_all, clerk, keys, trials)
                 return await transactions.snapshot(keys, rows, read, loop.time() + trials.left)
-            if together is Why.APART:
+            if together is IncompleteReason.APART:
                 lost += 1
                 checks = [Version(key, row.version) for key, row in zip(keys, rows, strict=True)]
                 await clerk.txn(checks, timeout=trials.left)
@@ -112,7 +112,7 @@ async def snapshot(
         await asyncio.sleep(trials.pause())
 
 
-async def _read_all(clerk: "Clerk", keys: Sequence[bytes], trials: Trials) -> list[Row]:
+async def _read_all(clerk: "Clerk", keys: Sequence[bytes], trials: RetryPolicy) -> list[Row]:
     """Some at a time, so that no more is held in memory than a snapshot may have."""
     found: list[Row] = []
     for at in range(0, len(keys), READS_AT_ONCE):
@@ -133,7 +133,7 @@ def _expect_no_file(keys: Sequence[bytes], rows: Sequence[Row]) -> None:
             raise IsAFile(key)
 
 
-class Why(Enum):
+class IncompleteReason(Enum):
     """Why one frame has not brought all rows."""
 
     APART = auto()  # and will not: several groups have them, or they are too long together
@@ -142,7 +142,7 @@ class Why(Enum):
 
 async def read_together(
     network: Network, routing: Routing, keys: Sequence[bytes], until: float
-) -> list[Row] | Why:
+) -> list[Row] | IncompleteReason:
     """The rows of these keys, all of one instant.
 
     Args:
@@ -151,14 +151,14 @@ async def read_together(
     loop = asyncio.get_running_loop()
     view = await network.view(False, False)
     if view is None:
-        return Why.LATER
+        return IncompleteReason.LATER
     (gid, *others) = {view.config.owner(routing(key)): None for key in keys}
     if others:
-        return Why.APART
+        return IncompleteReason.APART
     members = network.members(view, gid) if gid != NO_GROUP else ()
     to = network.leader(gid) or (members[0] if members else None)
     if to is None:
-        return Why.LATER
+        return IncompleteReason.LATER
     frame = encode_frame(gid, view.config.number, [Get(key) for key in keys])
     pause = LOCKED_SECONDS_MIN
     while loop.time() < until:
@@ -167,22 +167,22 @@ async def read_together(
             body = await network.transport.call(to, KV, frame, timeout=min(CALL_SECONDS, left))
             reply = decode_reply(body)
         except (RpcError, BadFrame):
-            return Why.LATER
+            return IncompleteReason.LATER
         if reply.status is Status.NOT_LEADER and reply.leader is not None and reply.leader.address:
             if reply.leader.address == to:
-                return Why.LATER
+                return IncompleteReason.LATER
             to = Address(reply.leader.address)
             continue
         rows = [result for result in reply.results if isinstance(result, Row)]
         if len(rows) == len(keys):
             return rows
         if FailureReason.REPLY_FULL in reply.results:
-            return Why.APART
+            return IncompleteReason.APART
         if LOCKED not in reply.results:
-            return Why.LATER
+            return IncompleteReason.LATER
         await asyncio.sleep(pause)  # and then all of them again: they must be of one instant
         pause = min(2 * pause, LOCKED_SECONDS_MAX)
-    return Why.LATER
+    return IncompleteReason.LATER
 
 
 TURNS: Final = 40
@@ -194,10 +194,10 @@ STILL_SECONDS: Final = 1.0
 Read = Callable[[], Awaitable[Sequence[Row]]]
 
 
-class _Patient(Coordinator):
+class _WaitingCoordinator(Coordinator):
     """Locks keys that are merely checked, and waits for whoever is about to write them."""
 
-    def __init__(self, shares: Sequence[Share], **more: Any) -> None:
+    def __init__(self, shares: Sequence[ShardPart], **more: Any) -> None:
         super().__init__(shares, (), **more)
         self._alone = True
 
@@ -206,7 +206,7 @@ class _Patient(Coordinator):
         return ()  # it waits for others anyway, and for so many keys it would wait long
 
     def _prepare(
-        self, number: Number, away: Sequence[Share], tally: Tally
+        self, number: AllocatedId, away: Sequence[ShardPart], tally: Tally
     ) -> "Generator[Step, Any, tuple[bool, ShardKVError | None]]":
         left = list(away)
         for turn in range(TURNS):
@@ -234,7 +234,7 @@ class _Patient(Coordinator):
         return False, self._refused(left, Answer(Code.TAKEN))
 
 
-class LockedSnapshot(_Patient):
+class LockedSnapshot(_WaitingCoordinator):
     """Args:
     keys: Each once.
     seen: Their rows, as they were read last: whether they are there.
@@ -249,7 +249,7 @@ class LockedSnapshot(_Patient):
             Check(CheckKind.VERSION, key, None if row.version else 0)
             for key, row in zip(keys, seen, strict=True)
         ]
-        super().__init__(sort(there, (), routing), **more)
+        super().__init__(split_by_shard(there, (), routing), **more)
         self._keys = keys
         self._read = read
         self.rows: Sequence[Row] = ()
@@ -257,17 +257,17 @@ class LockedSnapshot(_Patient):
 
     def still(
         self, nshards: int, meanwhile: Callable[[], Awaitable[object]], **more: Any
-    ) -> "HomeStill":
+    ) -> "HomeShardLock":
         """What keeps the keys of its home as they are while it is tried again."""
         home = self._shares[0]
         other = self._shares[1].part.shard if len(self._shares) > 1 else None
         if other is None:
             other = ShardId((home.part.shard + 1) % nshards)
-        return HomeStill(home, other, meanwhile, **more)
+        return HomeShardLock(home, other, meanwhile, **more)
 
     def _look(
-        self, here: Sequence[Share]
-    ) -> "Generator[Step, Any, Sequence[Share] | ShardKVError]":
+        self, here: Sequence[ShardPart]
+    ) -> "Generator[Step, Any, Sequence[ShardPart] | ShardKVError]":
         rows = yield Await(self._read)
         if isinstance(rows, ShardKVError):
             return rows
@@ -288,7 +288,7 @@ class LockedSnapshot(_Patient):
         ]
 
 
-class HomeStill(_Patient):
+class HomeShardLock(_WaitingCoordinator):
     """Locks some keys of one shard while something is done, and then lets go of them.
 
     Args:
@@ -299,17 +299,25 @@ class HomeStill(_Patient):
     """
 
     def __init__(
-        self, home: Share, other: ShardId, meanwhile: Callable[[], Awaitable[object]], **more: Any
+        self,
+        home: ShardPart,
+        other: ShardId,
+        meanwhile: Callable[[], Awaitable[object]],
+        **more: Any,
     ) -> None:
-        super().__init__((Share(Part(other, (), ()), (), ()), home), **more)
+        super().__init__((ShardPart(Part(other, (), ()), (), ()), home), **more)
         self._meanwhile = meanwhile
 
     def _decide(
-        self, number: Number, here: Sequence[Share], away: Sequence[Share], tally: Tally
+        self,
+        number: AllocatedId,
+        here: Sequence[ShardPart],
+        away: Sequence[ShardPart],
+        tally: Tally,
     ) -> "Generator[Step, Any, Done | ShardKVError | None]":
         outcome = yield Await(self._meanwhile)
         yield Release(number)  # W1: no `Commit` was sent under it, and none will be
-        yield Beside(_let_go(number.id, home=away[0].part.shard))
+        yield RunInBackground(_let_go(number.id, home=away[0].part.shard))
         return self._refused(away, outcome) if isinstance(outcome, ShardKVError) else tally.done
 
 

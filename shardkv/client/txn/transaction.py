@@ -1,7 +1,8 @@
 """One transaction: what its caller gives, what of it each shard is sent, and what is answered.
 
 A caller gives checks and writes in one order, over any keys. Groups take them by shard, and answer
-about those that they were given. Here the two are brought together: `sort` one way, `Tally` back.
+about those that they were given. Here the two are brought together: `split_by_shard` one way,
+`Tally` back.
 
 What callers give is checked, not believed. Its fields are taken out as `Any`: where this is
 compiled, to read one by its own type would end in a TypeError of the compiler's if it is of
@@ -14,7 +15,13 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from raft.types import GroupId
 from shardctrler.types import ShardConfig, ShardId
-from shardkv.client.engine.arguments import no_value, octets, several, ttl_ms, version
+from shardkv.client.engine.arguments import (
+    collection_items,
+    file_head_error,
+    octets,
+    ttl_ms,
+    version,
+)
 from shardkv.client.engine.operation import NO_SHARD, Pending
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.errors import InvalidArgument, ShardKVError
@@ -49,7 +56,7 @@ _FACTS: Final = 3
 """Of an `Addition` in an answer; any other write has one."""
 
 
-class Share(NamedTuple):
+class ShardPart(NamedTuple):
     """What is checked and written in one shard, and where each stood in what the caller gave."""
 
     part: Part
@@ -61,7 +68,9 @@ _Placed: TypeAlias = tuple[list[Check], list[int], list[Write], list[int]]
 """Checks and writes of one shard, each with its place in what the caller gave."""
 
 
-def sort(checks: Sequence[Check], writes: Sequence[Write], routing: Routing) -> tuple[Share, ...]:
+def split_by_shard(
+    checks: Sequence[Check], writes: Sequence[Write], routing: Routing
+) -> tuple[ShardPart, ...]:
     """One share a shard, the highest first: that one is the transaction's home."""
     placed: dict[ShardId, _Placed] = {}
     for at, check in enumerate(checks):
@@ -74,11 +83,11 @@ def sort(checks: Sequence[Check], writes: Sequence[Write], routing: Routing) -> 
         mine = placed.get(shard) or placed.setdefault(shard, ([], [], [], []))
         mine[2].append(write)
         mine[3].append(at)
-    shares: list[Share] = []
+    shares: list[ShardPart] = []
     for shard in sorted(placed, reverse=True) if len(placed) > 1 else placed:
         checked, their_places, written, places = placed[shard]
         part = Part(shard, tuple(checked), tuple(written))
-        shares.append(Share(part, tuple(their_places), tuple(places)))
+        shares.append(ShardPart(part, tuple(their_places), tuple(places)))
     return tuple(shares)
 
 
@@ -90,7 +99,7 @@ class Tally:
         self._versions = [0] * len(writes)
         self._numbers: list[int | None] = [None] * len(writes)
 
-    def note(self, shares: Iterable[Share], facts: Sequence[int]) -> None:
+    def note(self, shares: Iterable[ShardPart], facts: Sequence[int]) -> None:
         """The facts of an OK that answers for these shares, in this order."""
         at = 0
         for share in shares:
@@ -109,7 +118,7 @@ class Tally:
         return Done(tuple(self._versions), tuple(self._numbers))
 
 
-def refusal(shares: Iterable[Share], answer: Answer) -> Answer:
+def refusal(shares: Iterable[ShardPart], answer: Answer) -> Answer:
     """A refusal about these shares, by the check's or the write's place in what the caller gave."""
     code, facts = answer
     if code is Code.CHECK_FAILED:
@@ -144,17 +153,17 @@ class TransactionPending(Pending):
         super().__init__(future, (writes[0] if writes else checks[0]).key, _PUT)
         self.checks = checks
         self.writes = writes
-        self.shares: tuple[Share, ...] = ()
+        self.shares: tuple[ShardPart, ...] = ()
         self.held_up = ""  # why its group did not take this one when it was tried last
         self.together_in: ShardConfig | None = None  # one that has all its keys in one group
         self.is_done = False  # its home has said so, and not yet with which versions
         self.size = OPERATION_OVERHEAD_BYTES * (len(checks) + len(writes)) + length
 
     def place(self, routing: Routing) -> ShardId:
-        self.shares = sort(self.checks, self.writes, routing)
+        self.shares = split_by_shard(self.checks, self.writes, routing)
         return self.shares[0].part.shard
 
-    def arranged(self, owner: Callable[[ShardId], GroupId]) -> Sequence[Share]:
+    def arranged(self, owner: Callable[[ShardId], GroupId]) -> Sequence[ShardPart]:
         """Its shares, the one first whose shard is to be the home if several groups have them.
 
         Any would do. But if all transactions of a client that concern two groups have their homes
@@ -178,7 +187,7 @@ class TransactionPending(Pending):
         )
 
 
-class Errand(Pending):
+class ControlPending(Pending):
     """A command that needs no number of its own, or has one: the same bytes, until it is answered.
     What is answered is the group's `Answer`, also where that is a refusal."""
 
@@ -202,7 +211,7 @@ class Errand(Pending):
         return self.body
 
 
-class CommitPending(Errand):
+class CommitPending(ControlPending):
     """The `Commit` of a transaction over several groups. It stays on its way when the time is over
     for which its caller, or a later step, waits."""
 
@@ -213,7 +222,7 @@ class CommitPending(Errand):
         self.impatient: Callable[[], None] | None = None  # called when that time is over
 
 
-class FinishPending(Errand):
+class FinishPending(ControlPending):
     """What unlocks keys, from a client whose caller has its answer already."""
 
     __slots__ = ()
@@ -287,7 +296,7 @@ def shards_of(pending: Pending) -> Sequence[ShardId]:
     """Those of which a reply tells the epochs."""
     if isinstance(pending, TransactionPending):
         return [share.part.shard for share in pending.shares]
-    if isinstance(pending, Errand) and isinstance(pending.command, Commit):
+    if isinstance(pending, ControlPending) and isinstance(pending.command, Commit):
         return [part.shard for part in pending.command.parts]
     return (pending.shard,)
 
@@ -316,7 +325,7 @@ class HomedPending(TransactionPending):
         assert self.shares[0].part.shard == home, "the anchor is one of its keys"
         return home
 
-    def arranged(self, owner: Callable[[ShardId], GroupId]) -> Sequence[Share]:
+    def arranged(self, owner: Callable[[ShardId], GroupId]) -> Sequence[ShardPart]:
         return self.shares
 
 
@@ -335,7 +344,7 @@ def listed(given: Iterable[T], what: str) -> tuple[T, ...]:
         return tuple(given)
     if isinstance(given, _SINGLE):
         raise InvalidArgument(f"{what} must be several, as in [{type(given).__name__}(...)]")
-    return several(given, what, "[Version(...)]" if what == "checks" else "[Put(...)]")
+    return collection_items(given, what, "[Version(...)]" if what == "checks" else "[Put(...)]")
 
 
 def checked(at: int, check: Checked) -> Check:
@@ -365,7 +374,7 @@ def written(at: int, write: Written) -> Write:
             key, value, if_version, ttl = fields
             content = octets(value, "value")
             if content.startswith(HEAD):
-                raise no_value()
+                raise file_head_error()
             return BatchWrite(
                 _PUT,
                 octets(key, "key"),

@@ -21,7 +21,7 @@ from typing import Any, Final
 from labrpc.errors import Refused
 from labrpc.transport import Address
 from shardctrler.rejections import is_rejection
-from shardkv.client.engine.leader_link import FRAME_OPERATIONS, LeaderLink, tells_of_keys
+from shardkv.client.engine.leader_link import FRAME_OPERATIONS, LeaderLink, reveals_state
 from shardkv.client.engine.link import TROUBLE_SECONDS
 from shardkv.client.engine.operation import Pending
 from shardkv.client.txn.transaction import CommitPending, FinishPending, shards_of
@@ -59,7 +59,7 @@ class TransactionLink(LeaderLink):
         return super()._leaves_beside()
 
     def _on_results(self, to: Address, batch: list[Pending], reply: Reply) -> None:
-        if any(map(tells_of_keys, reply.results)):
+        if any(map(reveals_state, reply.results)):
             # Else the group may only have said who has the shard: that it says at any level.
             self.held_up = ""
             self.takes = True
@@ -89,7 +89,7 @@ class TransactionLink(LeaderLink):
         at = 0
         for pending, result in zip(batch, reply.results, strict=True):
             for shard in shards_of(pending):
-                if pending.marks is not None and tells_of_keys(result):
+                if pending.marks is not None and reveals_state(result):
                     pending.marks.note(shard, reply.epochs[at], reply.applied)
                 at += 1
 
@@ -105,7 +105,7 @@ ROUND: Final = 2.5
 """Answers that a transaction takes from one `Prepare` to the next, and a little more."""
 
 
-class ErrandLink(TransactionLink):
+class ControlLink(TransactionLink):
     """Args: as a `TransactionLink`'s."""
 
     def __init__(self, *args: Any, **more: Any) -> None:

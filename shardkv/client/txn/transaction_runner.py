@@ -5,7 +5,7 @@ go on until every shard knows what became of the transaction. Steps that wait fo
 its answer comes; only what is rare (a pause, a turn, a group that was never asked) has a task.
 
 Their frames travel by a method of their own, which older nodes do not know, and with links of their
-own (`Errands`): a pause because of anything else must not hold up what unlocks keys.
+own (`ControlOperations`): a pause because of anything else must not hold up what unlocks keys.
 """
 
 import asyncio
@@ -22,32 +22,32 @@ from shardkv.client.engine.operations import TIMEOUT_SECONDS_MAX, Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.shared_state import Budget
 from shardkv.client.txn.coordinator import (
-    AskHome,
+    AllocatedId,
+    AllocateId,
     Await,
-    Beside,
     Coordinator,
     Decide,
     FinishAll,
     Forgettable,
     Locate,
-    Number,
     Pause,
     PrepareAll,
-    Reach,
+    ProbeHome,
+    QueryOutcome,
     Release,
+    ReportResult,
+    RunInBackground,
     Step,
-    Take,
-    Tell,
 )
-from shardkv.client.txn.key_queues import Turns
+from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.client.txn.transaction import (
     CommitPending,
-    Errand,
+    ControlPending,
     FinishPending,
     NumberPending,
     PreparePending,
 )
-from shardkv.client.txn.transaction_link import ErrandLink, TransactionLink
+from shardkv.client.txn.transaction_link import ControlLink, TransactionLink
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.commands import Commit, Finish, Forget, Settle, TransactionId
 from shardkv.protocol.kv import KV_3, Result
@@ -65,7 +65,7 @@ _ASK_AGAIN: Final = frozenset(
 """Answers that leave everything open: what was asked goes on, here or elsewhere."""
 
 
-class Errands(Operations):
+class ControlOperations(Operations):
     """Brings commands to their shards, wherever those are, until they are answered."""
 
     method = KV_3
@@ -74,8 +74,9 @@ class Errands(Operations):
     def __init__(self, *args: Any, **more: Any) -> None:
         super().__init__(*args, **more)
         self._too_early: dict[GroupId, float] = {}  # groups that need not be asked before then
-        # Steps are exempt from the client's budget, where `Runner` has counted their transaction:
-        # a full budget must never keep a transaction from committing or unlocking its keys.
+        # Steps are exempt from the client's budget, where `TransactionRunner` has counted their
+        # transaction: a full budget must never keep a transaction from committing or unlocking its
+        # keys.
         self._budget = Budget()
 
     def start(
@@ -89,7 +90,7 @@ class Errands(Operations):
         Args:
             heard: Called with the future when it is done.
         """
-        pending.future.add_done_callback(heard or seen)
+        pending.future.add_done_callback(heard or consume_exception)
         if self._closed:
             pending.future.set_exception(Unavailable("the clerk was closed"))
             return
@@ -152,7 +153,7 @@ class Errands(Operations):
             return ""
         if link is not None and self._loop.time() < self._too_early.get(link.gid, 0.0):
             return link.held_up
-        question = Errand(self._loop.create_future(), Forget(home))
+        question = ControlPending(self._loop.create_future(), Forget(home))
         self.start(question, min(seconds, OLD_SECONDS))
         try:
             await question.future
@@ -179,7 +180,7 @@ class Errands(Operations):
     # What is different from other operations
 
     def _new_link(self, gid: GroupId) -> LeaderLink:
-        link = self._links[gid] = ErrandLink(
+        link = self._links[gid] = ControlLink(
             gid,
             self._transport,
             self._rng,
@@ -198,11 +199,13 @@ class Errands(Operations):
             pending.future.set_result(None)
 
     def _not_done(self, gid: GroupId, pending: Pending, result: Result) -> None:
-        if not isinstance(pending, Errand | PreparePending) or not isinstance(result, Answer):
+        if not isinstance(pending, ControlPending | PreparePending) or not isinstance(
+            result, Answer
+        ):
             super()._not_done(gid, pending, result)
         elif result.code is Code.TOO_EARLY:
             self._park(pending)
-        elif result.code is Code.SESSION_EXPIRED and isinstance(pending, Errand):
+        elif result.code is Code.SESSION_EXPIRED and isinstance(pending, ControlPending):
             # Others know the transaction by this number, so only the next one gets another.
             if isinstance(pending.command, Commit):
                 self._sessions[pending.shard].forget_number(pending.command.session)
@@ -223,7 +226,7 @@ class Errands(Operations):
         return self._held_up(pending.shard) or super()._trouble(pending)
 
 
-def seen(future: "asyncio.Future[object]") -> None:
+def consume_exception(future: "asyncio.Future[object]") -> None:
     """Nobody may be waiting for it any more; that is no reason to complain."""
     if not future.cancelled():
         future.exception()
@@ -247,13 +250,15 @@ _LATER: Final = object()
 """In place of a step's answer: it will come."""
 
 
-class Runner:
+class TransactionRunner:
     """The transactions over several groups of one client, from their first step to their last."""
 
-    def __init__(self, edge: Errands, loop: asyncio.AbstractEventLoop, budget: Budget) -> None:
+    def __init__(
+        self, edge: ControlOperations, loop: asyncio.AbstractEventLoop, budget: Budget
+    ) -> None:
         self.edge = edge
         self.loop = loop
-        self.turns = Turns()
+        self.turns = KeyQueues()
         self.runs: dict[_Run, None] = {}
         """Those that have not ended."""
         self._tasks: dict[asyncio.Task[None], None] = {}
@@ -346,7 +351,7 @@ class Runner:
             self.begin(self._tell_home(Forget(home, tuple(ids))))
 
     async def _tell_home(self, forget: Forget) -> None:
-        await self.ask([Errand(self.loop.create_future(), forget)], ASK_SECONDS)
+        await self.ask([ControlPending(self.loop.create_future(), forget)], ASK_SECONDS)
 
     async def ask(self, pendings: Sequence[Pending], seconds: float) -> list[Any]:
         """What each is answered; or the error of one that was not, within so many seconds."""
@@ -385,7 +390,7 @@ class _Run:
 
     def __init__(
         self,
-        runner: Runner,
+        runner: TransactionRunner,
         coordinator: Coordinator,
         steps: "Generator[Step, Any, None]",
         told: "asyncio.Future[Done]",
@@ -426,9 +431,11 @@ class _Run:
         """The client is closed: say what is known."""
         if not self._is_beside:
             if self._commit is not None:
-                self._tell(Tell(OutcomeUnknown("the clerk was closed: the home may yet do it")))
+                self._tell(
+                    ReportResult(OutcomeUnknown("the clerk was closed: the home may yet do it"))
+                )
             else:
-                self._tell(Tell(Unavailable("the clerk was closed: nothing was done")))
+                self._tell(ReportResult(Unavailable("the clerk was closed: nothing was done")))
         self._asked, self._decides = (), False
         self._steps.close()
         self._ended()
@@ -466,11 +473,11 @@ class _Run:
     def _locate(self, step: Locate) -> Any:
         return self._runner.edge.locate(step.shards)
 
-    def _reach(self, step: Reach) -> Any:
+    def _reach(self, step: ProbeHome) -> Any:
         edge = self._runner.edge
         return "" if edge.takes(step.home) else self._later(edge.reach(step.home, self._left))
 
-    def _take(self, step: Take) -> Any:
+    def _take(self, step: AllocateId) -> Any:
         self._release()
         edge, loop = self._runner.edge, self._runner.loop
         pending = self._number = NumberPending(loop.create_future(), step.home)
@@ -487,11 +494,13 @@ class _Run:
         ]
         return self._ask(prepares, seconds)
 
-    def _ask_home(self, step: AskHome) -> Any:
+    def _ask_home(self, step: QueryOutcome) -> Any:
         number, seconds = step
         home, session, seq = number.id
         settle = Settle(home, session, seq, number.floor)
-        return self._ask((Errand(self._runner.loop.create_future(), settle),), seconds, _settled)
+        return self._ask(
+            (ControlPending(self._runner.loop.create_future(), settle),), seconds, _settled
+        )
 
     def _finish_all(self, step: FinishAll) -> Any:
         transaction, shards, done, seconds = step
@@ -505,11 +514,11 @@ class _Run:
     def _forgettable(self, step: Forgettable) -> None:
         self._runner.forgettable(step.id)
 
-    def _beside(self, step: Beside) -> None:
+    def _beside(self, step: RunInBackground) -> None:
         runner, coordinator = self._runner, self._coordinator
         _Run(runner, coordinator, step.steps, self._told, None, is_beside=True).begin()
 
-    def _tell(self, step: Tell) -> None:
+    def _tell(self, step: ReportResult) -> None:
         if self._told.done():
             return
         outcome = step.outcome
@@ -552,7 +561,7 @@ class _Run:
         answer: "Callable[[list[Any]], Any] | None",
         future: "asyncio.Future[Any]",
     ) -> None:
-        seen(future)
+        consume_exception(future)
         if pendings is not self._asked:
             return  # abandoned
         self._missing -= 1
@@ -590,14 +599,14 @@ class _Run:
 
     # The number, and what is sent under it
 
-    def _numbered(self, replies: list[Any]) -> Number | ShardKVError:
+    def _numbered(self, replies: list[Any]) -> AllocatedId | ShardKVError:
         (reply,), pending = replies, self._number
         if isinstance(reply, ShardKVError):
             self._number = None
             return reply
         assert pending is not None and pending.session is not None, "it has its number"
         session = pending.session
-        return Number(TransactionId(pending.shard, session.number, pending.seq), session.floor)
+        return AllocatedId(TransactionId(pending.shard, session.number, pending.seq), session.floor)
 
     def _decide(self, step: Decide) -> Any:
         """The `Commit` stays on its way when the time of this step is over."""
@@ -617,7 +626,7 @@ class _Run:
     def _decided(self, answered: "asyncio.Future[Any] | None" = None) -> None:
         """The `Commit` is answered, or the time of this step is over."""
         if answered is not None:
-            seen(answered)
+            consume_exception(answered)
         commit = self._commit
         if commit is not None and self._decides and answered in (None, commit.future):
             self._decides = False
@@ -638,16 +647,16 @@ class _Run:
 
 _DO: Final[Mapping[type, Callable[[_Run, Any], Any]]] = {
     Locate: _Run._locate,
-    Reach: _Run._reach,
-    Take: _Run._take,
+    ProbeHome: _Run._reach,
+    AllocateId: _Run._take,
     PrepareAll: _Run._prepare_all,
     Decide: _Run._decide,
-    AskHome: _Run._ask_home,
+    QueryOutcome: _Run._ask_home,
     Release: _Run._release,
     FinishAll: _Run._finish_all,
     Forgettable: _Run._forgettable,
-    Beside: _Run._beside,
-    Tell: _Run._tell,
+    RunInBackground: _Run._beside,
+    ReportResult: _Run._tell,
     Await: _Run._await,
     Pause: _Run._pause,
 }

@@ -24,9 +24,9 @@ from shardkv.client.engine.operation import NO_SHARD, Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.txn.coordinator import LINGER_SECONDS, Coordinator
 from shardkv.client.txn.snapshots import STILL_SECONDS, LockedSnapshot, Read
-from shardkv.client.txn.transaction import Errand, TransactionPending, refusal
+from shardkv.client.txn.transaction import ControlPending, TransactionPending, refusal
 from shardkv.client.txn.transaction_link import TransactionLink
-from shardkv.client.txn.transaction_runner import Errands, Runner
+from shardkv.client.txn.transaction_runner import ControlOperations, TransactionRunner
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError
 from shardkv.protocol.commands import Settle
 from shardkv.protocol.kv import KV_2, KV_3, Result
@@ -44,7 +44,9 @@ class Transactions(Operations):
 
     _method = KV_2
     _link_kind: type[TransactionLink] = TransactionLink
-    _runner: Runner | None = None  # there from the first one on that one command cannot do
+    _runner: TransactionRunner | None = (
+        None  # there from the first one on that one command cannot do
+    )
 
     async def transact(self, pending: TransactionPending, timeout: object) -> Done:
         """Returns, or raises, what became of it."""
@@ -131,11 +133,11 @@ class Transactions(Operations):
             await self._runner.edge.close()
         await super().close()
 
-    def _coordination(self) -> Runner:
+    def _coordination(self) -> TransactionRunner:
         if self._runner is None:
-            errands = self.beside(Errands)
+            errands = self.beside(ControlOperations)
             errands.method = max(KV_3, self._method)
-            self._runner = Runner(errands, self._loop, self._budget)
+            self._runner = TransactionRunner(errands, self._loop, self._budget)
         return self._runner
 
     def _new_link(self, gid: GroupId) -> LeaderLink:
@@ -191,7 +193,7 @@ class Transactions(Operations):
         session = pending.session
         assert session is not None, "it was sent"
         settle = Settle(pending.shard, session.number, pending.seq, session.floor)
-        errand = Errand(self._loop.create_future(), settle)
+        errand = ControlPending(self._loop.create_future(), settle)
         (answer,) = await self._coordination().ask([errand], LINGER_SECONDS)
         if not isinstance(answer, Answer) or answer.code is not Code.OK:
             text = "its keys went to several groups before an answer came"

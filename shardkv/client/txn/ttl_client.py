@@ -57,7 +57,7 @@ LATE_SECONDS: Final = 15.0
 QUEUEING_MAX: Final = 256
 """Questions that wait at a time: they share a connection with all else, which has room for so many
 calls."""
-NO_LIFE: Final = TtlResult(Version(0), None, any_ends=False)
+NO_TTL: Final = TtlResult(Version(0), None, any_ends=False)
 """What is said of a key whose group knows no keys that end; whether it is there is not looked at.
 """
 
@@ -86,7 +86,7 @@ class TtlPending(TransactionPending):
         return home
 
 
-class LifePending(Pending):
+class GetTtlPending(Pending):
     """The question how long a key still lives."""
 
     __slots__ = ()
@@ -96,7 +96,7 @@ class LifePending(Pending):
         return GetTtl(self.key)
 
 
-class LivingPending(Pending):
+class GetWithTtlPending(Pending):
     """The question for a key's value, and how long it still lives."""
 
     __slots__ = ()
@@ -123,7 +123,7 @@ class ProlongPending(Pending):
         return [self.keys[at][0] for at in answer.facts]
 
 
-class LivePending(ProlongPending):
+class SetTtlPending(ProlongPending):
     """A new ttl for keys of one shard; 0: they stay; None: the whole ttl again. Done once: it has a
     number, as a write has."""
 
@@ -156,7 +156,7 @@ class TtlLink(TransactionLink):
         self._late: set[asyncio.Task[bytes]] = set()
 
     def _reads(self, batch: Sequence[Pending]) -> bool:
-        return any(type(pending) is LivingPending for pending in batch)
+        return any(type(pending) is GetWithTtlPending for pending in batch)
 
     async def _call(
         self, to: Address, frame: bytes, batch: Sequence[Pending], patience: float
@@ -204,12 +204,12 @@ class TtlLink(TransactionLink):
         group has none, since every node has to know them first (`server/feature_levels.py`)."""
         if refusal.code == "UNIMPLEMENTED":
             for pending in batch:
-                if isinstance(pending, LifePending):
-                    self._answered(self.gid, pending, NO_LIFE)
+                if isinstance(pending, GetTtlPending):
+                    self._answered(self.gid, pending, NO_TTL)
             batch = [pending for pending in batch if not pending.future.done()]
         elif refusal.code == TOO_EARLY:
             # Only writes need the feature level. Reads must not wait because they shared the frame.
-            reads = [each for each in batch if isinstance(each, LifePending | LivingPending)]
+            reads = [each for each in batch if isinstance(each, GetTtlPending | GetWithTtlPending)]
             if 0 < len(reads) < len(batch):
                 self._send_apart(to, list(reads))
                 batch = [each for each in batch if each not in reads]
@@ -248,12 +248,12 @@ class TtlClient(Transactions):
 
     async def life(self, key: bytes, timeout: object) -> TtlResult:
         """The key's version, 0 if it is absent, and how many milliseconds it still lives."""
-        life: TtlResult = await self.run(LifePending(self._loop.create_future(), key), timeout)
+        life: TtlResult = await self.run(GetTtlPending(self._loop.create_future(), key), timeout)
         return life
 
     def ask_life(self, key: bytes) -> "asyncio.Future[TtlResult]":
         """As `life`; see `ask`."""
-        return self.ask(LifePending(self._loop.create_future(), key), None)
+        return self.ask(GetTtlPending(self._loop.create_future(), key), None)
 
     async def prolong(self, keys: Mapping[bytes, Version], timeout: object) -> Sequence[bytes]:
         """Let keys of one shard live for their whole ttl again, each if it still has this version.
@@ -266,8 +266,8 @@ class TtlClient(Transactions):
         self, keys: Mapping[bytes, Version], ms: int | None, timeout: object
     ) -> Sequence[bytes]:
         """Let keys of one shard end after so many milliseconds, each if it still has this version.
-        Returns those that have not. For `ms` see `LivePending`."""
-        pending = LivePending(self._loop.create_future(), keys, ms)
+        Returns those that have not. For `ms` see `SetTtlPending`."""
+        pending = SetTtlPending(self._loop.create_future(), keys, ms)
         gone: Sequence[bytes] = await self.run(pending, timeout)
         return gone
 
@@ -324,9 +324,11 @@ class FineTtlClient(TtlClient):
 
     async def living(self, key: bytes, timeout: object) -> RowWithTtl:
         """The key's value and version, and how many milliseconds it still lives."""
-        row: RowWithTtl = await self.run(LivingPending(self._loop.create_future(), key), timeout)
+        row: RowWithTtl = await self.run(
+            GetWithTtlPending(self._loop.create_future(), key), timeout
+        )
         return row
 
     def ask_living(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
         """As `living`; see `ask`."""
-        return self.ask(LivingPending(self._loop.create_future(), key), None)
+        return self.ask(GetWithTtlPending(self._loop.create_future(), key), None)

@@ -14,7 +14,12 @@ from labrpc.grpc.discovery import ClusterInfo
 from labrpc.grpc.tls import Material, Tls
 from shardkv import aio
 from shardkv.access.tokens import Credential, of_password
-from shardkv.client.credentials import Login, of_arguments, of_environment, shown_by
+from shardkv.client.credentials import (
+    Login,
+    credential_for,
+    login_from_arguments,
+    login_from_environment,
+)
 from shardkv.errors import InvalidArgument, NotLoggedIn
 from shardkv.settings.values import ConfigError
 
@@ -28,12 +33,12 @@ SECURED = Tls(lambda: Material(b"the CA"))
 
 def given(**arguments: Any) -> Login | None:
     usual = {"endpoints": NEAR, "token": None, "user": None, "password": None, "clear_login": False}
-    return of_arguments(**usual | arguments)[0]
+    return login_from_arguments(**usual | arguments)[0]
 
 
 def shown(login: Login | None, to: str = NEAR, tls: Tls | None = None) -> bytes:
     async def ask() -> bytes:
-        show = await shown_by(login, OPEN, tls)
+        show = await credential_for(login, OPEN, tls)
         return b"" if show is None else show(to)
 
     return asyncio.run(ask())
@@ -58,12 +63,12 @@ def test_arguments_come_before_the_environment_and_each_says_it_in_its_way(tmp_p
         "SHARDKV_USER": "web",
         "SHARDKV_PASSWORD": PASSWORD,
     }
-    assert shown(of_environment(variables)) == WEB.shown
+    assert shown(login_from_environment(variables)) == WEB.shown
     del variables["SHARDKV_TOKEN_FILE"]
-    assert shown(of_environment(variables)).startswith(b"tskv1.other.")
+    assert shown(login_from_environment(variables)).startswith(b"tskv1.other.")
     del variables["SHARDKV_TOKEN"]
-    assert shown(of_environment(variables)) == secret
-    assert of_environment({}) is None
+    assert shown(login_from_environment(variables)) == secret
+    assert login_from_environment({}) is None
 
 
 def test_a_token_that_is_exchanged_is_used_from_the_next_connection_on(tmp_path: Path) -> None:
@@ -72,7 +77,7 @@ def test_a_token_that_is_exchanged_is_used_from_the_next_connection_on(tmp_path:
     newer = WEB._replace(secret=bytes(32))
 
     async def scenario() -> None:
-        show = await shown_by(given(token=file), OPEN, None)
+        show = await credential_for(given(token=file), OPEN, None)
         assert show is not None
         file.write_text("")  # half written
         assert show(NEAR) == WEB.shown
@@ -103,9 +108,9 @@ def test_who_shows_nothing_to_a_protected_cluster_is_told_at_once() -> None:
     async def scenario() -> None:
         protected = OPEN._replace(is_protected=True)
         with pytest.raises(NotLoggedIn, match="this cluster asks who you are"):
-            await shown_by(None, protected, None)
-        assert await shown_by(None, protected, Tls(lambda: Material(b"CA", b"mine"))) is None
-        assert await shown_by(given(token=WEB.token), protected, None) is not None
+            await credential_for(None, protected, None)
+        assert await credential_for(None, protected, Tls(lambda: Material(b"CA", b"mine"))) is None
+        assert await credential_for(given(token=WEB.token), protected, None) is not None
 
     asyncio.run(scenario())
 

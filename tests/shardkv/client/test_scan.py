@@ -21,7 +21,7 @@ from shardctrler.types import (
     View,
 )
 from shardkv.client.engine.group_calls import Network
-from shardkv.client.listing import Lists, Pages, Scan, Way
+from shardkv.client.listing import ListOptions, Lists, PageFetcher, Scan
 from shardkv.consistency import reading
 from shardkv.errors import TooStale, Unavailable
 from shardkv.limits import PAGE_BYTES_MAX
@@ -133,10 +133,12 @@ class Store:
 
     def pages(
         self, consistency: str = "linearizable", max_age: float | None = None, timeout: float = 5.0
-    ) -> Pages:
-        return Pages(self.network, Way(b"", False, reading(consistency, max_age), None, timeout))
+    ) -> PageFetcher:
+        return PageFetcher(
+            self.network, ListOptions(b"", False, reading(consistency, max_age), None, timeout)
+        )
 
-    async def list(self, pages: Pages, limit: int | None = None) -> list[Listed]:
+    async def list(self, pages: PageFetcher, limit: int | None = None) -> list[Listed]:
         shards = [ShardId(shard) for shard in range(SHARDS)]
         return [row async for chunk in Scan(pages, shards, None, limit).chunks() for row in chunk]
 

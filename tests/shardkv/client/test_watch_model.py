@@ -1,6 +1,6 @@
 """A watch against a store that moves shards, loses leaders and forgets: a model, by seeds.
 
-The real halves of a watch meet here, the leader's `RecentChanges` and the client's `Following`, in
+The real halves of a watch meet here, the leader's `RecentChanges` and the client's `WatchState`, in
 a world of one shard. Replicas apply the log at their own pace. At rest what the watch told equals
 the store, and no key ever went back to an older version while nothing was lost.
 """
@@ -12,7 +12,7 @@ import pytest
 
 from raft.types import Index
 from shardctrler.types import ShardId
-from shardkv.client.watch_state import Following, Stage
+from shardkv.client.watch_state import Stage, WatchState
 from shardkv.coordination import Change
 from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import CaughtUp, HistoryLost, ShardChanges, WatchPosition
@@ -37,7 +37,7 @@ class World:
         self.rows: list[dict[bytes, int]] = [{}]  # by index: the state behind that entry
         self.changed: list[bytes] = [b""]
         self.epoch, self.highest = 1, 0
-        self.watch = Following([S], lambda _: S, existing=existing)
+        self.watch = WatchState([S], lambda _: S, existing=existing)
         self.told: dict[bytes, int] = {}
         self.back = self.lists = self.news = 0
         self.lost = False

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.client.watches import in_parts
+from shardkv.client.watches import split_changes
 from shardkv.coordination import Change
 from shardkv.http.limits import STREAMS_MAX
 from shardkv.http.message import ClientGone
@@ -189,7 +189,7 @@ def test_a_part_of_many_changes_is_bounded() -> None:
     sizes = [9, 1, 10, 11, 3, 3, 5]
     changes = [Change(b"", bytes(size), Version(1)) for size in sizes]
 
-    parts = [[len(change.value or b"") for change in part] for part in in_parts(changes, 10)]
+    parts = [[len(change.value or b"") for change in part] for part in split_changes(changes, 10)]
 
     assert parts == [[9, 1], [10], [11], [3, 3], [5]]
 

@@ -500,7 +500,7 @@ def test_ctrl_c_in_a_close_waits_for_its_end(
         monkeypatch.undo()
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(loop_thread.Answer, "result", interrupted)
+    monkeypatch.setattr(loop_thread.LoopResult, "result", interrupted)
     with pytest.raises(KeyboardInterrupt):
         kv.close()
 
@@ -597,7 +597,7 @@ def test_a_call_that_meets_another_threads_close_ends(
     kv = shardkv.open(tmp_path / "store")
     kv.put("a", "1")
     closer = threading.Thread(target=kv.close, daemon=True)
-    hand_over = loop_thread.Answer
+    hand_over = loop_thread.LoopResult
 
     def closing(*work: Any) -> Any:
         monkeypatch.undo()
@@ -605,7 +605,7 @@ def test_a_call_that_meets_another_threads_close_ends(
         closer.join(0.2)  # it has to wait for this very call
         return hand_over(*work)
 
-    monkeypatch.setattr(loop_thread, "Answer", closing)
+    monkeypatch.setattr(loop_thread, "LoopResult", closing)
     with contextlib.suppress(shardkv.ShardKVError):  # if the loop was asked to close it first
         assert kv.get("a") == b"1"
     closer.join()
@@ -622,7 +622,7 @@ def test_a_signal_s_handler_may_use_the_store(
     store at SIGTERM is a usual thing to do."""
     kv = shardkv.open(tmp_path)
     kv.put("k", "v")
-    hand_over, heard = loop_thread.Answer, []
+    hand_over, heard = loop_thread.LoopResult, []
 
     def handler(*_: object) -> None:
         monkeypatch.undo()
@@ -634,7 +634,7 @@ def test_a_signal_s_handler_may_use_the_store(
 
     before = signal.signal(signal.SIGUSR1, handler)
     try:
-        monkeypatch.setattr(loop_thread, "Answer", interrupted)
+        monkeypatch.setattr(loop_thread, "LoopResult", interrupted)
         if closes:
             with pytest.raises(shardkv.Closed):
                 kv.get("k")

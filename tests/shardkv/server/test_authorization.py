@@ -13,10 +13,10 @@ from shardkv import NotAllowed, NotLoggedIn
 from shardkv.access.permissions import CHANNELS, KeyPermissions, plain
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.client.clerk import Clerk
-from shardkv.client.hint_nodes import Keepers
+from shardkv.client.hint_nodes import HintNodes
 from shardkv.client.own_writes import OwnWrites
 from shardkv.client.recipes import files
-from shardkv.client.recipes.lock_queue import place_of as claims_of
+from shardkv.client.recipes.lock_queue import claim_prefix as claims_of
 from shardkv.errors import OutcomeUnknown
 from shardkv.node.auth.authorized_store import Guarded
 from shardkv.protocol import change_feed, kv, lists, locks, reads
@@ -664,7 +664,7 @@ def test_writes_that_a_node_keeps_are_judged_by_their_key() -> None:
         judged.cluster.network.isolate(node.address, others)
         await asyncio.sleep(3)
         writer, reader = [
-            Keepers(
+            HintNodes(
                 cast(Any, judged.connections(who)),
                 lambda: [node.address],
                 OwnWrites(deque(), Random(who.name)),

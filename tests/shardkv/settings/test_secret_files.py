@@ -13,7 +13,7 @@ from shardkv.access import tokens
 from shardkv.access.tokens import mark_of
 from shardkv.admin.auth_setup import admin_password
 from shardkv.cli.main import run
-from shardkv.client.credentials import Login, of_environment, read_file
+from shardkv.client.credentials import Login, login_from_environment, read_file
 from shardkv.datadir import node_secret
 from shardkv.errors import InvalidArgument
 from shardkv.settings import secret_files, sources
@@ -156,9 +156,11 @@ def test_latin_1_on_standard_input_needs_a_latin_1_locale() -> None:
 
 
 def test_variables_filled_from_such_files_work_or_name_the_cause() -> None:
-    assert of_environment({"SHARDKV_TOKEN": f"\ufeff{WEB.token}\r"}) == Login(WEB)
+    assert login_from_environment({"SHARDKV_TOKEN": f"\ufeff{WEB.token}\r"}) == Login(WEB)
     with pytest.raises(ConfigError, match="save that as UTF-8"):
-        of_environment({"SHARDKV_USER": "web", "SHARDKV_PASSWORD": os.fsdecode(b"h\xf6rse")})
+        login_from_environment(
+            {"SHARDKV_USER": "web", "SHARDKV_PASSWORD": os.fsdecode(b"h\xf6rse")}
+        )
 
 
 @pytest.mark.parametrize(

@@ -56,9 +56,9 @@ def test_enumerated_values(tmp_path: Path, key: str, text: str, value: object) -
 
 
 def test_client_variables() -> None:
-    assert credentials.may_be_seen({"SHARDKV_CLEAR_LOGIN": "1"})
-    assert not credentials.may_be_seen({"SHARDKV_CLEAR_LOGIN": "0"})
-    assert not credentials.may_be_seen({"SHARDKV_CLEAR_LOGIN": "maybe"})
+    assert credentials.allows_cleartext_login({"SHARDKV_CLEAR_LOGIN": "1"})
+    assert not credentials.allows_cleartext_login({"SHARDKV_CLEAR_LOGIN": "0"})
+    assert not credentials.allows_cleartext_login({"SHARDKV_CLEAR_LOGIN": "maybe"})
     assert tls.of_environment({"SHARDKV_TLS_CA": "OFF"}) is None
 
 

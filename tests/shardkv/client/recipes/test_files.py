@@ -14,7 +14,7 @@ import pytest
 import shardkv
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes import files as client
-from shardkv.client.recipes.files import IN_FLIGHT_MIN, FileWriter, Pace
+from shardkv.client.recipes.files import IN_FLIGHT_MIN, FileWriter, UploadWindow
 from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.file_errors import (
     FileDamaged,
@@ -507,7 +507,7 @@ def test_a_chunk_that_cannot_be_written_fails_the_file(tmp_path: Path) -> None:
 
 def test_a_writer_sends_more_only_where_that_is_faster() -> None:
     """On a disk that takes a chunk each 10 ms, others wait behind no more than a few."""
-    pace = Pace(12)
+    pace = UploadWindow(12)
     rooms = []
     for _ in range(500):
         pace.took(0.005 + 0.010 * pace.room)

@@ -5,7 +5,7 @@ from itertools import permutations, product
 import pytest
 
 from shardkv.client.listing import pinned_shard
-from shardkv.client.recipes.lock_queue import NAME_BYTES_MAX, Tenure, place_of, queue
+from shardkv.client.recipes.lock_queue import NAME_BYTES_MAX, ClaimValidity, claim_prefix, queue
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.lists import Listed
 from shardkv.routing import SlotRouting
@@ -21,7 +21,7 @@ def test_a_holder_is_sure_and_loses_it_by_when_it_sent_what_was_answered() -> No
         for heard in product((6, 12, 17, 18, 24), repeat=3):
             if any(h < s for h, s in zip(heard, sent, strict=True)) or sorted(heard) != [*heard]:
                 continue
-            tenure, last, is_lost = Tenure(TTL, 0), 0.0, False
+            tenure, last, is_lost = ClaimValidity(TTL, 0), 0.0, False
             for now, at in zip(heard, sent, strict=True):
                 is_lost = is_lost or now - last >= 0.9 * TTL
                 last = last if is_lost else max(last, at)
@@ -38,7 +38,7 @@ def test_a_holder_is_sure_and_loses_it_by_when_it_sent_what_was_answered() -> No
 
 
 def test_what_is_known_to_be_gone_is_lost_at_once() -> None:
-    tenure = Tenure(TTL, 5)
+    tenure = ClaimValidity(TTL, 5)
     tenure.lose()
     tenure.renewed(6, 6)
 
@@ -65,7 +65,7 @@ def test_who_came_first_holds_it_wherever_its_key_stands() -> None:
     ],
 )
 def test_all_claims_of_a_lock_share_a_shard(name: bytes, place: bytes) -> None:
-    assert place_of(name) == place
+    assert claim_prefix(name) == place
 
     routing = SlotRouting(1_024)
     assert {routing(place + b"%d" % number) for number in range(50)} == {
@@ -76,4 +76,4 @@ def test_all_claims_of_a_lock_share_a_shard(name: bytes, place: bytes) -> None:
 @pytest.mark.parametrize("name", [b"", b"}", b"}a", b"n" * (NAME_BYTES_MAX + 1)])
 def test_what_is_no_name_is_refused(name: bytes) -> None:
     with pytest.raises(InvalidArgument):
-        place_of(name)
+        claim_prefix(name)

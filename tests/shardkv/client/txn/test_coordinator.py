@@ -19,24 +19,24 @@ from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.client.txn import coordinator
 from shardkv.client.txn.coordinator import (
-    AskHome,
+    AllocatedId,
+    AllocateId,
     Await,
-    Beside,
     Coordinator,
     Decide,
     FinishAll,
     Forgettable,
     Locate,
-    Number,
     Pause,
     PrepareAll,
-    Reach,
+    ProbeHome,
+    QueryOutcome,
     Release,
-    Take,
-    Tell,
+    ReportResult,
+    RunInBackground,
 )
 from shardkv.client.txn.snapshots import LockedSnapshot
-from shardkv.client.txn.transaction import sort
+from shardkv.client.txn.transaction import split_by_shard
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.commands import (
     Addition,
@@ -127,7 +127,7 @@ class World:
 
     # What shards do
 
-    def prepare(self, number: Number, part: Part) -> Answer:
+    def prepare(self, number: AllocatedId, part: Part) -> Answer:
         shard = self.shards[part.shard]
         at = ("prepare", number.id)
         if at not in shard.answers:
@@ -141,7 +141,9 @@ class World:
                 shard.answers[at] = Answer(Code.OK, tuple(facts))
         return shard.answers[at]
 
-    def commit(self, number: Number, parts: Sequence[Part], others: tuple[ShardId, ...]) -> Answer:
+    def commit(
+        self, number: AllocatedId, parts: Sequence[Part], others: tuple[ShardId, ...]
+    ) -> Answer:
         home = self.shards[number.id.home]
         if number.id in home.answers:
             return home.answers[number.id]
@@ -306,7 +308,7 @@ class Client:
         told: asyncio.Future[Done | ShardKVError] = world.loop.create_future()
         began = world.loop.time()
         steps = Coordinator(
-            sort(checks, writes, shard_of),
+            split_by_shard(checks, writes, shard_of),
             writes,
             clock=world.loop.time,
             deadline=began + rng.choice((0.1, 1.0, 5.0)),
@@ -341,11 +343,11 @@ class Client:
         match step:
             case Locate():
                 return {shard: world.shards[shard].group for shard in step.shards}
-            case Reach():
+            case ProbeHome():
                 return ""
-            case Take():
+            case AllocateId():
                 self.seq += 1
-                return Number(TransactionId(step.home, self.session, self.seq), 1)
+                return AllocatedId(TransactionId(step.home, self.session, self.seq), 1)
             case PrepareAll(number, parts, seconds):
 
                 async def one(part: Part) -> Answer | ShardKVError:
@@ -355,7 +357,7 @@ class Client:
                 return await asyncio.gather(*[one(part) for part in parts])
             case Decide(number, parts, others, seconds):
                 return await world.ask(lambda: world.commit(number, parts, others), seconds)
-            case AskHome(number, seconds):
+            case QueryOutcome(number, seconds):
                 return await world.ask(lambda: world.settle(number.id), seconds)
             case FinishAll(transaction, shards, done, seconds):
                 heard = [
@@ -365,9 +367,9 @@ class Client:
                 return all(heard)
             case Forgettable(transaction):
                 await world.ask(lambda: world.forget(transaction), 1.0)
-            case Beside():
+            case RunInBackground():
                 self.begin(self.carry_out(step.steps, told))
-            case Tell():
+            case ReportResult():
                 if not told.done():
                     told.set_result(step.outcome)
             case Await(call):
@@ -456,18 +458,18 @@ def test_a_shard_that_did_not_answer_leaves_no_doubt_of_what_was_never_decided()
     now = 0.0
     writes = [BatchWrite(Op.PUT, b"a0", b"x"), BatchWrite(Op.PUT, b"a1", b"x")]
     asking = Coordinator(
-        sort((), writes, shard_of), writes, clock=lambda: now, deadline=1.0, rng=Random(1)
+        split_by_shard((), writes, shard_of), writes, clock=lambda: now, deadline=1.0, rng=Random(1)
     ).run()
     reply: Any = None
-    while not isinstance(step := asking.send(reply), Tell):
+    while not isinstance(step := asking.send(reply), ReportResult):
         reply = None
         match step:
             case Locate():
                 reply = {ShardId(0): GroupId(1), ShardId(1): GroupId(2)}
-            case Reach():
+            case ProbeHome():
                 reply = ""
-            case Take(home):
-                reply = Number(TransactionId(home, SessionId(1), 1), 1)
+            case AllocateId(home):
+                reply = AllocatedId(TransactionId(home, SessionId(1), 1), 1)
             case PrepareAll():
                 reply = [OutcomeUnknown("no answer in time (n2): the write may have been done")]
                 now = 2.0
@@ -480,19 +482,19 @@ def test_a_shard_that_did_not_answer_leaves_no_doubt_of_what_was_never_decided()
 def test_a_check_that_failed_is_told_though_another_shard_did_not_answer(order: int) -> None:
     checks = [Check(CheckKind.AT_LEAST, key, 1) for key in (b"a0", b"a1", b"a2")]
     asking = Coordinator(
-        sort(checks, (), shard_of), (), clock=lambda: 0.0, deadline=1.0, rng=Random(1)
+        split_by_shard(checks, (), shard_of), (), clock=lambda: 0.0, deadline=1.0, rng=Random(1)
     ).run()
     reply: Any = None
-    while not isinstance(step := asking.send(reply), Tell | Pause):
+    while not isinstance(step := asking.send(reply), ReportResult | Pause):
         reply = None
         match step:
             case Locate():
                 reply = {ShardId(number): GroupId(1 + number) for number in range(3)}
-            case Reach():
+            case ProbeHome():
                 reply = ""
-            case Take(home):
-                reply = Number(TransactionId(home, SessionId(1), 1), 1)
+            case AllocateId(home):
+                reply = AllocatedId(TransactionId(home, SessionId(1), 1), 1)
             case PrepareAll():
                 reply = [Answer(Code.CHECK_FAILED, (0, 1)), Unavailable("no leader")][::order]
 
-    assert isinstance(step, Tell) and isinstance(step.outcome, CheckFailed)
+    assert isinstance(step, ReportResult) and isinstance(step.outcome, CheckFailed)

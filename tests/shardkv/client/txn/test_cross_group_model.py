@@ -19,22 +19,22 @@ from raft.disk.overlay import Overlay
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
 from shardkv.client.txn.coordinator import (
-    AskHome,
-    Beside,
+    AllocatedId,
+    AllocateId,
     Coordinator,
     Decide,
     FinishAll,
     Forgettable,
     Locate,
-    Number,
     Pause,
     PrepareAll,
-    Reach,
+    ProbeHome,
+    QueryOutcome,
     Release,
-    Take,
-    Tell,
+    ReportResult,
+    RunInBackground,
 )
-from shardkv.client.txn.transaction import sort
+from shardkv.client.txn.transaction import split_by_shard
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol.command_codec import encode
@@ -514,7 +514,7 @@ class Client:
         """The clerk's own coordinator, which asks this world."""
         world = self.world
         coordinator = Coordinator(
-            sort(checks, writes, shard_of),
+            split_by_shard(checks, writes, shard_of),
             writes,
             clock=lambda: float(world.now),
             deadline=world.now + self.rng.choice((5.0, 100.0, 1000.0)),
@@ -549,14 +549,14 @@ class Client:
             match step:
                 case Locate(shards):
                     answer = {shard: world.knows(Forget(shard)) for shard in shards}
-                case Reach():
+                case ProbeHome():
                     answer = ""
-                case Take(home):
+                case AllocateId(home):
                     has = yield from self.sessions_for([home])
                     answer = Unavailable("no session")
                     if has:
                         session, seq, floor = self.number(home)
-                        answer = Number(TransactionId(home, session, seq), floor)
+                        answer = AllocatedId(TransactionId(home, session, seq), floor)
                 case PrepareAll(number, parts):
                     answer = yield from self.prepare(number, parts)
                 case Decide(number, parts, others):
@@ -566,7 +566,7 @@ class Client:
                         # It may have been done by a copy that came before, here more than anywhere.
                         self.forget_session(number.id.home)
                         answer = OutcomeUnknown("the session expired")
-                case AskHome(number):
+                case QueryOutcome(number):
                     (said,) = yield from asked([Settle(*number.id, number.floor)], 9)
                     answer = Unavailable("silent") if said.code in AGAIN else said
                 case Release(number):
@@ -576,9 +576,9 @@ class Client:
                     answer = all(end.code is Code.OK for end in ends)
                 case Forgettable(id_):
                     yield from asked([Forget(id_.home, (id_,))], 2)
-                case Beside(more):
+                case RunInBackground(more):
                     world.begin(self.carry_out(more, []), 0.05)
-                case Tell(outcome):
+                case ReportResult(outcome):
                     told.append(outcome)
                 case Pause():
                     yield []
@@ -586,7 +586,7 @@ class Client:
                     raise AssertionError(step)
 
     def prepare(
-        self, number: Number, parts: Sequence[Part]
+        self, number: AllocatedId, parts: Sequence[Part]
     ) -> Generator[Any, Any, list[Answer | ShardKVError]]:
         if not (yield from self.sessions_for([part.shard for part in parts])):
             return [Unavailable("no session")] * len(parts)
@@ -676,21 +676,21 @@ def test_who_plans_anew_settles_the_old_number_first() -> None:
     done after all: so nothing else goes out before that can never be."""
     writes = [BatchWrite(Op.PUT, key, b"x") for key in (b"0a", b"3a")]
     coordinator = Coordinator(
-        sort((), writes, shard_of), writes, clock=lambda: 0.0, deadline=9.0, rng=Random(1)
+        split_by_shard((), writes, shard_of), writes, clock=lambda: 0.0, deadline=9.0, rng=Random(1)
     )
-    number = Number(TransactionId(S3, SessionId(1), 1), 1)
+    number = AllocatedId(TransactionId(S3, SessionId(1), 1), 1)
     steps = coordinator.run()
 
     assert next(steps) == Locate((S3, ShardId(0)))
-    assert steps.send({S3: GIDS[0], ShardId(0): GIDS[0]}) == Reach(S3)
-    assert steps.send("") == Take(S3)
+    assert steps.send({S3: GIDS[0], ShardId(0): GIDS[0]}) == ProbeHome(S3)
+    assert steps.send("") == AllocateId(S3)
     commit = steps.send(number)
     assert isinstance(commit, Decide) and len(commit.parts) == 2
     asks = steps.send(Answer(Code.ELSEWHERE, (0,)))
-    assert isinstance(asks, AskHome) and asks.number == number
+    assert isinstance(asks, QueryOutcome) and asks.number == number
     told = []
     step = steps.send(ok(0))
-    while not isinstance(step, Take):
+    while not isinstance(step, AllocateId):
         told.append(step)
         step = steps.send({S3: GIDS[0], ShardId(0): GIDS[1]} if isinstance(step, Locate) else "")
     assert Release(number) in told and not any(isinstance(one, PrepareAll) for one in told)

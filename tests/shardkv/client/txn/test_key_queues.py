@@ -8,8 +8,8 @@ from random import Random
 import pytest
 
 from labrpc.sim.loop import run
-from shardkv.client.txn.key_queues import PASSED_MAX, Turns
-from shardkv.client.txn.optimistic import Transaction, Trials, transact
+from shardkv.client.txn.key_queues import PASSED_MAX, KeyQueues
+from shardkv.client.txn.optimistic import RetryPolicy, Transaction, transact
 from shardkv.errors import CheckFailed, Unavailable
 from shardkv.transactions import Checked, Done, Written
 from shardkv.transactions import Version as checked_version
@@ -18,7 +18,7 @@ from shardkv.types import Put, Row, Version
 
 def test_callers_with_other_keys_go_on_and_those_with_the_same_wait() -> None:
     async def main() -> None:
-        turns = Turns()
+        turns = KeyQueues()
         assert not turns.is_wanted([b"a"])
         first = await turns.enter([b"a", b"b", b"a"])
         second = asyncio.ensure_future(turns.enter([b"b", b"c"]))
@@ -37,7 +37,7 @@ def test_callers_with_other_keys_go_on_and_those_with_the_same_wait() -> None:
 
 def test_who_was_passed_often_has_its_turn_next() -> None:
     async def main() -> None:
-        turns = Turns()
+        turns = KeyQueues()
         held = await turns.enter([b"a"])
         both = asyncio.ensure_future(turns.enter([b"a", b"b"]))
         await asyncio.sleep(0)
@@ -60,7 +60,7 @@ def test_who_gives_up_as_its_turn_comes_breaks_nobody_and_blocks_nothing() -> No
     was taken by somebody who was not there."""
 
     async def main() -> None:
-        turns = Turns()
+        turns = KeyQueues()
         held = await turns.enter([b"a"])
         waiting = asyncio.ensure_future(turns.enter([b"a"]))
         await asyncio.sleep(0)
@@ -81,7 +81,7 @@ def test_who_gives_up_keeps_its_keys_from_nobody_any_more() -> None:
     """They stayed kept until somebody else left."""
 
     async def main() -> None:
-        turns = Turns()
+        turns = KeyQueues()
         await turns.enter([b"a"])
         both = asyncio.ensure_future(turns.enter([b"a", b"b"]))
         await asyncio.sleep(0)
@@ -100,11 +100,11 @@ def test_who_gives_up_keeps_its_keys_from_nobody_any_more() -> None:
 
 class _Clerk:
     def __init__(self, rng: Random) -> None:
-        self.turns, self._rng = Turns(), rng
+        self.turns, self._rng = KeyQueues(), rng
 
-    def trials(self, timeout: float) -> Trials:
+    def trials(self, timeout: float) -> RetryPolicy:
         loop = asyncio.get_running_loop()
-        return Trials(loop.time, round(loop.time() + timeout, 3), self._rng)
+        return RetryPolicy(loop.time, round(loop.time() + timeout, 3), self._rng)
 
 
 class _Row(_Clerk):
@@ -207,7 +207,7 @@ def test_a_function_that_waits_in_vain_for_more_keys_takes_nobody_elses_turn() -
 @pytest.mark.parametrize("seed", range(20))
 def test_no_two_have_a_key_whoever_leaves_while_waiting(seed: int) -> None:
     async def main() -> None:
-        rng, turns, busy = Random(seed), Turns(), set[bytes]()
+        rng, turns, busy = Random(seed), KeyQueues(), set[bytes]()
         done = 0
 
         async def call(keys: Sequence[bytes]) -> None:

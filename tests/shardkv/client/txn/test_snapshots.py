@@ -14,7 +14,7 @@ from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.types import ConfigNumber, Directory, GroupInfo, ShardConfig, ShardId, View
 from shardkv.client.engine.group_calls import Network
 from shardkv.client.txn.optimistic import Transaction
-from shardkv.client.txn.snapshots import Why, read_together
+from shardkv.client.txn.snapshots import IncompleteReason, read_together
 from shardkv.protocol.kv import FailureReason, Leader, Reply, Status, decode_frame, encode_reply
 from shardkv.types import LOCKED, Answer, Code, Row, Version
 
@@ -43,11 +43,11 @@ class Group:
         return encode_reply(reply)
 
 
-def read(group: Group, *owners: GroupId, seconds: float = 1.0) -> list[Row] | Why:
+def read(group: Group, *owners: GroupId, seconds: float = 1.0) -> list[Row] | IncompleteReason:
     groups = {gid: GroupInfo(GroupUuid(bytes(16)), ()) for gid in owners}
     view = View(ShardConfig(ConfigNumber(3), owners, groups), Directory())
 
-    async def main() -> list[Row] | Why:
+    async def main() -> list[Row] | IncompleteReason:
         async def known(*_: bool) -> View:
             return view
 
@@ -81,17 +81,17 @@ def test_all_rows_come_from_one_answer() -> None:
 @pytest.mark.parametrize(
     ("replies", "why"),
     [
-        ([answered(row(1), FailureReason.REPLY_FULL)], Why.APART),
-        ([answered(LOCKED, FailureReason.REPLY_FULL)], Why.APART),
-        ([answered(row(1), FailureReason.BUSY)], Why.LATER),
-        ([answered(row(1), Answer(Code.WRONG_GROUP, (4, 2)))], Why.LATER),
-        ([answered(row(1), LOCKED)], Why.LATER),
-        ([Reply(Status.NOT_LEADER)], Why.LATER),
-        ([Reply(Status.NOT_LEADER, 0, Leader(NodeId("n1"), "n1"))], Why.LATER),
-        ([None], Why.LATER),
+        ([answered(row(1), FailureReason.REPLY_FULL)], IncompleteReason.APART),
+        ([answered(LOCKED, FailureReason.REPLY_FULL)], IncompleteReason.APART),
+        ([answered(row(1), FailureReason.BUSY)], IncompleteReason.LATER),
+        ([answered(row(1), Answer(Code.WRONG_GROUP, (4, 2)))], IncompleteReason.LATER),
+        ([answered(row(1), LOCKED)], IncompleteReason.LATER),
+        ([Reply(Status.NOT_LEADER)], IncompleteReason.LATER),
+        ([Reply(Status.NOT_LEADER, 0, Leader(NodeId("n1"), "n1"))], IncompleteReason.LATER),
+        ([None], IncompleteReason.LATER),
     ],
 )
-def test_it_says_why_there_are_none(replies: list[Reply | None], why: Why) -> None:
+def test_it_says_why_there_are_none(replies: list[Reply | None], why: IncompleteReason) -> None:
     assert read(Group(*replies), G, G) is why
 
 
@@ -100,7 +100,7 @@ def test_it_goes_to_who_leads_and_to_one_group_alone() -> None:
 
     assert read(group, G, G) == [row(1), row(2)]
     assert group.asked == MEMBERS
-    assert read(group, G, GroupId(2)) is Why.APART
+    assert read(group, G, GroupId(2)) is IncompleteReason.APART
     assert group.asked == MEMBERS
 
 

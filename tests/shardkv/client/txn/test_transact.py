@@ -89,7 +89,7 @@ def waits_for_its_turn(kv: shardkv.Store, strikes: Callable[[str], BaseException
     return transact(ask, kv._own, change, 5)
 
 
-@pytest.mark.parametrize("when", ["next_turn", "stood", "leave_turn"])
+@pytest.mark.parametrize("when", ["next_turn", "try_commit", "leave_turn"])
 def test_who_is_interrupted_leaves_its_turn_to_others(kv: shardkv.Store, when: str) -> None:
     """Ctrl-C between the loop's answer and the caller: its keys stayed taken for good."""
     left = [when]
