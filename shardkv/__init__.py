@@ -15,10 +15,10 @@
 import sys as _sys
 from typing import TYPE_CHECKING
 
-from shardkv.util.import_check import see_that_none_is_hidden, see_that_the_server_is_named
+from shardkv.util.import_check import check_packages_not_shadowed, install_missing_server_hint
 
-see_that_none_is_hidden()
-see_that_the_server_is_named()
+check_packages_not_shadowed()
+install_missing_server_hint()
 
 import labrpc.grpc  # noqa: F401 - a setting of gRPC, before anybody imports that
 import raft  # noqa: F401 - found now, so that a later change of sys.path cannot hide it

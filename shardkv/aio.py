@@ -22,7 +22,7 @@ from shardkv.client.clerk import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Clerk
 from shardkv.client.engine.arguments import invalid_timeout_error, seconds_of
 from shardkv.client.txn.optimistic import Transaction as Transaction
 from shardkv.errors import InvalidArgument
-from shardkv.util.closing import to_the_end
+from shardkv.util.closing import run_shielded
 from shardkv.util.lazy_import import fork_safe, load
 from shardkv.util.text import quoted
 
@@ -299,4 +299,4 @@ async def connected(
     try:
         yield clerk
     finally:
-        await to_the_end(close())
+        await run_shielded(close())

@@ -89,7 +89,7 @@ def reading(consistency: Consistency | str, max_age: float | None = None) -> Rea
     return Reading(chosen, int(seconds * 1000))
 
 
-def may_be_kept(consistency: object, *terms: object) -> bool:
+def allows_hinted_write(consistency: object, *terms: object) -> bool:
     """Whether one node may keep a write. Any other is done by a majority.
 
     Args:

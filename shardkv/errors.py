@@ -363,7 +363,7 @@ def unavailable(outage: str) -> Unavailable:
     return error
 
 
-def nobody_answers(troubles: Mapping[str, str]) -> Unavailable:
+def no_node_reachable_error(troubles: Mapping[str, str]) -> Unavailable:
     """The error if no node answers at any of the addresses that were given; with each, why."""
     reasons = "; ".join(f"{address}: {trouble}" for address, trouble in troubles.items())
     error = Unavailable(f"no node answers: {reasons}")

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from shardkv.errors import InvalidArgument
 from shardkv.util import text_files
-from shardkv.util.pem import without_tokens
+from shardkv.util.pem import redact_tokens
 from shardkv.util.text_files import BOM
 
 SECRET_BYTES: Final = 32
@@ -67,7 +67,7 @@ def check_name(name: str) -> str:
     if _NAME.fullmatch(name) is None:
         raise InvalidArgument(
             f"a user's name has 1 to {NAME_CHARACTERS_MAX} of a-z, 0-9, _ and -, "
-            f"unlike {without_tokens(name)!r:.80}"
+            f"unlike {redact_tokens(name)!r:.80}"
         )
     return name
 

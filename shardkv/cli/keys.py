@@ -30,7 +30,7 @@ from shardkv.cli.request import (
     talks,
     text_fields,
 )
-from shardkv.consistency import may_be_kept
+from shardkv.consistency import allows_hinted_write
 from shardkv.limits import (
     INTEGER_MAX,
     KEY_BYTES_MAX,
@@ -139,7 +139,7 @@ def put(
     no value. A write that a node keeps has no version yet: then the node is printed.
     """
     name, data = key_bytes(key, escaped=escaped), value_bytes(value)
-    if may_be_kept(consistency, ttl, if_version, request_id):
+    if allows_hinted_write(consistency, ttl, if_version, request_id):
         taken = run(_with_store(request, lambda kv: kv.write_or_keep(name, data)), write=True)
         if taken.kept_by:
             say_done(request, {"kept_by": taken.kept_by}, f"kept on {taken.kept_by}\n")
@@ -368,7 +368,7 @@ def delete(
     keepers: set[str] = set()
 
     async def delete_one(kv: "Clerk", name: bytes) -> None:
-        if may_be_kept(consistency, if_version, request_id):
+        if allows_hinted_write(consistency, if_version, request_id):
             keepers.add((await kv.write_or_keep(name, None)).kept_by)
         else:
             await kv.delete(name, if_version=if_version, once=_name_bytes(request_id))

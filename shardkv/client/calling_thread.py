@@ -48,7 +48,7 @@ from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.loop_thread import Inbox
 from shardkv.client.txn.transaction import TransactionPending, Write, written
-from shardkv.consistency import Consistency, may_be_kept, reading
+from shardkv.consistency import Consistency, allows_hinted_write, reading
 from shardkv.errors import ShardKVError, error_of
 from shardkv.protocol.commands import IdempotencyKey, Op, needs_fine_grained_ttl
 from shardkv.protocol.kv import BadFrame, Reply
@@ -166,7 +166,9 @@ class CallingThread:
     ) -> Version:
         if idempotency_key is not None:
             once = idempotency_key_of(idempotency_key, once)
-        if consistency is not None and may_be_kept(consistency, ttl, if_version, session, once):
+        if consistency is not None and allows_hinted_write(
+            consistency, ttl, if_version, session, once
+        ):
             return self._ask(self._clerk.put, key, value, consistency=consistency, timeout=timeout)
         return self._write(_PUT, key, value, ttl, if_version, session, once, timeout)
 
@@ -198,7 +200,7 @@ class CallingThread:
     ) -> None:
         if idempotency_key is not None:
             once = idempotency_key_of(idempotency_key, once)
-        if consistency is not None and may_be_kept(consistency, if_version, session, once):
+        if consistency is not None and allows_hinted_write(consistency, if_version, session, once):
             self._ask(self._clerk.delete, key, consistency=consistency, timeout=timeout)
         else:
             self._write(Op.DELETE, key, b"", None, if_version, session, once, timeout)

@@ -60,7 +60,7 @@ from shardkv.consistency import (
     ONE,
     STALE_SECONDS_MAX,
     Consistency,
-    may_be_kept,
+    allows_hinted_write,
     reading,
 )
 from shardkv.coordination import Holder
@@ -357,7 +357,9 @@ class Clerk:
         """
         if idempotency_key is not None:
             once = idempotency_key_of(idempotency_key, once)
-        if consistency is not None and may_be_kept(consistency, ttl, if_version, session, once):
+        if consistency is not None and allows_hinted_write(
+            consistency, ttl, if_version, session, once
+        ):
             return (await self.write_or_keep(key, octets(value, "value"), timeout=timeout)).version
         if ttl is not None:
             return await self._write_one(
@@ -414,7 +416,7 @@ class Clerk:
         Arguments and errors are those of `put`."""
         if idempotency_key is not None:
             once = idempotency_key_of(idempotency_key, once)
-        if consistency is not None and may_be_kept(consistency, if_version, session, once):
+        if consistency is not None and allows_hinted_write(consistency, if_version, session, once):
             await self.write_or_keep(key, None, timeout=timeout)
             return
         future, marks = self._loop.create_future(), check_session(session, self._cluster)

@@ -9,7 +9,7 @@ from labrpc.grpc.discovery import ClusterInfo, cluster_at
 from labrpc.grpc.tls import Tls
 from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
-from shardkv.errors import ShardKVError, nobody_answers
+from shardkv.errors import ShardKVError, no_node_reachable_error
 
 GRACE_SECONDS: Final = 0.5
 """How long the others may take to contradict the first answer. Only nodes that neither answer nor
@@ -83,7 +83,7 @@ async def find_cluster(
         await cancel_and_wait(*asks.values())
     if not found:
         # In the order given: whoever tries again shall see whether anything has changed.
-        raise nobody_answers({address: troubles[address] for address in asks})
+        raise no_node_reachable_error({address: troubles[address] for address in asks})
     first, answer = next(iter(found.items()))
     for address, (other, *_) in found.items():
         if other != answer.cluster:

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Final, Protocol, TypeVar
 
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.consistency import ONE, may_be_kept
+from shardkv.consistency import ONE, allows_hinted_write
 from shardkv.errors import ShardKVError, VersionMismatch
 from shardkv.http.browser_origin import is_typed
 from shardkv.http.conditions import (
@@ -138,7 +138,7 @@ class Keys:
         clerk = self._clerk(asked.by)
         session = session_of(clerk, asked.headers)
         shown = value if sent == JSON else None
-        if is_one and condition is ALWAYS and may_be_kept(ONE, name, ttl, session):
+        if is_one and condition is ALWAYS and allows_hinted_write(ONE, name, ttl, session):
             taken = await clerk.write_or_keep(key, value, timeout=timeout)
             return taken_reply(key, form, taken, STORED, shown)
 
@@ -182,7 +182,7 @@ class Keys:
         await asked.body.read(JSON_BODY_BYTES_MAX)  # unused, but a broken one spoils the request
         clerk = self._clerk(asked.by)
         session = session_of(clerk, asked.headers)
-        if is_one and condition is ALWAYS and may_be_kept(ONE, name, session):
+        if is_one and condition is ALWAYS and allows_hinted_write(ONE, name, session):
             taken = await clerk.write_or_keep(key, None, timeout=timeout)
             return taken_reply(key, form, taken, DELETED, None)
 
@@ -296,7 +296,7 @@ def _write_of(asked: Asked, *more: str) -> tuple[bytes, float, Condition, bool]:
     key = key_of(asked.rest)
     query = query_of(asked.query, "timeout", *more)
     level = query.get("consistency")
-    is_one = level is not None and may_be_kept(text_of(level.lower(), "consistency"))
+    is_one = level is not None and allows_hinted_write(text_of(level.lower(), "consistency"))
     return key, timeout_of(query), condition_of(asked.headers), is_one
 
 

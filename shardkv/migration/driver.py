@@ -7,10 +7,10 @@ by two leaders or after a lost answer, is done once by the state machine.
 The driver proposes one batch of consecutive chunks per shard at a time, and fetches the next batch
 while that one commits. This is safe because chunks may be read at any moment
 (`statemachine/chunks.py`), and a chunk that does not continue what is staged changes nothing. A
-batch is one log entry, and has several chunks only on an idle node (`CopyPace.batch_chunks`). A
-group copies up to `COPIES_MAX` shards at a time, and all copies that arrive at a node share one
-rate limit. The last chunk is proposed together with the install, so only one call and one commit
-lie between the freeze and the install.
+batch is one log entry, and has several chunks only on an idle node
+(`TransferThrottle.batch_chunks`). A group copies up to `COPIES_MAX` shards at a time, and all
+copies that arrive at a node share one rate limit. The last chunk is proposed together with the
+install, so only one call and one commit lie between the freeze and the install.
 
 No step waits for another group with anything held: it asks, and asks again after a pause.
 """
@@ -64,7 +64,7 @@ from shardkv.server.config_feed import ConfigFeed
 from shardkv.server.group import GroupServer
 from shardkv.statemachine.rows import ShardRecord
 from shardkv.types import Answer, Code, CopyId
-from shardkv.util.backoff import REST_SECONDS_MAX, Backoff, CopyPace
+from shardkv.util.backoff import REST_SECONDS_MAX, Backoff, TransferThrottle
 
 log = logging.getLogger("shardkv.handover")
 
@@ -141,7 +141,7 @@ class MigrationDriver:
         feed: ConfigFeed,
         transport: Transport,
         rng: Random,
-        pace: CopyPace,
+        pace: TransferThrottle,
     ) -> None:
         self._server = server
         self._feed = feed

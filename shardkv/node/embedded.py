@@ -47,7 +47,7 @@ from shardkv.server.group import GroupServer
 from shardkv.server.node_services import NodeServices, always
 from shardkv.settings import sources, table
 from shardkv.settings.sources import Settings
-from shardkv.util.closing import to_the_end
+from shardkv.util.closing import run_shielded
 
 log = logging.getLogger("shardkv.embedded")
 
@@ -142,7 +142,7 @@ async def _in_memory(shards: int | None, timeout: float) -> AsyncIterator[Clerk]
         )
         yield await _start(storage, timeout, _EndOfStorage(), closing)
     finally:
-        await to_the_end(closing.aclose())
+        await run_shielded(closing.aclose())
 
 
 def _advice(error: BaseException) -> str:
@@ -209,7 +209,7 @@ async def _opened(directory: Path, shards: int | None, timeout: float) -> AsyncI
             clerk = await _start(storage, timeout, end, closing)
         yield clerk
     finally:
-        await to_the_end(closing.aclose())  # half closed, it could not be opened again
+        await run_shielded(closing.aclose())  # half closed, it could not be opened again
 
 
 class _Storage(NamedTuple):

@@ -27,7 +27,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.siblings import merge_seen, siblings
 from shardkv.client.watches import Watch, split_changes
-from shardkv.consistency import ONE, Consistency, may_be_kept
+from shardkv.consistency import ONE, Consistency, allows_hinted_write
 from shardkv.coordination import Change
 from shardkv.errors import (
     Closed,
@@ -496,7 +496,7 @@ def _is_kept(request: kv.PutRequest | kv.DeleteRequest, *terms: object) -> bool:
     """Whether this node may keep a write that names a consistency. Raises InvalidArgument."""
     if request.consistency != kv.ONE:
         raise InvalidArgument("consistency of a write must be LINEARIZABLE or ONE")
-    return may_be_kept(ONE, _once(request), *terms)
+    return allows_hinted_write(ONE, _once(request), *terms)
 
 
 def _operation(at: int, said: kv.BatchOperation) -> BatchOperation:

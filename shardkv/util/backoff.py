@@ -73,7 +73,7 @@ SLOW_CHUNK_SECONDS: Final = 0.05
 disk, a whole batch could delay heartbeats for as long as an election timeout."""
 
 
-class CopyPace(RateLimit):
+class TransferThrottle(RateLimit):
     """How the copies that come to one node, or are read there, share its time with its clients.
 
     Where no client asks for anything a copy is as quick as the machine. Each side looks after its

@@ -5,7 +5,7 @@ from collections.abc import Coroutine
 from typing import Any
 
 
-async def to_the_end(work: Coroutine[Any, Any, None]) -> None:
+async def run_shielded(work: Coroutine[Any, Any, None]) -> None:
     """Do all of the work, even if cancelled meanwhile; then raise
     CancelledError when it is done."""
     task = asyncio.get_running_loop().create_task(work)

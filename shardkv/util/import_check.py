@@ -18,7 +18,7 @@ SERVER: Final = "node"
 """A package of `shardkv` that the client's distribution lacks."""
 
 
-def see_that_none_is_hidden(packages: tuple[str, ...] = PACKAGES) -> None:
+def check_packages_not_shadowed(packages: tuple[str, ...] = PACKAGES) -> None:
     """Raises ImportError, with the file that hides one, and what to do."""
     here = Path(__file__).resolve().parents[2]
     for name in packages:
@@ -38,7 +38,7 @@ def see_that_none_is_hidden(packages: tuple[str, ...] = PACKAGES) -> None:
             )
 
 
-class Elsewhere:
+class MissingServerFinder:
     """A meta path finder that runs last, for modules that no other finder has found.
 
     It does not inherit from `importlib.abc.MetaPathFinder`, which is slow to import.
@@ -57,7 +57,7 @@ def _refuse(name: str) -> NoReturn:
     )
 
 
-def see_that_the_server_is_named() -> None:
+def install_missing_server_hint() -> None:
     """Where only the client is installed, have errors say so."""
     if not (Path(__file__).parents[1] / SERVER).is_dir():
-        sys.meta_path.append(Elsewhere())
+        sys.meta_path.append(MissingServerFinder())

@@ -78,14 +78,14 @@ def has_token(text: str) -> bool:
     return _TOKEN.search(text) is not None
 
 
-def without_tokens(text: str) -> str:
+def redact_tokens(text: str) -> str:
     """Return a text with the secret part of every token replaced by asterisks."""
     return _TOKEN.sub(r"\1***", text)
 
 
-def without_texts(message: str) -> str:
+def redact_secrets(message: str) -> str:
     """Return a message without the tokens, keys and certificates that it quotes, even in part."""
-    message = without_tokens(message)
+    message = redact_tokens(message)
     if "-----" not in message:
         return message
     return _TO_HIDE.sub(HIDDEN, message)

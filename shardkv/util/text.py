@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from shardctrler.types import CONTROLLER
-from shardkv.util.pem import without_texts
+from shardkv.util.pem import redact_secrets
 
 SHOWN_CHARACTERS_MAX: Final = 64
 
@@ -34,7 +34,7 @@ def shown(value: str | bytes, characters_max: int = SHOWN_CHARACTERS_MAX) -> str
 def one_line(text: str, characters_max: int) -> str:
     """A text of our own on one line. What came from users is escaped in it already, and is
     not escaped twice. Of a key or certificate in it nothing is shown."""
-    text = without_texts(text)
+    text = redact_secrets(text)
     cut = "..." if len(text) > characters_max else ""
     return "".join(c if c == "\\" else _character(c) for c in text[:characters_max]) + cut
 

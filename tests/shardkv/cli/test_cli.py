@@ -21,7 +21,7 @@ from shardkv.cli.failures import Exit, told
 from shardkv.cli.main import COMMANDS, run, shardkv
 from shardkv.cli.nodes import by_others
 from shardkv.cli.server import quorum_notes
-from shardkv.errors import Unavailable, Unfinished, nobody_answers
+from shardkv.errors import Unavailable, Unfinished, no_node_reachable_error
 from shardkv.settings.table import ConfigError
 from shardkv.version import __version__
 
@@ -613,7 +613,7 @@ def test_a_probe_of_a_node_without_http_says_that_there_is_none(
 def test_who_waits_for_one_node_is_not_asked_whether_the_cluster_runs() -> None:
     """`ctl wait` heard all nodes but n4, and doubted the cluster and its addresses."""
     waited = told(Unfinished("not complete in time: n4 does not answer"))
-    silent = told(nobody_answers({"127.0.0.1:1": "cannot be reached: Connection refused"}))
+    silent = told(no_node_reachable_error({"127.0.0.1:1": "cannot be reached: Connection refused"}))
     late = told(Unavailable("no answer in time"))
 
     assert (waited.message, waited.hint) == ("not complete in time: n4 does not answer", "")

@@ -24,7 +24,7 @@ from shardkv.protocol.migration import SETTLED, SettledReply, decode_settled, en
 from shardkv.server.config_feed import CONFIGS_MAX, ConfigFeed
 from shardkv.server.group import IncomingShardWaiters
 from shardkv.statemachine.phases import Phase
-from shardkv.util.backoff import CopyPace
+from shardkv.util.backoff import TransferThrottle
 from tests.support.stores import S0, A, B, C, Group, History, configure, group_info
 
 N2 = ConfigNumber(2)
@@ -109,7 +109,7 @@ class CopySource:
         feed = ConfigFeed(self, Random(1))
         feed.start()
         await asyncio.sleep(0.01)
-        migration = MigrationDriver(self, feed, self, Random(2), CopyPace(int))  # type: ignore[arg-type]
+        migration = MigrationDriver(self, feed, self, Random(2), TransferThrottle(int))  # type: ignore[arg-type]
         found = [await migration._stands_at(gid) for _ in range(times)]
         await migration.close()
         await feed.close()
@@ -119,7 +119,7 @@ class CopySource:
         """Lead until the shard is dropped, or for 10 s."""
         feed = ConfigFeed(self, Random(1))
         feed.start()
-        migration = MigrationDriver(self, feed, self, Random(2), CopyPace(int))  # type: ignore[arg-type]
+        migration = MigrationDriver(self, feed, self, Random(2), TransferThrottle(int))  # type: ignore[arg-type]
         for _ in range(1000):
             await asyncio.sleep(0.01)
             if self.is_dropped:

@@ -19,7 +19,7 @@ from shardkv.protocol.commands import Freeze, Restart
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import ShardRecord
 from shardkv.types import CopyId, Generation
-from shardkv.util.backoff import CopyPace
+from shardkv.util.backoff import TransferThrottle
 
 DEAD, ALIVE, LEADS = (Address(name) for name in ("dead", "alive", "leads"))
 NUMBER = ConfigNumber(5)
@@ -72,7 +72,7 @@ def driver(members: Members, records: Sequence[ShardRecord], *, leads: bool) -> 
         members=lambda gid: (DEAD, ALIVE, LEADS),
     )
     return MigrationDriver(
-        cast(Any, server), cast(Any, feed), cast(Any, members), Random(1), CopyPace(int)
+        cast(Any, server), cast(Any, feed), cast(Any, members), Random(1), TransferThrottle(int)
     )
 
 

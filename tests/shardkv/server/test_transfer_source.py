@@ -27,7 +27,7 @@ from shardkv.server.group import IncomingShardWaiters
 from shardkv.server.transfer_source import TransferProgress, TransferSource
 from shardkv.statemachine.phases import Phase
 from shardkv.types import NO_COPY, CopyId
-from shardkv.util.backoff import CopyPace
+from shardkv.util.backoff import TransferThrottle
 from tests.support.stores import S0, S1, A, B, Group, configures, put
 
 T = TypeVar("T")
@@ -214,7 +214,7 @@ def test_too_many_change_rows_are_told_at_once(monkeypatch: pytest.MonkeyPatch) 
 def test_copies_give_way_to_clients_only_where_there_are_some() -> None:
     async def main() -> None:
         answered = 0
-        pace = CopyPace(lambda: answered)
+        pace = TransferThrottle(lambda: answered)
         assert (pace.rest(5.0), pace.pay(0.01)) == (0.0, 0.0)
         await asyncio.sleep(60)
         answered += 10  # of late, or over the minute: the first look cannot tell
@@ -385,7 +385,7 @@ def test_a_meter_says_how_far_a_copy_has_come() -> None:
 def test_chunks_are_batched_only_while_the_node_is_idle_and_commits_quickly() -> None:
     async def main() -> None:
         answered = followed = 0
-        pace = CopyPace(lambda: answered, lambda: followed)
+        pace = TransferThrottle(lambda: answered, lambda: followed)
 
         async def batch_chunks() -> int:
             await asyncio.sleep(1.0)

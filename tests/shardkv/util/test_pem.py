@@ -4,7 +4,7 @@ import pytest
 
 from shardkv.settings.table import ConfigError
 from shardkv.settings.tls import TlsFiles, of_environment
-from shardkv.util.pem import HIDDEN, Pem, blocks, is_text, without_texts
+from shardkv.util.pem import HIDDEN, Pem, blocks, is_text, redact_secrets
 
 SECRET = "MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQgQ6Vw1oF5e9c8mW3n" * 2
 KEY = f"-----BEGIN PRIVATE KEY-----\n{SECRET[:64]}\n{SECRET[64:]}\n-----END PRIVATE KEY-----\n"
@@ -43,7 +43,7 @@ def test_a_path_is_no_text() -> None:
     ],
 )
 def test_nothing_of_a_key_is_left_in_a_message(message: str) -> None:
-    left = without_texts(message)
+    left = redact_secrets(message)
 
     assert left.startswith("cannot read")
     assert HIDDEN in left
