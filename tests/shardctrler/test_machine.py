@@ -1,11 +1,10 @@
 """The controller's machine: what each change makes, what is refused, and that history stays."""
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import pytest
 
-from raft.disk.overlay import Overlay
 from raft.errors import StopReplica
 from raft.types import GroupId, Index, NodeId
 from shardctrler.codec import decode_config, decode_view, encode_config, encode_view
@@ -41,66 +40,13 @@ from shardctrler.types import (
     ShardId,
     first_config,
 )
+from tests.support.controller_machine import NSHARDS, Controller, ok
 from tests.support.controllers import group
-from tests.support.memory_rows import MemoryRows
-
-NSHARDS = 10
-
-
-class Controller:
-    """One replica of the machine, its rows, and a client with a session."""
-
-    def __init__(self, *, last_may_leave: bool = False, groups_max: int = 64) -> None:
-        self.rows = MemoryRows()
-        self.make: Callable[[], ControllerMachine] = lambda: ControllerMachine(
-            NSHARDS, last_may_leave=last_may_leave, groups_max=groups_max
-        )
-        self.machine = self.make()
-        self.machine.reload(self.rows)
-        self.index = 0
-        self.session = self.tell(OpenSession()).facts[0]
-        self.seq = 0
-
-    def tell(self, *commands: Command) -> Answer:
-        """Apply one entry of these commands; returns the last one's answer."""
-        self.index += 1
-        overlay = Overlay(self.rows)
-        for command in commands:
-            answer = self.machine.apply(Index(self.index), encode_command(command), overlay)
-        self.rows.write(overlay.writes())
-        return answer
-
-    def ask(self, change: Change, expect: int | None = None) -> Answer:
-        self.seq += 1
-        number = None if expect is None else ConfigNumber(expect)
-        return self.tell(Request(self.session, self.seq, self.seq, change, number))
-
-    def join(self, *numbers: int) -> Answer:
-        return self.ask(Join(tuple(group(number) for number in numbers)))
-
-    def leave(self, *numbers: int) -> Answer:
-        return self.ask(Leave(tuple(GroupId(number) for number in numbers)))
-
-    def move(self, shard: int, gid: int) -> Answer:
-        return self.ask(Move(ShardId(shard), GroupId(gid)))
-
-    @property
-    def shards(self) -> Sequence[int]:
-        return self.machine.view.config.shards
-
-    def restarted(self) -> ControllerMachine:
-        machine = self.make()
-        machine.reload(self.rows)
-        return machine
 
 
 @pytest.fixture
 def controller() -> Controller:
     return Controller()
-
-
-def ok(number: int) -> Answer:
-    return Answer(Code.OK, (number,))
 
 
 def test_configuration_0_has_no_groups_and_every_shard_unowned(controller: Controller) -> None:

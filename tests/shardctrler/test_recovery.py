@@ -38,7 +38,7 @@ from shardctrler.types import (
     ShardId,
     View,
 )
-from tests.shardctrler.test_machine import Controller, ok
+from tests.support.controller_machine import Controller, ok
 from tests.support.controllers import group
 
 G1, G2, G3 = (GroupId(gid) for gid in (1, 2, 3))

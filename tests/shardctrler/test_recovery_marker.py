@@ -11,7 +11,7 @@ from shardctrler.replication_factor import (
     set_replication_factors_command,
 )
 from shardctrler.types import Directory, View
-from tests.shardctrler.test_machine import Controller, ok
+from tests.support.controller_machine import Controller, ok
 
 
 @pytest.fixture

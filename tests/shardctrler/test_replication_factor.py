@@ -16,7 +16,7 @@ from shardctrler.replication_factor import (
 )
 from shardctrler.types import RETIRED, NodeAddresses
 from shardkv.protocol.fields import GID_MAX
-from tests.shardctrler.test_machine import Controller, ok
+from tests.support.controller_machine import Controller, ok
 from tests.support.controllers import ControllerWorld, group
 
 THREE = ReplicationFactors(3)

@@ -15,7 +15,7 @@ from shardkv.datadir.disk_space import Space
 from shardkv.errors import ShardKVError
 from shardkv.healing.planner import HealPolicy
 from simulator.cluster import SimCluster
-from tests.simulation.test_healing import all_known, controller, given, lasting, until, voters
+from tests.support.healing_cluster import all_known, controller, given, lasting, until, voters
 from tests.support.seeds import some
 
 pytestmark = pytest.mark.slow

@@ -5,7 +5,7 @@ import asyncio
 from raft.types import GroupId
 from shardctrler.node_states import NodeState, state_of
 from shardkv.recovery.survivors import Survivors
-from tests.simulation.test_recover import G1, G2, World, nobody_watches, play
+from tests.support.recovery_cluster import G1, G2, World, nobody_watches, play
 
 __all__ = ["nobody_watches"]  # A recovery loses committed entries, which the Raft checkers forbid.
 

@@ -8,7 +8,7 @@ from raft.types import GroupId
 from shardctrler.recovery_marker import VERSIONS_SKIPPED
 from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
 from shardkv.recovery.recover_group import RecoveryRefused
-from tests.simulation.test_recover import G1, G2, World, play
+from tests.support.recovery_cluster import G1, G2, World, play
 
 
 @pytest.mark.release

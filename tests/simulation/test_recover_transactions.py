@@ -9,7 +9,7 @@ import pytest
 from raft.types import GroupId
 from shardkv.client.clerk import Clerk
 from simulator.transfers import Transfers, list_of
-from tests.simulation.test_recover import G1, G2, SEEDS, World, nobody_watches, play
+from tests.support.recovery_cluster import G1, G2, SEEDS, World, nobody_watches, play
 
 __all__ = ["nobody_watches"]  # a fixture
 SETTLED_SECONDS = 15.0

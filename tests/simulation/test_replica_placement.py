@@ -12,7 +12,7 @@ from shardkv.admin.relocation import Relocation
 from shardkv.healing.planner import HealPolicy
 from simulator.cluster import SimCluster
 from tests.simulation.test_growth import FIRST, OLD, POLICY, SECOND
-from tests.simulation.test_healing import all_known, until, voters
+from tests.support.healing_cluster import all_known, until, voters
 
 Story = Callable[[SimCluster, Callable[[], Awaitable[Relocation]]], Awaitable[None]]
 

@@ -10,8 +10,8 @@ from shardctrler.replication_factor import ReplicationFactors, replication_facto
 from shardkv.admin.replica_moves import Change
 from shardkv.client.clerk import Clerk
 from simulator.cluster import SimCluster
-from tests.simulation.test_healing import Clients, healer, lasting, play, until, voters
 from tests.simulation.test_moving_replicas import Operators
+from tests.support.healing_cluster import Clients, healer, lasting, play, until, voters
 from tests.support.seeds import some
 
 G1 = GroupId(1)

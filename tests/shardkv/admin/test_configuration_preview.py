@@ -15,7 +15,7 @@ from shardkv.admin.configuration import (
     previewed,
     remaining,
 )
-from tests.shardctrler.test_machine import Controller
+from tests.support.controller_machine import Controller
 from tests.support.controllers import group
 
 G1, G2, G3 = GroupId(1), GroupId(2), GroupId(3)

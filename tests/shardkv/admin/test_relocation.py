@@ -12,7 +12,7 @@ from shardkv.admin.relocation import Relocation
 from shardkv.admin.replica_moves import Change
 from shardkv.errors import Unavailable
 from shardkv.protocol.admin import NodeStatus, Seen
-from tests.shardkv.admin.test_moving_replicas import members, node, replica
+from tests.support.node_reports import members, node, replica
 
 VOTERS = members("1:n1 2:n2 3:n3")
 

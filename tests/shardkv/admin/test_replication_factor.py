@@ -28,7 +28,7 @@ from shardkv.admin.replication_factor import (
     wished_in,
 )
 from shardkv.cli.configuration import told
-from tests.shardkv.admin.test_moving_replicas import members, node, replica, seen
+from tests.support.node_reports import members, node, replica, seen
 
 
 def view(wishes: ReplicationFactors, groups: Mapping[int, str], nodes: str) -> View:

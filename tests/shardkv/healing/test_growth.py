@@ -28,7 +28,7 @@ from shardkv.healing.planner import (
     plan,
 )
 from shardkv.protocol.admin import STOPS_IF
-from tests.shardkv.healing.test_planner import cluster, group, member, node
+from tests.support.planner_views import cluster, group, member, node
 
 POLICY = HealPolicy(new_seconds=20.0)
 FULL = tuple(node(name, 0.0, (1, at)) for at, name in enumerate(("n1", "n2", "n3")))

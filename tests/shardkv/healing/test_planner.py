@@ -24,43 +24,17 @@ from shardkv.healing.planner import (
     misplaced,
     plan,
 )
-from shardkv.protocol.admin import MemberStatus
-
-POLICY = HealPolicy(grace_seconds=60.0)
-GONE = 60.0
-"""As long a silence as the grace period."""
-
-
-def node(name: str, silent: float = 0.0, *replicas: tuple[int, int], **more: Any) -> NodeView:
-    return NodeView(name, silent, replicas, **more)
-
-
-def member(replica: int, name: str) -> MemberStatus:
-    return MemberStatus(replica, name, f"{name}:1")
-
-
-def group(gid: int = 1, leader: str = "n1", nodes: str = "n1 n2 n3", **more: Any) -> GroupView:
-    """A group whose replica 1 is on the first node, and so on; everybody has all entries."""
-    names = nodes.split()
-    view = GroupView(
-        gid,
-        leader,
-        b"u" * 16,
-        led_seconds=100.0,
-        voters=tuple(member(at + 1, name) for at, name in enumerate(names)),
-        next_id=len(names) + 1,
-        lags=tuple((name, 0) for name in names if name != leader),
-        heard=tuple(name for name in names if name != leader),
-    )
-    return view._replace(**more)
-
-
-def cluster(*values: NodeView | GroupView, uneven: float = 100.0) -> ClusterView:
-    return ClusterView(
-        nodes=tuple(value for value in values if isinstance(value, NodeView)),
-        groups=tuple(value for value in values if isinstance(value, GroupView)),
-        uneven_seconds=uneven,
-    )
+from tests.support.planner_views import (
+    GONE,
+    LEARNS,
+    POLICY,
+    WIPED,
+    WITHOUT_N3,
+    cluster,
+    group,
+    member,
+    node,
+)
 
 
 def four(silent: float, *groups: GroupView) -> ClusterView:
@@ -72,13 +46,6 @@ LEADERLESS_7 = (
     "group 7 has no leader: did it lose a majority of its voters? Then nothing is made anew: "
     "`shardkv ctl recover plan` says what is left"
 )
-WITHOUT_N3 = group(heard=("n2",), lags=(("n2", 0), ("n3", 50)))
-WIPED = WITHOUT_N3._replace(wiped=(3,), wiped_seconds=5.0)
-"""n3 answers, and does not hold its replica."""
-LEARNS = WITHOUT_N3._replace(
-    learners=(member(4, "n4"),), promote=(4,), leaving=(3,), next_id=5, ours=(4,)
-)
-"""n4 is about to take n3's place, by healing's doing."""
 
 
 def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> ClusterView:

@@ -16,7 +16,7 @@ from shardkv.healing.planner import (
     plan,
 )
 from shardkv.healing.state_updates import state_updates
-from tests.shardkv.healing.test_planner import (
+from tests.support.planner_views import (
     GONE,
     LEARNS,
     POLICY,

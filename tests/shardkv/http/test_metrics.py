@@ -18,8 +18,8 @@ from shardkv.http.metrics import _node, buckets_of
 from shardkv.protocol.admin import percentile_ms
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.server.request_metrics import RequestMetrics
-from tests.shardkv.admin.test_moving_replicas import node
 from tests.support.http import World, series, with_world
+from tests.support.node_reports import node
 
 ROOT = Path(__file__).parents[3]
 NAME = re.compile(r"\b((?:shardkv|process)_[a-z0-9_]+)\b(?:\{([^}]*)\})?")

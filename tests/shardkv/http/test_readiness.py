@@ -12,8 +12,8 @@ from shardkv.admin.replica_moves import next_wait
 from shardkv.diagnosis.readiness import OLD_MS, reasons_not_ready
 from shardkv.http.status import health_document
 from shardkv.protocol.admin import AGE_MS_MAX, SUPERSEDED, ReplicaStatus
-from tests.shardkv.admin.test_moving_replicas import node, replica, seen
 from tests.support.http import World, with_world
+from tests.support.node_reports import node, replica, seen
 
 
 def reasons(**what: object) -> list[str]:

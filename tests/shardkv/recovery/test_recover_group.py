@@ -26,7 +26,7 @@ from shardkv.protocol.views import PAGE, Page, encode_page
 from shardkv.recovery.abandon_group import Abandoner
 from shardkv.recovery.assessment import Assessment, RecoveryRefused, choice_of
 from shardkv.recovery.recover_group import Recoverer
-from tests.shardctrler.test_machine import Controller
+from tests.support.controller_machine import Controller
 from tests.support.controllers import group
 
 OLD, NEW = b"o" * 16, b"n" * 16

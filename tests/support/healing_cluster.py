@@ -1,0 +1,145 @@
+"""Helpers for simulated clusters in which automatic healing runs."""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from random import Random
+from typing import Any
+
+from labrpc.sim.chance import Chance
+from labrpc.sim.loop import run
+from raft.types import GroupId
+from shardctrler.client import ControllerClient
+from shardctrler.types import CONTROLLER
+from shardkv.client.clerk import Clerk
+from shardkv.healing.healer import Healer
+from shardkv.healing.planner import HealPolicy
+from simulator.cluster import SimCluster, SimNode
+from simulator.history import History, Kind
+from simulator.linearizability import judge_list, judge_register
+from simulator.workload import Workload, WorkloadConfig
+
+GRACE = 5.0
+POLICY = HealPolicy(
+    grace_seconds=GRACE, dead_seconds=3.0, uneven_seconds=3.0, transfer_pause_seconds=1.0,
+    by_hand_seconds=5.0,
+)  # fmt: skip
+
+Story = Callable[[SimCluster, Clerk, ControllerClient], Coroutine[Any, Any, None]]
+
+
+def play(story: Story, seed: object, **shape: Any) -> None:
+    """A cluster with all groups joined, and a story told on it."""
+
+    async def main() -> None:
+        cluster = SimCluster(Chance(f"healing/{seed}"), heal=POLICY, **shape)
+        cluster.controllers = [node.address for node in cluster.nodes.values()]
+        await cluster.start()
+        clerk, admin = cluster.client()
+        number = await admin.join([cluster.joining(gid) for gid in cluster.gids])
+        await until(lambda: cluster.quiet(number), 30, "the cluster serves")
+        await until(lambda: all_known(cluster), 10, "every node has registered")
+        await story(cluster, clerk, admin)
+        cluster.observer.finish()
+        await clerk.close()
+        await admin.close()
+
+    run(main(), seed=f"healing/{seed}")
+
+
+def all_known(cluster: SimCluster) -> bool:
+    """Whether every node knows of every other."""
+    return all(
+        node.assembly is not None
+        and node.assembly.feed.view is not None
+        and len(node.assembly.feed.view.directory.nodes) == len(cluster.nodes)
+        for node in cluster.nodes.values()
+    )
+
+
+async def until(condition: Callable[[], object], seconds: float, what: str) -> float:
+    """Wait until something is so; returns how long it took."""
+    loop = asyncio.get_running_loop()
+    began = loop.time()
+    while not condition():
+        assert loop.time() - began < seconds, f"not within {seconds:g} s: {what}"
+        await asyncio.sleep(0.05)
+    return loop.time() - began
+
+
+async def lasting(seconds: float, condition: Callable[[], object], what: str) -> None:
+    """Something is so, and stays so."""
+    loop = asyncio.get_running_loop()
+    ends = loop.time() + seconds
+    while loop.time() < ends:
+        assert condition(), what
+        await asyncio.sleep(0.05)
+
+
+def voters(cluster: SimCluster, gid: GroupId) -> set[str]:
+    """The nodes that vote in a group, by its leader; none while it changes."""
+    node = cluster.leader(gid)
+    if node is None or node.host is None:
+        return set()
+    membership = node.host.replicas[gid].core.membership
+    if membership.outgoing or membership.promote:
+        return set()
+    return {str(member.node) for member in membership.voters}
+
+
+def given(cluster: SimCluster) -> dict[GroupId, int]:
+    """The next replica id of each group, which grows with every replica that is added; {} while
+    some group is not led."""
+    found = {}
+    for gid in cluster.placement:
+        node = cluster.leader(gid)
+        if node is None or node.host is None:
+            return {}
+        found[gid] = int(node.host.replicas[gid].core.membership.next_id)
+    return found
+
+
+def healer(cluster: SimCluster) -> Healer:
+    found = controller(cluster).healer
+    assert found is not None
+    return found
+
+
+def controller(cluster: SimCluster) -> SimNode:
+    node = cluster.leader(CONTROLLER)
+    assert node is not None
+    return node
+
+
+class Clients:
+    """Four clients that ask all the time, and a judge of what they saw."""
+
+    def __init__(self, cluster: SimCluster, seed: object) -> None:
+        self._history = History()
+        self._clerks = [cluster.client()[0] for _ in range(4)]
+        self._workload = Workload(
+            self._clerks, Random(str(seed)), WorkloadConfig(clients=4), self._history
+        )
+        self._asking = asyncio.ensure_future(self._workload.run())
+
+    @property
+    def acknowledged(self) -> int:
+        return sum(one.happened is True for one in self._history.operations)
+
+    async def learn_of_new_nodes(self) -> None:
+        """Fetch the directory again. A client does so by itself only after a failure."""
+        for clerk in self._clerks:
+            await clerk.engine.shared.view.current(refresh=True, stale=False)
+
+    async def judged(self) -> None:
+        """Stop asking; nothing that was acknowledged is missing, and nothing is out of order."""
+        self._workload.stop()
+        await self._asking
+        for key in self._workload.keys:
+            last = await self._workload.ask(0, Kind.GET, key, None, 10.0)
+            assert last.happened, f"{key!r} is not served"
+            if key in self._workload.lists:
+                judge_list(self._history.of(key), last.value)
+            else:
+                judge_register(self._history.of(key))
+        for clerk in self._clerks:
+            await clerk.close()
