@@ -117,7 +117,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     admin.SILENT: Rpc(Rule.OPERATE, Startup.DEFERRED),
     # Backup
     backup.STILL: Rpc(Rule.OPERATE, Startup.DEFERRED),
-    backup.OPEN: Rpc(Rule.OPERATE, Startup.DEFERRED, audited=True, request=backup.Open),
+    backup.OPEN: Rpc(Rule.OPERATE, Startup.DEFERRED, audited=True, request=backup.OpenSnapshot),
     backup.NEXT: Rpc(Rule.OPERATE, Startup.DEFERRED),
     backup.CLOSE: Rpc(Rule.OPERATE, Startup.DEFERRED),
     backup.SETTINGS: Rpc(Rule.OPERATE, Startup.ANSWERED),

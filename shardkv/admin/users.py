@@ -43,7 +43,7 @@ from shardkv.datadir.node_secret import FILE as SECRET_FILE
 from shardkv.diagnosis.survey import ask_all
 from shardkv.errors import InvalidArgument, Unavailable, Unfinished
 from shardkv.protocol import access
-from shardkv.protocol.access import AllConnected, Heard
+from shardkv.protocol.access import AccessStatus, ConnectedClients
 from shardkv.util.text import quoted
 
 NODES_SECONDS: Final = 5.0
@@ -160,7 +160,7 @@ def _with_secrets(table: Table, user: User, held: Iterable[StoredSecret]) -> Tab
 
 # What the nodes must be able to do
 
-Said: TypeAlias = Heard | RpcError
+Said: TypeAlias = AccessStatus | RpcError
 Answers: TypeAlias = Mapping[str, Said]
 """What each registered node says to `access.version`, by its name."""
 
@@ -175,7 +175,7 @@ def check_nodes(answers: Answers, table: Table) -> None:
     if older := [node for node, said in answers.items() if _is_older(said)]:
         does = "runs an older version: upgrade it" if len(older) == 1 else _RUN_OLDER
         raise InvalidArgument(f"{', '.join(older)} {does} first")
-    heard = {node: said for node, said in answers.items() if isinstance(said, Heard)}
+    heard = {node: said for node, said in answers.items() if isinstance(said, AccessStatus)}
     if silent := [node for node in answers if node not in heard]:
         raise Unfinished(
             f"nothing was changed: this needs every node, and there is no answer from "
@@ -194,7 +194,7 @@ def check_nodes(answers: Answers, table: Table) -> None:
 _RUN_OLDER: Final = "run an older version: upgrade them"
 
 
-def _check_secrets(heard: Mapping[str, Heard]) -> None:
+def _check_secrets(heard: Mapping[str, AccessStatus]) -> None:
     if all(said.asks_certificates for said in heard.values()):
         return
     marks = [said.secret_mark for said in heard.values() if said.secret_mark]
@@ -269,10 +269,12 @@ class UserAdmin:
             return Changed(Users(version, table), lagging)
         raise Unavailable("other changes of the users came first, again and again")
 
-    async def connected(self) -> dict[str, AllConnected | RpcError]:
+    async def connected(self) -> dict[str, ConnectedClients | RpcError]:
         """Who is connected to each registered node, by our own protocol."""
         nodes = await self._nodes()
-        said = await ask_all(self._transport, list(nodes.values()), access.CALLERS, AllConnected)
+        said = await ask_all(
+            self._transport, list(nodes.values()), access.CALLERS, ConnectedClients
+        )
         return {node: said[address] for node, address in nodes.items()}
 
     async def _prepared(self, before: Users, edit: Edit, nodes: Mapping[str, str]) -> Table:
@@ -300,7 +302,7 @@ class UserAdmin:
         """
 
         def has_it(said: Said) -> bool:
-            return isinstance(said, Heard) and said.version >= version
+            return isinstance(said, AccessStatus) and said.version >= version
 
         def is_over(said: Collection[Said]) -> bool:
             return all(map(has_it, said)) or all(map(_is_refusal, said))
@@ -321,7 +323,9 @@ class UserAdmin:
         answers: dict[str, Said] = {}
         while True:
             left = [node for node in nodes if node not in answers or not is_final(answers[node])]
-            said = await ask_all(self._transport, [nodes[n] for n in left], access.VERSION, Heard)
+            said = await ask_all(
+                self._transport, [nodes[n] for n in left], access.VERSION, AccessStatus
+            )
             answers |= {node: said[nodes[node]] for node in left}
             if is_over(answers.values()) or loop.time() >= until:
                 return answers
@@ -333,7 +337,7 @@ def _is_older(said: Said) -> bool:
 
 
 def _is_answer(said: Said) -> bool:
-    return isinstance(said, Heard) or _is_older(said)
+    return isinstance(said, AccessStatus) or _is_older(said)
 
 
 def _is_refusal(said: Said) -> bool:

@@ -15,7 +15,7 @@ two writes to different shards during those milliseconds, it may have the later 
 **But it has whole transactions.** One over several groups is first kept as parts, then decided,
 then finished. So before the states are held each group's leader is asked to stand still: to begin
 no such transaction, and to say how it stands once it has no part. Afterwards it is asked again. If
-each says the same, no group had a part in between (`protocol/backup.py`, `Stood`). So every
+each says the same, no group had a part in between (`protocol/backup.py`, `LeaderState`). So every
 transaction ended before all of the states, or began after them. Plain writes, and transactions
 within one group, go on.
 
@@ -46,12 +46,12 @@ from shardkv.protocol.backup import (
     NEXT,
     OPEN,
     STILL,
-    Close,
-    Next,
-    Open,
-    Opened,
-    Still,
-    Stood,
+    CloseSnapshot,
+    LeaderState,
+    NextChunk,
+    OpenSnapshot,
+    PauseTransactions,
+    SnapshotOpened,
 )
 from shardkv.util.backoff import RateLimit
 
@@ -94,7 +94,7 @@ class Source(NamedTuple):
 
     gid: GroupId
     to: Address  # the node's
-    opened: Opened
+    opened: SnapshotOpened
     nodes: tuple[str, ...]  # the nodes of the group's voters
 
 
@@ -187,25 +187,27 @@ class Taker:
 
     # The cut
 
-    async def _stand_still(self, view: View, seen: Seen, seconds: float) -> dict[GroupId, Stood]:
+    async def _stand_still(
+        self, view: View, seen: Seen, seconds: float
+    ) -> dict[GroupId, LeaderState]:
         """How the leader of each group stands. (0 seconds: they may go on.)"""
         asked = [self._stand(seen, gid, seconds) for gid in view.config.groups]
         return dict(zip(view.config.groups, await asyncio.gather(*asked), strict=True))
 
-    async def _stand(self, seen: Seen, gid: GroupId, seconds: float) -> Stood:
+    async def _stand(self, seen: Seen, gid: GroupId, seconds: float) -> LeaderState:
         for node, status in seen.items():
             replica = None if status is None else status.replica(gid)
             if replica is None or not replica.leads:
                 continue
-            question = Still(gid, int(seconds * 1000))
+            question = PauseTransactions(gid, int(seconds * 1000))
             to = Address(self._addresses[node])
             try:
                 stood = await answer_of(
-                    self._transport, to, STILL, Stood, question, seconds=CALL_SECONDS
+                    self._transport, to, STILL, LeaderState, question, seconds=CALL_SECONDS
                 )
             except Refused as refusal:
                 if refusal.code == "UNIMPLEMENTED":  # an older node leads it: there is nothing
-                    return Stood(0, 0, 0, 0, 0, ())
+                    return LeaderState(0, 0, 0, 0, 0, ())
                 raise _TryAgain(f"group {gid}: {refusal.message}") from None
             except (RpcError, BadAdmin) as error:
                 raise _TryAgain(f"group {gid}: {node}: {error}") from None
@@ -247,7 +249,12 @@ class Taker:
                 continue
             try:
                 opened = await answer_of(
-                    self._transport, to, OPEN, Opened, Open(gid, uuid), seconds=CALL_SECONDS
+                    self._transport,
+                    to,
+                    OPEN,
+                    SnapshotOpened,
+                    OpenSnapshot(gid, uuid),
+                    seconds=CALL_SECONDS,
                 )
                 return Source(gid, to, opened, nodes)
             except (RpcError, BadAdmin) as error:
@@ -323,7 +330,7 @@ class Taker:
 
     async def _chunk(self, source: Source, number: int) -> bytes:
         """Ask for a chunk, and once more if no answer comes: the node still has the last one."""
-        body = admin.encode(Next(source.opened.stream, number))
+        body = admin.encode(NextChunk(source.opened.stream, number))
         try:
             return await self._transport.call(source.to, NEXT, body, timeout=CALL_SECONDS)
         except (Unreachable, Unknown):
@@ -332,7 +339,7 @@ class Taker:
     async def _close_all(self, sources: Iterable[Source]) -> None:
         closes = []
         for source in sources:
-            body = admin.encode(Close(source.opened.stream))
+            body = admin.encode(CloseSnapshot(source.opened.stream))
             closes.append(self._transport.call(source.to, CLOSE, body, timeout=CLOSE_SECONDS))
         await asyncio.gather(*closes, return_exceptions=True)  # what is not closed expires
 

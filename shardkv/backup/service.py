@@ -3,10 +3,11 @@
 To hold a state copies nothing, but takes disk space: the database must keep old rows. So a state is
 let go if its stream was not read for `IDLE_SECONDS`, and a node holds `STREAMS_MAX` at most.
 
-Why the state is a right one: `Open` first passes a read barrier. So the state has every write that
-was acknowledged before the call, whichever replica is asked (`ReplicatedStateMachine.read`). And it
-has only what is committed, since nothing else is applied. State, index and configuration number are
-read in one step of the loop, from one snapshot of the database.
+Why the state is a right one: `OpenSnapshot` first passes a read barrier. So the state has every
+write that was acknowledged before the call, whichever replica is asked
+(`ReplicatedStateMachine.read`). And it has only what is committed, since nothing else is applied.
+State, index and configuration number are read in one step of the loop, from one snapshot of the
+database.
 """
 
 import asyncio
@@ -27,14 +28,14 @@ from shardkv.protocol.backup import (
     NEXT,
     OPEN,
     STILL,
-    Close,
-    Closed,
-    Next,
-    Open,
-    Opened,
-    Still,
-    Stood,
-    Unsettled,
+    CloseSnapshot,
+    LeaderState,
+    MigratingShard,
+    NextChunk,
+    OpenSnapshot,
+    PauseTransactions,
+    SnapshotClosed,
+    SnapshotOpened,
 )
 
 STREAMS_MAX: Final = 128
@@ -59,11 +60,11 @@ class Groups(Protocol):
         newest one."""
         ...
 
-    def unsettled(self, gid: GroupId) -> tuple[Unsettled, ...]:
+    def unsettled(self, gid: GroupId) -> tuple[MigratingShard, ...]:
         """The shards that are on their way to this group or away."""
         ...
 
-    async def stand_still(self, gid: GroupId, seconds: float) -> Stood | None:
+    async def stand_still(self, gid: GroupId, seconds: float) -> LeaderState | None:
         """See `transaction_pause.py`. None: this node does not lead the group.
 
         Raises:
@@ -105,17 +106,17 @@ class BackupService:
 
     def serve(self, transport: Transport) -> None:
         """Answer on a transport."""
-        transport.serve(STILL, rpc_handler(Still, self._still))
-        transport.serve(OPEN, rpc_handler(Open, self._open))
-        transport.serve(NEXT, rpc_handler(Next, self._next))
-        transport.serve(CLOSE, rpc_handler(Close, self._close))
+        transport.serve(STILL, rpc_handler(PauseTransactions, self._still))
+        transport.serve(OPEN, rpc_handler(OpenSnapshot, self._open))
+        transport.serve(NEXT, rpc_handler(NextChunk, self._next))
+        transport.serve(CLOSE, rpc_handler(CloseSnapshot, self._close))
 
     def close(self) -> None:
         """Let every state go."""
         for number in list(self._streams):
             self._let_go(number)
 
-    async def _still(self, question: Still) -> Stood:
+    async def _still(self, question: PauseTransactions) -> LeaderState:
         gid = GroupId(question.gid)
         try:
             async with asyncio.timeout(BARRIER_SECONDS):
@@ -126,7 +127,7 @@ class BackupService:
             raise Refused("UNAVAILABLE", f"group {gid} is not led from here")
         return stood
 
-    async def _open(self, question: Open) -> Opened:
+    async def _open(self, question: OpenSnapshot) -> SnapshotOpened:
         gid = GroupId(question.gid)
         replica = self._host.replicas.get(gid)
         if replica is None or replica.stopped_because is not None:
@@ -148,7 +149,7 @@ class BackupService:
         timer = asyncio.get_running_loop().call_later(IDLE_SECONDS, self._let_go, number)
         self._streams[number] = _Stream(capture, timer)
         index, term = capture.meta.last
-        return Opened(
+        return SnapshotOpened(
             number,
             self._host.node,
             replica.record.uuid,
@@ -159,7 +160,7 @@ class BackupService:
             self._groups.unsettled(gid),
         )
 
-    async def _next(self, question: Next) -> bytes:
+    async def _next(self, question: NextChunk) -> bytes:
         stream = self._streams.get(question.stream)
         if stream is None:
             raise Refused("NOT_FOUND", "no such stream: it was let go, or the node started again")
@@ -176,9 +177,9 @@ class BackupService:
         )
         return stream.chunk
 
-    async def _close(self, question: Close) -> Closed:
+    async def _close(self, question: CloseSnapshot) -> SnapshotClosed:
         self._let_go(question.stream)
-        return Closed()
+        return SnapshotClosed()
 
     def _let_go(self, number: int) -> None:
         stream = self._streams.pop(number, None)

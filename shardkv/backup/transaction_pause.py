@@ -7,7 +7,7 @@ says something else when it is asked again, and the backup begins anew.
 import asyncio
 from typing import Final
 
-from shardkv.protocol.backup import Stood, Waiting
+from shardkv.protocol.backup import LeaderState, PendingParticipant
 from shardkv.server.group import GroupServer
 
 PARTS_SECONDS: Final = 1.0
@@ -16,7 +16,7 @@ client died."""
 LOOK_SECONDS: Final = 0.01
 
 
-async def stand_still(server: GroupServer, seconds: float) -> Stood | None:
+async def stand_still(server: GroupServer, seconds: float) -> LeaderState | None:
     """How a group's leader stands once it has no part of a transaction, or will not be rid of it
     soon; None: another one leads.
 
@@ -31,9 +31,9 @@ async def stand_still(server: GroupServer, seconds: float) -> Stood | None:
         if not server.rsm.leads:
             return None
         machine = server.machine
-        waiting = tuple([Waiting(shard, id_.home) for shard, id_, _ in machine.parts()])
+        waiting = tuple([PendingParticipant(shard, id_.home) for shard, id_, _ in machine.parts()])
         if not waiting or loop.time() > until:
-            return Stood(
+            return LeaderState(
                 machine.level,
                 server.replica.core.term,
                 machine.number,

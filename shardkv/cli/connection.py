@@ -27,7 +27,7 @@ from shardkv.datadir import node_secret
 from shardkv.diagnosis.survey import STATUS_SECONDS, Survey, ask_all, survey
 from shardkv.errors import OutcomeUnknown, Unavailable, Unfinished, unavailable
 from shardkv.protocol import admin
-from shardkv.protocol.access import Who
+from shardkv.protocol.access import Identity
 from shardkv.protocol.admin import LOAD, NodeLoad, NodeStatus
 from shardkv.settings import sources
 from shardkv.settings.tls import TlsFiles
@@ -41,7 +41,7 @@ class Reached:
     transport: GrpcTransport
     addresses: tuple[str, ...]
     cluster: bytes  # its id
-    who: Who | None = None
+    who: Identity | None = None
     """Whom the nodes take the asker for; None: a node asks, or nobody has said."""
 
     def needs_operator(self) -> None:

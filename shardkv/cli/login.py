@@ -21,7 +21,7 @@ from shardkv.client import credentials
 from shardkv.client.credentials import Login, fetch_identity
 from shardkv.datadir.cluster_file import replace_file
 from shardkv.errors import Unavailable, WrongLogin
-from shardkv.protocol.access import Who
+from shardkv.protocol.access import Identity
 from shardkv.settings import sources
 from shardkv.settings.secret_files import Typed, path_of, read_stream
 from shardkv.util.text import shown
@@ -86,7 +86,7 @@ def login(request: Request, name: str | None) -> None:
     _warn_of_environment()
 
 
-def _accepted(request: Request, tokens: Sequence[Credential]) -> tuple[Credential, Who]:
+def _accepted(request: Request, tokens: Sequence[Credential]) -> tuple[Credential, Identity]:
     """Return the first token that the cluster accepts, and its user. Raises WrongLogin."""
     clear = credentials.allows_cleartext_login(sources.environment())
     for token in tokens:
@@ -120,7 +120,7 @@ def whoami(request: Request) -> None:
     say_done(request, facts_of(who), f"{who.name}{why} may {rights_text(who)}\n")
 
 
-async def who_asks(request: Request, login: Login | None = None) -> Who:
+async def who_asks(request: Request, login: Login | None = None) -> Identity:
     """Whom the cluster takes the asker for. Raises NotLoggedIn, Unavailable."""
     async with reach(request, "whoami", login) as reached:
         who = reached.who or await fetch_identity(
@@ -166,7 +166,7 @@ def _warn_of_environment() -> None:
         click.echo(f"warning: {name} is set, and says who you are instead", err=True)
 
 
-def rights_text(user: User | Who) -> str:
+def rights_text(user: User | Identity) -> str:
     """What somebody may do, to follow the word "may"."""
     if user.operates:
         return "do everything"
@@ -180,7 +180,7 @@ def rights_text(user: User | Who) -> str:
     return "do nothing" if user.name == ANYBODY else "see how the cluster is, and no key"
 
 
-def facts_of(user: User | Who) -> dict[str, object]:
+def facts_of(user: User | Identity) -> dict[str, object]:
     """The same for JSON. An empty prefix covers every key."""
     return {
         "user": user.name,

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
     from shardkv.client.credentials import Login
     from shardkv.datadir.cluster_file import ClusterFile
-    from shardkv.protocol.data_directories import Home
+    from shardkv.protocol.data_directories import NodeLocation
     from shardkv.settings.tls import TlsFiles
 
 
@@ -68,7 +68,7 @@ def nodes_here() -> tuple[str, ...]:
     return tuple(dict.fromkeys(str(one.text) for one in found if one is not None))
 
 
-def known_homes(addresses: Sequence[str]) -> tuple["Home", ...]:
+def known_homes(addresses: Sequence[str]) -> tuple["NodeLocation", ...]:
     """The nodes of the cluster file in this directory, if it is about these addresses."""
     from shardkv.node.peer_directories import homes_in
 

@@ -55,7 +55,7 @@ from shardkv.protocol.admin import (
     ReplicaStatus,
     ShardStatus,
 )
-from shardkv.protocol.alarms import TROUBLES, Troubles
+from shardkv.protocol.alarms import TROUBLES, Alarms
 from shardkv.protocol.events import EVENTS, Events
 from shardkv.protocol.hinted_handoff import HintQueueStatus
 from shardkv.protocol.locks import LOCKS, Locks
@@ -268,11 +268,11 @@ async def _look(reached: Reached) -> "Picture":
         health_report(reached.transport, found.seen),
         loads(reached.transport, clients),
         not_served(reached.transport, found.config, found.seen),
-        ask_all(reached.transport, clients, TROUBLES, Troubles),
+        ask_all(reached.transport, clients, TROUBLES, Alarms),
         ask_all(reached.transport, clients, LOCKS, Locks),
         ask_all(reached.transport, clients, STORAGE, NodeStorage),
     )
-    more = [text for one in troubles.values() if isinstance(one, Troubles) for text in one.found]
+    more = [text for one in troubles.values() if isinstance(one, Alarms) for text in one.found]
     return Picture(
         found,
         report,

@@ -33,7 +33,7 @@ from shardkv.cli.options import escaped_option, key_bytes, single_option
 from shardkv.cli.request import Place, Request, print_json, run, say_done, talks
 from shardkv.client.credentials import read_file
 from shardkv.errors import InvalidArgument, ShardKVError
-from shardkv.protocol.access import GATEWAY_ITSELF, AllConnected, Connected
+from shardkv.protocol.access import GATEWAY_ITSELF, ConnectedClient, ConnectedClients
 from shardkv.settings.secret_files import invisible_part
 from shardkv.settings.values import ConfigError
 from shardkv.util.pem import has_token
@@ -356,7 +356,7 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
     def closed(table: Table) -> Table:
         return edits.with_rights(table, ANYBODY, rights)
 
-    async def look() -> tuple[Table, list[tuple[str, Connected]]]:
+    async def look() -> tuple[Table, list[tuple[str, ConnectedClient]]]:
         async with controller(request, SENDER) as (client, reached):
             admin = UserAdmin(reached.transport, client, secrets.token_bytes)
             return (await admin.rehearse(closed)).table, _programs(await admin.connected())
@@ -403,7 +403,7 @@ def who(request: Request) -> None:
     shown as their gateway, `redis-gateway`.
     """
 
-    async def work() -> dict[str, AllConnected | RpcError]:
+    async def work() -> dict[str, ConnectedClients | RpcError]:
         async with controller(request, SENDER) as (client, reached):
             admin = UserAdmin(reached.transport, client, secrets.token_bytes)
             await admin.users()  # refuses, in the usual words, who may not operate
@@ -429,30 +429,32 @@ def who(request: Request) -> None:
     else:
         sys.stdout.write("no program is connected\n")
     for node, said in answers.items():
-        if isinstance(said, AllConnected) and said.total > len(said.callers):
+        if isinstance(said, ConnectedClients) and said.total > len(said.callers):
             _warn(f"{node} has {said.total - len(said.callers)} more connections")
     if silent := [node for node, said in answers.items() if isinstance(said, RpcError)]:
         raise Failure(Exit.UNKNOWN, f"no answer from {', '.join(silent)}", "Unavailable")
 
 
-def _programs(answers: Mapping[str, AllConnected | RpcError]) -> list[tuple[str, Connected]]:
+def _programs(
+    answers: Mapping[str, ConnectedClients | RpcError],
+) -> list[tuple[str, ConnectedClient]]:
     """Connections with their nodes, but for those of the nodes and of this command. A program that
     counts as a node, by a certificate that it shares with one, is among them."""
     return [
         (node, one)
         for node, said in answers.items()
-        if isinstance(said, AllConnected)
+        if isinstance(said, ConnectedClients)
         for one in said.callers
         if one.sender not in (SENDER, "up", GATEWAY_ITSELF)
         and (one.name or one.sender not in answers)
     ]
 
 
-def _address(one: Connected) -> str:
+def _address(one: ConnectedClient) -> str:
     return unquote(one.address).removeprefix("ipv4:").removeprefix("ipv6:")
 
 
-def _connection(one: Connected) -> dict[str, object]:
+def _connection(one: ConnectedClient) -> dict[str, object]:
     return {
         "user": one.name or None,
         "address": _address(one),

@@ -34,7 +34,7 @@ from shardkv.access.tokens import (
 )
 from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.errors import InvalidArgument, NotLoggedIn
-from shardkv.protocol.access import WHO, Who
+from shardkv.protocol.access import WHO, Identity
 from shardkv.settings import secret_files
 from shardkv.settings.values import ConfigError, boolean, host_of, is_loopback
 from shardkv.util.lazy_import import fork_safe
@@ -169,7 +169,7 @@ async def credential_for(
 
 async def fetch_identity(
     transport: Transport, addresses: Iterable[str], seconds: float
-) -> Who | None:
+) -> Identity | None:
     """Whom the nodes take this client for; None: none of them says.
 
     Raises:
@@ -180,7 +180,7 @@ async def fetch_identity(
 
     for address in addresses:
         try:
-            return await answer_of(transport, address, WHO, Who, seconds=seconds)
+            return await answer_of(transport, address, WHO, Identity, seconds=seconds)
         except Refused as said:
             if error := refusal_of(said):
                 raise error from None

@@ -18,7 +18,7 @@ from shardkv.diagnosis.ask_nodes import answer_of, ask_around
 from shardkv.diagnosis.quorum_loss import Outage, outages, sentence
 from shardkv.protocol import admin
 from shardkv.protocol.admin import BadAdmin, NodeStatus, Seen
-from shardkv.protocol.data_directories import HOMES, Home, Homes
+from shardkv.protocol.data_directories import HOMES, NodeLocation, NodeLocations
 
 STATUS_SECONDS: Final = 1.0
 """A node that has not said how it is by then counts as silent."""
@@ -35,7 +35,7 @@ class Survey(NamedTuple):
     """Who did not answer, and why: nodes, or addresses whose nodes nobody could name."""
     view: View | None
     """The newest configuration that any node knows."""
-    homes: tuple[Home, ...]
+    homes: tuple[NodeLocation, ...]
     clients: Mapping[str, str] = MappingProxyType({})
     """Where nodes take clients' calls, as far as is known."""
 
@@ -69,7 +69,7 @@ def members_of(view: View | None) -> Mapping[int, Sequence[str]]:
 
 
 async def survey(
-    transport: Transport, addresses: Iterable[str], homes: Iterable[Home] = ()
+    transport: Transport, addresses: Iterable[str], homes: Iterable[NodeLocation] = ()
 ) -> Survey:
     """Ask these addresses, then every node that is known to whoever answered.
 
@@ -84,10 +84,11 @@ async def survey(
     )
     up = [status.client for status in answers.values() if isinstance(status, NodeStatus)]
     told, view = await asyncio.gather(
-        ask_all(transport, up, HOMES, Homes), ask_around(transport, [Address(at) for at in up])
+        ask_all(transport, up, HOMES, NodeLocations),
+        ask_around(transport, [Address(at) for at in up]),
     )
     for home in [
-        home for found in told.values() if isinstance(found, Homes) for home in found.nodes
+        home for found in told.values() if isinstance(found, NodeLocations) for home in found.nodes
     ]:
         if home.client not in known or not known[home.client].directory:
             known[home.client] = home  # else the caller, or another node, knows better
@@ -109,7 +110,7 @@ def sorted_out(
     answers: Mapping[str, NodeStatus | RpcError],
     names: Mapping[str, str],
     view: View | None,
-    homes: tuple[Home, ...],
+    homes: tuple[NodeLocation, ...],
 ) -> Survey:
     up = {status.node: status for status in answers.values() if isinstance(status, NodeStatus)}
     down = {at: error for at, error in answers.items() if isinstance(error, RpcError)}

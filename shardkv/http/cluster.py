@@ -20,7 +20,7 @@ from shardkv.protocol.admin import (
     leader_of,
     percentile_ms,
 )
-from shardkv.protocol.data_directories import Home
+from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.hinted_handoff import HintQueueStatus
 
 SERVING = "serving"
@@ -52,7 +52,7 @@ def cluster_document(
     *,
     when: str,
     number: int,
-    homes: Iterable[Home] = (),
+    homes: Iterable[NodeLocation] = (),
 ) -> dict[str, Any]:
     """The cluster as a JSON document.
 

@@ -31,7 +31,7 @@ from shardkv.protocol.admin import (
     NodeStorage,
     leader_of,
 )
-from shardkv.protocol.data_directories import Home
+from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.hinted_handoff import ABOUT, HintQueueStatus
 
 log = logging.getLogger("shardkv.http.watching")
@@ -63,7 +63,7 @@ class Surroundings(NamedTuple):
     transport: Transport
     events: EventLog | None = None
     """The node's log; None: one of its own, for as long as it watches."""
-    homes: Callable[[], Iterable[Home]] = tuple
+    homes: Callable[[], Iterable[NodeLocation]] = tuple
     kept: Callable[[], HintQueueStatus | None] = lambda: None
 
 

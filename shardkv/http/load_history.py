@@ -17,7 +17,7 @@ from shardkv.diagnosis.ask_nodes import ask
 from shardkv.http.cluster_events import Surroundings
 from shardkv.protocol import admin
 from shardkv.protocol.admin import NodeLoad, percentile_ms
-from shardkv.protocol.load_history import PAST, Noted, Notes
+from shardkv.protocol.load_history import PAST, LoadSample, LoadSamples
 
 STEP_SECONDS: Final = 5
 STEPS_MAX: Final = 60
@@ -49,11 +49,15 @@ class LoadHistory:
     async def close(self) -> None:
         await cancel_and_wait(self._task)
 
-    def notes(self) -> Notes:
+    def notes(self) -> LoadSamples:
         step = self._step()
-        return Notes(
+        return LoadSamples(
             tuple(
-                [Noted(step - at, load) for at, load in self._noted if 0 <= step - at <= STEPS_MAX]
+                [
+                    LoadSample(step - at, load)
+                    for at, load in self._noted
+                    if 0 <= step - at <= STEPS_MAX
+                ]
             )
         )
 
@@ -76,12 +80,12 @@ class LoadHistory:
             self._noted.append((self._step(), self._around.load()))
             await asyncio.sleep(STEP_SECONDS - self._wall_clock() % STEP_SECONDS)
 
-    async def _ask(self, to: str) -> Notes | None:
+    async def _ask(self, to: str) -> LoadSamples | None:
         # Without an answer the page has a gap, and says elsewhere who is silent.
-        return await ask(self._around.transport, to, PAST, Notes, seconds=ASK_SECONDS)
+        return await ask(self._around.transport, to, PAST, LoadSamples, seconds=ASK_SECONDS)
 
 
-def samples(known: Sequence[Notes], step: int) -> list[dict[str, Any]]:
+def samples(known: Sequence[LoadSamples], step: int) -> list[dict[str, Any]]:
     """What all nodes have noted, as one series; the oldest first. Steps of which nobody knows both
     ends are left out."""
     by_step = [{one.ago: one.load for one in notes.notes} for notes in known]

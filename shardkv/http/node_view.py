@@ -18,7 +18,7 @@ from shardkv.node.assembly import Assembly
 from shardkv.node.auth.audit import Door
 from shardkv.node.event_log import Noticing, owed
 from shardkv.protocol.admin import NodeLoad, NodeStatus, NodeStorage
-from shardkv.protocol.data_directories import Home
+from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.hinted_handoff import HintQueueStatus
 from shardkv.verify.scrubber import Inspector
 
@@ -52,7 +52,7 @@ class StartingNode(NamedTuple):
     """Counts what became of frames to and from other nodes (`GrpcTransport.frames`)."""
     roomy: Callable[[], bool] = lambda: True
     """Whether enough of the disk is free for clients' writes."""
-    homes: Callable[[], Iterable[Home]] = tuple
+    homes: Callable[[], Iterable[NodeLocation]] = tuple
     """The directories of nodes, as far as this one knows them."""
     tls_not_after: Callable[[], float] | None = None
     """Until when the node's certificates are valid (`NodeTls.not_after`); None: it has none."""

@@ -43,7 +43,7 @@ from shardkv.node.local_reads import LocalReads
 from shardkv.node.registration import Registrar
 from shardkv.protocol import hinted_codec
 from shardkv.protocol.admin import ShardStatus
-from shardkv.protocol.backup import Stood, Unsettled
+from shardkv.protocol.backup import LeaderState, MigratingShard
 from shardkv.protocol.locks import LockInfo
 from shardkv.protocol.recovery import ShardState, ShardStates
 from shardkv.protocol.views import Page
@@ -450,18 +450,18 @@ class Assembly:
             ),
         )
 
-    async def stand_still(self, gid: GroupId, seconds: float) -> Stood | None:
+    async def stand_still(self, gid: GroupId, seconds: float) -> LeaderState | None:
         """See `shardkv.backup.service.Groups`."""
         group = self.groups.get(gid)
         return None if group is None else await stand_still(group.server, seconds)
 
-    def unsettled(self, gid: GroupId) -> tuple[Unsettled, ...]:
+    def unsettled(self, gid: GroupId) -> tuple[MigratingShard, ...]:
         """The shards that are on their way to a group or away from it."""
         group = self.groups.get(gid)
         if group is None:
             return ()
         return tuple(
-            Unsettled(shard, record.phase.name.lower(), record.peer)
+            MigratingShard(shard, record.phase.name.lower(), record.peer)
             for shard, record in group.server.machine.unsettled
         )
 

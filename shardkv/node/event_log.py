@@ -39,8 +39,8 @@ from shardkv.diagnosis.survey import Survey, survey
 from shardkv.healing.planner import NodeView
 from shardkv.protocol import admin
 from shardkv.protocol.admin import Done, Nothing, rpc_handler
-from shardkv.protocol.data_directories import Home
-from shardkv.protocol.events import EVENTS, NEWS, Events, News, Notice
+from shardkv.protocol.data_directories import NodeLocation
+from shardkv.protocol.events import EVENTS, NEWS, Events, NodeEvent, RecentEvents
 
 log = logging.getLogger("shardkv.noticing")
 
@@ -71,7 +71,7 @@ class Surroundings(NamedTuple):
     transport: Transport
     when: Callable[[float], str]
     """The time so many seconds ago, as people read it."""
-    homes: Callable[[], Iterable[Home]] = tuple
+    homes: Callable[[], Iterable[NodeLocation]] = tuple
 
 
 class Noticing:
@@ -109,14 +109,14 @@ class Noticing:
     def serve(self) -> None:
         """Answer the controller's leader, and operators."""
 
-        async def news(told: News) -> Done:
+        async def news(told: RecentEvents) -> Done:
             self._note(told.notices)
             return Done()
 
         async def events(_: Nothing) -> Events:
             return Events(tuple(map(_text, self.events.after(0))))
 
-        self._around.transport.serve(NEWS, rpc_handler(News, news))
+        self._around.transport.serve(NEWS, rpc_handler(RecentEvents, news))
         self._around.transport.serve(EVENTS, rpc_handler(Nothing, events))
 
     def start(self) -> None:
@@ -174,7 +174,7 @@ class Noticing:
         if not nodes:
             self._ways.clear()  # the next leadership tells how all are
             return
-        notices: list[Notice] = []
+        notices: list[NodeEvent] = []
         for node in nodes:
             if 0 < node.silent_seconds < SILENT_SECONDS:
                 continue
@@ -188,7 +188,7 @@ class Noticing:
         if not notices or view is None:
             return
         self._note(notices)
-        body = admin.encode(News(tuple(notices)))
+        body = admin.encode(RecentEvents(tuple(notices)))
         others = [
             at.client for name, at in view.directory.nodes.items() if name != self._around.node
         ]
@@ -200,7 +200,7 @@ class Noticing:
         except RpcError as error:  # it is away, or older
             log.debug("%s was not told the news: %s", to, error)
 
-    def _note(self, notices: Iterable[Notice]) -> None:
+    def _note(self, notices: Iterable[NodeEvent]) -> None:
         for notice in notices:
             self.events.add(
                 [_event(notice, self.events.last)], self._around.when(notice.ago_ms / 1000)
@@ -222,7 +222,7 @@ class Noticing:
         self.survey = found
         for name, status in found.seen.items():
             what = "silent" if status is None else "back"
-            self._note([Notice(name, what, 0)])
+            self._note([NodeEvent(name, what, 0)])
 
 
 def owed(node: str, host: Host, view: View) -> list[int]:
@@ -255,23 +255,23 @@ def _local(replica: Replica, before: Local | None) -> Local:
     )
 
 
-def _changes(node: NodeView, before: Way | None, now: Way) -> list[Notice]:
+def _changes(node: NodeView, before: Way | None, now: Way) -> list[NodeEvent]:
     """What is to be told of a node. Of one that was not looked at before everything: whoever
     looked until then may not have told all."""
     found = []
     if before is None or before.silent != now.silent:
         ago = int(node.silent_seconds * 1000)
-        found.append(Notice(node.node, "silent" if now.silent else "back", ago))
+        found.append(NodeEvent(node.node, "silent" if now.silent else "back", ago))
     if now.silent:
         return found  # its disk is as it was, as far as is known
     if before is None or before.full != now.full:
-        found.append(Notice(node.node, "full" if now.full else "roomy", 0))
+        found.append(NodeEvent(node.node, "full" if now.full else "roomy", 0))
     if before is None or before.slow != now.slow:
-        found.append(Notice(node.node, "slow" if now.slow else "quick", 0))
+        found.append(NodeEvent(node.node, "slow" if now.slow else "quick", 0))
     return found
 
 
-def _event(notice: Notice, number: int) -> Event:
+def _event(notice: NodeEvent, number: int) -> Event:
     """Args:
     number: Of the last event: the same may happen to a node again.
     """

@@ -9,19 +9,21 @@ from pathlib import Path
 from typing import Final
 
 from shardkv.datadir import cluster_file
-from shardkv.protocol.data_directories import Home, Homes
+from shardkv.protocol.data_directories import NodeLocation, NodeLocations
 from shardkv.settings.table import ConfigError
 
 NODES_FILE: Final = "nodes"
 """In a node's directory: the nodes that the controller named last."""
 
 
-def homes_in(file: cluster_file.ClusterFile) -> Homes:
+def homes_in(file: cluster_file.ClusterFile) -> NodeLocations:
     """The homes that a cluster's file names."""
-    return Homes(tuple(Home(node, at.client, at.data) for node, at in file.nodes.items()))
+    return NodeLocations(
+        tuple(NodeLocation(node, at.client, at.data) for node, at in file.nodes.items())
+    )
 
 
-def homes_beside(directory: Path, own: Home, cluster: bytes) -> Homes:
+def homes_beside(directory: Path, own: NodeLocation, cluster: bytes) -> NodeLocations:
     """What the node of a directory knows.
 
     The file beside it counts only if it speaks of this node, here, and of its cluster: a directory
@@ -32,32 +34,32 @@ def homes_beside(directory: Path, own: Home, cluster: bytes) -> Homes:
         try:
             file = cluster_file.read(path)
         except ConfigError:  # it is people's to edit, and says what is wrong when `up` reads it
-            return Homes((own,))
+            return NodeLocations((own,))
         place = file.nodes.get(own.node)
         if file.cluster == cluster.hex() and place is not None and Path(place.data) == directory:
             return homes_in(file)
-    return Homes((own,))
+    return NodeLocations((own,))
 
 
 class Neighbours:
     """What a node knows of all nodes, also before it has heard the controller."""
 
-    def __init__(self, directory: Path, own: Home, cluster: bytes) -> None:
+    def __init__(self, directory: Path, own: NodeLocation, cluster: bytes) -> None:
         self._given = directory, own, cluster
-        self._known: tuple[Home, ...] | None = None
+        self._known: tuple[NodeLocation, ...] | None = None
 
-    def known(self) -> tuple[Home, ...]:
+    def known(self) -> tuple[NodeLocation, ...]:
         """The nodes; `directory` is "" where it is not known."""
         if self._known is None:  # read once it is asked for: while all is well nobody asks
             self._known = homes_beside(*self._given).nodes
         homes = {home.node: home for home in self._known}
         return (*self._known, *(one for one in self._registered() if one.node not in homes))
 
-    def _registered(self) -> list[Home]:
+    def _registered(self) -> list[NodeLocation]:
         """Those that the controller named last, in this life or an earlier one."""
         try:
             lines = (self._given[0] / NODES_FILE).read_text(encoding="utf-8").splitlines()
         except (OSError, UnicodeDecodeError):
             return []
         found = [line.split() for line in lines]
-        return [Home(words[0], words[1], "") for words in found if len(words) > 1]
+        return [NodeLocation(words[0], words[1], "") for words in found if len(words) > 1]

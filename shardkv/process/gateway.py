@@ -29,7 +29,7 @@ from shardkv.http.server import HttpServer
 from shardkv.node import open_files
 from shardkv.node.auth.node_tls import following
 from shardkv.process.run import loop_factory, watch_lifeline
-from shardkv.protocol.access import GATEWAY, GATEWAY_ITSELF, Who
+from shardkv.protocol.access import GATEWAY, GATEWAY_ITSELF, Identity
 from shardkv.redis.accounts import Access
 from shardkv.redis.gateway import Gateway, cannot_listen, serving
 from shardkv.redis.scripts import DISABLED, NO_LUA, has_lua
@@ -113,7 +113,7 @@ class Cluster:
         return (await self._find()).salt
 
     @asynccontextmanager
-    async def opened(self, credential: Credential) -> AsyncIterator[tuple[Access, Who]]:
+    async def opened(self, credential: Credential) -> AsyncIterator[tuple[Access, Identity]]:
         config = self._config
         login = Login(credential, may_be_seen=config.clear_login or credential == NOBODY)
         login.check(config.endpoints, self._tls)
@@ -126,7 +126,7 @@ class Cluster:
         transport, name = dialling(sender), sender
         nodes = list(config.endpoints)
 
-        async def ask(is_used: bool) -> Who | None:
+        async def ask(is_used: bool) -> Identity | None:
             """By the name of this connection `shardkv access who` knows of clients."""
             nonlocal transport, name
             if name != (wanted := GATEWAY if is_used else sender):

@@ -23,8 +23,8 @@ from shardkv.protocol import access as access_protocol
 from shardkv.protocol import admin
 from shardkv.protocol import backup as backups
 from shardkv.protocol.admin import LOAD, STORAGE, NodeLoad, NodeStatus, NodeStorage
-from shardkv.protocol.alarms import TROUBLES, Troubles
-from shardkv.protocol.data_directories import HOMES, Homes
+from shardkv.protocol.alarms import TROUBLES, Alarms
+from shardkv.protocol.data_directories import HOMES, NodeLocations
 from shardkv.protocol.locks import LOCKS, NAMED_MAX, Locks
 from shardkv.server.request_metrics import node_load
 from shardkv.settings import values
@@ -83,7 +83,7 @@ class StatusReporter:
 
         transport.serve(LOAD, _handler(self.load))
         transport.serve(STORAGE, storage)
-        transport.serve(HOMES, _handler(lambda: Homes(self._peer_directories.known())))
+        transport.serve(HOMES, _handler(lambda: NodeLocations(self._peer_directories.known())))
         transport.serve(TROUBLES, _handler(self._alarms))
         transport.serve(LOCKS, _handler(self._held_locks))
         backup_settings = backups.NodeSettings(tuple(carried_by(self._config).items()))
@@ -166,14 +166,14 @@ class StatusReporter:
             *at_risk,
         )
 
-    def _alarms(self, show_keys: bool = True) -> Troubles:
+    def _alarms(self, show_keys: bool = True) -> Alarms:
         """Return warnings about diverged replicas, duplicate nodes and stuck transactions."""
         background, replicas = self._components.background, self._components.replicas
         diverged = background.scrubber.warnings if background is not None else ()
         duplicates = background.duplicate_detector.warnings if background is not None else ()
         groups = replicas.assembly.groups.values() if replicas is not None else ()
         stuck = [text for group in groups for text in group.settling.troubles(named=show_keys)]
-        return Troubles((*diverged, *duplicates, *stuck))
+        return Alarms((*diverged, *duplicates, *stuck))
 
     def _held_locks(self) -> Locks:
         """Return the locks of the groups that this node leads."""
@@ -182,8 +182,8 @@ class StatusReporter:
         held = sorted(lock for locks in groups for lock in locks)
         return Locks(len(held), sum(lock.waiting for lock in held), tuple(held[:NAMED_MAX]))
 
-    def _auth_status(self) -> access_protocol.Heard:
-        return access_protocol.Heard(
+    def _auth_status(self) -> access_protocol.AccessStatus:
+        return access_protocol.AccessStatus(
             self._users_version(),
             int(self._access.age * 1000),
             mark_of(self._secret),

@@ -20,7 +20,7 @@ GATEWAY_ITSELF: Final = "redis-gateway-itself"
 They are no reason to leave a cluster open."""
 
 
-class Who(NamedTuple):
+class Identity(NamedTuple):
     """The user that a client is taken for, and what that one may do."""
 
     name: str
@@ -29,7 +29,7 @@ class Who(NamedTuple):
     writes: tuple[bytes, ...]
 
 
-class Connected(NamedTuple):
+class ConnectedClient(NamedTuple):
     """A client, or a node, that is connected to the port for clients."""
 
     name: str  # the user; "" for a node
@@ -39,14 +39,14 @@ class Connected(NamedTuple):
     stays: int  # 1: also if the cluster asked everybody who he or she is
 
 
-class AllConnected(NamedTuple):
+class ConnectedClients(NamedTuple):
     """The first `CALLERS_MAX` of them, those first who would not stay."""
 
     total: int
-    callers: tuple[Connected, ...]
+    callers: tuple[ConnectedClient, ...]
 
 
-class Heard(NamedTuple):
+class AccessStatus(NamedTuple):
     """Which table holds at a node, and by what it knows other nodes."""
 
     version: int  # 0: there is none, or the node has yet to hear

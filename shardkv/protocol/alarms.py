@@ -1,6 +1,6 @@
 """What a node has found wrong that no other call tells: one sentence each, for `shardkv status`.
 
-Method `admin.troubles`: an empty question, answered by `Troubles`. Older nodes refuse it, and
+Method `admin.troubles`: an empty question, answered by `Alarms`. Older nodes refuse it, and
 whoever asks does without.
 """
 
@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 TROUBLES: Final = "admin.troubles"
 
 
-class Troubles(NamedTuple):
+class Alarms(NamedTuple):
     """Replicas that differ (`verify/scrubber.py`), and processes of the node's name
     (`duplicate_nodes.py`)."""
 

@@ -1,11 +1,11 @@
 """The bodies of the `backup.*` calls, by which a backup reads the state of replicas.
 
-- `Still` -> `Stood`. The leader of a group begins no transaction over several groups for a while,
-  and says how it stands.
-- `Open` -> `Opened`. The node holds the replica's state as it is at that moment, for a while. The
-  answer gives the number of a stream that reads it.
-- `Next` -> the bytes of a chunk, the same as a follower gets (`raft/disk/state_snapshots.py`).
-- `Close` -> `Closed`. The node lets the state go.
+- `PauseTransactions` -> `LeaderState`. The leader of a group begins no transaction over several
+  groups for a while, and says how it stands.
+- `OpenSnapshot` -> `SnapshotOpened`. The node holds the replica's state as it is at that moment,
+  for a while. The answer gives the number of a stream that reads it.
+- `NextChunk` -> the bytes of a chunk, the same as a follower gets (`raft/disk/state_snapshots.py`).
+- `CloseSnapshot` -> `SnapshotClosed`. The node lets the state go.
 - `Nothing` -> `NodeSettings`. The node's settings that a restore carries over. Since 0.4.0.
 
 All of them may be repeated: the store is not changed.
@@ -24,21 +24,21 @@ CHUNK_BYTES_MAX: Final = 128 * 1024
 clients wait for a millisecond or so."""
 
 
-class Still(NamedTuple):
+class PauseTransactions(NamedTuple):
     """Begin no transaction over several groups for so long; 0: go on."""
 
     gid: int
     ms: int
 
 
-class Waiting(NamedTuple):
+class PendingParticipant(NamedTuple):
     """A part of a transaction that is not finished yet."""
 
     shard: int
     home: int  # the shard that decides, or has decided
 
 
-class Stood(NamedTuple):
+class LeaderState(NamedTuple):
     """How the group's leader stands, behind a read barrier.
 
     If it says the same twice, without a part that waits and without a shard on its way, the group
@@ -50,17 +50,17 @@ class Stood(NamedTuple):
     number: int  # the configuration that the group has applied
     unsettled: int  # how many shards are on their way to it, or away
     parts_made: int
-    waiting: tuple[Waiting, ...]
+    waiting: tuple[PendingParticipant, ...]
 
 
-class Open(NamedTuple):
+class OpenSnapshot(NamedTuple):
     """Hold the state of this node's replica of a group, after everything acknowledged so far."""
 
     gid: int
     uuid: bytes  # the group's; b"": whichever group has this gid here (used for the controller)
 
 
-class Unsettled(NamedTuple):
+class MigratingShard(NamedTuple):
     """A shard that is on its way to a group, or away from it."""
 
     shard: int
@@ -68,7 +68,7 @@ class Unsettled(NamedTuple):
     other: int  # the group it comes from or goes to
 
 
-class Opened(NamedTuple):
+class SnapshotOpened(NamedTuple):
     """The node holds a state; this says which one."""
 
     stream: int
@@ -78,23 +78,23 @@ class Opened(NamedTuple):
     term: int  # that entry's term
     newest_term: int  # the highest term that the replica has seen
     number: int  # the configuration that the group has applied; for the controller, its newest
-    unsettled: tuple[Unsettled, ...]
+    unsettled: tuple[MigratingShard, ...]
 
 
-class Next(NamedTuple):
+class NextChunk(NamedTuple):
     """Ask for a chunk by its number, from 0. It must be the one given last, or the next one."""
 
     stream: int
     number: int
 
 
-class Close(NamedTuple):
+class CloseSnapshot(NamedTuple):
     """The state is no longer needed."""
 
     stream: int
 
 
-class Closed(NamedTuple):
+class SnapshotClosed(NamedTuple):
     """The state is no longer held."""
 
 

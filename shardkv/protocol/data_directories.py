@@ -3,8 +3,8 @@
 When nodes are down, the others are asked for that. `shardkv/node/peer_directories.py` says how they
 know.
 
-Method `admin.homes`: an empty question, answered by `Homes`. Older nodes refuse it, and whoever
-asks does without.
+Method `admin.homes`: an empty question, answered by `NodeLocations`. Older nodes refuse it, and
+whoever asks does without.
 """
 
 import shlex
@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 HOMES: Final = "admin.homes"
 
 
-class Home(NamedTuple):
+class NodeLocation(NamedTuple):
     """A node, where it takes clients' calls, and its directory."""
 
     node: str
@@ -26,7 +26,7 @@ class Home(NamedTuple):
         return shlex.join(["shardkv", "node", "--data", self.directory])
 
 
-class Homes(NamedTuple):
+class NodeLocations(NamedTuple):
     """What is known of the nodes' directories."""
 
-    nodes: tuple[Home, ...]
+    nodes: tuple[NodeLocation, ...]

@@ -11,7 +11,7 @@ NEWS: Final = "admin.news"
 EVENTS: Final = "admin.events"
 
 
-class Notice(NamedTuple):
+class NodeEvent(NamedTuple):
     """What happened to a node, as the controller's leader saw it."""
 
     node: str
@@ -19,10 +19,10 @@ class Notice(NamedTuple):
     ago_ms: int
 
 
-class News(NamedTuple):
+class RecentEvents(NamedTuple):
     """What happened lately."""
 
-    notices: tuple[Notice, ...]
+    notices: tuple[NodeEvent, ...]
 
 
 class Events(NamedTuple):

@@ -7,14 +7,14 @@ from shardkv.protocol.admin import NodeLoad
 PAST: Final = "admin.past"
 
 
-class Noted(NamedTuple):
+class LoadSample(NamedTuple):
     """A node's numbers at the end of a step."""
 
     ago: int  # how many steps
     load: NodeLoad
 
 
-class Notes(NamedTuple):
+class LoadSamples(NamedTuple):
     """What a node has noted, the oldest first."""
 
-    notes: tuple[Noted, ...]
+    notes: tuple[LoadSample, ...]

@@ -35,7 +35,7 @@ from shardkv.errors import (
 )
 from shardkv.node.auth.authenticator import REMEMBERED_SECONDS
 from shardkv.node.auth.passwords import Aside, PasswordChecker, is_possible
-from shardkv.protocol.access import Who
+from shardkv.protocol.access import Identity
 from shardkv.redis.batching import Rounds
 from shardkv.redis.executor import Runner
 from shardkv.redis.keyspace_commands import Listing
@@ -65,7 +65,7 @@ class Access(NamedTuple):
     """The store, as somebody has opened it."""
 
     kv: Clerk
-    who: Callable[[bool], Awaitable[Who | None]]
+    who: Callable[[bool], Awaitable[Identity | None]]
     """Whom the cluster takes this one for now; None: no node says. It is told whether clients were
     served lately. Raises NotLoggedIn."""
 
@@ -73,7 +73,9 @@ class Access(NamedTuple):
 class Store(Protocol):
     """What a gateway stands before."""
 
-    def opened(self, credential: Credential) -> AbstractAsyncContextManager[tuple[Access, Who]]:
+    def opened(
+        self, credential: Credential
+    ) -> AbstractAsyncContextManager[tuple[Access, Identity]]:
         """Raises NotLoggedIn, or another ShardKVError where the cluster cannot be asked."""
 
     async def salt(self) -> bytes:
@@ -91,7 +93,7 @@ class Account:
     """
 
     def __init__(
-        self, access: Access, who: Who, runner: Runner, rng: Random, audience: Audience
+        self, access: Access, who: Identity, runner: Runner, rng: Random, audience: Audience
     ) -> None:
         self.kv, self.ask_who = access
         self.who = who

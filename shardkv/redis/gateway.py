@@ -22,7 +22,7 @@ from shardkv.access.tokens import Credential
 from shardkv.client.clerk import Clerk
 from shardkv.errors import Unavailable
 from shardkv.limits import MIB
-from shardkv.protocol.access import Who
+from shardkv.protocol.access import Identity
 from shardkv.redis.accounts import Access, Accounts, Store
 from shardkv.redis.connection import Connection
 
@@ -121,11 +121,11 @@ class Unguarded:
         self._kv = kv
 
     @asynccontextmanager
-    async def opened(self, credential: Credential) -> AsyncIterator[tuple[Access, Who]]:
+    async def opened(self, credential: Credential) -> AsyncIterator[tuple[Access, Identity]]:
         yield Access(self._kv, self._who), await self._who(False)
 
-    async def _who(self, is_used: bool) -> Who:
-        return Who(ANYBODY, 1, (), ())
+    async def _who(self, is_used: bool) -> Identity:
+        return Identity(ANYBODY, 1, (), ())
 
     async def salt(self) -> bytes:
         return b""

@@ -15,7 +15,7 @@ from shardkv.access.rules import refusal
 from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown, Overloaded, Unavailable
 from shardkv.limits import KEY_BYTES_MAX, MIB, PAGE_ROWS_MAX
-from shardkv.protocol.access import Who
+from shardkv.protocol.access import Identity
 from shardkv.protocol.lists import Listed
 from shardkv.redis.commands.arguments import cursor_of
 from shardkv.redis.commands.strings import SYNTAX, integer
@@ -177,7 +177,7 @@ class Listing:
             raise OutcomeUnknown(f"some keys may have been deleted, then: {error}") from error
 
 
-def check_rights(command: str, db: int, who: Who) -> None:
+def check_rights(command: str, db: int, who: Identity) -> None:
     """The cluster judges each key. But a flush that it refused half way would have deleted some.
 
     Raises:

@@ -15,7 +15,7 @@ from raft.types import GroupId
 from shardkv import aio
 from shardkv.datadir import node_directory
 from shardkv.diagnosis.survey import ask_all
-from shardkv.protocol.alarms import TROUBLES, Troubles
+from shardkv.protocol.alarms import TROUBLES, Alarms
 from shardkv.statemachine.rows import COPIES, DATA, DATA_KEY_BYTES, copy_of
 from tests.support.processes import Cluster, run, running, wait_for
 
@@ -59,9 +59,9 @@ def test_a_replica_that_differs_is_named_and_the_command_replaces_it(tmp_path: P
             assert json.loads(status.out)["differences"] == []
             transport = GrpcTransport(cluster.cluster, "test")
             clients = [node.client for node in cluster.nodes.values()]
-            found = await ask_all(transport, clients, TROUBLES, Troubles)
+            found = await ask_all(transport, clients, TROUBLES, Alarms)
             await transport.close()
-            assert list(found.values()) == [Troubles(())] * 3, "each node says what it found"
+            assert list(found.values()) == [Alarms(())] * 3, "each node says what it found"
 
             cluster.send("n2", signal.SIGTERM)
             await asyncio.to_thread(cluster.wait_ended, "n2")

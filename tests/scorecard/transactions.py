@@ -30,7 +30,7 @@ from shardkv.client.txn.transaction import ShardPart, Tally, TransactionPending
 from shardkv.client.txn.transaction_runner import ControlOperations
 from shardkv.client.txn.transactions import Transactions, _PlanAnew
 from shardkv.node import assembly
-from shardkv.protocol.backup import Stood
+from shardkv.protocol.backup import LeaderState
 from shardkv.protocol.commands import (
     Commit,
     ExpireSessions,
@@ -380,12 +380,12 @@ def rows_are_read_one_by_one(patch: pytest.MonkeyPatch) -> None:
 def begins_beside_open_parts(patch: pytest.MonkeyPatch) -> None:
     """A group says how it stands for a backup before its transactions are finished."""
 
-    async def broken(server: GroupServer, seconds: float) -> Stood:
+    async def broken(server: GroupServer, seconds: float) -> LeaderState:
         server.door.stand_still(seconds)
         await server.rsm.read()
         machine, term = server.machine, server.replica.core.term
         unsettled = machine.unsettled_count
-        return Stood(machine.level, term, machine.number, unsettled, machine.parts_made, ())
+        return LeaderState(machine.level, term, machine.number, unsettled, machine.parts_made, ())
 
     patch.setattr(assembly, "stand_still", broken)
 

@@ -21,7 +21,7 @@ from shardkv.backup.restore import Birth, plant
 from shardkv.backup.rows import BackupDamaged, RowReader, check_cut
 from shardkv.healing.planner import HealPolicy
 from shardkv.protocol import admin as messages
-from shardkv.protocol.backup import NEXT, OPEN, Next, Open, Opened
+from shardkv.protocol.backup import NEXT, OPEN, NextChunk, OpenSnapshot, SnapshotOpened
 from shardkv.statemachine.rows import DATA, copy_of, decode_row, prefix_of
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
@@ -194,16 +194,16 @@ def test_a_chunk_is_given_again_and_none_is_passed_over() -> None:
         await admin.newest()
         transport = cluster.network.transport(Address("operator"))
 
-        async def ask(method: str, question: Open | Next) -> bytes:
+        async def ask(method: str, question: OpenSnapshot | NextChunk) -> bytes:
             body = messages.encode(question)
             return await transport.call(cluster.controllers[0], method, body, timeout=1.0)
 
-        opened = messages.decode(Opened, await ask(OPEN, Open(0, b"")))
-        first = await ask(NEXT, Next(opened.stream, 0))
-        assert await ask(NEXT, Next(opened.stream, 0)) == first, "its answer was lost"
+        opened = messages.decode(SnapshotOpened, await ask(OPEN, OpenSnapshot(0, b"")))
+        first = await ask(NEXT, NextChunk(opened.stream, 0))
+        assert await ask(NEXT, NextChunk(opened.stream, 0)) == first, "its answer was lost"
         for number in (2, 7):
             with pytest.raises(Refused, match="chunk 0 was given last"):
-                await ask(NEXT, Next(opened.stream, number))
+                await ask(NEXT, NextChunk(opened.stream, number))
         await admin.close()
 
     run(main())

@@ -7,7 +7,7 @@ from shardkv.access.table import ANYBODY, User, Users
 from shardkv.access.tokens import NOBODY, Credential
 from shardkv.errors import Unavailable, WrongLogin
 from shardkv.node.auth.audit import Audit, Deed, Door
-from shardkv.protocol.access import CALLERS_MAX, Connected
+from shardkv.protocol.access import CALLERS_MAX, ConnectedClient
 
 REMEMBERED_SECONDS: Final = 120.0
 """Longer than most monitors pause between two requests."""
@@ -33,10 +33,10 @@ class Nameless:
         if len(self._visits) > CALLERS_MAX:
             del self._visits[next(iter(self._visits))]
 
-    def lately(self, now: float) -> list[Connected]:
+    def lately(self, now: float) -> list[ConnectedClient]:
         """One for each address and door, with what it asked for last."""
         return [
-            Connected(ANYBODY, address, f"{door}: {visits.what}", int(now - visits.first), 0)
+            ConnectedClient(ANYBODY, address, f"{door}: {visits.what}", int(now - visits.first), 0)
             for (address, door), visits in self._visits.items()
             if now - visits.last < REMEMBERED_SECONDS
         ]

@@ -27,7 +27,14 @@ from shardkv.access.tokens import Credential, read_token
 from shardkv.errors import NotAllowed, Unavailable, WrongLogin
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.peer_admission import KnownNodes, NodeGuard, is_node
-from shardkv.protocol.access import CALLERS, CALLERS_MAX, WHO, AllConnected, Connected, Who
+from shardkv.protocol.access import (
+    CALLERS,
+    CALLERS_MAX,
+    WHO,
+    ConnectedClient,
+    ConnectedClients,
+    Identity,
+)
 from shardkv.protocol.admin import Nothing, rpc_handler
 from shardkv.server.authorization import AuthorizingService, RestrictedCaller, filter_reply
 from shardkv.util.text import shown
@@ -104,30 +111,32 @@ class Callers:
     ) -> Mapping[str, CallHandler]:
         """See `shardkv/protocol/access.py`."""
 
-        async def who(_: Nothing) -> Who:
+        async def who(_: Nothing) -> Identity:
             try:
                 user = self._user(partner)
             except (NotAllowed, Unavailable) as error:
                 raise refused(error, partner.version) from None
-            return Who(user.name, int(user.operates), user.reads, user.writes)
+            return Identity(user.name, int(user.operates), user.reads, user.writes)
 
-        async def all_(_: Nothing) -> AllConnected:
+        async def all_(_: Nothing) -> ConnectedClients:
             now = asyncio.get_running_loop().time()
             found = [self._seen(each, now - since) for each, since in connected]
             found += self._doorkeeper.nameless.lately(now)
             found.sort(key=lambda caller: caller.stays)
-            return AllConnected(len(found), tuple(found[:CALLERS_MAX]))
+            return ConnectedClients(len(found), tuple(found[:CALLERS_MAX]))
 
         return {WHO: rpc_handler(Nothing, who), CALLERS: rpc_handler(Nothing, all_)}
 
-    def _seen(self, partner: PeerInfo, seconds: float) -> Connected:
+    def _seen(self, partner: PeerInfo, seconds: float) -> ConnectedClient:
         is_node = self.is_node(partner)
         try:
             name = "" if is_node else self._user(partner).name
         except (NotAllowed, Unavailable):  # it is being sent away
             name = ANYBODY
         stays = is_node or name != ANYBODY
-        return Connected(name, partner.address, shown(partner.sender), int(seconds), int(stays))
+        return ConnectedClient(
+            name, partner.address, shown(partner.sender), int(seconds), int(stays)
+        )
 
     def _user(self, partner: PeerInfo) -> User:
         return self._doorkeeper.known(_shown(partner), partner.names)

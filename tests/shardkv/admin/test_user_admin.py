@@ -16,12 +16,12 @@ from shardkv.admin import users
 from shardkv.admin.users import Rights, Said, UserAdmin, check_nodes
 from shardkv.errors import InvalidArgument, ShardKVError, WrongLogin
 from shardkv.protocol import access, admin
-from shardkv.protocol.access import Heard
+from shardkv.protocol.access import AccessStatus
 from tests.support.controllers import ControllerWorld
 from tests.support.users import OPS, TABLE, WRITER, secret
 
-SAME, OTHER, NONE = (Heard(0, 0, mark, 0) for mark in (b"same", b"other", b""))
-CERTIFIED = Heard(0, 0, b"", 1)
+SAME, OTHER, NONE = (AccessStatus(0, 0, mark, 0) for mark in (b"same", b"other", b""))
+CERTIFIED = AccessStatus(0, 0, b"", 1)
 OLDER = Refused("UNIMPLEMENTED", "no such method")
 SHUT_OUT = refused(WrongLogin(), 2)
 

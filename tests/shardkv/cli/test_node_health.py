@@ -33,7 +33,7 @@ from shardkv.protocol.admin import (
     ReplicaStatus,
     ShardStatus,
 )
-from shardkv.protocol.data_directories import Home
+from shardkv.protocol.data_directories import NodeLocation
 
 NOW = datetime(2026, 1, 15, 10, 30, 45, tzinfo=UTC)
 NOTHING = Survey({}, {}, None, ())
@@ -298,7 +298,7 @@ def test_a_groups_row_names_its_voters_that_are_silent_too() -> None:
         "n1", bytes(16), "1", 1, 5, 9000, "n1:0", "n1:1", "", 4, "running", 1, known, (leads,)
     )
     n3 = n1._replace(node="n3", client="n3:0", replicas=())  # its disk is new
-    homes = (Home("n2", "n2:0", "./data/n2"),)
+    homes = (NodeLocation("n2", "n2:0", "./data/n2"),)
     found = Survey({"n1": n1, "n2": None, "n3": n3}, {"n2": Unreachable("refused")}, None, homes)
     assert Picture(found, None, [], at=NOW).troubles() == [
         "n2 does not answer: if it is down, start it with `shardkv node --data ./data/n2`"

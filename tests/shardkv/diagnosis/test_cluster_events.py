@@ -17,7 +17,7 @@ from shardkv.diagnosis.events import EventLog, Local, local_events
 from shardkv.healing.planner import NodeView
 from shardkv.node.event_log import Noticing, Surroundings
 from shardkv.node.peer_directories import NODES_FILE, Neighbours
-from shardkv.protocol.data_directories import Home
+from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.events import NEWS
 
 NAMES = ("n1", "n2", "n3")
@@ -207,7 +207,7 @@ def test_a_node_knows_the_others_before_it_has_heard_the_controller(tmp_path: Pa
     data.mkdir()
     (data / "n1").mkdir()
     file = founding(Plan(data=data, base_port=1024), cluster="ab" * 16)
-    own = Home("n1", "127.0.0.1:1024", str(data / "n1"))
+    own = NodeLocation("n1", "127.0.0.1:1024", str(data / "n1"))
     (data / "n1" / NODES_FILE).write_text("n1 127.0.0.1:1024 x:1\nn7 kv-7:7400 kv-7:7401\n")
 
     def known(cluster: str) -> list[tuple[str, str, str]]:

@@ -9,7 +9,7 @@ import pytest
 from raft.histogram import BOUNDS_US
 from shardkv.http.load_history import STEP_SECONDS, samples
 from shardkv.protocol.admin import NodeLoad
-from shardkv.protocol.load_history import Noted, Notes
+from shardkv.protocol.load_history import LoadSample, LoadSamples
 from tests.support.http import World, with_world
 
 BUCKETS = len(BOUNDS_US) + 1
@@ -21,11 +21,11 @@ def load(reads: int, *, boot: int = 1, bucket: int = 0) -> NodeLoad:
     return NodeLoad(boot, reads, 0, 0, counts, (0,) * BUCKETS, 0, 0, 0)
 
 
-def notes(*loads: tuple[int, NodeLoad]) -> Notes:
-    return Notes(tuple(Noted(*each) for each in loads))
+def notes(*loads: tuple[int, NodeLoad]) -> LoadSamples:
+    return LoadSamples(tuple(LoadSample(*each) for each in loads))
 
 
-def rates(*known: Notes) -> list[tuple[str, float]]:
+def rates(*known: LoadSamples) -> list[tuple[str, float]]:
     return [(one["at"][14:19], one["reads_per_second"]) for one in samples(known, 120)]
 
 

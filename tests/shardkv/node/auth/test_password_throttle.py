@@ -17,7 +17,7 @@ from shardkv.node.auth import passwords
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import Logins
 from shardkv.node.auth.passwords import GUESSES_MAX, WAITING_MAX, PasswordChecker
-from shardkv.protocol.access import Who
+from shardkv.protocol.access import Identity
 from shardkv.redis.accounts import Access, Accounts
 from tests.support.fake_store import FakeStore
 from tests.support.users import OPS, SALT, TABLE, with_password
@@ -69,9 +69,9 @@ class Server:
         return SALT
 
     @asynccontextmanager
-    async def opened(self, credential: Credential) -> AsyncIterator[tuple[Access, Who]]:
-        async def who(_: bool) -> Who:
-            return Who(self._keeper.known(credential).name, 1, (), ())
+    async def opened(self, credential: Credential) -> AsyncIterator[tuple[Access, Identity]]:
+        async def who(_: bool) -> Identity:
+            return Identity(self._keeper.known(credential).name, 1, (), ())
 
         first, store = await who(False), FakeStore()
         clerk = Clerk(store, store, rng=Random(1))
