@@ -18,7 +18,7 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardkv.admin.relocation import Relocation
-from shardkv.admin.replica_moves import Change
+from shardkv.admin.replica_moves import MemberChange
 from shardkv.errors import ShardKVError
 from shardkv.healing.observations import SHUN_SECONDS
 from shardkv.healing.planner import HealPolicy
@@ -67,14 +67,14 @@ class Administrators(Operator):
         if not free or not voters:
             return
         to, old = rng.choice(free), rng.choice(voters)
-        change = Change(int(gid), (to,), (old,))
+        change = MemberChange(int(gid), (to,), (old,))
         patience = rng.choice((0.0, 0.05, 1.0)) if rng.random() < 0.3 else COMMAND_SECONDS
         cluster.observer.tell(f"admin replaces in g{gid} {old} by {to}")
         number = len(self._commands) + 1
         work = self._command(f"operator{number}", change, patience)
         self._commands.append(asyncio.get_running_loop().create_task(work))
 
-    async def _command(self, name: str, change: Change, patience: float) -> None:
+    async def _command(self, name: str, change: MemberChange, patience: float) -> None:
         """`shardkv ctl replace`; after `patience` seconds its process is gone."""
         cluster = self._cluster
         transport = cluster.network.transport(Address(name))

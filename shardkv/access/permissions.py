@@ -63,17 +63,17 @@ class KeyPermissions(NamedTuple):
         return self.may_write(key) and self.may_write(sibling_prefix(key) or key)
 
 
-class Need(NamedTuple):
+class RequiredPermission(NamedTuple):
     """A right to a key, or to a prefix."""
 
     may: Callable[[KeyPermissions, bytes], bool]
     what: str
 
 
-READ: Final = Need(KeyPermissions.may_read, "read")
-WRITE: Final = Need(KeyPermissions.may_write, "write")
-KEEP: Final = Need(KeyPermissions.may_keep, "write")
-LIST: Final = Need(KeyPermissions.may_list, "list keys that begin with")
+READ: Final = RequiredPermission(KeyPermissions.may_read, "read")
+WRITE: Final = RequiredPermission(KeyPermissions.may_write, "write")
+KEEP: Final = RequiredPermission(KeyPermissions.may_keep, "write")
+LIST: Final = RequiredPermission(KeyPermissions.may_list, "list keys that begin with")
 
 
 def plain(prefixes: tuple[bytes, ...]) -> tuple[bytes, ...]:

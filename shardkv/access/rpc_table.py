@@ -9,7 +9,7 @@ from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 
 from shardctrler import protocol as ctrl
-from shardkv.access.rules import Rule
+from shardkv.access.rules import AccessRule
 from shardkv.protocol import (
     access,
     admin,
@@ -48,7 +48,7 @@ class Startup(Enum):
 class Rpc(NamedTuple):
     """The policy for one internal RPC."""
 
-    permission: Rule
+    permission: AccessRule
     startup: Startup
     nodes_only: bool = False
     """Whether a port that checks certificates also requires the certificate of a node.
@@ -63,83 +63,87 @@ class Rpc(NamedTuple):
 
 RPCS: Final[Mapping[str, Rpc]] = {
     # Keys
-    kv.KV: Rpc(Rule.KEYS, Startup.DEFERRED),
-    kv.KV_2: Rpc(Rule.KEYS, Startup.DEFERRED),
-    kv.KV_3: Rpc(Rule.KEYS, Startup.DEFERRED),
-    kv.KV_4: Rpc(Rule.KEYS, Startup.DEFERRED),
-    reads.READ: Rpc(Rule.KEYS, Startup.DEFERRED),
-    lists.LIST: Rpc(Rule.KEYS, Startup.DEFERRED),
-    change_feed.CHANGE_FEED: Rpc(Rule.KEYS, Startup.DEFERRED),
-    locks.QUEUE: Rpc(Rule.KEYS, Startup.DEFERRED),
-    hinted_handoff.KEEP: Rpc(Rule.KEYS, Startup.DEFERRED),
-    hinted_handoff.KEEP_2: Rpc(Rule.KEYS, Startup.DEFERRED),
-    hinted_handoff.ABOUT: Rpc(Rule.USER, Startup.DEFERRED),
+    kv.KV: Rpc(AccessRule.KEYS, Startup.DEFERRED),
+    kv.KV_2: Rpc(AccessRule.KEYS, Startup.DEFERRED),
+    kv.KV_3: Rpc(AccessRule.KEYS, Startup.DEFERRED),
+    kv.KV_4: Rpc(AccessRule.KEYS, Startup.DEFERRED),
+    reads.READ: Rpc(AccessRule.KEYS, Startup.DEFERRED),
+    lists.LIST: Rpc(AccessRule.KEYS, Startup.DEFERRED),
+    change_feed.CHANGE_FEED: Rpc(AccessRule.KEYS, Startup.DEFERRED),
+    locks.QUEUE: Rpc(AccessRule.KEYS, Startup.DEFERRED),
+    hinted_handoff.KEEP: Rpc(AccessRule.KEYS, Startup.DEFERRED),
+    hinted_handoff.KEEP_2: Rpc(AccessRule.KEYS, Startup.DEFERRED),
+    hinted_handoff.ABOUT: Rpc(AccessRule.USER, Startup.DEFERRED),
     # The shard map and the controller
-    views.VIEW: Rpc(Rule.USER, Startup.DEFERRED),
-    views.PAGE: Rpc(Rule.USER, Startup.DEFERRED),
-    ctrl.QUERY: Rpc(Rule.USER, Startup.DEFERRED),
-    ctrl.WATCH: Rpc(Rule.USER, Startup.DEFERRED),
-    ctrl.NEWS: Rpc(Rule.USER, Startup.DEFERRED),
-    ctrl.CHANGE: Rpc(Rule.OPERATE, Startup.DEFERRED, audited=True),
-    ctrl.ACCESS: Rpc(Rule.OPERATE, Startup.DEFERRED),
+    views.VIEW: Rpc(AccessRule.USER, Startup.DEFERRED),
+    views.PAGE: Rpc(AccessRule.USER, Startup.DEFERRED),
+    ctrl.QUERY: Rpc(AccessRule.USER, Startup.DEFERRED),
+    ctrl.WATCH: Rpc(AccessRule.USER, Startup.DEFERRED),
+    ctrl.NEWS: Rpc(AccessRule.USER, Startup.DEFERRED),
+    ctrl.CHANGE: Rpc(AccessRule.OPERATE, Startup.DEFERRED, audited=True),
+    ctrl.ACCESS: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     # Users
-    access.WHO: Rpc(Rule.OPEN, Startup.ANSWERED),
-    access.VERSION: Rpc(Rule.USER, Startup.ANSWERED),
-    access.CALLERS: Rpc(Rule.OPERATE, Startup.ANSWERED),
-    access.TABLE: Rpc(Rule.OPERATE, Startup.ANSWERED),
+    access.WHO: Rpc(AccessRule.OPEN, Startup.ANSWERED),
+    access.VERSION: Rpc(AccessRule.USER, Startup.ANSWERED),
+    access.CALLERS: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
+    access.TABLE: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
     # Monitoring
-    admin.STATUS: Rpc(Rule.USER, Startup.ANSWERED),
-    admin.LOAD: Rpc(Rule.USER, Startup.ANSWERED),
-    admin.HEALTH: Rpc(Rule.USER, Startup.DEFERRED),
-    feature_levels.SPEAKS: Rpc(Rule.USER, Startup.DEFERRED),
-    events.EVENTS: Rpc(Rule.USER, Startup.UNREGISTERED),
-    events.NEWS: Rpc(Rule.USER, Startup.UNREGISTERED),
-    load_history.PAST: Rpc(Rule.USER, Startup.UNREGISTERED),
-    admin.STORAGE: Rpc(Rule.USER, Startup.ANSWERED),
+    admin.STATUS: Rpc(AccessRule.USER, Startup.ANSWERED),
+    admin.LOAD: Rpc(AccessRule.USER, Startup.ANSWERED),
+    admin.HEALTH: Rpc(AccessRule.USER, Startup.DEFERRED),
+    feature_levels.SPEAKS: Rpc(AccessRule.USER, Startup.DEFERRED),
+    events.EVENTS: Rpc(AccessRule.USER, Startup.UNREGISTERED),
+    events.NEWS: Rpc(AccessRule.USER, Startup.UNREGISTERED),
+    load_history.PAST: Rpc(AccessRule.USER, Startup.UNREGISTERED),
+    admin.STORAGE: Rpc(AccessRule.USER, Startup.ANSWERED),
     # Monitoring that reveals keys or paths
-    data_directories.HOMES: Rpc(Rule.OPERATE, Startup.ANSWERED),
-    alarms.TROUBLES: Rpc(Rule.OPERATE, Startup.ANSWERED),
-    locks.LOCKS: Rpc(Rule.OPERATE, Startup.ANSWERED),
+    data_directories.HOMES: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
+    alarms.TROUBLES: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
+    locks.LOCKS: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
     # Membership and healing
     admin.CREATE_GROUP: Rpc(
-        Rule.OPERATE, Startup.DEFERRED, audited=True, request=admin.CreateGroup
+        AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.CreateGroup
     ),
     admin.CREATE_REPLICA: Rpc(
-        Rule.OPERATE, Startup.DEFERRED, audited=True, request=admin.CreateReplica
+        AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.CreateReplica
     ),
     admin.CHANGE_MEMBERS: Rpc(
-        Rule.OPERATE, Startup.DEFERRED, audited=True, request=admin.ChangeMembers
+        AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.ChangeMembers
     ),
-    admin.TRANSFER: Rpc(Rule.OPERATE, Startup.DEFERRED, audited=True, request=admin.Transfer),
-    admin.STANDING: Rpc(Rule.OPERATE, Startup.DEFERRED),
-    admin.BEAT: Rpc(Rule.OPERATE, Startup.DEFERRED),
-    admin.BEAT_2: Rpc(Rule.OPERATE, Startup.DEFERRED),
-    admin.SILENT: Rpc(Rule.OPERATE, Startup.DEFERRED),
+    admin.TRANSFER: Rpc(AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.Transfer),
+    admin.STANDING: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
+    admin.BEAT: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
+    admin.BEAT_2: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
+    admin.SILENT: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     # Backup
-    backup.STILL: Rpc(Rule.OPERATE, Startup.DEFERRED),
-    backup.OPEN: Rpc(Rule.OPERATE, Startup.DEFERRED, audited=True, request=backup.OpenSnapshot),
-    backup.NEXT: Rpc(Rule.OPERATE, Startup.DEFERRED),
-    backup.CLOSE: Rpc(Rule.OPERATE, Startup.DEFERRED),
-    backup.SETTINGS: Rpc(Rule.OPERATE, Startup.ANSWERED),
-    # Replica verification
-    verify.BEGIN: Rpc(Rule.OPERATE, Startup.DEFERRED),
-    verify.MARK: Rpc(Rule.OPERATE, Startup.DEFERRED),
-    verify.ASK: Rpc(Rule.OPERATE, Startup.DEFERRED),
-    verify.CONDEMN: Rpc(Rule.OPERATE, Startup.DEFERRED, audited=True, request=verify.Condemn),
-    # Recovery
-    recovery.LEFT: Rpc(Rule.OPERATE, Startup.UNREGISTERED),
-    recovery.STANDS: Rpc(Rule.OPERATE, Startup.UNREGISTERED),
-    recovery.REBIRTH: Rpc(
-        Rule.OPERATE, Startup.UNREGISTERED, audited=True, request=recovery.Rebirth
+    backup.STILL: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
+    backup.OPEN: Rpc(
+        AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=backup.OpenSnapshot
     ),
-    recovery.RETIRE: Rpc(Rule.OPERATE, Startup.UNREGISTERED, audited=True, request=recovery.Retire),
+    backup.NEXT: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
+    backup.CLOSE: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
+    backup.SETTINGS: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
+    # Replica verification
+    verify.BEGIN: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
+    verify.MARK: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
+    verify.ASK: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
+    verify.CONDEMN: Rpc(AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=verify.Condemn),
+    # Recovery
+    recovery.LEFT: Rpc(AccessRule.OPERATE, Startup.UNREGISTERED),
+    recovery.STANDS: Rpc(AccessRule.OPERATE, Startup.UNREGISTERED),
+    recovery.REBIRTH: Rpc(
+        AccessRule.OPERATE, Startup.UNREGISTERED, audited=True, request=recovery.Rebirth
+    ),
+    recovery.RETIRE: Rpc(
+        AccessRule.OPERATE, Startup.UNREGISTERED, audited=True, request=recovery.Retire
+    ),
     # Shard migration and sessions
-    migration.PULL: Rpc(Rule.OPERATE, Startup.DEFERRED, nodes_only=True),
-    migration.SETTLED: Rpc(Rule.OPERATE, Startup.DEFERRED, nodes_only=True),
-    session_owners.OWNER: Rpc(Rule.OPERATE, Startup.DEFERRED),
+    migration.PULL: Rpc(AccessRule.OPERATE, Startup.DEFERRED, nodes_only=True),
+    migration.SETTLED: Rpc(AccessRule.OPERATE, Startup.DEFERRED, nodes_only=True),
+    session_owners.OWNER: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
 }
 
-METHODS: Final[Mapping[str, Rule]] = {name: rpc.permission for name, rpc in RPCS.items()}
+METHODS: Final[Mapping[str, AccessRule]] = {name: rpc.permission for name, rpc in RPCS.items()}
 """The permission that each RPC requires."""
 NODES_ONLY: Final = frozenset(name for name, rpc in RPCS.items() if rpc.nodes_only)
 AUDITED: Final = frozenset(name for name, rpc in RPCS.items() if rpc.audited)

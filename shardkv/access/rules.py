@@ -8,7 +8,7 @@ from enum import Enum
 from typing import Final
 
 from labrpc.errors import Refused
-from shardkv.access.permissions import KeyPermissions, Need
+from shardkv.access.permissions import KeyPermissions, RequiredPermission
 from shardkv.access.table import ANYBODY, User
 from shardkv.errors import NotAllowed, NotLoggedIn, ShardKVError, Unavailable, WrongLogin
 from shardkv.util.text import shown
@@ -17,7 +17,7 @@ KEY_CHARACTERS_MAX: Final = 64
 """Of a key that a refusal shows."""
 
 
-class Rule(Enum):
+class AccessRule(Enum):
     """What somebody needs for a call."""
 
     OPEN = "nothing, and nobody is asked who it is"
@@ -26,7 +26,7 @@ class Rule(Enum):
     OPERATE = "the right to operate"
 
 
-def check(rule: Rule | None, user: User) -> None:
+def check(rule: AccessRule | None, user: User) -> None:
     """Refuse somebody who lacks what a call needs, as far as that can be said without its keys.
 
     Args:
@@ -36,15 +36,17 @@ def check(rule: Rule | None, user: User) -> None:
         NotLoggedIn: whoever shows nothing may not do this.
         NotAllowed: this user may not.
     """
-    if user.operates or rule is Rule.OPEN:
+    if user.operates or rule is AccessRule.OPEN:
         return
-    if user.name == ANYBODY and (rule is None or rule is Rule.OPERATE or not user.reach.reads):
+    if user.name == ANYBODY and (
+        rule is None or rule is AccessRule.OPERATE or not user.reach.reads
+    ):
         raise NotLoggedIn
-    if rule is None or rule is Rule.OPERATE:
+    if rule is None or rule is AccessRule.OPERATE:
         raise refusal(user.name, "operate this cluster")
 
 
-def is_allowed(rule: Rule | None, user: User) -> bool:
+def is_allowed(rule: AccessRule | None, user: User) -> bool:
     """Whether `check` lets somebody pass."""
     try:
         check(rule, user)
@@ -53,7 +55,7 @@ def is_allowed(rule: Rule | None, user: User) -> bool:
     return True
 
 
-def expect(reach: KeyPermissions, need: Need, key: bytes) -> None:
+def expect(reach: KeyPermissions, need: RequiredPermission, key: bytes) -> None:
     """Raise NotAllowed if a user lacks a right to a key, or to a prefix."""
     if not need.may(reach, key):
         raise refusal(reach.name, need.what, key)

@@ -77,7 +77,7 @@ def _reach(name: str, reads: tuple[bytes, ...], writes: tuple[bytes, ...]) -> Ke
     return KeyPermissions(name, tuple(dict.fromkeys((*writes, *reads))), writes)
 
 
-class Table(NamedTuple):
+class UserTable(NamedTuple):
     """All users, `anybody` first."""
 
     salt: bytes
@@ -91,25 +91,25 @@ class Table(NamedTuple):
     def user(self, name: str) -> User | None:
         return next((user for user in self.users if user.name == name), None)
 
-    def with_user(self, new: User) -> "Table":
+    def with_user(self, new: User) -> "UserTable":
         """The same, with this user instead of the one of that name, or added."""
         if self.user(new.name) is None:
             return self._replace(users=(*self.users, new))
         users = (new if user.name == new.name else user for user in self.users)
         return self._replace(users=tuple(users))
 
-    def without_user(self, gone: str) -> "Table":
+    def without_user(self, gone: str) -> "UserTable":
         return self._replace(users=tuple(user for user in self.users if user.name != gone))
 
 
-OPEN: Final = Table(b"", (User(ANYBODY, operates=True),))
+OPEN: Final = UserTable(b"", (User(ANYBODY, operates=True),))
 """What holds in a cluster that has no table."""
 
 
-class Users:
+class UserIndex:
     """A table that is asked who somebody is, many times a second."""
 
-    def __init__(self, version: int, table: Table) -> None:
+    def __init__(self, version: int, table: UserTable) -> None:
         self.version = version
         """0: there is no table yet."""
         self.table = table
@@ -147,7 +147,7 @@ _NO_SECRETS: Final = (StoredSecret(SecretKind.TOKEN, bytes(SECRET_BYTES)),)
 """No secret is known that has this digest."""
 
 
-def check_table(table: Table) -> None:
+def check_table(table: UserTable) -> None:
     """Refuse a table that contradicts itself, or that would lock its operators out.
 
     Raises: InvalidArgument.
@@ -167,7 +167,7 @@ def check_table(table: Table) -> None:
         )
 
 
-def encode_table(table: Table) -> bytes:
+def encode_table(table: UserTable) -> bytes:
     """Raises InvalidArgument: there are too many users."""
     users = [
         [
@@ -188,7 +188,7 @@ def encode_table(table: Table) -> bytes:
     return packed
 
 
-def decode_table(data: bytes) -> Table:
+def decode_table(data: bytes) -> UserTable:
     """Read a table, and check it.
 
     Raises:
@@ -203,7 +203,7 @@ def decode_table(data: bytes) -> Table:
         raise BadCommand("it is no table of users") from error
     if type(row) is not list or len(row) != 3 or row[0] != _FORMAT:
         raise BadCommand("a table of users of another format")
-    table = Table(raw("salt", SALT_BYTES)(row[1]), _users(row[2]))
+    table = UserTable(raw("salt", SALT_BYTES)(row[1]), _users(row[2]))
     check_table(table)
     return table
 

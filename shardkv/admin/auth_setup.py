@@ -19,7 +19,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import AccessChanged
 from shardkv.access import tokens
 from shardkv.access.rules import refusal_of
-from shardkv.access.table import ANYBODY, SecretKind, StoredSecret, Table, User, encode_table
+from shardkv.access.table import ANYBODY, SecretKind, StoredSecret, User, UserTable, encode_table
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.access import TABLE
 from shardkv.settings import secret_files
@@ -70,7 +70,7 @@ async def protect_new(
         log.warning("admin_password_file: %s", invisible)
     made = await loop.run_in_executor(None, tokens.of_password, ADMIN, admin_password(file), salt)
     stored = StoredSecret(SecretKind.PASSWORD, tokens.digest_of(made.secret))
-    table = Table(salt, (User(ANYBODY), User(ADMIN, operates=True, secrets=(stored,))))
+    table = UserTable(salt, (User(ANYBODY), User(ADMIN, operates=True, secrets=(stored,))))
     with suppress(AccessChanged):  # an earlier attempt, whose answer was lost
         await client.set_access(encode_table(table), expected=0, timeout=deadline - loop.time())
 

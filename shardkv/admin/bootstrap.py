@@ -51,21 +51,21 @@ def shortage(gid: int, copies: int, wished: int, nodes: int) -> str:
     return f"{found}: `shardkv ctl plan` says what is done about it"
 
 
-class Wish(NamedTuple):
+class GroupSpec(NamedTuple):
     """A group as it should be: its nodes, the founder first."""
 
     gid: int
     nodes: tuple[str, ...]
 
 
-class Birth(NamedTuple):
+class BootstrapGroup(NamedTuple):
     """Create the group on its founder."""
 
     gid: int
     node: str
 
 
-class Enlarge(NamedTuple):
+class AddMembers(NamedTuple):
     """Have the leader add these nodes, and create a replica on each."""
 
     gid: int
@@ -73,7 +73,7 @@ class Enlarge(NamedTuple):
     nodes: tuple[str, ...]
 
 
-class Strike(NamedTuple):
+class RemoveLearners(NamedTuple):
     """Have the leader remove learners that were never filled."""
 
     gid: int
@@ -91,10 +91,10 @@ class Complete(NamedTuple):
     """Every node of the wish is a voter."""
 
 
-BootstrapStep: TypeAlias = Birth | Enlarge | Strike | Wait | Complete
+BootstrapStep: TypeAlias = BootstrapGroup | AddMembers | RemoveLearners | Wait | Complete
 
 
-def next_step(wish: Wish, seen: Seen) -> BootstrapStep:
+def next_step(wish: GroupSpec, seen: Seen) -> BootstrapStep:
     """What to do next for one group."""
     answered = {node: status for node, status in seen.items() if status is not None}
     silent = [node for node in wish.nodes if node not in answered]
@@ -102,7 +102,7 @@ def next_step(wish: Wish, seen: Seen) -> BootstrapStep:
         if len(answered) < len(seen) or silent:
             absent = silent or [node for node in seen if node not in answered]
             return Wait(f"{', '.join(absent)} must answer before group {wish.gid} is created")
-        return Birth(wish.gid, wish.nodes[0])
+        return BootstrapGroup(wish.gid, wish.nodes[0])
     found = leader_of(wish.gid, seen)
     if found is None:
         return Wait(f"group {wish.gid} has no leader")
@@ -111,7 +111,7 @@ def next_step(wish: Wish, seen: Seen) -> BootstrapStep:
         return Wait(f"group {wish.gid} is changing its voters")
     orphans, filling, missing = _sorted_out(wish, group, answered)
     if orphans:
-        return Strike(wish.gid, leader, tuple(orphans))
+        return RemoveLearners(wish.gid, leader, tuple(orphans))
     if filling:
         return Wait(f"{named(filling, 'catches', 'catch')} up in group {wish.gid}")
     if not missing:
@@ -119,11 +119,11 @@ def next_step(wish: Wish, seen: Seen) -> BootstrapStep:
     reachable = tuple(node for node in missing if node in answered)
     if not reachable:
         return Wait(named(missing, "does not answer", "do not answer"))
-    return Enlarge(wish.gid, leader, reachable)
+    return AddMembers(wish.gid, leader, reachable)
 
 
 def _sorted_out(
-    wish: Wish, group: ReplicaStatus, answered: Mapping[str, NodeStatus]
+    wish: GroupSpec, group: ReplicaStatus, answered: Mapping[str, NodeStatus]
 ) -> tuple[list[int], list[str], list[str]]:
     """Learners that were never filled, nodes that catch up, and nodes that are no members."""
     voters = {member.node for member in group.voters}
@@ -152,7 +152,7 @@ def sets_of(nodes: int, replicas: int) -> int:
     return max(1, nodes // max(1, replicas))
 
 
-def spread(nodes: Sequence[str], groups: int, replicas: int) -> tuple[Wish, ...]:
+def spread(nodes: Sequence[str], groups: int, replicas: int) -> tuple[GroupSpec, ...]:
     """Place the controller (gid 0) and `groups` groups evenly: no node holds two replicas more
     than another. The founders, who lead first, go round too; but groups of the same nodes have the
     same one, since what one node leads shares its syncs and messages.
@@ -173,5 +173,5 @@ def spread(nodes: Sequence[str], groups: int, replicas: int) -> tuple[Wish, ...]
             founders[there] = min(chosen, key=lambda node: (founded[node], chosen.index(node)))
             founded[founders[there]] += 1
         founder = founders[there]
-        wishes.append(Wish(gid, (founder, *(node for node in chosen if node != founder))))
+        wishes.append(GroupSpec(gid, (founder, *(node for node in chosen if node != founder))))
     return tuple(wishes)

@@ -20,7 +20,7 @@ from raft.disk.process import holder
 from raft.errors import DataInUse, DataUnusable
 from shardctrler.types import CONTROLLER
 from shardkv import limits
-from shardkv.admin.bootstrap import Wish, sets_of, spread
+from shardkv.admin.bootstrap import GroupSpec, sets_of, spread
 from shardkv.datadir import cluster_file, node_directory, node_secret
 from shardkv.datadir.cluster_file import ClusterFile, NodePlace
 from shardkv.settings import sources, values
@@ -41,7 +41,7 @@ HOST: Final = "127.0.0.1"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class ClusterOptions:
     """What `up` was asked for; None where no flag was given."""
 
     data: Path
@@ -56,7 +56,7 @@ class Plan:
     """The setting, for nodes that are made now."""
 
 
-def founding(plan: Plan, cluster: str) -> ClusterFile:
+def founding(plan: ClusterOptions, cluster: str) -> ClusterFile:
     """The cluster that an empty directory gets. Pure.
 
     Raises:
@@ -93,7 +93,7 @@ def founding(plan: Plan, cluster: str) -> ClusterFile:
     )
 
 
-def foreseen(plan: Plan) -> ClusterFile:
+def foreseen(plan: ClusterOptions) -> ClusterFile:
     """The cluster that the directory has, or is to get. Nothing is made.
 
     Raises:
@@ -107,7 +107,7 @@ def foreseen(plan: Plan) -> ClusterFile:
     return founding(plan, cluster="")
 
 
-def check_against(plan: Plan, found: ClusterFile) -> None:
+def check_against(plan: ClusterOptions, found: ClusterFile) -> None:
     """Refuse flags that contradict the cluster that is there.
 
     Raises:
@@ -129,10 +129,10 @@ def check_against(plan: Plan, found: ClusterFile) -> None:
             )
 
 
-def wishes_of(file: ClusterFile) -> tuple[Wish, ...]:
+def wishes_of(file: ClusterFile) -> tuple[GroupSpec, ...]:
     """The controller and the founding groups."""
-    groups = [Wish(gid, nodes) for gid, nodes in file.groups.items()]
-    return (Wish(CONTROLLER, file.controller), *groups)
+    groups = [GroupSpec(gid, nodes) for gid, nodes in file.groups.items()]
+    return (GroupSpec(CONTROLLER, file.controller), *groups)
 
 
 class DirectoryLock:
@@ -153,7 +153,7 @@ class DirectoryLock:
         self._file.close()
 
 
-def prepare(plan: Plan) -> ClusterFile:
+def prepare(plan: ClusterOptions) -> ClusterFile:
     """The cluster of the directory: the one that is there, or a new one with all its directories
     made.
 
@@ -197,7 +197,7 @@ def prepare(plan: Plan) -> ClusterFile:
     return wish
 
 
-def check_keeping(plan: Plan, found: ClusterFile) -> None:
+def check_keeping(plan: ClusterOptions, found: ClusterFile) -> None:
     """Refuse `--keep-writes` for nodes that were made with another. Raises ConfigError."""
     for name in found.nodes if plan.keep_writes else ():
         file = plan.data / name / node_directory.SETTINGS_FILE

@@ -22,7 +22,7 @@ from shardctrler.types import (
     ShardId,
     View,
 )
-from shardkv.admin.bootstrap import Wish, too_few
+from shardkv.admin.bootstrap import GroupSpec, too_few
 from shardkv.admin.cordons import check_targets
 from shardkv.admin.operator import Operator
 from shardkv.admin.operator import UnknownNode as UnknownNode
@@ -62,7 +62,7 @@ class TooFewCopies(ShardKVError):
 
 
 async def join_founders(
-    client: ControllerClient, operator: Operator, founders: Sequence[Wish], *, deadline: float
+    client: ControllerClient, operator: Operator, founders: Sequence[GroupSpec], *, deadline: float
 ) -> None:
     """Let the founding groups take part, all in configuration 1. Does nothing if there is one
     already. The cluster remembers that it gives work to nodes which join later: one that an older
@@ -87,7 +87,7 @@ async def join_founders(
 async def join(
     client: ControllerClient,
     transport: Transport,
-    wishes: Sequence[Wish],
+    wishes: Sequence[GroupSpec],
     *,
     expect: ConfigNumber | None = None,
     few_copies: bool = False,
@@ -184,7 +184,7 @@ def few_shards(shards: int, groups: int) -> str:
     )
 
 
-def missing(wishes: Sequence[Wish], view: View) -> list[Wish]:
+def missing(wishes: Sequence[GroupSpec], view: View) -> list[GroupSpec]:
     """The groups that do not take part yet."""
     return [wish for wish in wishes if GroupId(wish.gid) not in view.config.groups]
 
@@ -195,7 +195,7 @@ def remaining(gids: Sequence[int], view: View) -> list[GroupId]:
     return [GroupId(gid) for gid in gids if gid in config or gid not in known]
 
 
-def check_join(wish: Wish, view: View, nodes: Mapping[str, str], *, few_copies: bool) -> None:
+def check_join(wish: GroupSpec, view: View, nodes: Mapping[str, str], *, few_copies: bool) -> None:
     """Refuse a wish that cannot come true, before anything is done."""
     if len(dict.fromkeys(wish.nodes)) != len(wish.nodes):
         raise ConfigError(f"group {wish.gid}: a node is named twice")
@@ -218,7 +218,7 @@ def check_join(wish: Wish, view: View, nodes: Mapping[str, str], *, few_copies: 
         raise TooFewCopies(wish.gid, risk)
 
 
-def joining(wish: Wish, seen: Seen, nodes: Mapping[str, str]) -> JoiningGroup:
+def joining(wish: GroupSpec, seen: Seen, nodes: Mapping[str, str]) -> JoiningGroup:
     """A grown group as the controller is told of it, with the uuid that the group was born with."""
     found = leader_of(wish.gid, seen)
     assert found is not None, "a complete group has a leader"
@@ -311,7 +311,7 @@ def _has_heard(status: NodeStatus | None, view: View) -> bool:
     return known <= set(status.known)
 
 
-def parse_group(text: str) -> Wish:
+def parse_group(text: str) -> GroupSpec:
     """`GID=NODE,NODE,...`.
 
     Raises:
@@ -327,7 +327,7 @@ def parse_group(text: str) -> Wish:
     nodes = tuple(names.split(","))
     if not all(nodes):
         raise ValueError("names no node between two commas")
-    return Wish(int(gid), nodes)
+    return GroupSpec(int(gid), nodes)
 
 
 def endpoints_of(addresses: Sequence[str]) -> list[Address]:
@@ -355,7 +355,7 @@ def previewed(view: View, change: Change) -> ShardConfig:
     return outcome.config
 
 
-def joined(view: View, wishes: Sequence[Wish], *, few_copies: bool = False) -> Join:
+def joined(view: View, wishes: Sequence[GroupSpec], *, few_copies: bool = False) -> Join:
     """The join that these wishes come to: of the groups that do not take part yet. One that does
     not exist gets a made-up uuid.
 

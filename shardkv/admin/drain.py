@@ -17,8 +17,8 @@ from shardctrler.types import CONTROLLER, RETIRED, Directory
 from shardkv.admin.bootstrap import Complete, Wait
 from shardkv.admin.cordons import check_registered, migrating
 from shardkv.admin.drain_steps import (
+    AwaitingReplicas,
     Observation,
-    Unfilled,
     moves_in_flight,
     next_drain_step,
     outline_moves,
@@ -30,9 +30,9 @@ from shardkv.admin.operator import (
     ChangeAborted,
     MembersRefused,
     Operator,
-    Reporter,
+    ProgressReporter,
 )
-from shardkv.admin.replica_moves import Change, Refuse, ReplicaMoveStep, groups_of, groups_on
+from shardkv.admin.replica_moves import MemberChange, Refuse, ReplicaMoveStep, groups_of, groups_on
 from shardkv.admin.replica_placement import place
 from shardkv.errors import Unfinished
 from shardkv.protocol.admin import Seen, leader_of
@@ -68,10 +68,10 @@ class Drain:
         self._transport = transport
         self._nodes = tuple(dict.fromkeys(nodes))
         self._deadline = deadline
-        self._reporter = Reporter(progress)
+        self._reporter = ProgressReporter(progress)
         self._clock = asyncio.get_running_loop().time
         self._operator = Operator(transport, {})
-        self._unfilled_since: dict[Unfilled, float] = {}
+        self._unfilled_since: dict[AwaitingReplicas, float] = {}
         self._moves = _MoveLog(self._nodes)
 
     async def outline(self) -> list[str]:
@@ -116,7 +116,7 @@ class Drain:
                 )
             await asyncio.sleep(WAIT_SECONDS if trouble else PAUSE_SECONDS)
 
-    async def _plan(self) -> tuple[Sequence[Change], Observation]:
+    async def _plan(self) -> tuple[Sequence[MemberChange], Observation]:
         until = min(self._deadline, self._clock() + ELECTION_SECONDS)
         while True:
             directory, cluster = await self._observe()
@@ -158,8 +158,8 @@ class Drain:
             self._reporter.waits(str(error))
             return str(error)
 
-    def _after_grace(self, step: ReplicaMoveStep | Unfilled) -> ReplicaMoveStep:
-        if not isinstance(step, Unfilled):
+    def _after_grace(self, step: ReplicaMoveStep | AwaitingReplicas) -> ReplicaMoveStep:
+        if not isinstance(step, AwaitingReplicas):
             return step
         if self._clock() - self._unfilled_since.setdefault(step, self._clock()) >= UNFILLED_SECONDS:
             return step.strike

@@ -10,9 +10,9 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from shardctrler.node_states import NodeState
-from shardkv.admin.bootstrap import Complete, Strike, Wait
+from shardkv.admin.bootstrap import Complete, RemoveLearners, Wait
 from shardkv.admin.replica_moves import (
-    Change,
+    MemberChange,
     Refuse,
     ReplicaMoveStep,
     groups_of,
@@ -40,20 +40,22 @@ class Observation(NamedTuple):
     """Nodes that healing has declared dead. Any other silent node may only be restarting."""
 
 
-class Unfilled(NamedTuple):
+class AwaitingReplicas(NamedTuple):
     """Some learners have no replica yet. The process that added them may be about to create the
     replicas, so the caller waits before it takes the step."""
 
-    strike: Strike
+    strike: RemoveLearners
 
 
-def next_drain_step(nodes: Sequence[str], cluster: Observation) -> ReplicaMoveStep | Unfilled:
+def next_drain_step(
+    nodes: Sequence[str], cluster: Observation
+) -> ReplicaMoveStep | AwaitingReplicas:
     """Return the next step towards leaving no replica on the nodes.
 
     The result is `Complete` once the nodes are empty. It is `Refuse` only if a replica has no
     eligible target and nothing else can be moved.
     """
-    steps: list[ReplicaMoveStep | Unfilled] = []
+    steps: list[ReplicaMoveStep | AwaitingReplicas] = []
     for gid in _groups_to_leave(nodes, cluster):
         found = leader_of(gid, cluster.seen)
         if found is None:
@@ -71,10 +73,10 @@ def next_drain_step(nodes: Sequence[str], cluster: Observation) -> ReplicaMoveSt
     return _last_wait(nodes, cluster)
 
 
-def planned_moves(nodes: Sequence[str], cluster: Observation) -> tuple[Change, ...] | Refuse:
+def planned_moves(nodes: Sequence[str], cluster: Observation) -> tuple[MemberChange, ...] | Refuse:
     """Return the moves that would empty the nodes if nothing else changed, or why they cannot."""
     load = _load(cluster)
-    moves: list[Change] = []
+    moves: list[MemberChange] = []
     for gid in _groups_to_leave(nodes, cluster):
         found = leader_of(gid, cluster.seen)
         if found is None:
@@ -87,12 +89,12 @@ def planned_moves(nodes: Sequence[str], cluster: Observation) -> tuple[Change, .
         for away, arriving in moves_in_flight(group).items():
             if not _must_not_vote(arriving, nodes, cluster):
                 voters = [arriving if node == away else node for node in voters]
-                moves += [Change(gid, (arriving,), (away,))] if away in nodes else []
+                moves += [MemberChange(gid, (arriving,), (away,))] if away in nodes else []
         for away in _departure_order(nodes, voters, leader, cluster):
             to = _target(away, voters, gid, nodes, cluster, load)
             if isinstance(to, Refuse):
                 return to
-            move = Change(gid, (to,), (away,))
+            move = MemberChange(gid, (to,), (away,))
             if not _is_changing(group) and isinstance(
                 step := next_step(move, cluster.seen), Refuse
             ):
@@ -103,7 +105,7 @@ def planned_moves(nodes: Sequence[str], cluster: Observation) -> tuple[Change, .
     return tuple(moves)
 
 
-def outline_moves(moves: Sequence[Change], seen: Seen) -> list[str]:
+def outline_moves(moves: Sequence[MemberChange], seen: Seen) -> list[str]:
     """Describe planned moves for `--dry-run`."""
     lines: list[str] = []
     started: set[int] = set()
@@ -137,20 +139,20 @@ def _groups_to_leave(nodes: Sequence[str], cluster: Observation) -> list[int]:
 
 def _group_step(
     nodes: Sequence[str], leader: str, group: ReplicaStatus, cluster: Observation
-) -> ReplicaMoveStep | Unfilled:
+) -> ReplicaMoveStep | AwaitingReplicas:
     gid, seen = group.gid, cluster.seen
     if group.outgoing or group.membership_at > group.commit:
         return Wait(f"{title(gid)} is changing its voters")
     if group.promote:
         arriving = tuple(m.node for m in group.learners if m.replica in group.promote)
         if any(_must_not_vote(node, nodes, cluster) for node in arriving):
-            return Strike(gid, leader, group.promote)
+            return RemoveLearners(gid, leader, group.promote)
         departing = tuple(m.node for m in group.voters if m.replica in group.leaving)
-        step = next_step(Change(gid, arriving, departing), seen)
-        if isinstance(step, Strike):
-            return Unfilled(step)
+        step = next_step(MemberChange(gid, arriving, departing), seen)
+        if isinstance(step, RemoveLearners):
+            return AwaitingReplicas(step)
     elif idle := tuple(member.replica for member in group.learners if member.node in nodes):
-        return Strike(gid, leader, idle)
+        return RemoveLearners(gid, leader, idle)
     else:
         voters = [member.node for member in group.voters]
         away = _departure_order(nodes, voters, leader, cluster)[0]
@@ -160,7 +162,7 @@ def _group_step(
         if not _is_running(to, cluster):
             return Wait(f"{to} does not answer; it is to take the replica of {title(gid)}")
         avoid = {node for node, state in cluster.states.items() if state is not NodeState.ACTIVE}
-        step = next_step(Change(gid, (to,), (away,)), seen, avoid)
+        step = next_step(MemberChange(gid, (to,), (away,)), seen, avoid)
     # What is left to refuse, such as too few live voters, can end when a node has restarted.
     return Wait(step.reason) if isinstance(step, Refuse) else step
 

@@ -14,16 +14,16 @@ from labrpc.errors import Refused, RpcError
 from labrpc.transport import Transport
 from shardctrler.types import CONTROLLER
 from shardkv.admin.bootstrap import (
-    Birth,
+    AddMembers,
+    BootstrapGroup,
     BootstrapStep,
     Complete,
-    Enlarge,
-    Strike,
+    GroupSpec,
+    RemoveLearners,
     Wait,
-    Wish,
     next_step,
 )
-from shardkv.admin.replica_moves import Begin, HandOver, Refuse
+from shardkv.admin.replica_moves import BeginChange, MoveLeader, Refuse
 from shardkv.admin.replica_moves import ReplicaMoveStep as MovingStep
 from shardkv.diagnosis.ask_nodes import answer_of, ask
 from shardkv.errors import ShardKVError, Unfinished
@@ -77,7 +77,7 @@ class UnknownNode(ShardKVError):
         super().__init__(f"no node {quoted(node)}; registered are {', '.join(known) or 'none'}")
 
 
-class Reporter:
+class ProgressReporter:
     """Tells what is waited for: each text once, and at most one every `TELL_SECONDS`. The first one
     comes no sooner either: a new group elects its first leader meanwhile, and a line about that
     reads like trouble."""
@@ -165,7 +165,7 @@ class Operator:
 
     async def grow(
         self,
-        wishes: Sequence[Wish],
+        wishes: Sequence[GroupSpec],
         *,
         deadline: float,
         progress: Callable[[str], None] = log.info,
@@ -184,7 +184,7 @@ class Operator:
         Raises:
             Unavailable: the deadline passed; the text says what was waited for.
         """
-        telling = Reporter(progress)
+        telling = ProgressReporter(progress)
         while True:
             seen = await self.observe()
             steps = [next_step(wish, seen) for wish in wishes]
@@ -223,7 +223,7 @@ class Operator:
             MembersRefused: it must not be done; `ChangeAborted` if another change comes first.
             Unavailable: the deadline passed; the text says what was waited for.
         """
-        telling = Reporter(progress)
+        telling = ProgressReporter(progress)
         trouble = ""
         while True:
             seen = await self.observe()
@@ -271,7 +271,7 @@ class Operator:
             await self._take(step, seen)
         except Refused as error:
             log.info("step %s: %s", step, error)
-            if error.code == "FAILED_PRECONDITION" and isinstance(step, Begin | HandOver):
+            if error.code == "FAILED_PRECONDITION" and isinstance(step, BeginChange | MoveLeader):
                 raise MembersRefused(error.message) from error
             return str(error)
         except (RpcError, admin.BadAdmin) as error:
@@ -281,15 +281,15 @@ class Operator:
 
     async def _take(self, step: AnyStep, seen: Seen) -> None:
         match step:
-            case Birth(gid, node):
+            case BootstrapGroup(gid, node):
                 await self._give_birth(gid, node, seen)
-            case Enlarge(gid, leader, nodes):
+            case AddMembers(gid, leader, nodes):
                 await self._change(gid, leader, nodes, (), seen)
-            case Begin(gid, leader, add, remove):
+            case BeginChange(gid, leader, add, remove):
                 await self._change(gid, leader, add, remove, seen)
-            case Strike(gid, leader, replicas):
+            case RemoveLearners(gid, leader, replicas):
                 await self._change(gid, leader, (), replicas, seen, learners=True)
-            case HandOver(gid, leader, _, replica):
+            case MoveLeader(gid, leader, _, replica):
                 transfer = Transfer(gid, self._uuid(gid, seen), replica)
                 await self._ask(self.nodes[leader], admin.TRANSFER, transfer, Done)
             case Wait() | Complete() | Refuse():
@@ -352,20 +352,20 @@ class Operator:
 def _told(step: AnyStep) -> str:
     """A step as an operator reads it."""
     match step:
-        case Begin(gid, leader, add, remove):
+        case BeginChange(gid, leader, add, remove):
             parts = [f"{node} comes in" for node in add]
             parts += [f"replica {replica} goes" for replica in remove]
             return f"group {gid}: {leader} begins a change: {', '.join(parts)}"
-        case HandOver(gid, leader, to, _):
+        case MoveLeader(gid, leader, to, _):
             return f"group {gid}: {leader} hands its leadership to {to}"
-        case Strike(gid, _, replicas):
+        case RemoveLearners(gid, _, replicas):
             numbers = ", ".join(map(str, replicas))
             return f"group {gid}: learner {numbers} is given up"
         case _:
             return str(step)
 
 
-def complete(wishes: Iterable[Wish], seen: Seen) -> bool:
+def complete(wishes: Iterable[GroupSpec], seen: Seen) -> bool:
     """Whether every group has all its voters."""
     return all(isinstance(next_step(wish, seen), Complete) for wish in wishes)
 

@@ -29,7 +29,7 @@ from shardkv.admin.operator import (
     UnknownNode,
 )
 from shardkv.admin.replica_moves import (
-    Change,
+    MemberChange,
     Refuse,
     fragile,
     groups_of,
@@ -121,7 +121,7 @@ class Relocation:
             directory=directory,
         )
 
-    async def replacements(self, old: str, new: str, gid: int | None = None) -> list[Change]:
+    async def replacements(self, old: str, new: str, gid: int | None = None) -> list[MemberChange]:
         """What it takes to move every replica of `old`, or that of one group, to `new`: one change
         a group, the controller first. Groups that have nothing on `old` are left alone. A node
         that is to take its own place gets new replicas for those that it has lost.
@@ -134,7 +134,7 @@ class Relocation:
         gids = set(self._recorded)
         seen = await self._look_at({gid} & gids if gid is not None else gids)
         held = [on for on in groups_on(old, seen) if gid in (None, on)]
-        changes = [Change(on, (new,), (old,)) for on in held]
+        changes = [MemberChange(on, (new,), (old,)) for on in held]
         if old != new:
             return changes
         return [change for change in changes if not isinstance(next_step(change, seen), Complete)]
@@ -147,7 +147,7 @@ class Relocation:
             left = max(self._deadline - asyncio.get_running_loop().time(), WISH_SECONDS)
             await record_vacated(self._client, node, timeout=left)
 
-    async def carry_out(self, changes: Sequence[Change]) -> None:
+    async def carry_out(self, changes: Sequence[MemberChange]) -> None:
         """Make each change so, one after the other. What can be seen to be refused is refused
         before the first begins.
 
@@ -222,7 +222,7 @@ class Relocation:
             check_targets(self._directory, [node])
         return outline_transfer(gid, node, seen)
 
-    async def outlined(self, changes: Sequence[Change]) -> list[str]:
+    async def outlined(self, changes: Sequence[MemberChange]) -> list[str]:
         """What `carry_out` would do now, in sentences; nothing is done.
 
         Raises:

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from raft.core.membership import VOTERS_MAX
 from shardctrler.types import CONTROLLER
-from shardkv.admin.bootstrap import Complete, Strike, Wait, too_few
+from shardkv.admin.bootstrap import Complete, RemoveLearners, Wait, too_few
 from shardkv.limits import COPIES
 from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus, Seen, leader_of
 from shardkv.util.text import named
@@ -30,7 +30,7 @@ LAG_ENTRIES_MAX: Final = 1_000
 moments, and under load nodes never speak of one instant."""
 
 
-class Change(NamedTuple):
+class MemberChange(NamedTuple):
     """A wish for one group. If nodes arrive and depart, the ones take the places of the others, all
     at once.
 
@@ -49,7 +49,7 @@ class Change(NamedTuple):
     few_copies: bool = False
 
 
-class Begin(NamedTuple):
+class BeginChange(NamedTuple):
     """Have the leader begin the change, and create a blank replica on each node of `add`, under the
     id that the leader gives it. The rest goes by itself, through the group's log."""
 
@@ -59,7 +59,7 @@ class Begin(NamedTuple):
     remove: tuple[int, ...]  # replica ids
 
 
-class HandOver(NamedTuple):
+class MoveLeader(NamedTuple):
     """Have the leader hand its leadership to a voter."""
 
     gid: int
@@ -76,10 +76,10 @@ class Refuse(NamedTuple):
     busy: bool = False
 
 
-ReplicaMoveStep: TypeAlias = Begin | HandOver | Strike | Wait | Complete | Refuse
+ReplicaMoveStep: TypeAlias = BeginChange | MoveLeader | RemoveLearners | Wait | Complete | Refuse
 
 
-def next_step(change: Change, seen: Seen, avoid: Collection[str] = ()) -> ReplicaMoveStep:
+def next_step(change: MemberChange, seen: Seen, avoid: Collection[str] = ()) -> ReplicaMoveStep:
     """What to do next for one change.
 
     Args:
@@ -103,7 +103,7 @@ def next_step(change: Change, seen: Seen, avoid: Collection[str] = ()) -> Replic
     missing, leaving = _missing(change, group, seen), _leaving(change, group, seen)
     idle = [m.replica for m in group.learners if m.node in (*change.arriving, *change.departing)]
     if idle:  # learners that nobody promotes: they come in anew, or not at all
-        return Strike(change.gid, leader, tuple(idle))
+        return RemoveLearners(change.gid, leader, tuple(idle))
     if not missing and not leaving:
         return Complete()
     staying = [member for member in group.voters if member not in leaving]
@@ -111,7 +111,7 @@ def next_step(change: Change, seen: Seen, avoid: Collection[str] = ()) -> Replic
         preferred = [member for member in staying if member.node not in avoid]
         heir = _heir(preferred, group, seen) or _heir(staying, group, seen)
         if heir is not None:
-            return HandOver(change.gid, leader, heir.node, heir.replica)
+            return MoveLeader(change.gid, leader, heir.node, heir.replica)
     if former := [node for node in missing if _holds_former(node, group, seen)]:
         return Refuse(
             f"{former[0]} holds a replica of a former group {change.gid}, which is silent: "
@@ -119,7 +119,7 @@ def next_step(change: Change, seen: Seen, avoid: Collection[str] = ()) -> Replic
         )
     if waits := [reason for node in missing if (reason := _not_ready(node, group, seen))]:
         return Wait("; ".join(waits))
-    return Begin(change.gid, leader, missing, tuple(member.replica for member in leaving))
+    return BeginChange(change.gid, leader, missing, tuple(member.replica for member in leaving))
 
 
 def next_transfer(gid: int, node: str, seen: Seen) -> ReplicaMoveStep:
@@ -137,13 +137,13 @@ def next_transfer(gid: int, node: str, seen: Seen) -> ReplicaMoveStep:
         return Refuse(f"node {node} does not run its replica of {title(gid)}")
     if group.outgoing or group.promote or group.leaving:
         return Wait(f"group {gid} is changing its members")
-    return HandOver(gid, leader, node, target.replica)
+    return MoveLeader(gid, leader, node, target.replica)
 
 
 def outline_transfer(gid: int, node: str, seen: Seen) -> list[str]:
     """What will be done so that `node` leads the group, in sentences; for `--dry-run`."""
     match next_transfer(gid, node, seen):
-        case HandOver(_, leader, to, _):
+        case MoveLeader(_, leader, to, _):
             return [f"{title(gid)}: hand the leadership from {leader} to {to}"]
         case Refuse(reason) | Wait(reason) as step:
             how = "refused" if isinstance(step, Refuse) else "wait"
@@ -227,7 +227,9 @@ def _without_leader(gid: int, seen: Seen) -> ReplicaMoveStep:
     return Refuse(f"there is no group {gid}")
 
 
-def _under_way(change: Change, leader: str, group: ReplicaStatus, seen: Seen) -> ReplicaMoveStep:
+def _under_way(
+    change: MemberChange, leader: str, group: ReplicaStatus, seen: Seen
+) -> ReplicaMoveStep:
     """What is next while a change waits for its learners: if it is the one wished for it goes on,
     else it comes first."""
     filling = [member for member in group.learners if member.replica in group.promote]
@@ -235,7 +237,9 @@ def _under_way(change: Change, leader: str, group: ReplicaStatus, seen: Seen) ->
     departing = {member.node for member in group.voters if member.replica in group.leaving}
     voters = {member.node for member in group.voters}
     if not change.arriving and arriving and arriving <= set(change.departing):
-        return Strike(change.gid, leader, tuple(member.replica for member in filling))  # given up
+        return RemoveLearners(
+            change.gid, leader, tuple(member.replica for member in filling)
+        )  # given up
     renewed = set(change.arriving) & set(change.departing)
     wished = set(change.arriving) - (voters - renewed)
     ours = arriving == wished and departing == set(change.departing) & voters
@@ -252,11 +256,11 @@ def _under_way(change: Change, leader: str, group: ReplicaStatus, seen: Seen) ->
     orphans = tuple(member.replica for member in filling if _is_orphan(member, group, seen))
     if orphans:
         # Never filled again: it might have promised something in a life that was lost.
-        return Strike(change.gid, leader, orphans)
+        return RemoveLearners(change.gid, leader, orphans)
     return Wait("; ".join(_progress(member, group, seen) for member in filling))
 
 
-def _impossible(change: Change, group: ReplicaStatus, seen: Seen) -> Refuse | None:
+def _impossible(change: MemberChange, group: ReplicaStatus, seen: Seen) -> Refuse | None:
     """Why the change must not begin; None if nothing forbids it."""
     voters = {member.node for member in group.voters}
     there = voters | {member.node for member in group.learners}
@@ -294,7 +298,7 @@ def _impossible(change: Change, group: ReplicaStatus, seen: Seen) -> Refuse | No
     return None
 
 
-def _missing(change: Change, group: ReplicaStatus, seen: Seen) -> tuple[str, ...]:
+def _missing(change: MemberChange, group: ReplicaStatus, seen: Seen) -> tuple[str, ...]:
     """Nodes that shall hold a voter and hold none, or one that they have lost."""
     voters = {member.node: member for member in group.voters}
     return tuple(
@@ -305,7 +309,7 @@ def _missing(change: Change, group: ReplicaStatus, seen: Seen) -> tuple[str, ...
     )
 
 
-def _leaving(change: Change, group: ReplicaStatus, seen: Seen) -> tuple[MemberStatus, ...]:
+def _leaving(change: MemberChange, group: ReplicaStatus, seen: Seen) -> tuple[MemberStatus, ...]:
     """Voters that shall go. If a node shall hold a voter as well, only the one that it lost."""
     return tuple(
         member
@@ -388,7 +392,7 @@ def _named(members: Sequence[MemberStatus]) -> str:
 # What is told beforehand, for `--dry-run`
 
 
-def outline(change: Change, seen: Seen) -> list[str]:
+def outline(change: MemberChange, seen: Seen) -> list[str]:
     """What will be done for a change, in sentences, if all goes well; for `--dry-run`."""
     found = leader_of(change.gid, seen)
     step = next_step(change, seen)
@@ -400,19 +404,19 @@ def outline(change: Change, seen: Seen) -> list[str]:
             return [f"{name}: refused: {reason}"]
         case Wait(reason):
             return [f"{name}: wait: {reason}"]
-        case Strike(_, _, replicas):
+        case RemoveLearners(_, _, replicas):
             numbers = ", ".join(map(str, replicas))
             return [f"{name}: remove learner {numbers}, which never came up", f"{name}: look again"]
-        case HandOver(_, leader, to, _):
+        case MoveLeader(_, leader, to, _):
             assert found is not None, "a leader hands over"
             lines = [f"{name}: hand the leadership from {leader} to {to}"]
             return [*lines, *_outlined(change, found[1], name)]
-        case Begin():
+        case BeginChange():
             assert found is not None, "a leader begins"
             return _outlined(change, found[1], name)
 
 
-def _outlined(change: Change, group: ReplicaStatus, name: str) -> list[str]:
+def _outlined(change: MemberChange, group: ReplicaStatus, name: str) -> list[str]:
     voters = {member.node for member in group.voters}
     renewed = sorted(set(change.arriving) & set(change.departing))
     missing = [node for node in change.arriving if node not in voters or node in renewed]

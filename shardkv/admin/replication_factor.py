@@ -27,7 +27,7 @@ from shardctrler.types import CONTROLLER, Directory, View
 from shardkv.admin.bootstrap import shortage
 from shardkv.admin.cordons import out_of_service
 from shardkv.admin.operator import Operator
-from shardkv.admin.replica_moves import Change
+from shardkv.admin.replica_moves import MemberChange
 from shardkv.limits import COPIES
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen, leader_of
 from shardkv.util.text import named
@@ -143,7 +143,9 @@ def copies_of(gids: Iterable[int], seen: Seen) -> dict[int, int] | None:
     return copies
 
 
-def before(change: Change, group: ReplicaStatus, wishes: ReplicationFactors) -> ReplicationFactors:
+def before(
+    change: MemberChange, group: ReplicaStatus, wishes: ReplicationFactors
+) -> ReplicationFactors:
     """The wishes with which healing leaves alone what a change takes away."""
     members = {member.node for member in group.voters}
     members |= {member.node for member in group.learners if member.replica in group.promote}

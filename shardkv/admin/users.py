@@ -30,9 +30,9 @@ from shardkv.access.table import (
     SECRETS_MAX,
     SecretKind,
     StoredSecret,
-    Table,
     User,
-    Users,
+    UserIndex,
+    UserTable,
     check_table,
     decode_table,
     encode_table,
@@ -51,11 +51,11 @@ NODES_SECONDS: Final = 5.0
 LOOK_SECONDS: Final = 0.05
 RACES_MAX: Final = 100
 
-Edit: TypeAlias = Callable[[Table], Table]
+Edit: TypeAlias = Callable[[UserTable], UserTable]
 """Raises InvalidArgument: it does not fit this table. It may be called more than once."""
 
 
-class Rights(NamedTuple):
+class UserPermissions(NamedTuple):
     """What a user may do. `ALL` is the prefix of every key."""
 
     operates: bool = False
@@ -63,17 +63,20 @@ class Rights(NamedTuple):
     writes: tuple[bytes, ...] = ()
 
 
-NO_RIGHTS: Final = Rights()
-EVERYTHING: Final = Rights(operates=True)
-ALL_KEYS: Final = Rights(writes=(ALL,))
+NO_RIGHTS: Final = UserPermissions()
+EVERYTHING: Final = UserPermissions(operates=True)
+ALL_KEYS: Final = UserPermissions(writes=(ALL,))
 
 
 # Edits
 
 
 def added(
-    table: Table, name: str, rights: Rights = NO_RIGHTS, certificates: Iterable[str] = ()
-) -> Table:
+    table: UserTable,
+    name: str,
+    rights: UserPermissions = NO_RIGHTS,
+    certificates: Iterable[str] = (),
+) -> UserTable:
     """With a new user, who has no secret yet."""
     if table.user(tokens.check_name(name)) is not None:
         raise InvalidArgument(f"there is a user {name} already: `shardkv user set` changes rights")
@@ -82,7 +85,7 @@ def added(
     )
 
 
-def removed(table: Table, name: str) -> Table:
+def removed(table: UserTable, name: str) -> UserTable:
     if name == ANYBODY:
         raise InvalidArgument(
             f"{ANYBODY} is whoever shows nothing, and stays: `shardkv access on` takes its rights"
@@ -90,7 +93,7 @@ def removed(table: Table, name: str) -> Table:
     return table.without_user(existing(table, name).name)
 
 
-def with_rights(table: Table, name: str, rights: Rights) -> Table:
+def with_rights(table: UserTable, name: str, rights: UserPermissions) -> UserTable:
     """With these rights for a user, instead of the former ones."""
     reads, writes = (tuple(dict.fromkeys(some)) for some in (rights.reads, rights.writes))
     if (most := max(len(reads), len(writes))) > PREFIXES_MAX:
@@ -103,7 +106,7 @@ def with_rights(table: Table, name: str, rights: Rights) -> Table:
     return table.with_user(user._replace(operates=rights.operates, reads=reads, writes=writes))
 
 
-def with_certificates(table: Table, name: str, certificates: Iterable[str]) -> Table:
+def with_certificates(table: UserTable, name: str, certificates: Iterable[str]) -> UserTable:
     """With these names in certificates for a user, instead of the former ones."""
     names = tuple(dict.fromkeys(certificates))
     if len(names) > CERTIFICATE_NAMES_MAX:
@@ -113,13 +116,13 @@ def with_certificates(table: Table, name: str, certificates: Iterable[str]) -> T
     return table.with_user(existing(table, name)._replace(certificates=names))
 
 
-def with_token(table: Table, token: Credential) -> Table:
+def with_token(table: UserTable, token: Credential) -> UserTable:
     """With one more token for its user. Those before it go on."""
     user = existing(table, token.name)
     return _with_secrets(table, user, (*user.secrets, _stored(SecretKind.TOKEN, token)))
 
 
-def without_old_tokens(table: Table, name: str, *, keep: int = 1) -> Table:
+def without_old_tokens(table: UserTable, name: str, *, keep: int = 1) -> UserTable:
     """Without a user's tokens, but for the `keep` newest."""
     user = existing(table, name)
     held = [secret for secret in user.secrets if secret.kind is SecretKind.TOKEN]
@@ -127,7 +130,7 @@ def without_old_tokens(table: Table, name: str, *, keep: int = 1) -> Table:
     return _with_secrets(table, user, [secret for secret in user.secrets if secret not in old])
 
 
-def with_password(table: Table, name: str, password: str | None) -> Table:
+def with_password(table: UserTable, name: str, password: str | None) -> UserTable:
     """With this password for a user, instead of the former one; None: without any."""
     user = existing(table, name)
     kept = [secret for secret in user.secrets if secret.kind is not SecretKind.PASSWORD]
@@ -137,7 +140,7 @@ def with_password(table: Table, name: str, password: str | None) -> Table:
     return _with_secrets(table, user, kept)
 
 
-def existing(table: Table, name: str) -> User:
+def existing(table: UserTable, name: str) -> User:
     user = table.user(name)
     if user is None:
         raise InvalidArgument(f"there is no user {quoted(name)}: see `shardkv user list`")
@@ -148,7 +151,7 @@ def _stored(kind: SecretKind, credential: Credential) -> StoredSecret:
     return StoredSecret(kind, tokens.digest_of(credential.secret))
 
 
-def _with_secrets(table: Table, user: User, held: Iterable[StoredSecret]) -> Table:
+def _with_secrets(table: UserTable, user: User, held: Iterable[StoredSecret]) -> UserTable:
     user = user._replace(secrets=tuple(held))
     if len(user.secrets) > SECRETS_MAX:
         raise InvalidArgument(
@@ -165,7 +168,7 @@ Answers: TypeAlias = Mapping[str, Said]
 """What each registered node says to `access.version`, by its name."""
 
 
-def check_nodes(answers: Answers, table: Table) -> None:
+def check_nodes(answers: Answers, table: UserTable) -> None:
     """Refuse a table that these nodes could not live with; see the module's text. Pure.
 
     Raises:
@@ -213,10 +216,10 @@ def _check_secrets(heard: Mapping[str, AccessStatus]) -> None:
         )
 
 
-class Changed(NamedTuple):
+class UserChangeResult(NamedTuple):
     """What came of a change."""
 
-    users: Users
+    users: UserIndex
     lagging: tuple[str, ...]
     """Nodes that did not say in time that they have it. The former table may still hold there."""
 
@@ -235,17 +238,17 @@ class UserAdmin:
     ) -> None:
         self._transport, self._controller, self._draw = transport, controller, draw
 
-    async def users(self) -> Users:
+    async def users(self) -> UserIndex:
         """The newest table; linearizable."""
         return users_of(await self._controller.access())
 
-    async def rehearse(self, edit: Edit) -> Users:
+    async def rehearse(self, edit: Edit) -> UserIndex:
         """Raise what `change` would, and change nothing. Returns the table as it is."""
         before = await self.users()
         await self._prepared(before, edit, await self._nodes())
         return before
 
-    async def change(self, edit: Edit) -> Changed:
+    async def change(self, edit: Edit) -> UserChangeResult:
         """Replace the table by what `edit` makes of it, and wait until all nodes have that.
 
         Raises:
@@ -266,7 +269,7 @@ class UserAdmin:
                     continue
                 version = stored.version
             lagging = await self._spread(version, nodes) if version else ()
-            return Changed(Users(version, table), lagging)
+            return UserChangeResult(UserIndex(version, table), lagging)
         raise Unavailable("other changes of the users came first, again and again")
 
     async def connected(self) -> dict[str, ConnectedClients | RpcError]:
@@ -277,7 +280,7 @@ class UserAdmin:
         )
         return {node: said[address] for node, address in nodes.items()}
 
-    async def _prepared(self, before: Users, edit: Edit, nodes: Mapping[str, str]) -> Table:
+    async def _prepared(self, before: UserIndex, edit: Edit, nodes: Mapping[str, str]) -> UserTable:
         salt = before.table.salt or self._draw(tokens.SALT_BYTES)
         table = edit(before.table._replace(salt=salt))
         if not before.version and table.users == OPEN.users:

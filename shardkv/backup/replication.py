@@ -19,7 +19,7 @@ from labrpc.transport import Transport
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.replication_factor import ReplicationFactors
-from shardkv.admin.bootstrap import Wish
+from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.operator import Operator
 from shardkv.admin.replica_moves import groups_of
 from shardkv.datadir.cluster_file import replace_file, sync_directory
@@ -38,7 +38,7 @@ PAUSE_SECONDS: Final = 0.5
 class RestorePlan(NamedTuple):
     """What a restored cluster still lacks when it first starts."""
 
-    groups: tuple[Wish, ...]
+    groups: tuple[GroupSpec, ...]
     replication_factor: int
     grows: bool
     """Whether new nodes get groups automatically (`ctl growth`)."""
@@ -60,7 +60,7 @@ def pending_plan(directory: Path) -> RestorePlan | None:
         fields = json.loads(path.read_bytes())
         if fields["format"] != FORMAT:
             raise ValueError(f"it has format {fields['format']}, and this version reads {FORMAT}")
-        groups = tuple(Wish(int(gid), tuple(nodes)) for gid, nodes in fields["groups"])
+        groups = tuple(GroupSpec(int(gid), tuple(nodes)) for gid, nodes in fields["groups"])
         return RestorePlan(groups, int(fields["replication_factor"]), bool(fields["grows"]))
     except FileNotFoundError:
         return None
@@ -98,7 +98,8 @@ async def _attempt(plan: RestorePlan, client: ControllerClient, transport: Trans
     operator = Operator(transport, {str(node): at.client for node, at in registered.items()})
     # A node that will never start can be forgotten. Healing then places the missing replicas.
     groups = [
-        Wish(gid, tuple(node for node in nodes if node in registered)) for gid, nodes in plan.groups
+        GroupSpec(gid, tuple(node for node in nodes if node in registered))
+        for gid, nodes in plan.groups
     ]
     # `grow` would create a missing group from scratch, in place of the restored one.
     running = groups_of(await operator.observe())

@@ -71,12 +71,12 @@ from shardctrler.types import (
     NodeAddresses,
     ShardConfig,
 )
-from shardkv.access.table import Users
+from shardkv.access.table import UserIndex
 from shardkv.admin.cluster_init import (
     FOUNDED,
     NODES_MAX,
     REPLICAS_DEFAULT,
-    Plan,
+    ClusterOptions,
     founding,
     make_node,
     wishes_of,
@@ -190,7 +190,7 @@ def restore_to(
     return file
 
 
-def _users(access: Access) -> Users:
+def _users(access: Access) -> UserIndex:
     """Raises BackupDamaged: no node could read them, and so none would let anybody in."""
     try:
         return access_file.users_of(access)
@@ -226,7 +226,7 @@ def _planned(
     gids = [group.gid for group in manifest.groups if group.gid]
     names = _names(manifest, shape, old)
     factor = shape.replicas or replication_factors_in(old).every or REPLICAS_DEFAULT
-    plan = Plan(
+    plan = ClusterOptions(
         data=data,
         nodes=len(names),
         groups=len(gids),

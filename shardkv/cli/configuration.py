@@ -14,7 +14,7 @@ from shardctrler.growth import auto_grow_enabled
 from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
 from shardctrler.types import CONTROLLER, ConfigNumber, ShardConfig, ShardId, View
 from shardkv.admin import configuration
-from shardkv.admin.bootstrap import Wish
+from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.replication_factor import wished_in
 from shardkv.cli.connection import controller
@@ -31,13 +31,13 @@ from shardkv.protocol.admin import leader_of
 from shardkv.util.text import name_of, quoted
 
 
-class _Group(click.ParamType[Wish]):
+class _Group(click.ParamType[GroupSpec]):
     name = "group"
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> Wish:
-        if isinstance(value, Wish):
+    ) -> GroupSpec:
+        if isinstance(value, GroupSpec):
             return value
         try:
             return configuration.parse_group(str(value))
@@ -70,7 +70,7 @@ Examples:
 @_dry_run_option
 @few_copies_option
 @talks
-def join(request: Request, groups: tuple[Wish, ...], dry_run: bool, few_copies: bool) -> None:
+def join(request: Request, groups: tuple[GroupSpec, ...], dry_run: bool, few_copies: bool) -> None:
     """Let groups take part. One that does not exist is created on the nodes named: on three, so
     that no single disk holds the only copy of its shards.
 

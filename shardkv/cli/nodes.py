@@ -24,7 +24,7 @@ from shardkv.admin.cluster_init import (
     REPLICAS_DEFAULT,
     REPLICAS_MAX,
     SHARDS_DEFAULT,
-    Plan,
+    ClusterOptions,
     foreseen,
 )
 from shardkv.cli.options import ports_chosen
@@ -298,7 +298,7 @@ def up(
         is_new = not (data / datadir_cluster_file.NAME).exists()
     location_check.check(data, new=is_new)
     never_wait()
-    plan = Plan(
+    plan = ClusterOptions(
         data=data.absolute(),
         nodes=nodes,
         groups=groups,

@@ -13,7 +13,7 @@ import click
 from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.relocation import Relocation
-from shardkv.admin.replica_moves import Change, title
+from shardkv.admin.replica_moves import MemberChange, title
 from shardkv.cli.connection import Reached, controller, reach
 from shardkv.cli.hinted_writes import left_on_disk
 from shardkv.cli.request import (
@@ -89,7 +89,7 @@ def replace(request: Request, old: Source, new: str, dry_run: bool) -> None:
     cluster does not refill it before you stop it. `shardkv ctl uncordon OLD` makes it a spare.
     """
 
-    async def work() -> list[Change]:
+    async def work() -> list[MemberChange]:
         async with _relocation(request, "replace") as relocation:
             changes = await relocation.replacements(old.node, new, old.gid)
             if dry_run:
@@ -132,7 +132,9 @@ def add_replica(request: Request, gid: int, node: str, dry_run: bool) -> None:
 
     It comes in as a learner and votes once it has caught up. Nothing, if it votes already.
     """
-    _change(request, "add-replica", Change(gid, (node,)), dry_run, f"{node} votes in group {gid}")
+    _change(
+        request, "add-replica", MemberChange(gid, (node,)), dry_run, f"{node} votes in group {gid}"
+    )
 
 
 @click.command(
@@ -155,7 +157,7 @@ def remove_replica(request: Request, gid: int, node: str, dry_run: bool, few_cop
     it in is given up. Refused, with no effect, where it would leave fewer than a majority alive.
     """
     done = f"{node} holds no replica of group {gid}"
-    change = Change(gid, (), (node,), few_copies=few_copies)
+    change = MemberChange(gid, (), (node,), few_copies=few_copies)
     _change(request, "remove-replica", change, dry_run, done)
 
 
@@ -296,7 +298,7 @@ def forget(request: Request, node: str, dry_run: bool, lose_kept: bool) -> None:
         sys.stdout.write(f"nothing to do: no node {quoted(node)} is registered\n")
 
 
-def _change(request: Request, verb: str, change: Change, dry_run: bool, done: str) -> None:
+def _change(request: Request, verb: str, change: MemberChange, dry_run: bool, done: str) -> None:
     async def work() -> None:
         async with _relocation(request, verb) as relocation:
             if dry_run:

@@ -21,10 +21,10 @@ from labrpc.errors import RpcError
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
 from shardctrler.errors import ShardCtrlerError
 from shardkv.access import tokens
-from shardkv.access.table import ALL, ANYBODY, SecretKind, Table, User, Users
+from shardkv.access.table import ALL, ANYBODY, SecretKind, User, UserIndex, UserTable
 from shardkv.access.tokens import Credential
 from shardkv.admin import users as edits
-from shardkv.admin.users import Changed, Edit, Rights, UserAdmin
+from shardkv.admin.users import Edit, UserAdmin, UserChangeResult, UserPermissions
 from shardkv.cli.connection import controller
 from shardkv.cli.failures import Exit, Failure, misused, refused
 from shardkv.cli.login import AsksPassword, facts_of, keep, kept_file, read_password, rights_text
@@ -136,7 +136,7 @@ def grants(command: Callable[..., None]) -> Callable[..., None]:
             raise misused("--cert: a name in a certificate is not empty")
         reads = _prefixes("--read", read, read_all, escaped)
         writes = _prefixes("--write", write, write_all, escaped)
-        command(*args, rights=Rights(operate, reads, writes), **kwargs)
+        command(*args, rights=UserPermissions(operate, reads, writes), **kwargs)
 
     return granting
 
@@ -182,7 +182,7 @@ def add(
     name: str,
     asks: bool,
     file: Path | None,
-    rights: Rights,
+    rights: UserPermissions,
     certificates: Sequence[str],
 ) -> None:
     """Make a user, who is known by a password, a token or a certificate.
@@ -197,7 +197,7 @@ def add(
         )
     token, typed = _new_token(name), None
 
-    def edit(table: Table) -> Table:
+    def edit(table: UserTable) -> UserTable:
         table = edits.added(table, name, rights, certificates)
         table = edits.with_token(table, token) if file is not None else table
         return edits.with_password(table, name, typed)
@@ -231,7 +231,7 @@ def set_(
     name: str,
     no_rights: bool,
     no_cert: bool,
-    rights: Rights,
+    rights: UserPermissions,
     certificates: Sequence[str],
 ) -> None:
     """Give a user these rights instead of all former ones. They hold for open connections, too.
@@ -243,7 +243,7 @@ def set_(
     if not (any(rights) or no_rights or certificates or no_cert):
         raise misused("what may this user do? Say --read, --write, --operate, or --no-rights")
 
-    def edit(table: Table) -> Table:
+    def edit(table: UserTable) -> UserTable:
         if any(rights) or no_rights:
             table = edits.with_rights(table, name, rights)
         if certificates or no_cert:
@@ -273,7 +273,7 @@ def token(request: Request, name: str, file: Path | None, drop_old: bool) -> Non
         raise misused("say --to FILE for a new token, or --drop-old to end the old ones")
     new = _new_token(name)
 
-    def edit(table: Table) -> Table:
+    def edit(table: UserTable) -> UserTable:
         if drop_old:
             table = edits.without_old_tokens(table, name, keep=int(file is None))
         return edits.with_token(table, new) if file is not None else table
@@ -323,7 +323,7 @@ def remove(request: Request, name: str) -> None:
 def list_(request: Request) -> None:
     """Show all users, what each may do, and by what each is known."""
 
-    async def work() -> Users:
+    async def work() -> UserIndex:
         async with controller(request, SENDER) as (client, reached):
             return await UserAdmin(reached.transport, client, secrets.token_bytes).users()
 
@@ -353,10 +353,10 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
     """
     rights = edits.ALL_KEYS if keep_keys else edits.NO_RIGHTS
 
-    def closed(table: Table) -> Table:
+    def closed(table: UserTable) -> UserTable:
         return edits.with_rights(table, ANYBODY, rights)
 
-    async def look() -> tuple[Table, list[tuple[str, ConnectedClient]]]:
+    async def look() -> tuple[UserTable, list[tuple[str, ConnectedClient]]]:
         async with controller(request, SENDER) as (client, reached):
             admin = UserAdmin(reached.transport, client, secrets.token_bytes)
             return (await admin.rehearse(closed)).table, _programs(await admin.connected())
@@ -370,7 +370,7 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
         if not yes:
             _confirm("Let only them operate?" if keep_keys else "Refuse whoever is no user?")
 
-    def edit(table: Table) -> Table:
+    def edit(table: UserTable) -> UserTable:
         if _operators(table) != _operators(seen):
             raise InvalidArgument("the operators have changed meanwhile: run it again")
         return closed(table)
@@ -464,7 +464,7 @@ def _connection(one: ConnectedClient) -> dict[str, object]:
     }
 
 
-def _operators(table: Table) -> list[str]:
+def _operators(table: UserTable) -> list[str]:
     return [one.name for one in table.users if one.operates and one.may_log_in]
 
 
@@ -485,7 +485,7 @@ def _confirm(question: str) -> None:
 class _Done(NamedTuple):
     """A change, and where it was made."""
 
-    changed: Changed
+    changed: UserChangeResult
     cluster: bytes
     by_anybody: bool
     """Whether who made it was not logged in."""

@@ -14,7 +14,7 @@ from typing import Final
 
 from shardctrler.codec import BadConfig, decode_access, encode_access
 from shardctrler.types import NO_ACCESS, Access
-from shardkv.access.table import OPEN, Users, decode_table
+from shardkv.access.table import OPEN, UserIndex, decode_table
 from shardkv.datadir.cluster_file import replace_file
 from shardkv.errors import InvalidArgument
 
@@ -24,9 +24,9 @@ FILE: Final = "access"
 _CHECKSUM_BYTES: Final = 4
 
 
-def users_of(access: Access) -> Users:
+def users_of(access: Access) -> UserIndex:
     """Raises InvalidArgument: the table is damaged, or of a newer version."""
-    return Users(access.version, decode_table(access.table) if access.version else OPEN)
+    return UserIndex(access.version, decode_table(access.table) if access.version else OPEN)
 
 
 def read(directory: Path) -> Access | None:

@@ -20,7 +20,7 @@ there moves, and no majority is ever at risk.
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from shardkv.admin.bootstrap import Wish
+from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.replica_placement import Place, apart, nearness, needless_risk
 from shardkv.healing.leader_placement import FULL
 
@@ -49,7 +49,7 @@ def next_groups(
     each: int,
     first_gid: int,
     best: Sequence[Place] = (),
-) -> tuple[Wish, ...]:
+) -> tuple[GroupSpec, ...]:
     """The groups to be founded, or finished.
 
     Args:
@@ -83,7 +83,7 @@ def next_groups(
             continue
         missing = range(first_gid, first_gid + max(0, each - len(gids)))
         first_gid = missing.stop
-        wishes += [Wish(gid, nodes) for gid in (*gids, *missing)]
+        wishes += [GroupSpec(gid, nodes) for gid in (*gids, *missing)]
     return tuple(wishes)
 
 
@@ -117,7 +117,7 @@ def shared_groups(
     copies: int,
     most: int,
     first_gid: int,
-) -> tuple[Wish, ...]:
+) -> tuple[GroupSpec, ...]:
     """Groups on spares and others that relieve the fullest node; () if none do.
 
     Each group holds equally many shards, the new ones, too.
@@ -138,7 +138,7 @@ def shared_groups(
         for group in begun
         if set(group.nodes) & set(spares) and set(group.nodes) <= set(places)
     ]
-    wishes: list[Wish] = []
+    wishes: list[GroupSpec] = []
     for total in range(len(groups) + 1, min(most, len(groups) + SHARED_MAX) + 1):
         if left:
             gid, there = left[0].gid, list(left.pop(0).nodes)
@@ -155,7 +155,7 @@ def shared_groups(
             )
         for node in there:
             count[node] += 1
-        wishes.append(Wish(gid, tuple(there)))
+        wishes.append(GroupSpec(gid, tuple(there)))
         if not left and max(count.values()) / total <= fullest * (1 - RELIEF):
             return tuple(wishes)
     return ()

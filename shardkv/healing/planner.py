@@ -54,7 +54,7 @@ from typing import NamedTuple, TypeAlias
 
 from shardctrler.node_states import NodeState
 from shardctrler.types import CONTROLLER
-from shardkv.admin.bootstrap import Wish, shortage, too_few
+from shardkv.admin.bootstrap import GroupSpec, shortage, too_few
 from shardkv.admin.configuration import SHARDS_OF_GROUP
 from shardkv.admin.replica_placement import (
     Place,
@@ -268,7 +268,7 @@ class Spread(NamedTuple):
 class Found(NamedTuple):
     """Found groups on new nodes, and give them shards."""
 
-    groups: tuple[Wish, ...]
+    groups: tuple[GroupSpec, ...]
     number: int  # the configuration that this was decided by
 
 
@@ -993,7 +993,7 @@ class _Planner:
 
     def _share(
         self, growth: Growth, spares: Mapping[str, Place], begun: Sequence[Begun], first_gid: int
-    ) -> tuple[Wish, ...]:
+    ) -> tuple[GroupSpec, ...]:
         """Groups on the spares and on others."""
         others = {
             node: seen.place
@@ -1034,7 +1034,7 @@ class _Planner:
         gids += [gid for node in self._view.nodes for gid, _ in node.replicas]
         begun, first = self._begun(growth), 1 + max([CONTROLLER, *gids, *growth.known])
         room = growth.shards // SHARDS_OF_GROUP - len(growth.taking_part)
-        best, wishes = self._farthest(growth.copies), tuple[Wish, ...]()
+        best, wishes = self._farthest(growth.copies), tuple[GroupSpec, ...]()
         for each in range(max(held.values(), default=1), 0, -1):
             wishes = next_groups(
                 places, begun, copies=growth.copies, each=each, first_gid=first, best=best

@@ -15,9 +15,9 @@ from labrpc.transport import Transport
 from shardctrler.client import ControllerClient
 from shardctrler.types import ConfigNumber
 from shardkv.admin import configuration, replica_moves
-from shardkv.admin.bootstrap import Complete, Strike
+from shardkv.admin.bootstrap import Complete, RemoveLearners
 from shardkv.admin.operator import Operator
-from shardkv.admin.replica_moves import Begin, Change, HandOver
+from shardkv.admin.replica_moves import BeginChange, MemberChange, MoveLeader
 from shardkv.healing import planner
 from shardkv.healing.planner import Add, Found, Gather, Replace, Spread, Transfer, Undo
 from shardkv.protocol.admin import Seen, leader_of
@@ -69,7 +69,7 @@ async def carry_out(
         )
         return
     # A leader that is to go hands over first: then its group must not be gathered there again.
-    last = Begin if isinstance(step, Spread) else Begin | HandOver | Strike
+    last = BeginChange if isinstance(step, Spread) else BeginChange | MoveLeader | RemoveLearners
     await operator.pursue(_once(_decide(step, avoid), last), deadline=now + STEP_SECONDS)
 
 
@@ -78,13 +78,13 @@ def _decide(
 ) -> Callable[[Seen], replica_moves.ReplicaMoveStep]:
     match step:
         case Replace(gid, _, dead, _, to):
-            change = Change(gid, arriving=(to,), departing=(dead,))
+            change = MemberChange(gid, arriving=(to,), departing=(dead,))
             return lambda seen: replica_moves.next_step(change, seen, avoid)
         case Spread(gid, _, away, _, to, _):
-            move = Change(gid, arriving=(to,), departing=(away,))
+            move = MemberChange(gid, arriving=(to,), departing=(away,))
             return lambda seen: replica_moves.next_step(move, seen, avoid)
         case Add(gid, _, to, _):
-            more = Change(gid, arriving=to)
+            more = MemberChange(gid, arriving=to)
             return lambda seen: replica_moves.next_step(more, seen)
         case Transfer(gid, _, to, _, _):
             return lambda seen: replica_moves.next_transfer(gid, to, seen)
@@ -100,7 +100,7 @@ def _undo(gid: int, replicas: tuple[int, ...], seen: Seen) -> replica_moves.Repl
     learners = {member.replica for member in found[1].learners}
     if found[1].promote not in (replicas, ()) or not learners.issuperset(replicas):
         return Complete()
-    return Strike(gid, found[0], replicas)
+    return RemoveLearners(gid, found[0], replicas)
 
 
 def _once(

@@ -15,7 +15,7 @@ from raft.types import GroupId
 from shardctrler.errors import ConfigChanged
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.admin import configuration
-from shardkv.admin.bootstrap import Wish
+from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.configuration import (
     GID_MAX,
     NODES_OF_GROUP_MAX,
@@ -168,7 +168,7 @@ def _gids(value: object, what: str) -> tuple[int, ...]:
     return gids
 
 
-def _groups(value: object, what: str) -> tuple[Wish, ...]:
+def _groups(value: object, what: str) -> tuple[GroupSpec, ...]:
     if type(value) is not dict or not 1 <= len(value) <= GROUPS_MAX:
         raise Bad(f'field \'{what}\' must be an object such as {{"3": ["n4", "n5", "n6"]}}')
     wishes = []
@@ -177,5 +177,7 @@ def _groups(value: object, what: str) -> tuple[Wish, ...]:
             raise Bad(f"field '{what}': a group's id is a whole number from 1 to {GID_MAX}")
         if type(nodes) is not list or not 1 <= len(nodes) <= NODES_OF_GROUP_MAX:
             raise Bad(f"field '{what}': a group has a list of 1 to {NODES_OF_GROUP_MAX} nodes")
-        wishes.append(Wish(_gid(int(key), what), tuple(json_text(node, what) for node in nodes)))
+        wishes.append(
+            GroupSpec(_gid(int(key), what), tuple(json_text(node, what) for node in nodes))
+        )
     return tuple(wishes)

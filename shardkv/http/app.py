@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
 from shardctrler.errors import ShardCtrlerError
-from shardkv.access.rules import Rule
+from shardkv.access.rules import AccessRule
 from shardkv.errors import ShardKVError
 from shardkv.http.authentication import Visitors
 from shardkv.http.browser_origin import (
@@ -117,7 +117,9 @@ PROBES: Final = (b"/livez", b"/readyz")
 (A protected cluster asks for a user instead, whatever shows who that is.)"""
 
 
-_OPERATE: Final = Rule.OPERATE  # Looking up an enum member is slow, and every request needs it.
+_OPERATE: Final = (
+    AccessRule.OPERATE
+)  # Looking up an enum member is slow, and every request needs it.
 _LASTING: Final = frozenset({"file", "list", "snapshot", "watch"})
 """Kinds of routes whose answers may take long."""
 

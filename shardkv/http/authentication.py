@@ -3,7 +3,7 @@
 from functools import partial
 from typing import Final
 
-from shardkv.access.rules import Rule
+from shardkv.access.rules import AccessRule
 from shardkv.access.table import ANYBODY, User
 from shardkv.errors import NotLoggedIn, Unavailable
 from shardkv.http.browser_origin import is_forwarded
@@ -31,7 +31,7 @@ class Visitors:
         except Unavailable:
             return False
 
-    def visitor(self, request: Request, rule: Rule | None, path: str) -> Visitor:
+    def visitor(self, request: Request, rule: AccessRule | None, path: str) -> Visitor:
         """Return the sender of a request, who has not been authenticated yet.
 
         Args:

@@ -13,7 +13,7 @@ from functools import cached_property
 from html import escape
 from typing import TYPE_CHECKING, Any, Final
 
-from shardkv.access.rules import Rule
+from shardkv.access.rules import AccessRule
 from shardkv.consistency import REPLICAS, STALE_SECONDS_MAX, Consistency
 from shardkv.http.limits import TIMEOUT_SECONDS_MAX, TIMEOUT_SECONDS_MIN
 from shardkv.http.problems import MEDIA_TYPE, TITLES
@@ -848,7 +848,9 @@ def document_of(routes: Iterable["Route"]) -> dict[str, Any]:
         paths.setdefault(route.path, {})[route.method.lower()] = {
             "tags": [route.tag],
             "summary": route.summary,
-            "security": [{}] if route.rule is Rule.OPEN else [{"token": []}, {"password": []}, {}],
+            "security": [{}]
+            if route.rule is AccessRule.OPEN
+            else [{"token": []}, {"password": []}, {}],
             # Links between operations go by it (`leading_on`), and so do programs.
             "operationId": route.method.lower() + name.replace("/", "_"),
             **route.spec,

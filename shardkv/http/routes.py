@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Final
 
-from shardkv.access.rules import Rule
+from shardkv.access.rules import AccessRule
 from shardkv.http import openapi
 from shardkv.http.actions import Actions
 from shardkv.http.conditions import taken
@@ -34,7 +34,7 @@ class Route:
     kind: str
     """The name of such requests in metrics."""
     handler: Callable[..., Awaitable[Reply | Streamed]]
-    rule: Rule | None = None
+    rule: AccessRule | None = None
     """What somebody needs for it; None: nobody has said, so only operators may."""
     tag: str = ""
     summary: str = ""
@@ -50,7 +50,12 @@ class Route:
         return None if is_read else taken(self.spec or {})
 
 
-_OPEN, _USER, _KEYS, _OPERATE = Rule.OPEN, Rule.USER, Rule.KEYS, Rule.OPERATE
+_OPEN, _USER, _KEYS, _OPERATE = (
+    AccessRule.OPEN,
+    AccessRule.USER,
+    AccessRule.KEYS,
+    AccessRule.OPERATE,
+)
 _LIVES: Final = "POST /renew takes versions"
 _SEEN: Final = "seen is its condition, and keeps it from being done twice"
 _IN_ITS_BODY: Final = (

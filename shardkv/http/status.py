@@ -4,7 +4,7 @@ import re
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any, Final
 
-from shardkv.access.rules import Rule, is_allowed
+from shardkv.access.rules import AccessRule, is_allowed
 from shardkv.diagnosis.readiness import deserted_replicas, reasons_not_ready
 from shardkv.http.cluster_events import Watching
 from shardkv.http.limits import STREAMS_MAX
@@ -143,7 +143,7 @@ class StatusPages:
             warnings += node.warnings()
             document = health_document(status, warnings, node.owed(), node.well())
         code = 503 if document["reasons"] else 200
-        if not is_allowed(Rule.USER, asked.by.user):  # a probe, which shows nothing
+        if not is_allowed(AccessRule.USER, asked.by.user):  # a probe, which shows nothing
             document |= {"reasons": [], "warnings": []}
         return json_reply(document, code)
 

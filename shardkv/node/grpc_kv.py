@@ -21,7 +21,7 @@ from typing import Any, Concatenate, Final, NoReturn, ParamSpec, TypedDict, Type
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc.kv import CallerInfo
-from shardkv.access.rules import Rule
+from shardkv.access.rules import AccessRule
 from shardkv.access.table import User
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.read_session import ReadSession
@@ -85,19 +85,19 @@ def _translated(
     return translating
 
 
-METHODS: Final[Mapping[str, Rule]] = {
-    "Status": Rule.OPEN,
+METHODS: Final[Mapping[str, AccessRule]] = {
+    "Status": AccessRule.OPEN,
     **dict.fromkeys(
         (
             *("Get", "Put", "Append", "Delete", "Batch", "Transact", "Add", "Snapshot", "List"),
             *("Watch", "Expire", "Persist", "Remaining", "Renew", "PutFile", "GetFile"),
             *("Copies", "Merge"),
         ),
-        Rule.KEYS,
+        AccessRule.KEYS,
     ),
 }
 """What each call needs."""
-_OPEN: Final = Rule.OPEN  # Looking up an enum member is slow, and every call needs it.
+_OPEN: Final = AccessRule.OPEN  # Looking up an enum member is slow, and every call needs it.
 _LASTING: Final = frozenset({"Snapshot", "List", "Watch", "PutFile", "GetFile"})
 
 
@@ -130,7 +130,7 @@ class TypedDoor:
         rule = METHODS.get(method)
         who, deed = partial(self._who, asking), partial(_deed, asking, method)
         # Everybody is told which cluster this is; who is a user hears more of it.
-        by = Visitor(self._logins.keeper, Rule.USER if rule is _OPEN else rule, who, deed)
+        by = Visitor(self._logins.keeper, AccessRule.USER if rule is _OPEN else rule, who, deed)
         by.lasts = method in _LASTING
         try:
             if rule is not _OPEN:

@@ -32,7 +32,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
 from shardctrler.types import CONTROLLER
-from shardkv.admin.bootstrap import Wait, Wish, sets_of, spread
+from shardkv.admin.bootstrap import GroupSpec, Wait, sets_of, spread
 from shardkv.protocol.admin import NodeStatus
 
 
@@ -136,7 +136,7 @@ def next_for_founder(
     drew: bool,
     groups: int | None,
     replicas: int,
-) -> tuple[Wish, ...] | Wait | Conflict:
+) -> tuple[GroupSpec, ...] | Wait | Conflict:
     """What the first seed lets be born and grow, while there is no configuration 1.
 
     Args:

@@ -42,12 +42,12 @@ from raft.host.background import cancel_and_wait
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardkv.admin.auth_setup import admin_password, protect_new
-from shardkv.admin.bootstrap import Wish
+from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.cluster_init import (
     FOUNDED,
     FOUNDING,
+    ClusterOptions,
     DirectoryLock,
-    Plan,
     check_vacant,
     prepare,
     wishes_of,
@@ -382,7 +382,10 @@ class Launcher:
                 await asyncio.sleep(0.05)
 
     async def _grow_restored(
-        self, operator: Operator, founders: list[Wish], finish: Callable[[Path], Awaitable[None]]
+        self,
+        operator: Operator,
+        founders: list[GroupSpec],
+        finish: Callable[[Path], Awaitable[None]],
     ) -> None:
         """Give the groups of a restored cluster all their voters: a restore leaves each with one.
 
@@ -474,7 +477,11 @@ class Launcher:
 
 
 def up(
-    plan: Plan, *, say: Callable[[str], None], warn: Callable[[str], None], redis: bool = False
+    plan: ClusterOptions,
+    *,
+    say: Callable[[str], None],
+    warn: Callable[[str], None],
+    redis: bool = False,
 ) -> int:
     """Run a cluster until SIGINT or SIGTERM; returns the exit status.
 

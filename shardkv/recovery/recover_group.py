@@ -24,7 +24,7 @@ from shardctrler.types import (
     GroupMember,
     View,
 )
-from shardkv.admin.bootstrap import Wish
+from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.operator import Operator
 from shardkv.errors import Unavailable
 from shardkv.protocol.admin import SUPERSEDED
@@ -241,7 +241,7 @@ class Recoverer(Survivors):
         for one in found:
             if one.node in nodes and one.uuid != leader.uuid:
                 await self._delete(one)
-        wish = Wish(gid, (leader.node, *(node for node in nodes if node != leader.node)))
+        wish = GroupSpec(gid, (leader.node, *(node for node in nodes if node != leader.node)))
         operator = Operator(self._transport, {node: self._nodes[node] for node in wish.nodes})
         await operator.grow([wish], deadline=deadline, progress=self._progress)
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from shardkv import aio
-from shardkv.admin.cluster_init import Plan, prepare
+from shardkv.admin.cluster_init import ClusterOptions, prepare
 from shardkv.datadir import node_directory
 from tests.support.processes import (
     Cluster,
@@ -256,7 +256,7 @@ def test_up_refuses_a_directory_of_another_cluster_before_it_starts_anything(
 ) -> None:
     data = tmp_path / "data"
     data.mkdir()
-    found = prepare(Plan(data=data, base_port=free_base_port(3)))
+    found = prepare(ClusterOptions(data=data, base_port=free_base_port(3)))
     settings = {"node": "n2", "client": found.nodes["n2"].client, "peer": found.nodes["n2"].peer}
     shutil.rmtree(data / "n2")
     node_directory.create(data / "n2", cluster=bytes(range(16)), settings=settings)

@@ -16,7 +16,7 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     (
         "P01", "a method without a rule counts as one for users",
         Edit("shardkv.node.auth.rpc_authorizer", "rule = METHODS.get(method)",
-             "rule = METHODS.get(method, Rule.USER)"),
+             "rule = METHODS.get(method, AccessRule.USER)"),
         DOORS + "test_each_method_is_for_those_who_have_its_right",
     ),
     (

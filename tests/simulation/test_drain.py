@@ -21,12 +21,12 @@ from shardctrler.errors import ShardCtrlerError
 from shardctrler.node_states import NodeState, is_migrated, states_in
 from shardctrler.types import CONTROLLER
 from shardkv.admin import configuration
-from shardkv.admin.bootstrap import Wish
+from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.cordons import NodeCordoned, cordoning, uncordoning
 from shardkv.admin.drain import Drain
 from shardkv.admin.operator import ChangeAborted, MembersRefused, Operator, UnknownNode
 from shardkv.admin.relocation import Relocation
-from shardkv.admin.replica_moves import Change, next_step
+from shardkv.admin.replica_moves import MemberChange, next_step
 from shardkv.errors import ShardKVError, Unfinished
 from shardkv.healing.healer import Healer
 from shardkv.healing.planner import HealPolicy
@@ -73,13 +73,15 @@ class Scene:
 
     async def join(self, gid: int, *nodes: str) -> None:
         await configuration.join(
-            self.admin, self.transport, [Wish(gid, nodes)], deadline=now() + 30, progress=print
+            self.admin, self.transport, [GroupSpec(gid, nodes)], deadline=now() + 30, progress=print
         )
 
     async def add_ignoring_states(self, gid: int, node: str, seconds: float = 10.0) -> None:
         """Add a replica as a tool of 0.3.0 does, or one whose states are stale."""
         operator = Operator(self.transport, {name: name for name in self.nodes})
-        await operator.pursue(partial(next_step, Change(gid, (node,))), deadline=now() + seconds)
+        await operator.pursue(
+            partial(next_step, MemberChange(gid, (node,))), deadline=now() + seconds
+        )
 
     async def cordon(self, *nodes: str) -> None:
         await self.admin.set_node_states(partial(cordoning, nodes=nodes))
@@ -319,7 +321,7 @@ def test_no_command_places_anything_on_a_cordoned_node() -> None:
         await scene.cordon("n2", "n4")
         ctl = await scene.relocation()
         commands: list[Coroutine[Any, Any, None]] = [
-            ctl.carry_out([Change(1, ("n4",))]),
+            ctl.carry_out([MemberChange(1, ("n4",))]),
             ctl.carry_out(await ctl.replacements("n3", "n4")),
             ctl.transfer(1, "n2"),
             scene.join(2, "n1", "n3", "n4"),
@@ -338,7 +340,7 @@ def test_no_command_places_anything_on_a_cordoned_node() -> None:
 
         await scene.uncordon("n4")
 
-        await (await scene.relocation()).carry_out([Change(1, ("n4",))])
+        await (await scene.relocation()).carry_out([MemberChange(1, ("n4",))])
 
     play(story, "----")
 

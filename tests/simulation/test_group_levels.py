@@ -14,7 +14,7 @@ from raft.types import GroupId, NodeId
 from shardctrler.client import ControllerClient
 from shardctrler.feature_level import cluster_level
 from shardctrler.types import CONTROLLER, NodeAddresses
-from shardkv.admin.bootstrap import Wish
+from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.configuration import join_founders
 from shardkv.admin.operator import Operator
 from shardkv.client.clerk import Clerk
@@ -74,7 +74,7 @@ def test_every_feature_works_if_a_node_dies_as_the_bootstrap_ends(lost: str) -> 
         operator = Operator(
             cluster.network.transport(Address("up")), {name: name for name in FIRST_NODES}
         )
-        wishes = [Wish(gid, tuple(FIRST_NODES)) for gid in (ONE, TWO)]
+        wishes = [GroupSpec(gid, tuple(FIRST_NODES)) for gid in (ONE, TWO)]
         deadline = asyncio.get_running_loop().time() + 30.0
         await join_founders(admin, operator, wishes, deadline=deadline)
         cluster.nodes[lost].crash()

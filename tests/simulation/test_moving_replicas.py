@@ -20,7 +20,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardkv.admin.operator import MembersRefused, Operator
 from shardkv.admin.relocation import Relocation
-from shardkv.admin.replica_moves import Change
+from shardkv.admin.replica_moves import MemberChange
 from shardkv.errors import ShardKVError
 from shardkv.healing.planner import HealPolicy
 from shardkv.protocol.admin import CHANGE_MEMBERS, ChangeMembers, encode
@@ -69,7 +69,7 @@ class Operators:
 
         await self.do(work)
 
-    async def change(self, change: Change) -> None:
+    async def change(self, change: MemberChange) -> None:
         await self.do(lambda relocation: relocation.carry_out([change]))
 
     async def transfer(self, gid: int, node: str) -> None:
@@ -256,10 +256,10 @@ def test_of_operators_with_different_wishes_each_is_done_or_told(seed: int) -> N
 
     async def story(cluster: SimCluster, operators: Operators) -> None:
         ended = await asyncio.gather(
-            operators.change(Change(2, ("n5",), ("n2",))),
-            operators.change(Change(2, ("n6",), ("n2",))),
+            operators.change(MemberChange(2, ("n5",), ("n2",))),
+            operators.change(MemberChange(2, ("n6",), ("n2",))),
             operators.transfer(2, "n3"),
-            operators.change(Change(0, (), ("n2",), few_copies=True)),
+            operators.change(MemberChange(0, (), ("n2",), few_copies=True)),
             return_exceptions=True,
         )
         told = [error for error in ended if error is not None]
@@ -284,15 +284,15 @@ def test_what_would_cost_a_quorum_is_refused_without_any_effect() -> None:
         await asyncio.sleep(2.0)
         before = [membership_index(cluster, gid) for gid in (0, 1, 2)]
         for change, reason in (
-            (Change(2, (), ("n2",)), "would leave 1 of 2 alive"),
-            (Change(0, (), ("n1",)), "would leave 1 of 2 alive"),
-            (Change(1, (), ("n4", "n5", "n6")), "the last replica of group 1"),
-            (Change(9, ("n4",)), "there is no group 9"),
+            (MemberChange(2, (), ("n2",)), "would leave 1 of 2 alive"),
+            (MemberChange(0, (), ("n1",)), "would leave 1 of 2 alive"),
+            (MemberChange(1, (), ("n4", "n5", "n6")), "the last replica of group 1"),
+            (MemberChange(9, ("n4",)), "there is no group 9"),
         ):
             with pytest.raises(MembersRefused, match=reason):
                 await operators.change(change)
         with pytest.raises(ShardKVError, match="no node 'n9'"):
-            await operators.change(Change(1, ("n9",)))
+            await operators.change(MemberChange(1, ("n9",)))
         # An operator who looked before n3 died: the leader itself knows better.
         leader = cluster.leader(GroupId(2))
         assert leader is not None and leader.host is not None
@@ -307,7 +307,7 @@ def test_what_would_cost_a_quorum_is_refused_without_any_effect() -> None:
         assert [membership_index(cluster, gid) for gid in (0, 1, 2)] == before
         await operators.replace("n3", "n4")  # and this is what helps
         await until(lambda: voters(cluster, 2) == ["n1", "n2", "n4"], 10, "n4 for n3")
-        await operators.change(Change(2, (), ("n2",), few_copies=True))
+        await operators.change(MemberChange(2, (), ("n2",), few_copies=True))
         assert voters(cluster, 2) == ["n1", "n4"]
         await cluster.nodes["n3"].start()
         await until(lambda: holds(cluster, "n3") == [], 20, "n3 is told")

@@ -7,7 +7,7 @@ import pytest
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
-from shardkv.admin.replica_moves import Change
+from shardkv.admin.replica_moves import MemberChange
 from shardkv.client.clerk import Clerk
 from simulator.cluster import SimCluster
 from tests.simulation.test_moving_replicas import Operators
@@ -102,7 +102,7 @@ def test_what_an_operator_takes_away_or_gives_back_stays_so() -> None:
         await wish(admin, 3)
         operators = Operators(cluster)
 
-        await operators.change(Change(1, (), ("n2",), few_copies=True))
+        await operators.change(MemberChange(1, (), ("n2",), few_copies=True))
 
         assert counts(cluster)[1] == 2
         await lasting(15.0, lambda: counts(cluster)[1] <= 2, "healing respects it")
@@ -110,7 +110,7 @@ def test_what_an_operator_takes_away_or_gives_back_stays_so() -> None:
             3, {1: 2}
         )
         assert healer(cluster).report().why == ()
-        await operators.change(Change(1, ("n4",)))
+        await operators.change(MemberChange(1, ("n4",)))
         assert counts(cluster)[1] == 3
         assert replication_factors_in((await admin.newest()).directory) == ReplicationFactors(3)
 
@@ -128,7 +128,7 @@ def test_healing_leaves_alone_what_was_taken_away_while_nobody_led() -> None:
         assert leader is not None
         leader.crash()
 
-        await Operators(cluster).change(Change(1, (), (str(leader.name),), few_copies=True))
+        await Operators(cluster).change(MemberChange(1, (), (str(leader.name),), few_copies=True))
 
         assert replication_factors_in((await admin.newest()).directory) == ReplicationFactors(
             3, {1: 2}

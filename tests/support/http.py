@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from shardctrler.types import View
-from shardkv.access.table import OPEN, Table, Users
+from shardkv.access.table import OPEN, UserIndex, UserTable
 from shardkv.client.clerk import Clerk
 from shardkv.http.authentication import Visitors
 from shardkv.http.login import PageLogins
@@ -67,9 +67,9 @@ async def silent() -> None:
     """A controller that does not answer."""
 
 
-def logins(table: Table = OPEN, clock: Callable[[], float] = lambda: 0.0) -> Logins:
+def logins(table: UserTable = OPEN, clock: Callable[[], float] = lambda: 0.0) -> Logins:
     """Who may do what, for the doors of a node."""
-    return Logins(Authenticator(Users(1, table), silent), at_once, clock, Random(3).randbytes)
+    return Logins(Authenticator(UserIndex(1, table), silent), at_once, clock, Random(3).randbytes)
 
 
 def visitors() -> Visitors:
@@ -224,7 +224,7 @@ class SimFront:
         self,
         node: SimNode,
         directory: Path,
-        table: Table = OPEN,
+        table: UserTable = OPEN,
         warnings: Warnings = no_warnings,
         **settings: Any,
     ) -> None:

@@ -17,7 +17,7 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from labrpc.transport import Address, Transport
 from shardctrler.client import ControllerClient
-from shardkv.access.table import ANYBODY, Table, User, Users
+from shardkv.access.table import ANYBODY, User, UserIndex, UserTable
 from shardkv.client.clerk import Clerk
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.rpc_authorizer import Callers
@@ -81,7 +81,7 @@ class Judged:
         table = self.keeper.users.table.without_user(without)
         for user in users:
             table = table.with_user(user)
-        self.keeper.replace(Users(self.keeper.users.version + 1, table))
+        self.keeper.replace(UserIndex(self.keeper.users.version + 1, table))
         for node in self.cluster.nodes.values():
             if node.assembly is not None:
                 node.assembly.news.hurry()
@@ -117,13 +117,15 @@ class Judged:
         return result
 
 
-def with_users(story: Callable[[Judged], Awaitable[T]], table: Table = TABLE, seed: int = 0) -> T:
+def with_users(
+    story: Callable[[Judged], Awaitable[T]], table: UserTable = TABLE, seed: int = 0
+) -> T:
     """Play a story on three nodes and two groups that have settled, in virtual time."""
 
     async def main() -> T:
         cluster = SimCluster(Chance(f"users {seed}"), nodes=3, groups=2, nshards=SHARDS)
         await cluster.start()
-        judged = Judged(cluster, Authenticator(Users(1, table), silent))
+        judged = Judged(cluster, Authenticator(UserIndex(1, table), silent))
         async with judged.closing:
             number = await judged.controller.join([cluster.joining(gid) for gid in cluster.gids])
             while not cluster.quiet(number):  # noqa: ASYNC110 - nothing announces it

@@ -4,7 +4,7 @@ from base64 import b64encode
 from collections.abc import Iterable
 from typing import Final
 
-from shardkv.access.table import ANYBODY, SecretKind, StoredSecret, Table, User
+from shardkv.access.table import ANYBODY, SecretKind, StoredSecret, User, UserTable
 from shardkv.access.tokens import Credential, digest_of, of_password
 
 SALT: Final = bytes(range(16))
@@ -33,7 +33,7 @@ OTHER: Final = user("other", writes=[b"other/"])
 READER: Final = user("reader", reads=[b"web/"])
 WRITER: Final = user("writer", writes=[b"web/"])
 OPS: Final = user("ops", operates=True)
-TABLE: Final = Table(SALT, (NOBODY, WATCHER, OTHER, READER, WRITER, OPS))
+TABLE: Final = UserTable(SALT, (NOBODY, WATCHER, OTHER, READER, WRITER, OPS))
 
 
 def bearer(one: User) -> dict[str, str]:

@@ -19,7 +19,7 @@ from shardctrler.codec import BadConfig
 from shardctrler.errors import error_of
 from shardctrler.node_states import states_set_by
 from shardkv.access.rpc_table import AUDITED, RPCS
-from shardkv.access.table import ANYBODY, OPEN, Table, User, decode_table
+from shardkv.access.table import ANYBODY, OPEN, User, UserTable, decode_table
 from shardkv.access.tokens import TOKEN_SHOWN, read_token
 from shardkv.errors import InvalidArgument, NotAllowed
 from shardkv.node.auth.audit import OK, Deed, Door
@@ -144,7 +144,7 @@ def _outcome(answer: bytes) -> str | None:
     return "unknown" if reply.status is ctrl.Status.UNKNOWN else None
 
 
-def described(method: str, body: bytes, before: Table) -> str:
+def described(method: str, body: bytes, before: UserTable) -> str:
     """What a call of `AUDITED` asks for; empty: what nodes do all day, or what cannot be read.
 
     Args:
@@ -159,7 +159,7 @@ def described(method: str, body: bytes, before: Table) -> str:
         return ""  # it was refused for that
 
 
-def _change(change: commands.Change, before: Table) -> str:
+def _change(change: commands.Change, before: UserTable) -> str:
     match change:
         case commands.RegisterNode(node, addresses):
             return f"register node {node} at {addresses.client}"
@@ -196,7 +196,7 @@ def _fields(question: Any) -> str:
     return " ".join(f"{name}={v.hex() if isinstance(v, bytes) else v}" for name, v in named)
 
 
-def _differences(before: Table, after: Table) -> Iterator[str]:
+def _differences(before: UserTable, after: UserTable) -> Iterator[str]:
     """In words, without any digest."""
     former = {user.name: user for user in before.users}
     for user in after.users:

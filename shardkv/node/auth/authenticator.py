@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
 
-from shardkv.access.table import ANYBODY, User, Users
+from shardkv.access.table import ANYBODY, User, UserIndex
 from shardkv.access.tokens import NOBODY, Credential
 from shardkv.errors import Unavailable, WrongLogin
 from shardkv.node.auth.audit import Audit, Deed, Door
@@ -53,7 +53,7 @@ class Authenticator:
     """
 
     def __init__(
-        self, users: Users | None, ask: Callable[[], Awaitable[None]], *, founding: bool = False
+        self, users: UserIndex | None, ask: Callable[[], Awaitable[None]], *, founding: bool = False
     ) -> None:
         self.current = users
         """The table of users, or None until it is known. Every change replaces the object."""
@@ -66,7 +66,7 @@ class Authenticator:
         self._listeners: dict[object, Callable[[], None]] = {}
 
     @property
-    def users(self) -> Users:
+    def users(self) -> UserIndex:
         """Raises Unavailable: nobody but nodes is let in until the table is heard."""
         if self.current is None:
             raise Unavailable("this node has yet to hear who may do what")
@@ -104,7 +104,7 @@ class Authenticator:
         self.current = None
         self._tell()
 
-    def replace(self, users: Users) -> None:
+    def replace(self, users: UserIndex) -> None:
         """From here on these hold, for whoever is connected, too: all within this turn of the loop,
         so that no door judges by another table than the next one."""
         self.current, self._is_due = users, False

@@ -9,7 +9,15 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import wraps
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
-from shardkv.access.permissions import ALL, KEEP, LIST, READ, WRITE, KeyPermissions, Need
+from shardkv.access.permissions import (
+    ALL,
+    KEEP,
+    LIST,
+    READ,
+    WRITE,
+    KeyPermissions,
+    RequiredPermission,
+)
 from shardkv.access.rules import expect, refusal
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.arguments import octets
@@ -29,7 +37,7 @@ T = TypeVar("T")
 
 
 def _of_key(
-    need: Need,
+    need: RequiredPermission,
 ) -> Callable[
     [Callable[Concatenate[Clerk, Key, P], T]], Callable[Concatenate["Guarded", Key, P], T]
 ]:
@@ -63,9 +71,9 @@ class Guarded:
     def __init__(self, clerk: Clerk, reach: KeyPermissions) -> None:
         self.clerk = clerk
         self.reach = reach
-        self._lasting: dict[tuple[Need, bytes], None] = {}
+        self._lasting: dict[tuple[RequiredPermission, bytes], None] = {}
 
-    def expect(self, need: Need, key: bytes | str, *, lasting: bool = False) -> None:
+    def expect(self, need: RequiredPermission, key: bytes | str, *, lasting: bool = False) -> None:
         """Raise NotAllowed if the user lacks a right.
 
         Args:
@@ -163,7 +171,7 @@ class Guarded:
         """It needs no right of its own: its token says which versions were seen, and of no key."""
         return self.clerk.session(token)
 
-    def _expect_all(self, need: Need, keys: Iterable[bytes | str]) -> None:
+    def _expect_all(self, need: RequiredPermission, keys: Iterable[bytes | str]) -> None:
         for key in keys:
             self.expect(need, key)
 

@@ -20,7 +20,7 @@ from hashlib import blake2s
 from typing import Final
 
 from shardkv.access import tokens
-from shardkv.access.table import ANYBODY, User, Users
+from shardkv.access.table import ANYBODY, User, UserIndex
 from shardkv.errors import InvalidArgument, NotLoggedIn, TooManyLogins, WrongLogin
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.passwords import Aside, PasswordChecker, Source
@@ -49,7 +49,7 @@ class Logins:
         self._key = draw(32)
         self._passwords = PasswordChecker(aside, now, self._key)
         self._cache: dict[tuple[bytes, str], tuple[User, Source | None]] = {}
-        self._cached_for: Users | None = None
+        self._cached_for: UserIndex | None = None
 
     async def who(
         self, authorization: Sequence[bytes], address: str, certificate: Sequence[str] = ()

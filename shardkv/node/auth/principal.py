@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Final
 
-from shardkv.access.rules import Rule, check
-from shardkv.access.table import ANYBODY, OPEN, User, Users
+from shardkv.access.rules import AccessRule, check
+from shardkv.access.table import ANYBODY, OPEN, User, UserIndex
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotAllowed, ShardKVError, TooManyLogins, Unavailable
 from shardkv.node.auth.audit import Audit, Deed
@@ -14,8 +14,8 @@ from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.authorized_store import Guarded, Store
 
 NOBODY: Final = User(ANYBODY)
-_OPEN: Final = Rule.OPEN  # Looking up an enum member is slow, and every request needs it.
-_FOUNDING: Final = Users(0, OPEN)
+_OPEN: Final = AccessRule.OPEN  # Looking up an enum member is slow, and every request needs it.
+_FOUNDING: Final = UserIndex(0, OPEN)
 
 
 class Visitor:
@@ -37,12 +37,12 @@ class Visitor:
     def __init__(
         self,
         keeper: Authenticator,
-        rule: Rule | None,
+        rule: AccessRule | None,
         who: Callable[[], Awaitable[User]],
         deed: Callable[[str, str], Deed],
     ) -> None:
         self._keeper, self._rule, self._who, self._deed = keeper, rule, who, deed
-        self._judged: Users | None = None
+        self._judged: UserIndex | None = None
         self._clerk: Store | None = None
         self.lasts = False
         """Whether what is asked for may go on for long. Then its keys are noted even of who may do
@@ -51,15 +51,15 @@ class Visitor:
         """Who it is. For an open call nobody is asked, and it is who shows nothing."""
 
     @property
-    def users(self) -> Users | None:
+    def users(self) -> UserIndex | None:
         """The present ones; None: they were not heard of yet."""
         try:
             return self._present()
         except Unavailable:
             return None
 
-    def _present(self) -> Users:
-        if self._keeper.is_founding and self._rule in (Rule.OPEN, Rule.USER):
+    def _present(self) -> UserIndex:
+        if self._keeper.is_founding and self._rule in (AccessRule.OPEN, AccessRule.USER):
             return _FOUNDING  # how the node is may be looked at while there is no cluster yet
         return self._keeper.users
 

@@ -21,7 +21,7 @@ from labrpc.grpc.authorization import Caller, PeerInfo
 from labrpc.transport import CallHandler
 from shardkv.access import tokens
 from shardkv.access.rpc_table import METHODS
-from shardkv.access.rules import Rule, check, refused
+from shardkv.access.rules import AccessRule, check, refused
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.access.tokens import Credential, read_token
 from shardkv.errors import NotAllowed, Unavailable, WrongLogin
@@ -62,7 +62,7 @@ class Limited:
         rule = METHODS.get(method)
         try:
             check(rule, self._user)
-            if rule is not Rule.KEYS or self._asker is None:
+            if rule is not AccessRule.KEYS or self._asker is None:
                 return usual
             if (keys := self._keys()) is None:
                 raise refused(Unavailable("the node is starting"), self._version)
@@ -71,7 +71,7 @@ class Limited:
             raise refused(error, self._version) from None
 
     def still(self, method: str, body: bytes, answer: bytes) -> bytes:
-        if METHODS.get(method) is not Rule.KEYS or self._asker is None:
+        if METHODS.get(method) is not AccessRule.KEYS or self._asker is None:
             return answer
         try:
             return filter_reply(self._asker, method, body, answer)
@@ -165,7 +165,7 @@ class Callers:
             user = self._user(partner)
             if user.operates or self._doorkeeper.users.is_open:
                 return guard
-            check(Rule.USER, user)
+            check(AccessRule.USER, user)
         except (NotAllowed, Unavailable) as error:
             raise refused(error, partner.version) from None
         return Limited(user, partner.version, self._keys, partial(self.denied, partner))

@@ -13,9 +13,9 @@ from shardkv.access.table import (
     OPEN,
     SecretKind,
     StoredSecret,
-    Table,
     User,
-    Users,
+    UserIndex,
+    UserTable,
     check_table,
     decode_table,
     encode_table,
@@ -31,7 +31,7 @@ OPS = User(
     secrets=(StoredSecret(SecretKind.TOKEN, tokens.digest_of(SECRET)),),
 )
 WEB = User("web", reads=(b"shared/",), writes=(b"web/",), certificates=("web.example",))
-TABLE = Table(SALT, (User(ANYBODY), OPS, WEB))
+TABLE = UserTable(SALT, (User(ANYBODY), OPS, WEB))
 
 
 def test_a_token_is_read_as_it_was_written_and_never_printed() -> None:
@@ -69,7 +69,7 @@ def test_a_password_gives_one_secret_a_user_and_cluster() -> None:
 
 
 def test_who_shows_a_secret_is_its_user_and_nobody_else() -> None:
-    users = Users(1, TABLE)
+    users = UserIndex(1, TABLE)
 
     assert users.shown(Credential("ops", SECRET)) == OPS
     assert users.shown(Credential("ops", tokens.digest_of(SECRET))) is None, "a stored digest"
@@ -81,12 +81,12 @@ def test_who_shows_a_secret_is_its_user_and_nobody_else() -> None:
 
 
 def test_a_cluster_is_open_until_it_is_told_otherwise() -> None:
-    assert Users(0, OPEN).is_open
-    assert not Users(0, OPEN).is_protected
-    assert not Users(1, TABLE).is_open
-    assert Users(1, TABLE).is_protected
+    assert UserIndex(0, OPEN).is_open
+    assert not UserIndex(0, OPEN).is_protected
+    assert not UserIndex(1, TABLE).is_open
+    assert UserIndex(1, TABLE).is_protected
     some = TABLE.with_user(User(ANYBODY, reads=(b"public/",)))
-    assert not Users(1, some).is_protected
+    assert not UserIndex(1, some).is_protected
 
 
 def test_a_table_is_read_as_it_was_written() -> None:
@@ -104,7 +104,7 @@ def test_a_table_is_read_as_it_was_written() -> None:
         (TABLE.with_user(User("other", certificates=("web.example",))), "certificates"),
     ],
 )
-def test_a_table_that_contradicts_itself_is_refused(table: Table, why: str) -> None:
+def test_a_table_that_contradicts_itself_is_refused(table: UserTable, why: str) -> None:
     with pytest.raises(InvalidArgument, match=why):
         check_table(table)
     with pytest.raises(InvalidArgument, match=why):

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.access.rules import Rule, check, refusal
+from shardkv.access.rules import AccessRule, check, refusal
 from shardkv.access.table import ANYBODY, User
 from shardkv.errors import NotAllowed, NotLoggedIn, ShardKVError
 from shardkv.http.routes import ROUTES
@@ -20,16 +20,16 @@ OPS = User("ops", operates=True)
 @pytest.mark.parametrize(
     ("rule", "refused"),
     [
-        (Rule.OPEN, {}),
-        (Rule.USER, {NOBODY: NotLoggedIn}),
-        (Rule.KEYS, {NOBODY: NotLoggedIn}),
+        (AccessRule.OPEN, {}),
+        (AccessRule.USER, {NOBODY: NotLoggedIn}),
+        (AccessRule.KEYS, {NOBODY: NotLoggedIn}),
         *(
             (rule, {NOBODY: NotLoggedIn, GUEST: NotLoggedIn, WATCHER: NotAllowed, WEB: NotAllowed})
-            for rule in (Rule.OPERATE, None)
+            for rule in (AccessRule.OPERATE, None)
         ),
     ],
 )
-def test_who_may_do_what(rule: Rule | None, refused: dict[User, type[ShardKVError]]) -> None:
+def test_who_may_do_what(rule: AccessRule | None, refused: dict[User, type[ShardKVError]]) -> None:
     """A call without a rule is an operator's, whoever forgot it."""
     found = {}
     for user in (NOBODY, GUEST, WATCHER, WEB, OPS):
@@ -51,7 +51,11 @@ def test_a_refusal_is_made_of_the_request_alone() -> None:
 
 def test_the_page_on_security_says_what_each_route_needs() -> None:
     page = (Path(__file__).parents[3] / "docs/security.md").read_text()
-    rows = {"no login": Rule.OPEN, "any user": Rule.USER, "`--operate`": Rule.OPERATE}
+    rows = {
+        "no login": AccessRule.OPEN,
+        "any user": AccessRule.USER,
+        "`--operate`": AccessRule.OPERATE,
+    }
     said = {
         (path, rule)
         for right, rule in rows.items()
@@ -63,5 +67,5 @@ def test_the_page_on_security_says_what_each_route_needs() -> None:
     assert said == {
         (route.path, route.rule)
         for route in ROUTES
-        if route.rule is not Rule.KEYS and route.kind != "page"
+        if route.rule is not AccessRule.KEYS and route.kind != "page"
     }

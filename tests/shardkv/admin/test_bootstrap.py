@@ -7,13 +7,13 @@ from random import Random
 import pytest
 
 from shardkv.admin.bootstrap import (
-    Birth,
+    AddMembers,
+    BootstrapGroup,
     BootstrapStep,
     Complete,
-    Enlarge,
-    Strike,
+    GroupSpec,
+    RemoveLearners,
     Wait,
-    Wish,
     next_step,
     sets_of,
     spread,
@@ -51,7 +51,7 @@ def node(name: str, *replicas: ReplicaStatus) -> NodeStatus:
     )  # fmt: skip
 
 
-WISH = Wish(1, ("n1", "n2", "n3"))
+WISH = GroupSpec(1, ("n1", "n2", "n3"))
 BORN = replica(1, role="leader", voters=(member(1, "n1"),))
 BLANK = {"n1": node("n1"), "n2": node("n2"), "n3": node("n3")}
 
@@ -59,7 +59,7 @@ BLANK = {"n1": node("n1"), "n2": node("n2"), "n3": node("n3")}
 @pytest.mark.parametrize(
     ("seen", "step"),
     [
-        pytest.param(BLANK, Birth(1, "n1"), id="nothing is there: the founder founds"),
+        pytest.param(BLANK, BootstrapGroup(1, "n1"), id="nothing is there: the founder founds"),
         pytest.param(
             BLANK | {"n3": None},
             Wait("n3 must answer before group 1 is created"),
@@ -72,12 +72,12 @@ BLANK = {"n1": node("n1"), "n2": node("n2"), "n3": node("n3")}
         ),
         pytest.param(
             BLANK | {"n1": node("n1", BORN)},
-            Enlarge(1, "n1", ("n2", "n3")),
+            AddMembers(1, "n1", ("n2", "n3")),
             id="born: all others come in by one change",
         ),
         pytest.param(
             BLANK | {"n1": node("n1", BORN), "n3": None},
-            Enlarge(1, "n1", ("n2",)),
+            AddMembers(1, "n1", ("n2",)),
             id="a silent node is left for later",
         ),
         pytest.param(
@@ -97,7 +97,7 @@ BLANK = {"n1": node("n1"), "n2": node("n2"), "n3": node("n3")}
         ),
         pytest.param(
             BLANK | {"n1": node("n1", BORN._replace(learners=(member(2, "n2"),)))},
-            Strike(1, "n1", (2,)),
+            RemoveLearners(1, "n1", (2,)),
             id="a learner without a replica is struck, never filled",
         ),
         pytest.param(
@@ -106,7 +106,7 @@ BLANK = {"n1": node("n1"), "n2": node("n2"), "n3": node("n3")}
                 "n1": node("n1", BORN._replace(learners=(member(2, "n2"),))),
                 "n2": node("n2", replica(2, uuid=b"other")),
             },
-            Strike(1, "n1", (2,)),
+            RemoveLearners(1, "n1", (2,)),
             id="nor is one whose node holds another group's replica",
         ),
         pytest.param(
@@ -178,10 +178,10 @@ class World:
 
     def obey(self, step: BootstrapStep) -> None:
         match step:
-            case Birth(_, name):
+            case BootstrapGroup(_, name):
                 self.founded += 1
                 self.voters[1], self.held[name], self.next_id = name, 1, 2
-            case Enlarge(_, _, names):
+            case AddMembers(_, _, names):
                 ids = {name: self.next_id + i for i, name in enumerate(names)}
                 self.next_id += len(names)
                 self.learners |= {id: name for name, id in ids.items()}
@@ -191,7 +191,7 @@ class World:
                     assert id not in self.filled, "an id is filled once"
                     self.filled.append(id)
                     self.held[name] = id
-            case Strike(_, _, ids):
+            case RemoveLearners(_, _, ids):
                 for id in ids:
                     del self.learners[id]
             case Wait() | Complete():
@@ -204,7 +204,7 @@ class World:
 @pytest.mark.parametrize("seed", range(200))
 def test_growth_ends_where_it_should_wherever_it_is_cut(seed: int) -> None:
     world = World(Random(seed))
-    wish = Wish(1, ("n3", "n1", "n4"))
+    wish = GroupSpec(1, ("n3", "n1", "n4"))
 
     for _ in count():
         step = next_step(wish, world.seen())

@@ -11,7 +11,7 @@ import pytest
 from labrpc.errors import AddressInUse
 from raft.errors import DataInUse, DataUnusable
 from shardkv.admin import cluster_init as admin_founding
-from shardkv.admin.cluster_init import DirectoryLock, Plan, founding, prepare, wishes_of
+from shardkv.admin.cluster_init import ClusterOptions, DirectoryLock, founding, prepare, wishes_of
 from shardkv.datadir import cluster_file, node_directory, node_secret
 from shardkv.settings.table import ConfigError
 
@@ -27,17 +27,17 @@ def files(directory: Path) -> dict[str, bytes]:
     }
 
 
-def plan(data: Path, **flags: int) -> Plan:
+def plan(data: Path, **flags: int) -> ClusterOptions:
     given = {"nodes": 2, "replicas": 1, "shards": 4, "groups": 1, "base_port": PORT} | flags
-    return Plan(data=data, **given)
+    return ClusterOptions(data=data, **given)
 
 
-def resumed(data: Path, **flags: int) -> Plan:
-    return Plan(data=data, **flags)
+def resumed(data: Path, **flags: int) -> ClusterOptions:
+    return ClusterOptions(data=data, **flags)
 
 
 def test_the_default_cluster() -> None:
-    file = founding(Plan(data=Path("/data")), "ab" * 16)
+    file = founding(ClusterOptions(data=Path("/data")), "ab" * 16)
 
     assert file.shards == 64
     assert list(file.nodes) == ["n1", "n2", "n3"]
@@ -48,7 +48,7 @@ def test_the_default_cluster() -> None:
     assert file.nodes["n3"].http == "127.0.0.1:7422"
     assert [wish.gid for wish in wishes_of(file)] == [0, 1]
     assert [wish.nodes for wish in wishes_of(file)] == [("n1", "n2", "n3")] * 2
-    assert len(founding(Plan(data=Path("/data"), nodes=6), "ab" * 16).groups) == 2
+    assert len(founding(ClusterOptions(data=Path("/data"), nodes=6), "ab" * 16).groups) == 2
 
 
 def test_a_copy_of_a_cluster_is_run_where_it_lies(tmp_path: Path) -> None:
@@ -88,9 +88,9 @@ def test_a_node_is_looked_for_where_its_settings_have_it_listen(tmp_path: Path) 
 
 
 def test_one_node_is_a_cluster_of_single_voters() -> None:
-    file = founding(Plan(data=Path("/data"), nodes=1), "ab" * 16)
+    file = founding(ClusterOptions(data=Path("/data"), nodes=1), "ab" * 16)
     assert file.copies == 3, "the others are made when nodes join"
-    assert founding(Plan(data=Path("/data"), replicas=1), "ab" * 16).copies == 1
+    assert founding(ClusterOptions(data=Path("/data"), replicas=1), "ab" * 16).copies == 1
 
     assert [wish.nodes for wish in wishes_of(file)] == [("n1",)] * 2
 
@@ -104,7 +104,7 @@ def test_one_node_is_a_cluster_of_single_voters() -> None:
 )
 def test_flags_that_do_not_fit_together_are_refused(flags: dict[str, int], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
-        founding(Plan(data=Path("/data"), **flags), "")
+        founding(ClusterOptions(data=Path("/data"), **flags), "")
 
 
 def test_an_empty_directory_gets_a_cluster_and_the_same_one_is_resumed(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ from raft.types import GroupId, NodeId
 from shardctrler.commands import Change, Join, Leave, Move, RegisterNode
 from shardctrler.errors import ChangeRefused
 from shardctrler.types import NodeAddresses, ShardId
-from shardkv.admin.bootstrap import Wish
+from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.configuration import (
     TooFewCopies,
     few_shards,
@@ -66,7 +66,7 @@ def test_what_is_so_already_is_no_error(controller: Controller) -> None:
         controller.ask(RegisterNode(NodeId(name), NodeAddresses(name, name)))
     view = controller.machine.view
 
-    assert joined(view, [Wish(1, ("s1a", "s1b", "s1c"))]) == Join(())
+    assert joined(view, [GroupSpec(1, ("s1a", "s1b", "s1c"))]) == Join(())
     assert previewed(view, Join(())) == view.config
     assert remaining([2], view) == []
     assert remaining([1, 2, 7], view) == [1, 7], "the controller says that there is no group 7"
@@ -92,7 +92,7 @@ def test_a_group_that_is_not_born_yet_can_be_looked_at(controller: Controller) -
     controller.ask(RegisterNode(NodeId("s9"), NodeAddresses("s9:1", "s9:2")))
     view = controller.machine.view
 
-    after = previewed(view, joined(view, [Wish(3, ("s9",))]))
+    after = previewed(view, joined(view, [GroupSpec(3, ("s9",))]))
 
     assert sorted(len(after.shards_of(gid)) for gid in (G1, G2, G3)) == [3, 3, 4]
 
@@ -103,7 +103,7 @@ def test_a_new_group_has_as_many_copies_as_there_are_nodes_for(controller: Contr
     view = controller.machine.view
 
     with pytest.raises(TooFewCopies, match=r"one copy: with that disk .* say --few-copies"):
-        joined(view, [Wish(3, ("s9",))])
+        joined(view, [GroupSpec(3, ("s9",))])
     with pytest.raises(TooFewCopies, match="2 copies"):
-        joined(view, [Wish(3, ("s9", "s8"))])
-    assert joined(view, [Wish(3, ("s9",))], few_copies=True).groups[0].gid == G3
+        joined(view, [GroupSpec(3, ("s9", "s8"))])
+    assert joined(view, [GroupSpec(3, ("s9",))], few_copies=True).groups[0].gid == G3

@@ -7,12 +7,12 @@ from random import Random
 import pytest
 
 from shardctrler.node_states import NodeState
-from shardkv.admin.bootstrap import Complete, Strike, Wait
+from shardkv.admin.bootstrap import Complete, RemoveLearners, Wait
 from shardkv.admin.drain_steps import Observation, next_drain_step, planned_moves
 from shardkv.admin.replica_moves import (
-    Begin,
-    Change,
-    HandOver,
+    BeginChange,
+    MemberChange,
+    MoveLeader,
     Refuse,
     ReplicaMoveStep,
     fragile,
@@ -26,7 +26,7 @@ from shardkv.admin.replica_moves import (
 from shardkv.protocol.admin import SUPERSEDED, MemberStatus, NodeStatus, Seen
 from tests.support.node_reports import NODES, members, node, replica, seen
 
-REPLACE = Change(1, ("n7",), ("n2",))
+REPLACE = MemberChange(1, ("n7",), ("n2",))
 
 
 FILLING = {"learners": members("4:n7"), "promote": (4,), "leaving": (2,)}
@@ -35,19 +35,21 @@ FILLING = {"learners": members("4:n7"), "promote": (4,), "leaving": (2,)}
 @pytest.mark.parametrize(
     ("looks", "step"),
     [
-        pytest.param(seen(), Begin(1, "n1", ("n7",), (2,)), id="one change does both"),
-        pytest.param(seen(dead="n2"), Begin(1, "n1", ("n7",), (2,)), id="a dead one is replaced"),
+        pytest.param(seen(), BeginChange(1, "n1", ("n7",), (2,)), id="one change does both"),
+        pytest.param(seen(dead="n2"), BeginChange(1, "n1", ("n7",), (2,)),
+            id="a dead one is replaced"),
         pytest.param(
-            seen(leader="n2"), HandOver(1, "n2", "n1", 1), id="who leads hands over before it goes"
+            seen(leader="n2"), MoveLeader(1, "n2", "n1", 1),
+            id="who leads hands over before it goes",
         ),
         pytest.param(
             seen(leader="n2", dead="n1"),
-            HandOver(1, "n2", "n3", 3),
+            MoveLeader(1, "n2", "n3", 3),
             id="to one that lives",
         ),
         pytest.param(
             seen("2:n2", leader="n2"),
-            Begin(1, "n2", ("n7",), (2,)),
+            BeginChange(1, "n2", ("n7",), (2,)),
             id="a lone voter has nobody to hand over to: the change itself does",
         ),
         pytest.param(seen(dead="n7"), Wait("n7 does not answer"), id="nobody to take it in"),
@@ -63,7 +65,7 @@ FILLING = {"learners": members("4:n7"), "promote": (4,), "leaving": (2,)}
         ),
         pytest.param(
             seen(**FILLING),
-            Strike(1, "n1", (4,)),
+            RemoveLearners(1, "n1", (4,)),
             id="a learner without a replica is struck, never filled",
         ),
         pytest.param(
@@ -107,7 +109,7 @@ FILLING = {"learners": members("4:n7"), "promote": (4,), "leaving": (2,)}
         ),
         pytest.param(
             seen(dead="n3"),
-            Begin(1, "n1", ("n7",), (2,)),
+            BeginChange(1, "n1", ("n7",), (2,)),
             id="two of three are alive after it: it has caught up before it counts",
         ),
         pytest.param(seen(leader=""), Wait("group 1 has no leader"), id="no leader, no step"),
@@ -122,8 +124,8 @@ def test_who_is_asked_for_may_come_in_with_others_already() -> None:
     looks = seen("1:n1", learners=members("2:n2 3:n3"), promote=(2, 3))
     looks["n2"] = node("n2", replica(2, applied=5))
 
-    assert next_step(Change(1, ("n2",)), looks) == Wait("n2 catches up in group 1: 5 of 9")
-    other = next_step(Change(1, ("n4",)), looks)
+    assert next_step(MemberChange(1, ("n2",)), looks) == Wait("n2 catches up in group 1: 5 of 9")
+    other = next_step(MemberChange(1, ("n4",)), looks)
     assert isinstance(other, Refuse)
     assert other.busy
 
@@ -132,34 +134,35 @@ def test_who_is_asked_for_may_come_in_with_others_already() -> None:
     ("change", "looks", "reason"),
     [
         pytest.param(
-            Change(1, (), ("n2",)),
+            MemberChange(1, (), ("n2",)),
             seen(dead="n3"),
             "would leave 1 of 2 alive, and 2 decide in group 1: n3 must come back first",
             id="not below a majority",
         ),
         pytest.param(
-            Change(1, (), ("n2",)),
+            MemberChange(1, (), ("n2",)),
             seen("1:n1 2:n2 3:n3 4:n4", dead="n3 n4"),
             "would leave 1 of 3 alive, and 2 decide in group 1: n3, n4 must come back first",
             id="one of three is no majority",
         ),
         pytest.param(
-            Change(1, (), ("n1", "n2", "n3")),
+            MemberChange(1, (), ("n1", "n2", "n3")),
             seen(),
             "n1, n2, n3 holds the last replica of group 1",
             id="not the last",
         ),
-        pytest.param(Change(1, ("n9",)), seen(), "there is no node n9", id="nobody knows it"),
-        pytest.param(Change(1, (), ("n9",)), seen(), "there is no node n9", id="nor that one"),
-        pytest.param(Change(8, ("n7",)), seen(), "there is no group 8", id="no such group"),
+        pytest.param(MemberChange(1, ("n9",)), seen(), "there is no node n9", id="nobody knows it"),
+        pytest.param(MemberChange(1, (), ("n9",)), seen(), "there is no node n9",
+            id="nor that one"),
+        pytest.param(MemberChange(8, ("n7",)), seen(), "there is no group 8", id="no such group"),
         pytest.param(
-            Change(1, tuple(f"n{i}" for i in range(11, 18))),
+            MemberChange(1, tuple(f"n{i}" for i in range(11, 18))),
             {**seen(), **{f"n{i}": node(f"n{i}") for i in range(11, 18)}},
             "group 1 would have 10 replicas, 9 are allowed",
             id="not more than nine",
         ),
         pytest.param(
-            Change(1, (), ("n2",)),
+            MemberChange(1, (), ("n2",)),
             seen(),
             "group 1 as asked for: it has 2 copies: while one is away, nobody is served. `shardkv "
             "ctl replace` moves a replica elsewhere; --few-copies takes it away all the same",
@@ -167,14 +170,14 @@ def test_who_is_asked_for_may_come_in_with_others_already() -> None:
         ),
     ],
 )  # fmt: skip
-def test_what_must_not_be_is_refused(change: Change, looks: Seen, reason: str) -> None:
+def test_what_must_not_be_is_refused(change: MemberChange, looks: Seen, reason: str) -> None:
     assert next_step(change, looks) == Refuse(reason)
 
 
 def test_a_copy_fewer_is_for_who_says_so() -> None:
-    fewer = Change(1, (), ("n2",), few_copies=True)
+    fewer = MemberChange(1, (), ("n2",), few_copies=True)
 
-    assert next_step(fewer, seen()) == Begin(1, "n1", (), (2,))
+    assert next_step(fewer, seen()) == BeginChange(1, "n1", (), (2,))
     assert fragile(seen("1:n1 3:n3")) == (1,)
     assert fragile(seen()) == ()
 
@@ -193,26 +196,28 @@ def test_a_replica_that_stopped_or_lost_what_it_promised_is_not_alive() -> None:
     lost = seen(lost=members("3:n3"))
 
     for looks in (stopped, lost):
-        step = next_step(Change(1, (), ("n2",)), looks)
+        step = next_step(MemberChange(1, (), ("n2",)), looks)
         assert isinstance(step, Refuse) and "would leave 1 of 2 alive" in step.reason
 
 
 def test_removing_a_learner_gives_its_change_up() -> None:
     """The only way out when a new node dies while it catches up."""
-    assert next_step(Change(1, (), ("n7",)), seen(**FILLING, dead="n7")) == Strike(1, "n1", (4,))
+    assert next_step(MemberChange(1, (), ("n7",)), seen(**FILLING, dead="n7")) == RemoveLearners(
+        1, "n1", (4,)
+    )
 
 
 def test_a_learner_that_nobody_promotes_comes_in_anew() -> None:
     looks = seen(learners=members("4:n7")) | {"n7": node("n7", replica(4))}
 
-    assert next_step(REPLACE, looks) == Strike(1, "n1", (4,))
+    assert next_step(REPLACE, looks) == RemoveLearners(1, "n1", (4,))
 
 
 @pytest.mark.parametrize(
     ("to", "looks", "step"),
     [
         pytest.param("n1", seen(), Complete(), id="it leads"),
-        pytest.param("n3", seen(), HandOver(1, "n1", "n3", 3), id="it will"),
+        pytest.param("n3", seen(), MoveLeader(1, "n1", "n3", 3), id="it will"),
         pytest.param(
             "n7", seen(), Refuse("node n7 holds no voter of group 1: n1, n2, n3 do"), id="no voter"
         ),
@@ -282,15 +287,15 @@ def observed(looks: Seen, **states: NodeState) -> Observation:
     return Observation(looks, dict.fromkeys(looks, NodeState.ACTIVE) | states)
 
 
-def evacuation(name: str, looks: Seen, **states: NodeState) -> tuple[Change, ...] | Refuse:
+def evacuation(name: str, looks: Seen, **states: NodeState) -> tuple[MemberChange, ...] | Refuse:
     return planned_moves([name], observed(looks, **states))
 
 
 def test_a_departing_leader_hands_over_to_an_active_voter_if_there_is_one() -> None:
-    move = Change(1, ("n7",), ("n1",))
+    move = MemberChange(1, ("n7",), ("n1",))
 
-    assert next_step(move, seen(), {"n2"}) == HandOver(1, "n1", "n3", 3)
-    assert next_step(move, seen(), {"n2", "n3"}) == HandOver(1, "n1", "n2", 2)
+    assert next_step(move, seen(), {"n2"}) == MoveLeader(1, "n1", "n3", 3)
+    assert next_step(move, seen(), {"n2", "n3"}) == MoveLeader(1, "n1", "n2", 2)
 
 
 def test_a_node_is_emptied_onto_those_that_hold_fewest() -> None:
@@ -301,10 +306,13 @@ def test_a_node_is_emptied_onto_those_that_hold_fewest() -> None:
         more = replica(id, gid=2, leads=leads, voters=members("1:n1 2:n2 3:n4"))
         two[name] = status._replace(replicas=(*status.replicas, more))
 
-    assert evacuation("n2", two) == (Change(1, ("n7",), ("n2",)), Change(2, ("n3",), ("n2",)))
+    assert evacuation("n2", two) == (
+        MemberChange(1, ("n7",), ("n2",)),
+        MemberChange(2, ("n3",), ("n2",)),
+    )
     assert evacuation("n7", two) == ()
     after_n7 = evacuation("n2", two, n7=NodeState.CORDONED)
-    assert after_n7 == (Change(1, ("n4",), ("n2",)), Change(2, ("n3",), ("n2",)))
+    assert after_n7 == (MemberChange(1, ("n4",), ("n2",)), MemberChange(2, ("n3",), ("n2",)))
 
     under_way = seen(**FILLING)
     assert evacuation("n2", under_way) == (REPLACE,), "it goes on where it goes"
@@ -333,7 +341,7 @@ def test_a_drain_is_not_complete_while_a_group_of_its_node_is_silent() -> None:
 def test_a_node_that_is_just_given_a_replica_is_not_emptied_onto_itself() -> None:
     arriving = seen(learners=members("4:n7"), promote=(4,))
 
-    assert next_drain_step(["n7"], observed(arriving)) == Strike(1, "n1", (4,))
+    assert next_drain_step(["n7"], observed(arriving)) == RemoveLearners(1, "n1", (4,))
 
 
 def test_the_outline_says_all_of_it_and_changes_nothing() -> None:
@@ -347,7 +355,7 @@ def test_the_outline_says_all_of_it_and_changes_nothing() -> None:
 
 
 def test_a_node_that_takes_its_own_place_is_outlined_as_such() -> None:
-    own_place = Change(1, ("n2",), ("n2",))
+    own_place = MemberChange(1, ("n2",), ("n2",))
     wiped = {**seen(), "n2": node("n2")}
 
     assert outline(own_place, wiped) == [
@@ -391,7 +399,7 @@ class World:
     def obey(self, step: ReplicaMoveStep) -> None:
         dies = self.rng.random() < 0.3
         match step:
-            case Begin(_, _, add, remove) if not self.learners and not self.leaving:
+            case BeginChange(_, _, add, remove) if not self.learners and not self.leaving:
                 ids = {self.next_id + at: name for at, name in enumerate(add)}
                 self.next_id += len(add)
                 self.learners, self.leaving = ids, remove
@@ -401,9 +409,9 @@ class World:
                     assert id not in self.filled and name not in self.held
                     self.filled.append(id)
                     self.held[name] = id
-            case Strike(_, _, ids_) if set(ids_) <= set(self.learners):
+            case RemoveLearners(_, _, ids_) if set(ids_) <= set(self.learners):
                 self.learners, self.leaving = {}, ()
-            case HandOver(_, _, to, _) if to not in self.dead:
+            case MoveLeader(_, _, to, _) if to not in self.dead:
                 self.leader = self.held[to]
         filled = all(self.held.get(name) == id for id, name in self.learners.items())
         if (self.learners or self.leaving) and filled and self.rng.random() < 0.5:
@@ -435,8 +443,8 @@ def test_a_replacement_ends_as_wished_wherever_it_is_cut(seed: int) -> None:
 def test_of_two_operators_with_different_wishes_one_is_told(seed: int) -> None:
     """n2 shall go to n7, and to n4. Both never happen."""
     world = World(Random(seed))
-    wishes = [REPLACE, Change(1, ("n4",), ("n2",))]
-    ended: dict[Change, ReplicaMoveStep] = {}
+    wishes = [REPLACE, MemberChange(1, ("n4",), ("n2",))]
+    ended: dict[MemberChange, ReplicaMoveStep] = {}
 
     for _ in count():
         for wish in wishes:
@@ -452,14 +460,14 @@ def test_of_two_operators_with_different_wishes_one_is_told(seed: int) -> None:
     assert sum(isinstance(step, Complete) for step in ended.values()) == 1
 
 
-RENEW = Change(1, ("n2",), ("n2",))
+RENEW = MemberChange(1, ("n2",), ("n2",))
 
 
 @pytest.mark.parametrize(
     ("looks", "step"),
     [
         pytest.param(
-            seen() | {"n2": node("n2")}, Begin(1, "n1", ("n2",), (2,)), id="its disk was lost"
+            seen() | {"n2": node("n2")}, BeginChange(1, "n1", ("n2",), (2,)), id="its disk was lost"
         ),
         pytest.param(seen(), Complete(), id="it holds what it is counted for"),
         pytest.param(seen(dead="n2"), Complete(), id="silent: it may hold it"),
@@ -471,7 +479,7 @@ RENEW = Change(1, ("n2",), ("n2",))
         ),
         pytest.param(
             seen(learners=members("4:n2"), promote=(4,), leaving=(2,)) | {"n2": node("n2")},
-            Strike(1, "n1", (4,)),
+            RemoveLearners(1, "n1", (4,)),
             id="the disk was lost again",
         ),
         pytest.param(seen("1:n1 4:n2 3:n3"), Complete(), id="done"),
@@ -486,9 +494,9 @@ def test_a_voter_that_was_lost_is_replaced_on_its_own_node(
 def test_a_lost_voter_is_not_replaced_without_a_majority() -> None:
     refused = next_step(RENEW, seen(dead="n3") | {"n2": node("n2")})
 
-    assert isinstance(refused, Begin)  # two of three live once the new one has caught up
+    assert isinstance(refused, BeginChange)  # two of three live once the new one has caught up
     refused = next_step(RENEW, seen("1:n1 2:n2 3:n3 4:n4 5:n7", dead="n3 n4") | {"n2": node("n2")})
-    assert isinstance(refused, Begin)
+    assert isinstance(refused, BeginChange)
     refused = next_step(
         RENEW, seen("1:n1 2:n2 3:n3 4:n4 5:n7", dead="n3 n4 n7") | {"n2": node("n2")}
     )

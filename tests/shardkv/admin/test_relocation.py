@@ -9,7 +9,7 @@ import pytest
 from labrpc.sim.loop import run
 from shardkv.admin.operator import MembersRefused
 from shardkv.admin.relocation import Relocation
-from shardkv.admin.replica_moves import Change
+from shardkv.admin.replica_moves import MemberChange
 from shardkv.errors import Unavailable
 from shardkv.protocol.admin import NodeStatus, Seen
 from tests.support.node_reports import members, node, replica
@@ -25,7 +25,7 @@ def holds(name: str, *gids: int) -> NodeStatus:
     return node(name, *(replica(1, leads=True, gid=gid, voters=VOTERS) for gid in gids))
 
 
-def replaced(*looks: Seen, gid: int | None = None) -> list[Change]:
+def replaced(*looks: Seen, gid: int | None = None) -> list[MemberChange]:
     """What it takes to replace n2 by n4 where the nodes are seen so, one look after the other."""
     left = list(looks)
 
@@ -33,7 +33,7 @@ def replaced(*looks: Seen, gid: int | None = None) -> list[Change]:
         await asyncio.sleep(1.0)
         return left.pop(0) if len(left) > 1 else left[0]
 
-    async def main() -> list[Change]:
+    async def main() -> list[MemberChange]:
         operator = SimpleNamespace(observe=observe, nodes=dict.fromkeys(("n1", "n2", "n3", "n4")))
         relocation = Relocation(
             cast(Any, None), cast(Any, operator), RECORDED, deadline=100.0, progress=print

@@ -17,7 +17,7 @@ from shardctrler.types import (
     ShardConfig,
     View,
 )
-from shardkv.admin.replica_moves import Change
+from shardkv.admin.replica_moves import MemberChange
 from shardkv.admin.replication_factor import (
     after,
     as_founded,
@@ -109,16 +109,18 @@ def test_healing_is_told_before_a_copy_is_taken_away() -> None:
     group = replica(1, voters=members("1:n1 2:n2 3:n3"), learners=members("4:n4"), promote=(4,))
     wishes = ReplicationFactors(3, {2: 5})
 
-    assert before(Change(1, (), ("n3",)), group, wishes) == ReplicationFactors(3, {2: 5, 1: 2})
-    assert before(Change(1, (), ("n7",)), group, wishes) == wishes, "it holds none"
-    assert before(Change(1, ("n7",), ("n3",)), group, wishes) == wishes, "as many as before"
-    assert before(Change(2, (), ("n4",)), group, wishes) == ReplicationFactors(3, {2: 3}), (
+    assert before(MemberChange(1, (), ("n3",)), group, wishes) == ReplicationFactors(
+        3, {2: 5, 1: 2}
+    )
+    assert before(MemberChange(1, (), ("n7",)), group, wishes) == wishes, "it holds none"
+    assert before(MemberChange(1, ("n7",), ("n3",)), group, wishes) == wishes, "as many as before"
+    assert before(MemberChange(2, (), ("n4",)), group, wishes) == ReplicationFactors(3, {2: 3}), (
         "it was to come in"
     )
-    assert before(Change(1, (), ("n3",)), group, ReplicationFactors(2)) == ReplicationFactors(2), (
-        "two are enough"
-    )
-    assert before(Change(1, (), ("n3",)), group, ReplicationFactors()) == ReplicationFactors(
+    assert before(MemberChange(1, (), ("n3",)), group, ReplicationFactors(2)) == ReplicationFactors(
+        2
+    ), "two are enough"
+    assert before(MemberChange(1, (), ("n3",)), group, ReplicationFactors()) == ReplicationFactors(
         0, {1: 2}
     ), "growth might"
 

@@ -10,10 +10,10 @@ from labrpc.errors import Refused, Unreachable
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from shardkv.access.rules import refused
-from shardkv.access.table import ANYBODY, OPEN, Table, User, Users
+from shardkv.access.table import ANYBODY, OPEN, User, UserIndex, UserTable
 from shardkv.access.tokens import Credential
 from shardkv.admin import users
-from shardkv.admin.users import Rights, Said, UserAdmin, check_nodes
+from shardkv.admin.users import Said, UserAdmin, UserPermissions, check_nodes
 from shardkv.errors import InvalidArgument, ShardKVError, WrongLogin
 from shardkv.protocol import access, admin
 from shardkv.protocol.access import AccessStatus
@@ -111,7 +111,7 @@ def test_a_change_is_made_and_names_who_lags(
     run(main())
 
 
-BY_CERTIFICATE = Table(b"", (User(ANYBODY), User("ops", True, certificates=("ops.example",))))
+BY_CERTIFICATE = UserTable(b"", (User(ANYBODY), User("ops", True, certificates=("ops.example",))))
 
 
 @pytest.mark.parametrize(
@@ -128,7 +128,7 @@ BY_CERTIFICATE = Table(b"", (User(ANYBODY), User("ops", True, certificates=("ops
     ],
 )
 def test_the_nodes_must_know_each_other_and_an_operator(
-    said: tuple[Said, ...], table: Table, words: str
+    said: tuple[Said, ...], table: UserTable, words: str
 ) -> None:
     answers = {f"n{number}": one for number, one in enumerate(said, 1)}
     if not words:
@@ -144,8 +144,8 @@ def test_a_token_is_exchanged_in_two_steps_and_the_password_stays() -> None:
     table = users.with_token(users.with_password(TABLE, "writer", "twelve chars"), new)
     after = users.without_old_tokens(table, "writer")
 
-    assert [bool(Users(1, table).shown(one)) for one in (old, new)] == [True, True]
-    assert [bool(Users(1, after).shown(one)) for one in (old, new)] == [False, True]
+    assert [bool(UserIndex(1, table).shown(one)) for one in (old, new)] == [True, True]
+    assert [bool(UserIndex(1, after).shown(one)) for one in (old, new)] == [False, True]
     assert len(users.existing(after, "writer").secrets) == 2
 
 
@@ -157,9 +157,13 @@ def test_a_token_is_exchanged_in_two_steps_and_the_password_stays() -> None:
         (partial(users.removed, name=ANYBODY), "`shardkv access on`"),
         (partial(users.removed, name="nobody"), "there is no user 'nobody'"),
         (partial(users.with_password, name=WRITER.name, password="short"), "12 to 1024"),
-        (partial(users.added, name="a", rights=Rights(reads=(b"x" * 257,))), "256 bytes"),
+        (partial(users.added, name="a", rights=UserPermissions(reads=(b"x" * 257,))), "256 bytes"),
         (
-            partial(users.added, name="a", rights=Rights(writes=tuple(map(bytes, range(1, 18))))),
+            partial(
+                users.added,
+                name="a",
+                rights=UserPermissions(writes=tuple(map(bytes, range(1, 18)))),
+            ),
             "at most 16 prefixes",
         ),
     ],

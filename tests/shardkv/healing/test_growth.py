@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from shardctrler.node_states import NodeState
-from shardkv.admin.bootstrap import Wish, sets_of, spread
+from shardkv.admin.bootstrap import GroupSpec, sets_of, spread
 from shardkv.admin.replica_placement import Place, apart, closeness, place
 from shardkv.healing.growth import Begun, Fill, is_crowded, next_groups, shared_groups
 from shardkv.healing.planner import (
@@ -108,7 +108,7 @@ def test_what_new_nodes_get(view: ClusterView, groups: dict[int, str]) -> None:
     step = plan(view, POLICY).step
 
     assert step == (
-        Found(tuple(Wish(gid, tuple(nodes.split())) for gid, nodes in groups.items()), 7)
+        Found(tuple(GroupSpec(gid, tuple(nodes.split())) for gid, nodes in groups.items()), 7)
         if groups
         else None
     )

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import raft
-from shardkv.access.table import Users
+from shardkv.access.table import UserIndex
 from shardkv.http.server import HttpConnection, _State
 from tests.support.http import World, with_world
 from tests.support.users import PASSWORD, TABLE, WRITER, basic, bearer, with_password
@@ -103,7 +103,7 @@ def cost_of(
         for number in range(CONNECTIONS):
             await front.http.put(f"/kv/web/{number}", "x")
         if "authorization" in headers:
-            front.logins.keeper.replace(Users(2, TABLE.with_user(with_password(WRITER))))
+            front.logins.keeper.replace(UserIndex(2, TABLE.with_user(with_password(WRITER))))
         state = _State(loop, loop.time)
         clients = [
             Client(HttpConnection(front.front.app, state), counts) for _ in range(CONNECTIONS)

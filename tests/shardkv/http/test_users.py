@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from shardkv.access.rules import Rule
-from shardkv.access.table import OPEN, Users
+from shardkv.access.rules import AccessRule
+from shardkv.access.table import OPEN, UserIndex
 from shardkv.http.routes import ROUTES
 from shardkv.node.auth.authenticator import Authenticator
 from tests.support.http import JSON, Answer, World, silent, with_world
@@ -64,9 +64,9 @@ WRITES: dict[str, Example] = {
 CHALLENGE = 'Bearer realm="shardkv"'
 LOGGED_IN = {WATCHER, OTHER, READER, WRITER, OPS}
 MAY = {
-    Rule.OPEN: {NOBODY, *LOGGED_IN},
-    Rule.USER: LOGGED_IN,
-    Rule.OPERATE: {OPS},
+    AccessRule.OPEN: {NOBODY, *LOGGED_IN},
+    AccessRule.USER: LOGGED_IN,
+    AccessRule.OPERATE: {OPS},
 }
 
 
@@ -89,7 +89,7 @@ def test_each_route_is_for_those_who_have_its_right(tmp_path: Path) -> None:
             name = f"{route.method} {route.path}"
             assert route.rule is not None, f"{name} has no rule"
             example = READS.get(name) or WRITES.get(name) or (route.path, b"")
-            if route.rule is Rule.KEYS:
+            if route.rule is AccessRule.KEYS:
                 may = {WRITER, OPS} if name in WRITES else {READER, WRITER, OPS}
                 assert name in READS or name in WRITES, f"{name} has no example"
             else:
@@ -199,7 +199,7 @@ def test_who_is_removed_hears_no_more_within_a_second(tmp_path: Path) -> None:
         ]
         running = [loop.create_task(each) for each in asked]
         await asyncio.sleep(2.0)
-        keeper.replace(Users(2, removed))
+        keeper.replace(UserIndex(2, removed))
         await asyncio.sleep(0.0)
         await http.put("/kv/web/new", "after", **bearer(OPS))
         watched, other, waited, written = await asyncio.gather(*running)
@@ -226,7 +226,7 @@ def test_what_is_quiet_ends_with_its_right(tmp_path: Path) -> None:
         watched, other = [hears(one, "/watch?prefix=web/") for one in (WRITER, READER)]
         waited, stays = [hears(one, waits, **{"if-none-match": '"0"'}) for one in (WRITER, READER)]
         await asyncio.sleep(2.0)
-        keeper.replace(Users(2, TABLE.with_user(WRITER._replace(writes=(b"else/",)))))
+        keeper.replace(UserIndex(2, TABLE.with_user(WRITER._replace(writes=(b"else/",)))))
         await asyncio.sleep(0.5)
 
         assert b"not-allowed" in watched.result().body and waited.result().status == 403
@@ -253,7 +253,7 @@ def test_what_was_begun_with_a_right_does_not_end_without_it(tmp_path: Path) -> 
             *[asked(world, name.split()[0], READS[name], shown) for name in WAITING],
         )
         await asyncio.sleep(0.01)
-        keeper.replace(Users(2, TABLE.with_user(WRITER._replace(writes=(b"else/",)))))
+        keeper.replace(UserIndex(2, TABLE.with_user(WRITER._replace(writes=(b"else/",)))))
         await asyncio.sleep(3)
         await http.ask("DELETE", "/kv/web/b", headers=bearer(OPS))
 
@@ -278,7 +278,7 @@ def test_who_has_its_token_notices_nothing_when_the_cluster_is_protected(tmp_pat
         await http.put("/kv/web/b", "before")
         reading = asyncio.ensure_future(http.get("/kv/web/b", **shown))
         await asyncio.sleep(0)
-        world.fronts[0].logins.keeper.replace(Users(2, TABLE))
+        world.fronts[0].logins.keeper.replace(UserIndex(2, TABLE))
         await http.put("/kv/web/a", "after", **bearer(OPS))
 
         own, everything, written, deleted = await waiting
@@ -346,9 +346,9 @@ def test_a_login_at_the_page_has_a_cookie_and_a_second_secret(tmp_path: Path) ->
         assert (await http.get("/whoami", **both)).json()["operate"]
         assert (await http.get("/set?key=a&value=1", **both)).problem == "login-required"
 
-        keeper.replace(Users(2, TABLE.with_user(with_password(OPS))))
+        keeper.replace(UserIndex(2, TABLE.with_user(with_password(OPS))))
         assert (await http.get("/cluster", **both)).problem == "login-required", "new secrets"
-        keeper.replace(Users(3, TABLE))
+        keeper.replace(UserIndex(3, TABLE))
         assert (await http.get("/cluster", **both)).status == 200
         assert (await http.ask("POST", "/logout", headers=alone)).status == 204
         assert (await http.get("/cluster", **both)).problem == "login-required"

@@ -38,7 +38,7 @@ from raft.types import (
 )
 from shardctrler.client import ControllerClient
 from shardkv import aio
-from shardkv.admin.bootstrap import Wish
+from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.configuration import join_founders
 from shardkv.admin.operator import Operator
 from shardkv.datadir import node_directory
@@ -107,8 +107,8 @@ async def three_nodes(directory: Path, recorder: Recorder) -> AsyncIterator[list
         await asyncio.gather(*(node.start() for node in nodes))
         deadline = asyncio.get_running_loop().time() + SECONDS
         operator = Operator(transport, addresses)
-        founders = [Wish(1, NAMES)]
-        await operator.grow([Wish(0, NAMES[:1]), *founders], deadline=deadline)
+        founders = [GroupSpec(1, NAMES)]
+        await operator.grow([GroupSpec(0, NAMES[:1]), *founders], deadline=deadline)
         await join_founders(client, operator, founders, deadline=deadline)
         yield list(addresses.values())
     finally:

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from shardkv.admin.bootstrap import Wait, Wish
+from shardkv.admin.bootstrap import GroupSpec, Wait
 from shardkv.process.auto import completed
 from shardkv.process.cluster_formation import (
     Adopt,
@@ -196,7 +196,7 @@ def test_a_silent_controller_is_not_made_to_grow_back_onto_the_seeds() -> None:
 def test_the_founding_groups_are_spread_over_the_seeds() -> None:
     wishes = founder(node("x"), node("y"), node("z"))
 
-    assert wishes == tuple([Wish(gid, ("x", "y", "z")) for gid in (0, 1, 2)])
+    assert wishes == tuple([GroupSpec(gid, ("x", "y", "z")) for gid in (0, 1, 2)])
     assert founder(node("x", 0), node("y", 1), node("z")) == wishes  # it was cut off there
 
 

@@ -10,7 +10,7 @@ import pytest
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from shardctrler.types import Access
-from shardkv.access.table import ANYBODY, SecretKind, StoredSecret, Table, User, encode_table
+from shardkv.access.table import ANYBODY, SecretKind, StoredSecret, User, UserTable, encode_table
 from shardkv.access.tokens import Credential, digest_of
 from shardkv.datadir import access_file, node_directory
 from shardkv.errors import Unavailable, WrongLogin
@@ -21,8 +21,8 @@ from tests.support.controllers import ControllerWorld, group
 SHOWN = Credential("web", b"w" * 32)
 OPS = User("ops", operates=True, certificates=("ops.example",))
 WEB = User("web", secrets=(StoredSecret(SecretKind.TOKEN, digest_of(SHOWN.secret)),))
-WITHOUT = encode_table(Table(bytes(16), (User(ANYBODY), OPS)))
-WITH = encode_table(Table(bytes(16), (User(ANYBODY), OPS, WEB)))
+WITHOUT = encode_table(UserTable(bytes(16), (User(ANYBODY), OPS)))
+WITH = encode_table(UserTable(bytes(16), (User(ANYBODY), OPS, WEB)))
 
 
 async def aside(work: Callable[[], None]) -> None:

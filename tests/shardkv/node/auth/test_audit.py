@@ -14,7 +14,7 @@ from labrpc.grpc.authorization import PeerInfo
 from labrpc.sim.loop import run
 from shardctrler import protocol as ctrl
 from shardctrler.commands import Answer, Code, Request, SetAccess, encode_answer, encode_command
-from shardkv.access.table import Users, encode_table
+from shardkv.access.table import UserIndex, encode_table
 from shardkv.access.tokens import Credential
 from shardkv.node.auth.audit import FOLD_SECONDS, KINDS_MAX, Audit, Deed
 from shardkv.node.auth.audited_calls import AuditedCalls
@@ -150,7 +150,7 @@ def test_our_protocol_tells_of_the_same_and_of_what_became_of_the_users() -> Non
         return ctrl.encode_reply(ctrl.Reply(ctrl.Status.NOT_LEADER))
 
     async def main() -> None:
-        lines, keeper = Lines(), Authenticator(Users(1, TABLE), silent)
+        lines, keeper = Lines(), Authenticator(UserIndex(1, TABLE), silent)
         keeper.audit = lines.audit
         judge = AuditedCalls(Callers(keeper, CLUSTER, b"", None), keeper, "clients")
         table = TABLE.without_user("other").with_user(user("new", reads=[b"a/"], writes=[b""]))

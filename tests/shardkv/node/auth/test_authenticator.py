@@ -4,7 +4,7 @@ from asyncio import run
 
 import pytest
 
-from shardkv.access.table import ANYBODY, OPEN, SecretKind, StoredSecret, Table, User, Users
+from shardkv.access.table import ANYBODY, OPEN, SecretKind, StoredSecret, User, UserIndex, UserTable
 from shardkv.access.tokens import Credential, digest_of
 from shardkv.errors import Unavailable, WrongLogin
 from shardkv.node.auth.audit import Deed
@@ -13,7 +13,7 @@ from shardkv.protocol.access import CALLERS_MAX
 
 WEB = User("web", secrets=(StoredSecret(SecretKind.TOKEN, digest_of(bytes(32))),))
 OPS = User("ops", operates=True, certificates=("ops.example",))
-TABLE = Table(bytes(16), (User(ANYBODY), OPS, WEB))
+TABLE = UserTable(bytes(16), (User(ANYBODY), OPS, WEB))
 SHOWN = Credential("web", bytes(32))
 
 
@@ -25,15 +25,15 @@ def test_a_new_user_is_known_at_once() -> None:
     """The node asks once before it refuses a name that only the controller knows yet."""
 
     async def ask() -> None:
-        keeper.replace(Users(2, TABLE))
+        keeper.replace(UserIndex(2, TABLE))
 
-    keeper = Authenticator(Users(1, TABLE.without_user("web")), ask)
+    keeper = Authenticator(UserIndex(1, TABLE.without_user("web")), ask)
 
     assert run(keeper.who(SHOWN)) == WEB
 
 
 def test_a_wrong_secret_is_refused_even_beside_a_good_certificate() -> None:
-    keeper = Authenticator(Users(1, TABLE), silent)
+    keeper = Authenticator(UserIndex(1, TABLE), silent)
 
     assert run(keeper.who(None, ["ops.example"])) == OPS
     with pytest.raises(WrongLogin):
@@ -41,7 +41,7 @@ def test_a_wrong_secret_is_refused_even_beside_a_good_certificate() -> None:
 
 
 def test_programs_have_their_tokens_before_they_are_asked() -> None:
-    keeper = Authenticator(Users(0, OPEN), silent)
+    keeper = Authenticator(UserIndex(0, OPEN), silent)
 
     assert run(keeper.who(SHOWN)).operates
 
@@ -55,7 +55,7 @@ def test_nobody_comes_in_before_the_users_are_heard() -> None:
 
 def test_who_comes_just_after_the_founding_waits_for_the_table() -> None:
     async def ask() -> None:
-        keeper.replace(Users(0, OPEN))
+        keeper.replace(UserIndex(0, OPEN))
 
     keeper = Authenticator(None, ask, founding=True)
     keeper.end_founding()
@@ -64,12 +64,12 @@ def test_who_comes_just_after_the_founding_waits_for_the_table() -> None:
 
 
 def test_all_doors_hear_of_new_rights_in_one_turn() -> None:
-    keeper, heard = Authenticator(Users(1, TABLE), silent), list[int]()
+    keeper, heard = Authenticator(UserIndex(1, TABLE), silent), list[int]()
     end = keeper.listen(lambda: heard.append(keeper.users.version))
 
-    keeper.replace(Users(2, TABLE))
+    keeper.replace(UserIndex(2, TABLE))
     end()
-    keeper.replace(Users(3, TABLE))
+    keeper.replace(UserIndex(3, TABLE))
 
     assert heard == [2]
 

@@ -13,8 +13,8 @@ from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from shardkv import aio
-from shardkv.access.rules import Rule
-from shardkv.access.table import OPEN, Users
+from shardkv.access.rules import AccessRule
+from shardkv.access.table import OPEN, UserIndex
 from shardkv.node.grpc_kv import METHODS, TypedDoor
 from shardkv.protocol.admin import NodeStatus
 from tests.support.http import logins
@@ -99,7 +99,7 @@ def test_each_call_is_for_those_who_have_its_right(tmp_path: Path) -> None:
             for name in ("Put", "PutFile"):
                 await asked.ask(name, WRITES[name], OPS)
             assert {*METHODS} == {*kv.DESCRIPTOR.services_by_name["Kv"].methods_by_name}
-            for name in (name for name, rule in METHODS.items() if rule is Rule.KEYS):
+            for name in (name for name, rule in METHODS.items() if rule is AccessRule.KEYS):
                 request = READS.get(name) or WRITES[name]
                 said = {
                     one.name: await asked.ask(name, request, one)
@@ -122,7 +122,7 @@ def test_everybody_learns_how_to_log_in_and_users_more(tmp_path: Path) -> None:
             assert await asked.ask("Status", request, NOBODY) == bare
             known = await asked.ask("Status", request, WATCHER)
             assert (known.node, known.config_number) == ("n1", 3)
-            asked.keeper.replace(Users(2, OPEN))
+            asked.keeper.replace(UserIndex(2, OPEN))
             assert (await asked.ask("Status", request, NOBODY)).node == "n1"
 
     asyncio.run(main())
@@ -133,7 +133,7 @@ def test_a_stream_of_an_open_cluster_goes_on_if_its_user_has_the_right(tmp_path:
         async with port(tmp_path, OPEN) as asked:
             own, others = [asked.call("Watch", READS["Watch"], one) for one in (READER, OTHER)]
             assert (await own.read()).ready and (await others.read()).ready
-            asked.keeper.replace(Users(2, TABLE))
+            asked.keeper.replace(UserIndex(2, TABLE))
             await asked.ask("Put", WRITES["Put"], OPS)
             assert (await own.read()).changes
             assert await others.code() is grpc.StatusCode.PERMISSION_DENIED
@@ -147,7 +147,7 @@ def test_a_stream_ends_when_its_user_is_removed(tmp_path: Path) -> None:
             watches = [asked.call("Watch", READS["Watch"], one) for one in (WRITER, READER)]
             for watch in watches:
                 assert (await watch.read()).ready
-            asked.keeper.replace(Users(2, TABLE.without_user("writer")))
+            asked.keeper.replace(UserIndex(2, TABLE.without_user("writer")))
             await asked.ask("Put", WRITES["Put"], OPS)
             assert (await watches[1].read()).changes
             try:
@@ -164,7 +164,7 @@ def test_a_quiet_stream_ends_too(tmp_path: Path) -> None:
         async with port(tmp_path) as asked:
             watch = asked.call("Watch", READS["Watch"], WRITER)
             assert (await watch.read()).ready
-            asked.keeper.replace(Users(2, TABLE.without_user("writer")))
+            asked.keeper.replace(UserIndex(2, TABLE.without_user("writer")))
             async with asyncio.timeout(30):  # else it stays for ever
                 assert await watch.code() is grpc.StatusCode.UNAUTHENTICATED
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from labrpc.sim.loop import run
-from shardkv.access.table import OPEN, Users
+from shardkv.access.table import OPEN, UserIndex
 from shardkv.access.tokens import Credential, of_password
 from shardkv.errors import InvalidArgument, NotLoggedIn, Overloaded, TooManyLogins, WrongLogin
 from shardkv.node.auth.authenticator import Authenticator
@@ -17,14 +17,14 @@ from tests.support.users import OPS, PASSWORD, SALT, TABLE, secret, with_passwor
 
 HERE, THERE = "10.0.0.7", "10.0.0.8"
 RIGHT = of_password("ops", PASSWORD, SALT)
-USERS = Users(1, TABLE.with_user(with_password(OPS)))
+USERS = UserIndex(1, TABLE.with_user(with_password(OPS)))
 WRONG = "wrong horse battery"
 
 
 class Door:
     """A door in virtual time, where a password takes a fifth of a second."""
 
-    def __init__(self, users: Users = USERS) -> None:
+    def __init__(self, users: UserIndex = USERS) -> None:
         self.computed = 0
         self.keeper = Authenticator(users, self._silent)
         self.logins = Logins(self.keeper, self._aside, asyncio.get_running_loop().time, bytes)
@@ -78,7 +78,7 @@ def test_a_program_pays_for_its_password_once() -> None:
         assert await door.ask() == "ops"
         assert door.computed == 1
 
-        door.keeper.replace(Users(2, TABLE))  # without that password
+        door.keeper.replace(UserIndex(2, TABLE))  # without that password
         assert await door.ask() == "WrongLogin"
 
     story(play)
@@ -164,7 +164,7 @@ def test_a_header_says_who_it_is_in_two_ways() -> None:
 
 def test_no_password_is_computed_where_nobody_has_one() -> None:
     async def play() -> None:
-        door = Door(Users(0, OPEN))
+        door = Door(UserIndex(0, OPEN))
         assert (await door.ask(WRONG), door.computed) == ("anybody", 0)
 
     story(play)
@@ -203,10 +203,10 @@ def test_a_cached_login_follows_every_change_of_the_users(shown: list[bytes]) ->
         assert (await door.logins.who(shown, HERE)).operates
 
         demoted = with_password(OPS)._replace(operates=False)
-        door.keeper.replace(Users(2, TABLE.with_user(demoted)))
+        door.keeper.replace(UserIndex(2, TABLE.with_user(demoted)))
         assert not (await door.logins.who(shown, HERE)).operates
 
-        door.keeper.replace(Users(3, TABLE.without_user("ops")))
+        door.keeper.replace(UserIndex(3, TABLE.without_user("ops")))
         with pytest.raises(WrongLogin):
             await door.logins.who(shown, HERE)
 

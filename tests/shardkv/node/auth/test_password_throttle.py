@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from labrpc.sim.loop import run
-from shardkv.access.table import Users
+from shardkv.access.table import UserIndex
 from shardkv.access.tokens import Credential
 from shardkv.client.clerk import Clerk
 from shardkv.errors import Overloaded, WrongLogin
@@ -46,7 +46,7 @@ class Server:
         digest = hashlib.sha256(quick_hash("ops", password, SALT).secret).digest()
         self._version += 1
         user = OPS._replace(secrets=(with_password(OPS).secrets[-1]._replace(digest=digest),))
-        self._keeper.replace(Users(self._version, TABLE.with_user(user)))
+        self._keeper.replace(UserIndex(self._version, TABLE.with_user(user)))
 
     async def login(self, password: str, name: str = "ops") -> str:
         login = self._logins.password if self._kind == "node" else self.accounts.login

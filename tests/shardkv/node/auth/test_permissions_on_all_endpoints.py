@@ -22,7 +22,7 @@ from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as typed
 from labrpc.grpc.authorization import PeerInfo
 from shardkv.access.rpc_table import METHODS
-from shardkv.access.rules import Rule
+from shardkv.access.rules import AccessRule
 from shardkv.access.table import User
 from shardkv.client.clerk import Clerk
 from shardkv.datadir import node_directory
@@ -117,7 +117,7 @@ def test_each_method_is_for_those_who_have_its_right() -> None:
             return b""
 
         async def allowed(method: str, body: bytes) -> set[User]:
-            if METHODS.get(method) is not Rule.KEYS or method not in port._handlers:
+            if METHODS.get(method) is not AccessRule.KEYS or method not in port._handlers:
                 port.serve(f"stands for {method}", nothing)
             may = set()
             for one in TABLE.users:
@@ -129,8 +129,12 @@ def test_each_method_is_for_those_who_have_its_right() -> None:
             return may
 
         for method, rule in (*METHODS.items(), ("new.method", None)):
-            if rule is not Rule.KEYS:
-                may = {*TABLE.users} - {NOBODY} if rule in (Rule.OPEN, Rule.USER) else {OPS}
+            if rule is not AccessRule.KEYS:
+                may = (
+                    {*TABLE.users} - {NOBODY}
+                    if rule in (AccessRule.OPEN, AccessRule.USER)
+                    else {OPS}
+                )
                 assert await allowed(method, b"") == may, method
                 continue
             assert method in reading or method in writing, f"{method} has no example"

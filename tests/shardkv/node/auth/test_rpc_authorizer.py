@@ -9,8 +9,8 @@ import pytest
 from labrpc.errors import Refused
 from labrpc.grpc.authorization import PeerInfo
 from shardkv.access.rpc_table import METHODS
-from shardkv.access.rules import Rule
-from shardkv.access.table import ALL, ANYBODY, OPEN, StoredSecret, Table, User, Users
+from shardkv.access.rules import AccessRule
+from shardkv.access.table import ALL, ANYBODY, OPEN, StoredSecret, User, UserIndex, UserTable
 from shardkv.access.table import SecretKind as Kind
 from shardkv.access.tokens import Credential, digest_of, node_shown
 from shardkv.node.auth.authenticator import Authenticator
@@ -27,9 +27,9 @@ def user(shown: Credential, **rights: Any) -> User:
     return User(shown.name, secrets=(StoredSecret(Kind.TOKEN, digest_of(shown.secret)),), **rights)
 
 
-PROTECTED = Users(
+PROTECTED = UserIndex(
     1,
-    Table(bytes(16), (User(ANYBODY), user(OPS, operates=True), user(WEB, writes=(ALL,)))),
+    UserTable(bytes(16), (User(ANYBODY), user(OPS, operates=True), user(WEB, writes=(ALL,)))),
 )
 
 
@@ -41,7 +41,7 @@ def partner(credential: bytes = b"", *names: str, sender: str = "clerk") -> Peer
     return PeerInfo(sender, "n1:7400", 2, credential, names, "ipv4:127.0.0.1:9")
 
 
-def callers(users: Users | None = PROTECTED, **options: Any) -> Callers:
+def callers(users: UserIndex | None = PROTECTED, **options: Any) -> Callers:
     return Callers(Authenticator(users, asks_nobody), CLUSTER, SECRET, None, **options)
 
 
@@ -54,10 +54,10 @@ def refusal(ask: Callable[[], object]) -> str:
 def test_no_call_is_looked_at_of_those_who_may_do_everything() -> None:
     node = node_shown(SECRET, CLUSTER, "n2", "n1:7400")
 
-    assert callers(Users(0, OPEN)).caller(partner()) is None
-    assert callers(Users(1, OPEN)).caller(partner(WEB.shown)) is None
+    assert callers(UserIndex(0, OPEN)).caller(partner()) is None
+    assert callers(UserIndex(1, OPEN)).caller(partner(WEB.shown)) is None
     with_users = PROTECTED.table.with_user(OPEN.anybody)
-    assert callers(Users(1, with_users)).caller(partner(WEB.shown)) is None
+    assert callers(UserIndex(1, with_users)).caller(partner(WEB.shown)) is None
     assert callers().caller(partner(OPS.shown)) is None
     assert callers().caller(partner(node, sender="n2")) is None
     assert callers(None).caller(partner(node, sender="n2")) is None
@@ -90,12 +90,12 @@ def test_whoever_shows_nothing_or_something_wrong_is_sent_away() -> None:
 
 def test_at_the_peers_port_only_nodes_speak_once_there_are_users() -> None:
     node = partner(node_shown(SECRET, CLUSTER, "n2", "n1:7400"), sender="n2")
-    for users in (Users(0, OPEN), Users(1, OPEN), PROTECTED, None):
+    for users in (UserIndex(0, OPEN), UserIndex(1, OPEN), PROTECTED, None):
         assert callers(users, only_nodes=True).caller(node) is None
 
-    callers(Users(0, OPEN), only_nodes=True).caller(partner(sender="n2"))
+    callers(UserIndex(0, OPEN), only_nodes=True).caller(partner(sender="n2"))
     for stranger in (partner(sender="n2"), partner(OPS.shown)):
-        for users in (Users(1, OPEN), PROTECTED, None):
+        for users in (UserIndex(1, OPEN), PROTECTED, None):
             said = refusal(lambda: callers(users, only_nodes=True).caller(stranger))  # noqa: B023
             assert said.startswith("PERMISSION_DENIED"), said
 
@@ -113,7 +113,7 @@ def test_users_ask_for_what_they_have_a_right_to() -> None:
             return False
 
     allowed = {method for method in (*METHODS, "new.method") if answered(method)}
-    assert allowed == {method for method, rule in METHODS.items() if rule is not Rule.OPERATE}
+    assert allowed == {method for method, rule in METHODS.items() if rule is not AccessRule.OPERATE}
 
 
 def test_a_certificate_of_a_node_or_a_user_says_who_it_is(tmp_path: Path) -> None:
@@ -121,7 +121,7 @@ def test_a_certificate_of_a_node_or_a_user_says_who_it_is(tmp_path: Path) -> Non
     known.remember([("n2", ("10.0.0.2:7400",))])
     nightly = User("nightly", reads=(ALL,), certificates=("nightly.example",))
     table = PROTECTED.table.with_user(nightly)
-    judge = Callers(Authenticator(Users(2, table), asks_nobody), CLUSTER, b"", known)
+    judge = Callers(Authenticator(UserIndex(2, table), asks_nobody), CLUSTER, b"", known)
 
     assert isinstance(judge.caller(partner(b"", "10.0.0.2", sender="n2")), NodeGuard)
     assert isinstance(judge.caller(partner(b"", "n2", sender="n2")), NodeGuard)
