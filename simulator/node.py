@@ -27,9 +27,9 @@ from raft.host.tracing import EntryTracer
 from raft.ports import StateMachine
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.types import NodeAddresses
-from shardkv.datadir.disk_space import PLENTY, DiskSpace, Space
+from shardkv.datadir.disk_space import PLENTY, DiskSpace, DiskUsage
 from shardkv.healing.healer import Healer
-from shardkv.healing.heartbeats import Own
+from shardkv.healing.heartbeats import LocalNodeState
 from shardkv.healing.planner import HealPolicy
 from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.node.admin_service import AdminService
@@ -137,7 +137,7 @@ class SimNode:
         self.host: WatchedHost | None = None
         self.assembly: Assembly | None = None
         self.healer: Healer | None = None
-        self.space: Space | None = None
+        self.space: DiskUsage | None = None
         """What is free on its disk; None: plenty."""
         self.disk_space = DiskSpace(lambda: self.space or PLENTY)
         """What its process thinks of that. Only nodes that heal look again and again."""
@@ -298,7 +298,7 @@ class SimNode:
             transport,
             rng=rng,
             retire=retire,
-            own=lambda: Own(
+            own=lambda: LocalNodeState(
                 boot,
                 roomy=space.roomy,
                 work=self.work,

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.datadir import node_directory
-from shardkv.datadir.cluster_file import NodePlace
+from shardkv.datadir.cluster_file import NodeEntry
 from shardkv.process.up import FoundProcess
 from shardkv.settings.table import ConfigError
 from shardkv.util import output_files, portable
@@ -231,7 +231,7 @@ with open(sys.argv[1], "w") as lock:
 
 @pytest.mark.usefixtures("limited")
 def test_up_notices_the_end_of_a_node_that_it_did_not_start(tmp_path: Path) -> None:
-    place = NodePlace(**dict.fromkeys(NodePlace.__annotations__, str(tmp_path)))
+    place = NodeEntry(**dict.fromkeys(NodeEntry.__annotations__, str(tmp_path)))
     command = [sys.executable, "-c", HOLD_LOCK, tmp_path / node_directory.LOCK_FILE]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
         assert node.stdin and node.stdout and node.stdout.readline()

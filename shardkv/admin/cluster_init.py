@@ -22,7 +22,7 @@ from shardctrler.types import CONTROLLER
 from shardkv import limits
 from shardkv.admin.bootstrap import GroupSpec, sets_of, spread
 from shardkv.datadir import cluster_file, node_directory, node_secret
-from shardkv.datadir.cluster_file import ClusterFile, NodePlace
+from shardkv.datadir.cluster_file import ClusterFile, NodeEntry
 from shardkv.settings import sources, values
 from shardkv.settings.table import ConfigError
 from shardkv.util.text import quoted
@@ -76,7 +76,7 @@ def founding(plan: ClusterOptions, cluster: str) -> ClusterFile:
     for number, name in enumerate(names):
         port = base_port + PORT_STEP * number
         directory = plan.data / name
-        places[name] = NodePlace(
+        places[name] = NodeEntry(
             client=f"{HOST}:{port}",
             peer=f"{HOST}:{port + 1}",
             http=f"{HOST}:{port + 2}",
@@ -248,7 +248,7 @@ def where_it_listens(found: ClusterFile) -> ClusterFile:
     return replace(found, nodes={name: _as_set(place) for name, place in found.nodes.items()})
 
 
-def _as_set(place: NodePlace) -> NodePlace:
+def _as_set(place: NodeEntry) -> NodeEntry:
     """The node's place, with its addresses as set. Settings that cannot be read change nothing: the
     node says itself what is wrong."""
     try:
@@ -288,7 +288,7 @@ def give_secret(nodes: Iterable[Path]) -> None:
 def make_node(
     directory: Path,
     name: str,
-    place: NodePlace,
+    place: NodeEntry,
     wish: ClusterFile,
     secret: bytes,
     keeps: tuple[str, ...] = (),

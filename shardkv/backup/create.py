@@ -75,7 +75,7 @@ class _TryAgain(Exception):
     """The states do not fit together, or could not be read. Later ones may do."""
 
 
-class Sink(Protocol):
+class ChunkSink(Protocol):
     """Takes the chunks of all groups."""
 
     def begin(self, gid: GroupId) -> None:
@@ -89,7 +89,7 @@ class Sink(Protocol):
         ...
 
 
-class Source(NamedTuple):
+class SnapshotSource(NamedTuple):
     """A state that a node holds for us."""
 
     gid: GroupId
@@ -98,17 +98,17 @@ class Source(NamedTuple):
     nodes: tuple[str, ...]  # the nodes of the group's voters
 
 
-class Cut(NamedTuple):
+class ConsistentCut(NamedTuple):
     """What was read."""
 
     number: int  # the configuration that all groups are at
     nshards: int
-    sources: Mapping[GroupId, Source]
+    sources: Mapping[GroupId, SnapshotSource]
     contents: Mapping[GroupId, Contents]
     nodes: int  # how many are registered
 
 
-class Taker:
+class BackupCreator:
     """Takes one backup.
 
     Args:
@@ -131,7 +131,7 @@ class Taker:
         self._whole = True  # whether there may be transactions over several groups
         self.bytes = 0  # how many were read of the present cut
 
-    async def take(self, sink: Sink, *, settle_seconds: float) -> Cut:
+    async def take(self, sink: ChunkSink, *, settle_seconds: float) -> ConsistentCut:
         """Read a consistent cut of all groups into `sink`.
 
         Args:
@@ -148,7 +148,7 @@ class Taker:
         while True:
             reason = ""
             reads = False
-            sources: dict[GroupId, Source] = {}
+            sources: dict[GroupId, SnapshotSource] = {}
             try:
                 view = await self._controller.newest()
                 seen = await self._observe(view)
@@ -162,7 +162,7 @@ class Taker:
                 contents = await self._read_all(view, sources, sink)
                 check_cut(contents)
                 number = view.config.number
-                return Cut(
+                return ConsistentCut(
                     number,
                     len(view.config.shards),
                     sources,
@@ -222,7 +222,9 @@ class Taker:
             return stood
         raise _TryAgain(f"group {gid} has no leader")
 
-    async def _open_all(self, view: View, seen: Seen, sources: dict[GroupId, Source]) -> None:
+    async def _open_all(
+        self, view: View, seen: Seen, sources: dict[GroupId, SnapshotSource]
+    ) -> None:
         for turn, gid in enumerate((CONTROLLER, *view.config.groups)):
             sources[gid] = await self._open(view, seen, gid, turn)
 
@@ -238,7 +240,7 @@ class Taker:
 
     async def _open(
         self, view: View, seen: Seen, gid: GroupId, turn: int, bad: Sequence[Address] = ()
-    ) -> Source:
+    ) -> SnapshotSource:
         """Have a node hold its replica's state of a group: a follower, if one can do it."""
         uuid = b"" if gid == CONTROLLER else view.config.groups[gid].uuid
         found = candidates(seen, gid, uuid, turn)
@@ -256,12 +258,12 @@ class Taker:
                     OpenSnapshot(gid, uuid),
                     seconds=CALL_SECONDS,
                 )
-                return Source(gid, to, opened, nodes)
+                return SnapshotSource(gid, to, opened, nodes)
             except (RpcError, BadAdmin) as error:
                 last = f"{node}: {error}"
         raise _TryAgain(f"group {gid}: {last}")
 
-    def _check_settled(self, view: View, sources: Mapping[GroupId, Source]) -> None:
+    def _check_settled(self, view: View, sources: Mapping[GroupId, SnapshotSource]) -> None:
         number = view.config.number
         for gid, source in sources.items():
             opened = source.opened
@@ -277,7 +279,7 @@ class Taker:
     # Reading out
 
     async def _read_all(
-        self, view: View, sources: dict[GroupId, Source], sink: Sink
+        self, view: View, sources: dict[GroupId, SnapshotSource], sink: ChunkSink
     ) -> dict[GroupId, Contents]:
         self.bytes = 0
         reading = [
@@ -290,7 +292,7 @@ class Taker:
             await cancel_and_wait(*reading)
 
     async def _read(
-        self, view: View, sources: dict[GroupId, Source], gid: GroupId, sink: Sink
+        self, view: View, sources: dict[GroupId, SnapshotSource], gid: GroupId, sink: ChunkSink
     ) -> Contents:
         """Read one group. If its node fails, go on with another replica, from the beginning."""
         bad: list[Address] = []
@@ -313,7 +315,7 @@ class Taker:
             sources[gid] = other
             self._check_settled(view, {gid: other})
 
-    async def _stream(self, source: Source, sink: Sink) -> Contents:
+    async def _stream(self, source: SnapshotSource, sink: ChunkSink) -> Contents:
         gid, opened = source.gid, source.opened
         reader = RowReader(gid, EntryId(Index(opened.index), Term(opened.term)))
         sink.begin(gid)
@@ -328,7 +330,7 @@ class Taker:
         sink.end(gid)
         return reader.contents
 
-    async def _chunk(self, source: Source, number: int) -> bytes:
+    async def _chunk(self, source: SnapshotSource, number: int) -> bytes:
         """Ask for a chunk, and once more if no answer comes: the node still has the last one."""
         body = admin.encode(NextChunk(source.opened.stream, number))
         try:
@@ -336,7 +338,7 @@ class Taker:
         except (Unreachable, Unknown):
             return await self._transport.call(source.to, NEXT, body, timeout=CALL_SECONDS)
 
-    async def _close_all(self, sources: Iterable[Source]) -> None:
+    async def _close_all(self, sources: Iterable[SnapshotSource]) -> None:
         closes = []
         for source in sources:
             body = admin.encode(CloseSnapshot(source.opened.stream))

@@ -27,7 +27,7 @@ from typing import IO, Final
 from raft.errors import DataInUse
 from raft.types import EntryId, GroupId, Index, Term
 from shardkv.backup import manifest as manifests
-from shardkv.backup.create import BackupFailed, Cut
+from shardkv.backup.create import BackupFailed, ConsistentCut
 from shardkv.backup.manifest import GroupFile, Manifest, file_name
 from shardkv.backup.rows import BackupDamaged, Contents, RowReader, check_cut
 from shardkv.datadir.cluster_file import sync_directory
@@ -125,7 +125,7 @@ class BackupWriter:
         self._sizes[gid] += len(data)
 
     def finish(
-        self, cut: Cut, *, cluster: bytes, made: str, settings: Carried | None = None
+        self, cut: ConsistentCut, *, cluster: bytes, made: str, settings: Carried | None = None
     ) -> Manifest:
         """Write the manifest, and give the directory its name: from then on the backup exists."""
         for file in self._files.values():
@@ -158,7 +158,7 @@ class BackupWriter:
         os.close(self._lock)
         return manifest
 
-    def _group_file(self, gid: GroupId, cut: Cut, contents: Contents) -> GroupFile:
+    def _group_file(self, gid: GroupId, cut: ConsistentCut, contents: Contents) -> GroupFile:
         opened = cut.sources[gid].opened
         return GroupFile(
             gid=gid,

@@ -114,7 +114,7 @@ FOUNDER: Final = ReplicaId(1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Shape:
+class RestoreOptions:
     """The cluster that was asked for; None where no flag was given."""
 
     nodes: int | None = None
@@ -124,7 +124,7 @@ class Shape:
 
 
 @dataclass(frozen=True, slots=True)
-class Birth:
+class GroupBootstrap:
     """How a group begins: with the record of its first replica, which is its only voter."""
 
     record: ReplicaRecord
@@ -136,7 +136,7 @@ class Birth:
 
 
 def restore_to(
-    directory: Path, data: Path, shape: Shape, progress: Callable[[str], None]
+    directory: Path, data: Path, shape: RestoreOptions, progress: Callable[[str], None]
 ) -> ClusterFile:
     """Make the directory `data` from the backup in `directory`, completely or not at all.
 
@@ -219,7 +219,7 @@ def _settings(manifest: Manifest, progress: Callable[[str], None]) -> Mapping[st
 def _planned(
     manifest: Manifest,
     data: Path,
-    shape: Shape,
+    shape: RestoreOptions,
     old: Directory = Directory(),  # noqa: B008  (a value)
 ) -> ClusterFile:
     """Lay out the new cluster, following the old one wherever `shape` leaves a choice."""
@@ -250,7 +250,7 @@ def _planned(
     return replace(file, nodes=places, controller=controller, groups=members, copies=factor)
 
 
-def _names(manifest: Manifest, shape: Shape, old: Directory) -> tuple[str, ...]:
+def _names(manifest: Manifest, shape: RestoreOptions, old: Directory) -> tuple[str, ...]:
     """Choose the new nodes' names. Raises ConfigError if they are invalid."""
     if shape.names is not None:
         if shape.nodes not in (None, len(shape.names)):
@@ -357,19 +357,19 @@ def _fill(
         progress(f"group {group.gid}: {group.rows} rows on {birth.founder.node}")
 
 
-def _birth(gid: GroupId, node: str, file: ClusterFile) -> Birth:
+def _birth(gid: GroupId, node: str, file: ClusterFile) -> GroupBootstrap:
     record = ReplicaRecord(gid, GroupUuid(secrets.token_bytes(16)), FOUNDER, secrets.randbits(63))
-    return Birth(record, Member(FOUNDER, NodeId(node), file.nodes[node].peer))
+    return GroupBootstrap(record, Member(FOUNDER, NodeId(node), file.nodes[node].peer))
 
 
-def _founder_as_member(birth: Birth, file: ClusterFile) -> GroupMember:
+def _founder_as_member(birth: GroupBootstrap, file: ClusterFile) -> GroupMember:
     return GroupMember(birth.founder.node, file.nodes[birth.founder.node].client)
 
 
 async def _plant_in(
     directory: Path,
     identity: NodeIdentity,
-    birth: Birth,
+    birth: GroupBootstrap,
     group: GroupFile,
     chunks: Iterable[bytes],
     rewrite: Callable[[Rows], None],
@@ -387,7 +387,7 @@ async def _plant_in(
 async def plant(
     log_store: LogStore,
     data_disk: Disk,
-    birth: Birth,
+    birth: GroupBootstrap,
     last: EntryId,
     term: Term,
     chunks: Iterable[bytes],

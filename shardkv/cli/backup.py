@@ -14,7 +14,7 @@ from raft.host.background import cancel_and_wait
 from raft.types import GroupId
 from shardkv.admin.cluster_init import BASE_PORT_DEFAULT, NODES_MAX, REPLICAS_MAX
 from shardkv.backup import files
-from shardkv.backup.create import CALL_SECONDS, Taker
+from shardkv.backup.create import CALL_SECONDS, BackupCreator
 from shardkv.backup.manifest import Manifest
 from shardkv.cli.connection import Reached, controller
 from shardkv.cli.hinted_writes import not_backed_up, prefixes_of
@@ -95,7 +95,7 @@ async def _take(request: Request, writer: files.BackupWriter, rate: int, wait: f
         for line in await not_backed_up(reached):
             _tell(line)
         settings = await _settings_of(reached)
-        taker = Taker(reached.transport, client, RateLimit(rate * MIB), _tell)
+        taker = BackupCreator(reached.transport, client, RateLimit(rate * MIB), _tell)
         watch = asyncio.get_running_loop().create_task(_watch(taker))
         try:
             cut = await taker.take(writer, settle_seconds=wait)
@@ -132,7 +132,7 @@ async def _settings_of(reached: Reached) -> Carried | None:
     return merged([common, *({**common, **one} for one in partial)])
 
 
-async def _watch(taker: Taker) -> None:
+async def _watch(taker: BackupCreator) -> None:
     """Tell how much was read, once a second."""
     said = 0
     while True:
@@ -227,12 +227,12 @@ def restore(
     depended on, such as hinted_handoff_prefixes. To run it in containers or on several machines,
     copy each node's directory there and start `shardkv auto` as usual.
     """
-    from shardkv.backup.restore import Shape, restore_to
+    from shardkv.backup.restore import RestoreOptions, restore_to
 
     restored = restore_to(
         directory,
         data.absolute(),
-        Shape(
+        RestoreOptions(
             nodes=nodes,
             names=None if names is None else tuple(names.split(",")),
             replicas=replicas,

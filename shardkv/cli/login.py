@@ -23,7 +23,7 @@ from shardkv.datadir.cluster_file import replace_file
 from shardkv.errors import Unavailable, WrongLogin
 from shardkv.protocol.access import Identity
 from shardkv.settings import sources
-from shardkv.settings.secret_files import Typed, path_of, read_stream
+from shardkv.settings.secret_files import StdinSecret, path_of, read_stream
 from shardkv.util.text import shown
 from shardkv.util.text_files import BOM
 
@@ -131,7 +131,7 @@ async def who_asks(request: Request, login: Login | None = None) -> Identity:
     return who
 
 
-def read_password(prompt: str) -> Typed:
+def read_password(prompt: str) -> StdinSecret:
     """Read a password from the terminal without echo, or else from standard input."""
     if sys.stdin is not None and sys.stdin.isatty():
         try:
@@ -141,7 +141,7 @@ def read_password(prompt: str) -> Typed:
             raise click.Abort from None
         except UnicodeError:
             raise misused("the terminal sent text that is not UTF-8; check its encoding") from None
-        return Typed(text.lstrip(BOM), text)
+        return StdinSecret(text.lstrip(BOM), text)
     typed = None if sys.stdin is None else read_stream(sys.stdin.buffer, sys.stdin.encoding)
     if typed is None:
         raise misused("no password: type it at a terminal, or give it as a line of standard input")

@@ -25,13 +25,13 @@ from shardkv.recovery import controller_history, lost_shards
 from shardkv.recovery.abandon_group import Abandoner
 from shardkv.recovery.abandoned_shards import Losses
 from shardkv.recovery.assessment import Assessment, RecoveryRefused, choice_of, explained
-from shardkv.recovery.controller_history import Missed
-from shardkv.recovery.lost_shards import Fates, Forgotten
+from shardkv.recovery.controller_history import MissedChanges
+from shardkv.recovery.lost_shards import ForgottenShard, ShardOutcomes
 from shardkv.recovery.recover_group import Recoverer, check_history
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
-    from shardkv.datadir.offline import Leftovers
+    from shardkv.datadir.offline import DirectoryContents
 
 LOOK_SECONDS: Final = 3.0
 """How long the controller may take to answer. If it does not, only its own group can be
@@ -42,8 +42,10 @@ class Planned(NamedTuple):
     """What is left of a group, and what follows if it goes on from that, as far as it is known."""
 
     found: Assessment
-    fates: Fates | None  # what becomes of the shards; only for a group of the store
-    missed: Missed | None  # the configurations that are missing; only for the controller's group
+    fates: ShardOutcomes | None  # what becomes of the shards; only for a group of the store
+    missed: (
+        MissedChanges | None
+    )  # the configurations that are missing; only for the controller's group
     lost: Losses | None = None  # what is lost, if nothing is left of a group of the store
 
 
@@ -246,7 +248,7 @@ def _foretell(
     request: Request,
     gid: int,
     cluster: str,
-    left: "Sequence[Leftovers]",
+    left: "Sequence[DirectoryContents]",
     names: Sequence[str],
     although_former: bool,
 ) -> None:
@@ -391,7 +393,9 @@ def retire(request: Request, gid: int, node: str, cluster: str, dry_run: bool) -
 
 
 @asynccontextmanager
-async def _reached(request: Request, left: "Sequence[Leftovers]" = ()) -> AsyncIterator[Reached]:
+async def _reached(
+    request: Request, left: "Sequence[DirectoryContents]" = ()
+) -> AsyncIterator[Reached]:
     """Connect to the cluster, and to every node that the controller or any endpoint knows.
 
     Args:
@@ -426,7 +430,7 @@ async def _reached(request: Request, left: "Sequence[Leftovers]" = ()) -> AsyncI
         yield Reached(client, recoverer, abandoner, nodes, reached.cluster, view, replicas)
 
 
-def _read(directories: Sequence[Path]) -> "list[Leftovers]":
+def _read(directories: Sequence[Path]) -> "list[DirectoryContents]":
     if not directories:
         return []
     from shardkv.datadir.offline import read
@@ -542,7 +546,7 @@ def _losses_as_json(lost: Losses) -> dict[str, Any]:
     }
 
 
-def _forgotten_as_json(one: Forgotten) -> dict[str, int]:
+def _forgotten_as_json(one: ForgottenShard) -> dict[str, int]:
     return {"shard": one.shard, "config": one.number, "from": one.source}
 
 

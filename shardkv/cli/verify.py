@@ -13,7 +13,7 @@ from shardkv.cli.connection import reach
 from shardkv.cli.request import Request, Whole, print_json, run, talking
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import leader_of
-from shardkv.verify.comparison import Comparison, Group, Odd, Verifier
+from shardkv.verify.comparison import Comparison, DivergentReplica, Group, Verifier
 
 VERIFY_SECONDS: Final = 600.0
 ATTEMPTS: Final = 3
@@ -119,7 +119,7 @@ def lines(found: Comparison) -> list[str]:
     return told + [f"{name}: {node} not compared: {why}" for node, why in found.skipped.items()]
 
 
-def remedy(gid: int, odd: Odd) -> str:
+def remedy(gid: int, odd: DivergentReplica) -> str:
     """The command that replaces a replica. It goes first, so that it can never fill the new one."""
     return (
         f"`shardkv ctl remove-replica {gid} {odd.node} --few-copies && "

@@ -18,7 +18,7 @@ from raft.core.membership import VOTERS_MAX
 from shardkv.datadir import CLUSTER_FILE
 from shardkv.limits import COPIES
 from shardkv.settings import table, values, yaml_file
-from shardkv.settings.yaml_file import Value
+from shardkv.settings.yaml_file import YamlValue
 
 NAME: Final = CLUSTER_FILE
 GROWING: Final = "growing"
@@ -32,7 +32,7 @@ _ID: Final = re.compile(r"([0-9a-fA-F]{32})?", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodePlace:
+class NodeEntry:
     """Where a node listens, keeps its data and writes its log."""
 
     client: str
@@ -48,7 +48,7 @@ class ClusterFile:
 
     cluster: str  # the cluster's id, in hex
     shards: int
-    nodes: dict[str, NodePlace]
+    nodes: dict[str, NodeEntry]
     controller: tuple[str, ...]
     groups: dict[int, tuple[str, ...]]
     newcomers: tuple[str, ...] = ()
@@ -140,7 +140,7 @@ def read(path: Path) -> ClusterFile:
     whole = yaml_file.read(path)
     whole.field("format").read(_format)
     nodes = {
-        place.read_key(values.name): NodePlace(
+        place.read_key(values.name): NodeEntry(
             client=place.field("client").read(values.address),
             peer=place.field("peer").read(values.address),
             http=place.field("http").read(values.address),
@@ -192,5 +192,5 @@ def _path(text: str) -> str:
     return text
 
 
-def _names(group: Value) -> tuple[str, ...]:
+def _names(group: YamlValue) -> tuple[str, ...]:
     return tuple(name.text("must be a list of node names") for name in group.items())

@@ -37,7 +37,7 @@ BALLAST_SHARE_MAX: Final = 0.05
 """The largest share of the volume that the ballast takes."""
 
 
-class Space(NamedTuple):
+class DiskUsage(NamedTuple):
     """A volume, in bytes."""
 
     free: int
@@ -52,13 +52,13 @@ class Space(NamedTuple):
 OPENING_BYTES: Final = 64 * MIB
 """What opening a node's databases writes: their memory tables, as files."""
 
-PLENTY: Final = Space(1 << 40, 1 << 40)
+PLENTY: Final = DiskUsage(1 << 40, 1 << 40)
 
 
-def space_of(directory: Path) -> Space:
+def space_of(directory: Path) -> DiskUsage:
     """The volume that a directory is on. Room that only root may use does not count as free."""
     found = shutil.disk_usage(directory)
-    return Space(found.free, found.total)
+    return DiskUsage(found.free, found.total)
 
 
 class DiskSpace:
@@ -74,7 +74,7 @@ class DiskSpace:
 
     def __init__(
         self,
-        look: Callable[[], Space],
+        look: Callable[[], DiskUsage],
         percent_min: float = 5.0,
         short: Callable[[], None] = lambda: None,
     ) -> None:
@@ -169,7 +169,7 @@ def directory_bytes(directory: Path) -> int:
     return total
 
 
-def make_ballast(directory: Path, size: int, space: Space, percent_min: float) -> int:
+def make_ballast(directory: Path, size: int, space: DiskUsage, percent_min: float) -> int:
     """Make the ballast, unless it is there, or would bring the disk near its watermark, or would
     take the room that opening a database needs.
 
@@ -185,7 +185,7 @@ def make_ballast(directory: Path, size: int, space: Space, percent_min: float) -
         if path.stat().st_size >= size > 0:
             return path.stat().st_size
         path.unlink()  # half made, or of another size
-    left = Space(space.free - size, space.total)
+    left = DiskUsage(space.free - size, space.total)
     if size <= 0 or left.percent < percent_min * LIFT or left.free < OPENING_BYTES:
         return 0
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)

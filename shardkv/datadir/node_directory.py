@@ -130,7 +130,7 @@ def _is_ours(directory: Path) -> bool:
         return False
 
 
-class Newness:
+class FreshNodeMarker:
     """Whether a node never held a replica. If nobody can say, it counts as one that did."""
 
     def __init__(self, directory: Path) -> None:
@@ -262,14 +262,14 @@ async def _fill(directory: Path, identity: NodeIdentity) -> None:
     data = LevelDB.create(directory / DATA_DATABASE, DATA_OPTIONS)
     await data.close()
     log = LevelDB.create(directory / LOG_DATABASE, LOG_OPTIONS)
-    promises = Promises(directory)
+    promises = PromiseFiles(directory)
     store = await LogStore.create(log, promises.slots, identity)
     await store.close()
     promises.close()
     await log.close()
 
 
-class Promises:
+class PromiseFiles:
     """The two copies of a node's promise, and the thread that writes them."""
 
     def __init__(self, directory: Path, on_failure: OnFailure = abort_process) -> None:
@@ -386,7 +386,7 @@ def identity(directory: Path) -> NodeIdentity:
     Raises:
         DataUnusable: both copies of the promise are damaged or gone.
     """
-    promises = Promises(directory)
+    promises = PromiseFiles(directory)
     try:
         found = find_promise(promises.slots)
     finally:
@@ -401,13 +401,13 @@ def identity(directory: Path) -> NodeIdentity:
 
 
 @dataclass(frozen=True, slots=True)
-class Opened:
+class NodeDatabases:
     """A node's databases, checked and open."""
 
     log_disk: LevelDB
     data_disk: LevelDB
     log_store: LogStore
-    promises: Promises
+    promises: PromiseFiles
 
     async def close(self) -> None:
         """Write the last promise and close both; nothing may be under way.
@@ -452,7 +452,7 @@ async def open_databases(
     compression: str = table.NO_COMPRESSION,
     bloom_filter_bits: int = 0,
     on_failure: OnFailure = abort_process,
-) -> Opened:
+) -> NodeDatabases:
     """Open both databases and check them against the promise.
 
     Args:
@@ -479,7 +479,7 @@ async def open_databases(
         on_failure=on_failure,
         written=written,
     )
-    promises = Promises(directory, on_failure)
+    promises = PromiseFiles(directory, on_failure)
     data_disk: LevelDB | None = None
     try:
         log_store = await LogStore.open(log_disk, promises.slots, expected)
@@ -505,4 +505,4 @@ async def open_databases(
         await log_disk.close()
         promises.close()
         raise
-    return Opened(log_disk, data_disk, log_store, promises)
+    return NodeDatabases(log_disk, data_disk, log_store, promises)

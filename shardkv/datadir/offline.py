@@ -29,7 +29,7 @@ class NoRoom(ShardKVError):
     """There is no room for a copy, so nothing was read."""
 
 
-class Leftovers(NamedTuple):
+class DirectoryContents(NamedTuple):
     """What a node's directory holds."""
 
     directory: Path
@@ -38,7 +38,7 @@ class Leftovers(NamedTuple):
     kept: int = 0  # keys whose writes it has yet to hand over
 
 
-def read(directory: Path) -> Leftovers:
+def read(directory: Path) -> DirectoryContents:
     """Every replica in a node's directory, with how far its log goes.
 
     Raises:
@@ -57,7 +57,7 @@ def read(directory: Path) -> Leftovers:
             for name in node_directory.PROMISES:
                 if (directory / name).exists():
                     shutil.copy(directory / name, copy / name)
-            return Leftovers(directory, *asyncio.run(_read(copy)))
+            return DirectoryContents(directory, *asyncio.run(_read(copy)))
     finally:
         lock.release()
 
@@ -81,7 +81,7 @@ def _files(directory: Path) -> list[Path]:
 
 async def _read(copy: Path) -> tuple[bytes, tuple[SurvivingReplica, ...], int]:
     disk = LevelDB.open(copy / node_directory.LOG_DATABASE, LOG_OPTIONS, trust_log=True)
-    promises = node_directory.Promises(copy)
+    promises = node_directory.PromiseFiles(copy)
     try:
         store = await LogStore.open(disk, promises.slots)
         found = tuple(_left(store, record.gid) for record in store.replicas())

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from shardkv.datadir.disk_space import Space
+from shardkv.datadir.disk_space import DiskUsage
 from shardkv.limits import MIB
 
 LOOK_SECONDS: Final = 0.05
@@ -27,7 +27,7 @@ PLENTY_BYTES: Final = 1024 * MIB
 """With so much free the store's files need not be looked at."""
 
 
-class RoomToOpen:
+class ReopenReserve:
     """Says, when asked, whether the volume has room for one more write.
 
     Args:
@@ -37,7 +37,7 @@ class RoomToOpen:
     """
 
     def __init__(
-        self, directory: Path, look: Callable[[], Space], clock: Callable[[], float]
+        self, directory: Path, look: Callable[[], DiskUsage], clock: Callable[[], float]
     ) -> None:
         self._directory, self._look, self._clock = directory, look, clock
         self._roomy = True

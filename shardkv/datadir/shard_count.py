@@ -60,7 +60,7 @@ _PLACES: Final = {
 Ask = Callable[[], Awaitable[Iterable[NodeStatus | None]]]
 
 
-class Count(NamedTuple):
+class KnownShardCount(NamedTuple):
     """How many shards there are, as this node knows it."""
 
     nshards: int
@@ -114,7 +114,7 @@ async def count(
     log_store: LogStore,
     data_disk: Disk,
     ask: Ask | None = None,
-) -> Count:
+) -> KnownShardCount:
     """Find out how many shards there are, check the settings against it, and write it down.
 
     Args:
@@ -135,12 +135,12 @@ async def count(
     if nshards is None and ask is not None:
         nshards = agreed(await ask())
     if nshards is None:
-        return Count(settings.config.shards, certain=False)
+        return KnownShardCount(settings.config.shards, certain=False)
     check(directory, settings, nshards)
     if known is None:
         log.info("the cluster has %d shards, which %s remembers now", nshards, directory / FILE)
         remember(directory, nshards)
-    return Count(nshards, certain=True)
+    return KnownShardCount(nshards, certain=True)
 
 
 def agreed(statuses: Iterable[NodeStatus | None]) -> int | None:

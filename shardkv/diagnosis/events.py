@@ -109,7 +109,7 @@ class EventLog:
         return [document for document in self._documents if document["number"] > number]
 
 
-class Local(NamedTuple):
+class LocalGroupView(NamedTuple):
     """What a node knows about a group from its own replica, without asking anybody."""
 
     gid: int
@@ -122,9 +122,9 @@ class Local(NamedTuple):
 
 def local_events(
     node: str,
-    replicas: Iterable[Local],
+    replicas: Iterable[LocalGroupView],
     config: int,
-    before: Mapping[int, Local] = MappingProxyType({}),
+    before: Mapping[int, LocalGroupView] = MappingProxyType({}),
 ) -> list[Event]:
     """The events that follow from what the node's own replicas say now.
 

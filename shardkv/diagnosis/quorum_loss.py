@@ -24,7 +24,7 @@ NAMED_MAX: Final = 5
 COMMANDS_MAX: Final = 2
 
 
-class Voice(Enum):
+class VoterState(Enum):
     """What is known of a voter."""
 
     RUNS = "runs"
@@ -39,13 +39,13 @@ class Outage(NamedTuple):
 
     gid: int
     leader: str  # one that other replicas hear; "" if none does
-    voters: tuple[tuple[str, Voice], ...]  # of the majority that is missing; (): not known
+    voters: tuple[tuple[str, VoterState], ...]  # of the majority that is missing; (): not known
 
     @property
     def needed(self) -> int:
         return len(self.voters) // 2 + 1
 
-    def nodes(self, *voices: Voice) -> list[str]:
+    def nodes(self, *voices: VoterState) -> list[str]:
         """The nodes of the voters of which this is known."""
         return [node for node, voice in self.voters if voice in voices]
 
@@ -98,34 +98,34 @@ def _outage(gid: int, seen: Seen, members: Sequence[str]) -> Outage:
     return Outage(gid, heard.leader if heard is not None else "", worst)
 
 
-def _spare(voters: tuple[tuple[str, Voice], ...]) -> int:
+def _spare(voters: tuple[tuple[str, VoterState], ...]) -> int:
     """How many more voters run than are needed; below 0: how many are missing."""
-    return sum(voice is Voice.RUNS for _, voice in voters) - (len(voters) // 2 + 1)
+    return sum(voice is VoterState.RUNS for _, voice in voters) - (len(voters) // 2 + 1)
 
 
 def _voices(
     voters: Iterable[MemberStatus], group: ReplicaStatus, seen: Seen
-) -> tuple[tuple[str, Voice], ...]:
+) -> tuple[tuple[str, VoterState], ...]:
     found = []
     for member in voters:
         voice = _voice_of_node(member.node, seen)
         status = seen.get(member.node)
-        if voice is Voice.STOPPED and status is not None:
+        if voice is VoterState.STOPPED and status is not None:
             own = status.replica(group.gid)
             if own is not None and own.uuid == group.uuid and not own.stopped:
-                voice = Voice.RUNS
+                voice = VoterState.RUNS
         found.append((member.node, voice))
     return tuple(found)
 
 
-def _voice_of_node(node: str, seen: Seen) -> Voice:
+def _voice_of_node(node: str, seen: Seen) -> VoterState:
     """What is known of a node, if it has no replica that runs."""
     if node not in seen:
-        return Voice.UNASKED
+        return VoterState.UNASKED
     status = seen[node]
     if status is None:
-        return Voice.SILENT
-    return Voice.STARTS if status.state == "starting" else Voice.STOPPED
+        return VoterState.SILENT
+    return VoterState.STARTS if status.state == "starting" else VoterState.STOPPED
 
 
 def sentence(
@@ -172,7 +172,7 @@ def _trouble(outage: Outage, commands: Mapping[str, str]) -> str:
         return f"{outage.leader} leads it, as others hear, and does not answer here"
     if not voters:
         return "no node that answers knows who its voters are"
-    runs = outage.nodes(Voice.RUNS)
+    runs = outage.nodes(VoterState.RUNS)
     if len(runs) >= needed and len(voters) == 1:
         return "its one node answers, and does not lead yet"
     if len(runs) >= needed:
@@ -180,7 +180,7 @@ def _trouble(outage: Outage, commands: Mapping[str, str]) -> str:
             f"{_count(len(runs), len(voters))}, and none leads: they elect a leader just now, or "
             "do not reach each other at their peer addresses"
         )
-    if unasked := outage.nodes(Voice.UNASKED):
+    if unasked := outage.nodes(VoterState.UNASKED):
         return (
             f"{needed} of its nodes {listed([node for node, _ in voters], 'and')} must run and "
             f"reach each other; where {listed(unasked, 'and')} "
@@ -191,8 +191,8 @@ def _trouble(outage: Outage, commands: Mapping[str, str]) -> str:
 
 def _shortage(outage: Outage, commands: Mapping[str, str]) -> str:
     """Fewer voters run than are needed, and all were asked."""
-    runs, silent = outage.nodes(Voice.RUNS), outage.nodes(Voice.SILENT)
-    starting, stopped = outage.nodes(Voice.STARTS), outage.nodes(Voice.STOPPED)
+    runs, silent = outage.nodes(VoterState.RUNS), outage.nodes(VoterState.SILENT)
+    starting, stopped = outage.nodes(VoterState.STARTS), outage.nodes(VoterState.STOPPED)
     total, missing = len(outage.voters), outage.needed - len(runs)
     if len(runs) + len(silent) == total:
         count = _count(len(runs), total)

@@ -34,7 +34,7 @@ SHARED_MAX: Final = 8
 """The most groups that are founded at once on spares and others."""
 
 
-class Begun(NamedTuple):
+class UnjoinedGroup(NamedTuple):
     """A group that was born, and has never taken part."""
 
     gid: int
@@ -43,7 +43,7 @@ class Begun(NamedTuple):
 
 def next_groups(
     new: Mapping[str, Place],
-    begun: tuple[Begun, ...],
+    begun: tuple[UnjoinedGroup, ...],
     *,
     copies: int,
     each: int,
@@ -87,14 +87,14 @@ def next_groups(
     return tuple(wishes)
 
 
-class Fill(NamedTuple):
+class NodeUsage(NamedTuple):
     """How full a node is, in shares."""
 
     disk: float = 0.0
     loop: float = 0.0  # without what it waits for a core: another node there would wait, too
 
 
-def is_crowded(spare: Fill, others: Iterable[Fill], *, before: bool) -> bool:
+def is_crowded(spare: NodeUsage, others: Iterable[NodeUsage], *, before: bool) -> bool:
     """Whether one of the others is full, and the emptiest spare clearly less so.
 
     Args:
@@ -112,7 +112,7 @@ def shared_groups(
     spares: Mapping[str, Place],
     others: Mapping[str, Place],
     groups: Sequence[Iterable[str]],
-    begun: Sequence[Begun],
+    begun: Sequence[UnjoinedGroup],
     *,
     copies: int,
     most: int,

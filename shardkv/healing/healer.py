@@ -43,21 +43,21 @@ from shardkv.admin.replication_factor import wished_in
 from shardkv.diagnosis.ask_nodes import answer_of, ask
 from shardkv.errors import ShardKVError
 from shardkv.healing import planner
-from shardkv.healing.heartbeats import Own, full_beat, serve_beats
-from shardkv.healing.observations import BEAT_SECONDS, Ours, Watch
+from shardkv.healing.heartbeats import LocalNodeState, full_beat, serve_beats
+from shardkv.healing.observations import BEAT_SECONDS, ClusterObserver, StartedChange
 from shardkv.healing.planner import (
-    Add,
+    AbortChange,
+    AddVoters,
     ClusterView,
-    Gather,
-    Growth,
+    GatherLeaders,
+    GrowthView,
     HealingStep,
     HealPolicy,
+    LeaderTransfer,
+    MoveReplica,
     NodeView,
     Plan,
-    Replace,
-    Spread,
-    Transfer,
-    Undo,
+    ReplaceReplica,
     describe,
     gids_of,
 )
@@ -116,7 +116,7 @@ class Healer:
         transport: Transport,
         *,
         view: Callable[[], View | None],
-        own: Callable[[], Own],
+        own: Callable[[], LocalNodeState],
         moving: Callable[[int], bool],
         controller: ControllerClient,
         policy: HealPolicy,
@@ -128,7 +128,7 @@ class Healer:
         self._moving = moving
         self._controller = controller
         self._policy = policy
-        self._watch: Watch | None = None
+        self._watch: ClusterObserver | None = None
         self._seen = ClusterView(nodes=(), groups=())
         self._plan = Plan(None, ())
         self._done: deque[str] = deque(maxlen=DONE_MAX)
@@ -171,7 +171,7 @@ class Healer:
         now = loop.time()
         watch = self._watch
         if watch is None or now - watch.looked_at > LATE_SECONDS:
-            watch = self._watch = Watch(now)
+            watch = self._watch = ClusterObserver(now)
             if now - self._told_at <= INHERIT_SECONDS:
                 for silent in self._told.nodes:
                     watch.silent_since[silent.node] = now - silent.silent_ms / 1000
@@ -215,22 +215,26 @@ class Healer:
         if plan.step is not None:
             await self._act(plan.step, directory, watch, now)
 
-    async def _act(self, step: HealingStep, directory: Directory, watch: Watch, now: float) -> None:
+    async def _act(
+        self, step: HealingStep, directory: Directory, watch: ClusterObserver, now: float
+    ) -> None:
         """Carry out the step that the look at time `now` decided on."""
         loop, nodes = asyncio.get_running_loop(), directory.nodes
         log.info("healing: %s", describe(step))
-        if isinstance(step, Replace | Add | Spread):
+        if isinstance(step, ReplaceReplica | AddVoters | MoveReplica):
             group = self._seen.group(step.gid)
             assert group is not None, "a step is about a group that was seen"
             watch.ours[step.gid] = (
-                Ours(step.to, (), group.next_id)
-                if isinstance(step, Add)
-                else Ours((step.to,), (step.replica,), group.next_id, isinstance(step, Spread))
+                StartedChange(step.to, (), group.next_id)
+                if isinstance(step, AddVoters)
+                else StartedChange(
+                    (step.to,), (step.replica,), group.next_id, isinstance(step, MoveReplica)
+                )
             )
-        if isinstance(step, Transfer | Gather):
+        if isinstance(step, LeaderTransfer | GatherLeaders):
             watch.transferred_at = now
             watch.handed_on |= dict.fromkeys(gids_of(step), step.to)
-        if isinstance(step, Undo) and step.blamed:
+        if isinstance(step, AbortChange) and step.blamed:
             watch.shunned_at[step.blamed] = now
         clients = {str(node): addresses.client for node, addresses in nodes.items()}
         try:
@@ -390,8 +394,8 @@ class Healer:
         )
 
 
-def _growth(view: View, copies: int) -> Growth:
+def _growth(view: View, copies: int) -> GrowthView:
     known = frozenset([int(gid) for gid in view.directory.groups if not is_metadata_record(gid)])
     config = view.config
     taking_part = frozenset(map(int, config.groups))
-    return Growth(copies or COPIES, config.number, len(config.shards), taking_part, known)
+    return GrowthView(copies or COPIES, config.number, len(config.shards), taking_part, known)

@@ -42,7 +42,7 @@ def rest_seconds(restarts: int) -> float:
     return min(REST_SECONDS * REST_GROWTH ** min(restarts - 1, 10), REST_SECONDS_MAX)
 
 
-class Own(NamedTuple):
+class LocalNodeState(NamedTuple):
     """What a node knows of itself besides its replicas."""
 
     boot: int
@@ -56,7 +56,10 @@ class Own(NamedTuple):
 
 
 def serve_beats(
-    transport: Transport, host: Host, own: Callable[[], Own], moving: Callable[[int], bool]
+    transport: Transport,
+    host: Host,
+    own: Callable[[], LocalNodeState],
+    moving: Callable[[int], bool],
 ) -> None:
     """Answer the controller's leader.
 
@@ -74,13 +77,13 @@ def serve_beats(
     transport.serve(BEAT_2, rpc_handler(Nothing, answer_in_full))
 
 
-def full_beat(host: Host, own: Own, moving: Callable[[int], bool]) -> FullBeat:
+def full_beat(host: Host, own: LocalNodeState, moving: Callable[[int], bool]) -> FullBeat:
     """The same, how busy the node is, and where."""
     filled = round(1000 * own.filled)
     return FullBeat(beat(host, own, moving), own.work, int(own.new), own.location, filled)
 
 
-def beat(host: Host, own: Own, moving: Callable[[int], bool]) -> Beat:
+def beat(host: Host, own: LocalNodeState, moving: Callable[[int], bool]) -> Beat:
     """A node's sign of life, from what it knows by itself."""
     now = asyncio.get_running_loop().time()
     replicas = [replica for _, replica in sorted(host.replicas.items())]

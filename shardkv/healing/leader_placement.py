@@ -42,7 +42,7 @@ CROWDED: Final = 0.1
 """A loop that waits for a core for this share of its time has neighbours that need them, too."""
 
 
-class Loop(NamedTuple):
+class LoopLoad(NamedTuple):
     """How busy a living node is, in shares of its time."""
 
     busy: float | None  # None: it is of a version that does not say
@@ -51,7 +51,7 @@ class Loop(NamedTuple):
     fit: bool = True  # with room on its disk, which is quick: it may lead
 
 
-class Led(NamedTuple):
+class LedGroup(NamedTuple):
     """A group that has a leader."""
 
     gid: int
@@ -61,21 +61,23 @@ class Led(NamedTuple):
     work: float = 0.0  # the leader's share of time that goes into it
 
 
-class HandOver(NamedTuple):
+class LeaderTransfers(NamedTuple):
     """Groups that one node is to lead, from now on."""
 
     to: str
-    groups: tuple[Led, ...]
+    groups: tuple[LedGroup, ...]
     reason: str
 
 
-def next_hand_over(groups: Sequence[Led], loops: Mapping[str, Loop]) -> HandOver | None:
+def next_hand_over(
+    groups: Sequence[LedGroup], loops: Mapping[str, LoopLoad]
+) -> LeaderTransfers | None:
     """What is to be handed on next; None if everything is where it should be, or cannot go there.
 
     Args:
         loops: Of the nodes that live.
     """
-    crews: dict[frozenset[str], list[Led]] = {}
+    crews: dict[frozenset[str], list[LedGroup]] = {}
     for group in groups:
         crews.setdefault(group.nodes, []).append(group)
     known = [crew for crew in crews.values() if _busy(crew[0].nodes, loops) is not None]
@@ -88,7 +90,7 @@ def next_hand_over(groups: Sequence[Led], loops: Mapping[str, Loop]) -> HandOver
     return _spreading(known, loops)
 
 
-def _busy(nodes: frozenset[str], loops: Mapping[str, Loop]) -> float | None:
+def _busy(nodes: frozenset[str], loops: Mapping[str, LoopLoad]) -> float | None:
     """How busy the living of these nodes are together; None if one does not say."""
     total = 0.0
     for node in nodes:
@@ -100,9 +102,9 @@ def _busy(nodes: frozenset[str], loops: Mapping[str, Loop]) -> float | None:
     return total
 
 
-def _relief(groups: Sequence[Led], loops: Mapping[str, Loop]) -> HandOver | None:
+def _relief(groups: Sequence[LedGroup], loops: Mapping[str, LoopLoad]) -> LeaderTransfers | None:
     """What a full node hands on: of all that gains, what gains most."""
-    best: tuple[float, HandOver] | None = None
+    best: tuple[float, LeaderTransfers] | None = None
     for group in groups:
         loop = loops.get(group.leader)
         if loop is None or loop.busy is None or loop.busy < FULL or not group.work:
@@ -114,15 +116,15 @@ def _relief(groups: Sequence[Led], loops: Mapping[str, Loop]) -> HandOver | None
             gain = loop.busy - max(loop.busy - group.work, other.busy + group.work)
             if gain >= GAIN and (best is None or gain > best[0]):
                 reason = f"{group.leader} is busy for {loop.busy:.0%} of its time, {node} for "
-                best = gain, HandOver(node, (group,), f"{reason}{other.busy:.0%}")
+                best = gain, LeaderTransfers(node, (group,), f"{reason}{other.busy:.0%}")
     return None if best is None else best[1]
 
 
-def _share_cores(one: Loop, other: Loop) -> bool:
+def _share_cores(one: LoopLoad, other: LoopLoad) -> bool:
     return bool(one.machine) and one.machine == other.machine
 
 
-def _gathering(crew: Sequence[Led], loops: Mapping[str, Loop]) -> HandOver | None:
+def _gathering(crew: Sequence[LedGroup], loops: Mapping[str, LoopLoad]) -> LeaderTransfers | None:
     """What brings a crew's groups to their home. The controller's comes last: with it goes whoever
     decides this."""
     busy = _busy(crew[0].nodes, loops)
@@ -141,28 +143,30 @@ def _gathering(crew: Sequence[Led], loops: Mapping[str, Loop]) -> HandOver | Non
         return None
     first = tuple([group for group in away if group.gid != CONTROLLER]) or tuple(away)
     what = "most groups" if leads[home] > 1 else "a group"
-    return HandOver(home, first, f"{home} leads {what} of the same nodes")
+    return LeaderTransfers(home, first, f"{home} leads {what} of the same nodes")
 
 
-def _is_fit(node: str, loops: Mapping[str, Loop]) -> bool:
+def _is_fit(node: str, loops: Mapping[str, LoopLoad]) -> bool:
     return node in loops and loops[node].fit
 
 
-def _spreading(crews: Sequence[Sequence[Led]], loops: Mapping[str, Loop]) -> HandOver | None:
+def _spreading(
+    crews: Sequence[Sequence[LedGroup]], loops: Mapping[str, LoopLoad]
+) -> LeaderTransfers | None:
     """The crew that goes to another home, so that crews are spread; that of the controller last."""
     homes = [(crew, crew[0].leader) for crew in crews if len({group.leader for group in crew}) == 1]
     count = Counter(home for _, home in homes)
-    best: tuple[int, HandOver] | None = None
+    best: tuple[int, LeaderTransfers] | None = None
     for crew, home in sorted(homes, key=lambda each: any(g.gid == CONTROLLER for g in each[0])):
         for node in _takers(crew, loops):
             gap = count[home] - count[node]
             if gap >= 2 and (best is None or gap > best[0]):
                 reason = f"{home} leads the groups of {count[home]} sets of nodes, {node} of "
-                best = gap, HandOver(node, tuple(crew), f"{reason}{count[node]}")
+                best = gap, LeaderTransfers(node, tuple(crew), f"{reason}{count[node]}")
     return None if best is None else best[1]
 
 
-def _takers(crew: Sequence[Led], loops: Mapping[str, Loop]) -> Iterator[str]:
+def _takers(crew: Sequence[LedGroup], loops: Mapping[str, LoopLoad]) -> Iterator[str]:
     """The nodes that could lead all groups of a crew, and stay calm."""
     work = sum(group.work for group in crew)
     for node in sorted(crew[0].heirs):

@@ -19,7 +19,7 @@ _SCHEDULED: Final = Path("/proc/thread-self/schedstat")
 _BOOT: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
-class Spent(NamedTuple):
+class ThreadTimes(NamedTuple):
     """What a thread has spent since it began, in seconds."""
 
     computing: float
@@ -28,11 +28,11 @@ class Spent(NamedTuple):
 
 class _Sample(NamedTuple):
     at: float
-    spent: Spent
+    spent: ThreadTimes
     asked: Mapping[int, int]  # operations by group
 
 
-class Effort:
+class LoadMeter:
     """Tells how busy the loop was lately. It keeps no time of its own: each question is a sample.
 
     Args:
@@ -42,7 +42,7 @@ class Effort:
     """
 
     def __init__(
-        self, spent: Callable[[], Spent], asked: Callable[[], Mapping[int, int]], machine: str
+        self, spent: Callable[[], ThreadTimes], asked: Callable[[], Mapping[int, int]], machine: str
     ) -> None:
         self._spent, self._asked, self._machine = spent, asked, machine
         self._samples: deque[_Sample] = deque()
@@ -85,13 +85,13 @@ def _thousandths(share: float) -> int:
     return min(1000, round(1000 * share))
 
 
-def spent_here() -> Spent:
+def spent_here() -> ThreadTimes:
     """What the thread that asks has spent."""
     try:
         computing, waiting, _ = _SCHEDULED.read_text().split()
     except (OSError, ValueError):  # another system, or a kernel that does not count
-        return Spent(thread_time())
-    return Spent(int(computing) / 1e9, int(waiting) / 1e9)
+        return ThreadTimes(thread_time())
+    return ThreadTimes(int(computing) / 1e9, int(waiting) / 1e9)
 
 
 def this_machine() -> str:

@@ -1,6 +1,6 @@
 """What the healer has seen, and for how long it has been so (pure).
 
-`Watch.view` makes of one look at all nodes what `planner.py` decides by.
+`ClusterObserver.view` makes of one look at all nodes what `planner.py` decides by.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -12,7 +12,7 @@ from shardctrler.node_states import NodeState
 from shardctrler.types import CONTROLLER, RETIRED
 from shardkv.admin.replica_placement import place
 from shardkv.healing import planner
-from shardkv.healing.planner import ClusterView, GroupView, Growth, HealPolicy, NodeView
+from shardkv.healing.planner import ClusterView, GroupView, GrowthView, HealPolicy, NodeView
 from shardkv.protocol.admin import Beat, FullBeat, LedGroup, MemberStatus
 
 BEAT_SECONDS: Final = 0.8
@@ -25,7 +25,7 @@ REST_SECONDS: Final = 5.0
 """How long a group is left alone after a step for it failed, so that others need not wait."""
 
 
-class Ours(NamedTuple):
+class StartedChange(NamedTuple):
     """A change of members that this healer began."""
 
     to: tuple[str, ...]
@@ -40,7 +40,7 @@ class _Leader(NamedTuple):
     since: float
 
 
-class Watch:
+class ClusterObserver:
     """What one leadership of the controller's group has seen. It dies with it."""
 
     def __init__(self, now: float) -> None:
@@ -49,7 +49,7 @@ class Watch:
         self.leaders: dict[int, _Leader] = {}
         self.orphans_since: dict[int, float] = {}
         self.wiped_since: dict[int, tuple[tuple[int, ...], float]] = {}
-        self.ours: dict[int, Ours] = {}
+        self.ours: dict[int, StartedChange] = {}
         self.misplaced: tuple[str, float] = ("", now)  # who should lead more, and since when
         self.too_close: tuple[tuple[int, str, str], float] = ((0, "", ""), now)
         self.newcomers: tuple[tuple[str, ...], float] = ((), now)  # and since when it is these
@@ -70,7 +70,7 @@ class Watch:
         full: Mapping[str, FullBeat],
         known: Mapping[int, bytes],
         wished: Mapping[GroupId, int],
-        growth: Growth | None,
+        growth: GrowthView | None,
         states: Mapping[str, NodeState],
         policy: HealPolicy,
         now: float,

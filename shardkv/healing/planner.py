@@ -64,8 +64,15 @@ from shardkv.admin.replica_placement import (
     needless_risk,
     shared,
 )
-from shardkv.healing.growth import FULL_DISK, Begun, Fill, is_crowded, next_groups, shared_groups
-from shardkv.healing.leader_placement import Led, Loop, next_hand_over
+from shardkv.healing.growth import (
+    FULL_DISK,
+    NodeUsage,
+    UnjoinedGroup,
+    is_crowded,
+    next_groups,
+    shared_groups,
+)
+from shardkv.healing.leader_placement import LedGroup, LoopLoad, next_hand_over
 from shardkv.limits import COPIES
 from shardkv.protocol.admin import IT_WILL, STOPS_IF, MemberStatus
 from shardkv.util.text import name_of, named
@@ -177,7 +184,7 @@ class GroupView(NamedTuple):
         return (*self.voters, *self.outgoing, *self.learners)
 
 
-class Growth(NamedTuple):
+class GrowthView(NamedTuple):
     """What matters for groups on new nodes."""
 
     copies: int  # that each is to have
@@ -195,7 +202,7 @@ class ClusterView:
     groups: tuple[GroupView, ...]
     uneven_seconds: float = 0.0  # for how long `misplaced` has named the same node
     since_transfer: float = float("inf")  # seconds since a leadership was handed on
-    growth: Growth | None = None  # None: only an operator founds groups
+    growth: GrowthView | None = None  # None: only an operator founds groups
     new_seconds: float = 0.0  # for how long `newcomers` has named the same nodes
     crowded_seconds: float | None = None  # for how long `crowded` has been so; None: it is not
     close_seconds: float = 0.0  # for how long `too_close` has named the same move
@@ -207,7 +214,7 @@ class ClusterView:
         return next((group for group in self.groups if group.gid == gid), None)
 
 
-class Replace(NamedTuple):
+class ReplaceReplica(NamedTuple):
     """Have `to` take the place of a dead node's replica."""
 
     gid: int
@@ -217,7 +224,7 @@ class Replace(NamedTuple):
     to: str
 
 
-class Add(NamedTuple):
+class AddVoters(NamedTuple):
     """Give a group more voters, on these nodes."""
 
     gid: int
@@ -226,7 +233,7 @@ class Add(NamedTuple):
     wished: int  # the number that it is to have in the end
 
 
-class Undo(NamedTuple):
+class AbortChange(NamedTuple):
     """Take back a change whose learners have not caught up."""
 
     gid: int
@@ -236,7 +243,7 @@ class Undo(NamedTuple):
     blamed: str = ""  # the node where it came to nothing; "" if none is to blame
 
 
-class Transfer(NamedTuple):
+class LeaderTransfer(NamedTuple):
     """Hand a leadership on."""
 
     gid: int
@@ -246,15 +253,15 @@ class Transfer(NamedTuple):
     reason: str
 
 
-class Gather(NamedTuple):
+class GatherLeaders(NamedTuple):
     """Hand several leaderships on to one node, all at once."""
 
     to: str
-    transfers: tuple[Transfer, ...]
+    transfers: tuple[LeaderTransfer, ...]
     reason: str
 
 
-class Spread(NamedTuple):
+class MoveReplica(NamedTuple):
     """Move a replica that is not lost: off a draining node, or away from the group's others."""
 
     gid: int
@@ -265,21 +272,29 @@ class Spread(NamedTuple):
     reason: str
 
 
-class Found(NamedTuple):
+class CreateGroups(NamedTuple):
     """Found groups on new nodes, and give them shards."""
 
     groups: tuple[GroupSpec, ...]
     number: int  # the configuration that this was decided by
 
 
-HealingStep: TypeAlias = Replace | Add | Undo | Transfer | Gather | Spread | Found
+HealingStep: TypeAlias = (
+    ReplaceReplica
+    | AddVoters
+    | AbortChange
+    | LeaderTransfer
+    | GatherLeaders
+    | MoveReplica
+    | CreateGroups
+)
 
 
 def gids_of(step: HealingStep) -> tuple[int, ...]:
     """The groups that a step is about."""
-    if isinstance(step, Gather):
+    if isinstance(step, GatherLeaders):
         return tuple([transfer.gid for transfer in step.transfers])
-    if isinstance(step, Found):
+    if isinstance(step, CreateGroups):
         return tuple([group.gid for group in step.groups])
     return (step.gid,)
 
@@ -349,21 +364,21 @@ def led(view: ClusterView) -> dict[str, int]:
 def describe(step: HealingStep) -> str:
     """A step in words."""
     match step:
-        case Replace(gid, _, dead, _, to):
+        case ReplaceReplica(gid, _, dead, _, to):
             return f"re-create {name_of(gid)}'s replica of {dead} on {to}"
-        case Add(gid, _, to, wished):
+        case AddVoters(gid, _, to, wished):
             return f"give {name_of(gid)} a copy on {' and '.join(to)}: {wished} are wished for"
-        case Undo(gid, _, replicas, reason, _):
+        case AbortChange(gid, _, replicas, reason, _):
             numbers = ", ".join(map(str, replicas))
             return f"take back replica {numbers} of {name_of(gid)}: {reason}"
-        case Transfer(gid, leader, to, _, reason):
+        case LeaderTransfer(gid, leader, to, _, reason):
             return f"hand {name_of(gid)} from {leader} to {to}: {reason}"
-        case Gather(to, transfers, reason):
+        case GatherLeaders(to, transfers, reason):
             names = ", ".join(name_of(transfer.gid) for transfer in transfers)
             return f"hand {names} to {to}: {reason}"
-        case Spread(gid, _, away, _, to, reason):
+        case MoveReplica(gid, _, away, _, to, reason):
             return f"move {name_of(gid)}'s replica from {away} to {to}: {reason}"
-        case Found(groups, _):
+        case CreateGroups(groups, _):
             places = "; ".join(f"{name_of(gid)} on {', '.join(nodes)}" for gid, nodes in groups)
             return f"found {places}, so that new nodes get their share of the shards"
 
@@ -521,7 +536,7 @@ class _Planner:
 
     # What is under way
 
-    def _undo(self, group: GroupView) -> Undo | None:
+    def _undo(self, group: GroupView) -> AbortChange | None:
         """Take back a change that should not end, or cannot. Only while none of its learners has
         been promoted: a joint step is never taken back, it ends by itself."""
         if not group.settled or group.outgoing or not group.promote:
@@ -552,7 +567,7 @@ class _Planner:
             reason = named(leaving, "is back", "are back")
         if not reason:
             return None
-        return Undo(group.gid, group.leader, group.promote, reason, blamed)
+        return AbortChange(group.gid, group.leader, group.promote, reason, blamed)
 
     def _is_orphan(self, group: GroupView, member: MemberStatus) -> bool:
         node = self._nodes.get(member.node)
@@ -566,7 +581,7 @@ class _Planner:
 
     # Replicas of the dead
 
-    def _replace(self, group: GroupView) -> Replace | None:
+    def _replace(self, group: GroupView) -> ReplaceReplica | None:
         gone = [member for member in group.voters if self._is_lost(group, member)]
         if group.changing:
             where = [m.node for m in group.learners if m.replica in group.promote]
@@ -589,7 +604,7 @@ class _Planner:
         for dead in gone:  # one without a place does not keep the others waiting
             to = self._where_it_was(group, dead) or self._least_loaded(group, dead.node)
             if to is not None:
-                return Replace(group.gid, group.leader, dead.node, dead.replica, to)
+                return ReplaceReplica(group.gid, group.leader, dead.node, dead.replica, to)
             self._why.append(
                 f"{name} stays without its replica on {dead.node}: no living node with room is "
                 f"without a replica of it; {self._remedy(group)}"
@@ -613,7 +628,7 @@ class _Planner:
         self._why.append(f"{name} waits: {self._policy.changes_max} groups are being mended")
         return True
 
-    def _add(self, group: GroupView) -> Add | None:
+    def _add(self, group: GroupView) -> AddVoters | None:
         """More voters for a group that has fewer than were wished for."""
         voters = group.voters
         if group.changing or len(voters) >= group.wished:
@@ -630,7 +645,7 @@ class _Planner:
             chosen = chosen[:-1]
         if not chosen or self._is_busy(name_of(group.gid)):
             return None
-        return Add(group.gid, group.leader, tuple(chosen), group.wished)
+        return AddVoters(group.gid, group.leader, tuple(chosen), group.wished)
 
     def _is_lost(self, group: GroupView, member: MemberStatus) -> bool:
         """Whether a voter is given up: its node is gone, or has lost its data."""
@@ -706,14 +721,14 @@ class _Planner:
 
     # Draining nodes
 
-    def _drain(self, group: GroupView) -> Spread | Undo | None:
+    def _drain(self, group: GroupView) -> MoveReplica | AbortChange | None:
         """Return the next step that takes a member of the group off a draining node."""
         if group.changing:
             return None
         for learner in group.learners:
             if self._state(learner.node).must_be_empty:
                 reason = f"{learner.node} is draining"
-                return Undo(group.gid, group.leader, (learner.replica,), reason)
+                return AbortChange(group.gid, group.leader, (learner.replica,), reason)
         departing = [member for member in group.voters if self._state(member.node).must_be_empty]
         if not departing:
             return None
@@ -725,7 +740,7 @@ class _Planner:
         if self._is_busy(name_of(group.gid)):
             return None
         reason = f"{away.node} is draining"
-        return Spread(group.gid, group.leader, away.node, away.replica, to, reason)
+        return MoveReplica(group.gid, group.leader, away.node, away.replica, to, reason)
 
     def _drain_target(self, group: GroupView, away: str) -> str | None:
         """Choose the node that replaces `away`, or report why the drain has to wait."""
@@ -775,7 +790,7 @@ class _Planner:
             ):
                 yield member
 
-    def _to_room(self, group: GroupView) -> Transfer | None:
+    def _to_room(self, group: GroupView) -> LeaderTransfer | None:
         """A leader without room on its disk refuses writes: let a node with room lead."""
         node = self._nodes.get(group.leader)
         if node is None or node.roomy or group.changing:
@@ -795,16 +810,16 @@ class _Planner:
                 f"{name_of(group.gid)} takes no writes: {reason}, nobody else can lead"
             )
             return None
-        return Transfer(group.gid, group.leader, to.node, to.replica, reason)
+        return LeaderTransfer(group.gid, group.leader, to.node, to.replica, reason)
 
-    def settling(self, *, ready: bool) -> Transfer | Gather | None:
+    def settling(self, *, ready: bool) -> LeaderTransfer | GatherLeaders | None:
         """The leaderships that are to be handed on, by `leader_placement.py`.
 
         Args:
             ready: Only move groups whose leader has led for a while and whose shards do not move.
         """
         loops = {
-            node.node: Loop(
+            node.node: LoopLoad(
                 node.busy,
                 node.waited,
                 node.machine,
@@ -817,12 +832,16 @@ class _Planner:
         if found is None:
             return None
         transfers = tuple(
-            Transfer(group.gid, group.leader, found.to, group.heirs[found.to], found.reason)
+            LeaderTransfer(group.gid, group.leader, found.to, group.heirs[found.to], found.reason)
             for group in found.groups
         )
-        return transfers[0] if len(transfers) == 1 else Gather(found.to, transfers, found.reason)
+        return (
+            transfers[0]
+            if len(transfers) == 1
+            else GatherLeaders(found.to, transfers, found.reason)
+        )
 
-    def _led_by(self, group: GroupView, ready: bool) -> Led:
+    def _led_by(self, group: GroupView, ready: bool) -> LedGroup:
         # With the controller's group goes the memory of what was put where by hand.
         placed = self._view.groups if group.gid == CONTROLLER else (group,)
         stays = (
@@ -831,7 +850,7 @@ class _Planner:
             or (ready and (group.moving or group.led_seconds < self._policy.led_seconds))
         )
         heirs = [heir for heir in self._successors(group) if self._is_active(heir.node)]
-        return Led(
+        return LedGroup(
             group.gid,
             group.leader,
             frozenset([member.node for member in group.voters]),
@@ -839,7 +858,9 @@ class _Planner:
             group.work,
         )
 
-    def _patiently(self, step: Transfer | Gather | None) -> Transfer | Gather | None:
+    def _patiently(
+        self, step: LeaderTransfer | GatherLeaders | None
+    ) -> LeaderTransfer | GatherLeaders | None:
         """The step, if it would have been right for long enough, and the last one is long enough
         ago."""
         if step is None:
@@ -856,7 +877,7 @@ class _Planner:
 
     # Places
 
-    def farther(self, *, unasked: bool = True) -> Spread | None:
+    def farther(self, *, unasked: bool = True) -> MoveReplica | None:
         """The first move that brings a group's copies further apart.
 
         Args:
@@ -895,7 +916,9 @@ class _Planner:
                     )
                     if takes_it and places[to] and nearness(places[to], rest) < before:
                         why = self._too_near(member.node, to, there)
-                        return Spread(group.gid, group.leader, member.node, member.replica, to, why)
+                        return MoveReplica(
+                            group.gid, group.leader, member.node, member.replica, to, why
+                        )
         return None
 
     def _says_where(self, node: str) -> bool:
@@ -930,7 +953,7 @@ class _Planner:
             return f"{other} is on the same machine"
         return f"{other} is in {'/'.join(common)}, too"
 
-    def _spread(self) -> Spread | None:
+    def _spread(self) -> MoveReplica | None:
         own = self.farther()
         step = own or self.farther(unasked=False)
         if step is None:
@@ -973,10 +996,10 @@ class _Planner:
             and begun.issuperset(dict(seen.replicas))
         )
 
-    def _begun(self, growth: Growth) -> tuple[Begun, ...]:
+    def _begun(self, growth: GrowthView) -> tuple[UnjoinedGroup, ...]:
         """The groups that were born and never took part: their founding was cut off."""
         return tuple(
-            Begun(group.gid, tuple([member.node for member in group.members]))
+            UnjoinedGroup(group.gid, tuple([member.node for member in group.members]))
             for group in self._view.groups
             if group.leader and group.gid != CONTROLLER and group.gid not in growth.known
         )
@@ -987,12 +1010,16 @@ class _Planner:
         others = [self._fill(node) for node in self._living if self._held[node] and node not in new]
         return bool(new) and is_crowded(min(map(self._fill, new)), others, before=before)
 
-    def _fill(self, node: str) -> Fill:
+    def _fill(self, node: str) -> NodeUsage:
         seen = self._nodes[node]
-        return Fill(seen.filled, max(0.0, (seen.busy or 0.0) - seen.waited))
+        return NodeUsage(seen.filled, max(0.0, (seen.busy or 0.0) - seen.waited))
 
     def _share(
-        self, growth: Growth, spares: Mapping[str, Place], begun: Sequence[Begun], first_gid: int
+        self,
+        growth: GrowthView,
+        spares: Mapping[str, Place],
+        begun: Sequence[UnjoinedGroup],
+        first_gid: int,
     ) -> tuple[GroupSpec, ...]:
         """Groups on the spares and on others."""
         others = {
@@ -1019,7 +1046,7 @@ class _Planner:
             first_gid=first_gid,
         )
 
-    def _found(self) -> Found | None:
+    def _found(self) -> CreateGroups | None:
         growth, new = self._view.growth, self.newcomers()
         if growth is None or not new:
             return None
@@ -1061,13 +1088,15 @@ class _Planner:
                 )
                 return None
             left = max(left, self._policy.crowded_seconds - full_for)
-        step = Found(wishes, growth.number)
+        step = CreateGroups(wishes, growth.number)
         if left > 0:
             self._why.append(f"in {left:.0f}{IT_WILL}{describe(step)}")
             return None
         return step
 
-    def _say_unused(self, new: Mapping[str, Place], begun: Sequence[Begun], copies: int) -> None:
+    def _say_unused(
+        self, new: Mapping[str, Place], begun: Sequence[UnjoinedGroup], copies: int
+    ) -> None:
         """Why enough new nodes get no group."""
         for gid, nodes in begun:
             if len(nodes) >= copies and not new.keys().isdisjoint(nodes):

@@ -19,7 +19,15 @@ from shardkv.admin.bootstrap import Complete, RemoveLearners
 from shardkv.admin.operator import Operator
 from shardkv.admin.replica_moves import BeginChange, MemberChange, MoveLeader
 from shardkv.healing import planner
-from shardkv.healing.planner import Add, Found, Gather, Replace, Spread, Transfer, Undo
+from shardkv.healing.planner import (
+    AbortChange,
+    AddVoters,
+    CreateGroups,
+    GatherLeaders,
+    LeaderTransfer,
+    MoveReplica,
+    ReplaceReplica,
+)
 from shardkv.protocol.admin import Seen, leader_of
 
 log = logging.getLogger("shardkv.healing")
@@ -49,7 +57,7 @@ async def carry_out(
         ShardCtrlerError: of the controller, when groups are founded.
     """
     now = asyncio.get_running_loop().time()
-    if isinstance(step, Found):
+    if isinstance(step, CreateGroups):
         # An operator who changes the configuration meanwhile comes first: then this is refused.
         await configuration.join(
             controller,
@@ -61,7 +69,7 @@ async def carry_out(
         )
         return
     operator = Operator(transport, nodes)
-    if isinstance(step, Gather):
+    if isinstance(step, GatherLeaders):
         await operator.take_at_once(
             lambda seen: [
                 replica_moves.next_transfer(one.gid, one.to, seen) for one in step.transfers
@@ -69,26 +77,29 @@ async def carry_out(
         )
         return
     # A leader that is to go hands over first: then its group must not be gathered there again.
-    last = BeginChange if isinstance(step, Spread) else BeginChange | MoveLeader | RemoveLearners
+    last = (
+        BeginChange if isinstance(step, MoveReplica) else BeginChange | MoveLeader | RemoveLearners
+    )
     await operator.pursue(_once(_decide(step, avoid), last), deadline=now + STEP_SECONDS)
 
 
 def _decide(
-    step: Replace | Add | Undo | Transfer | Spread, avoid: Collection[str]
+    step: ReplaceReplica | AddVoters | AbortChange | LeaderTransfer | MoveReplica,
+    avoid: Collection[str],
 ) -> Callable[[Seen], replica_moves.ReplicaMoveStep]:
     match step:
-        case Replace(gid, _, dead, _, to):
+        case ReplaceReplica(gid, _, dead, _, to):
             change = MemberChange(gid, arriving=(to,), departing=(dead,))
             return lambda seen: replica_moves.next_step(change, seen, avoid)
-        case Spread(gid, _, away, _, to, _):
+        case MoveReplica(gid, _, away, _, to, _):
             move = MemberChange(gid, arriving=(to,), departing=(away,))
             return lambda seen: replica_moves.next_step(move, seen, avoid)
-        case Add(gid, _, to, _):
+        case AddVoters(gid, _, to, _):
             more = MemberChange(gid, arriving=to)
             return lambda seen: replica_moves.next_step(more, seen)
-        case Transfer(gid, _, to, _, _):
+        case LeaderTransfer(gid, _, to, _, _):
             return lambda seen: replica_moves.next_transfer(gid, to, seen)
-        case Undo(gid, _, replicas, _, _):
+        case AbortChange(gid, _, replicas, _, _):
             return lambda seen: _undo(gid, replicas, seen)
 
 

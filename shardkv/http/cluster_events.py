@@ -17,7 +17,7 @@ from labrpc.transport import Transport
 from raft.host.background import cancel_and_wait, start_supervised_task
 from shardctrler.types import CONTROLLER, View
 from shardkv.diagnosis.ask_nodes import ask
-from shardkv.diagnosis.events import EventLog, Local, events_between, local_events
+from shardkv.diagnosis.events import EventLog, LocalGroupView, events_between, local_events
 from shardkv.http.cluster import Sample, cluster_document
 from shardkv.http.replies import RETRY_MS
 from shardkv.protocol import admin
@@ -58,7 +58,7 @@ class Surroundings(NamedTuple):
     status: Callable[[], NodeStatus]
     load: Callable[[], NodeLoad]
     storage: Callable[[], Awaitable[NodeStorage]]
-    replicas: Callable[[], Iterable[Local]]
+    replicas: Callable[[], Iterable[LocalGroupView]]
     view: Callable[[], View | None]
     transport: Transport
     events: EventLog | None = None
@@ -94,7 +94,7 @@ class Watching:
         self._last_wanted = float("-inf")
         self._closely_until = float("-inf")
         self._config = 0
-        self._local: dict[int, Local] = {}
+        self._local: dict[int, LocalGroupView] = {}
         self._sample: Sample | None = None
         self._earlier: deque[Sample] = deque()
         """The samples of the last second, since rates are always computed over at least that."""
@@ -171,7 +171,7 @@ class Watching:
             # More often than it looks, so that watchers see a new configuration soon.
             await asyncio.sleep(CLOSE_LOOK_SECONDS if wanted else LOOK_SECONDS)
 
-    def _local_news(self) -> list[Local]:
+    def _local_news(self) -> list[LocalGroupView]:
         """The node's own replicas that have changed since the last call."""
         before, self._local = self._local, {one.gid: one for one in self._around.replicas()}
         return [one for one in self._local.values() if before.get(one.gid) != one]

@@ -22,7 +22,7 @@ from raft.host.host import Host
 from raft.types import NOBODY
 from shardctrler.node_states import NodeState
 from shardkv.datadir.disk_space import space_of
-from shardkv.datadir.node_directory import Opened
+from shardkv.datadir.node_directory import NodeDatabases
 from shardkv.diagnosis.readiness import reasons_not_ready
 from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.http.cluster import placement_of
@@ -468,7 +468,7 @@ def _levels(assembly: Assembly) -> Family:
     return family
 
 
-def _databases(databases: Opened | None) -> Iterator[Family]:
+def _databases(databases: NodeDatabases | None) -> Iterator[Family]:
     waiting = GaugeMetricFamily(
         "shardkv_fsync_waiting", "Batches that wait for the disk.", labels=("database",)
     )

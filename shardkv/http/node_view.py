@@ -10,8 +10,8 @@ from raft.host.host import Host
 from shardctrler.types import CONTROLLER, View
 from shardkv.admin.replication_factor import shortages, wished_in
 from shardkv.client.clerk import Clerk
-from shardkv.datadir.node_directory import Opened
-from shardkv.diagnosis.events import EventLog, Local
+from shardkv.datadir.node_directory import NodeDatabases
+from shardkv.diagnosis.events import EventLog, LocalGroupView
 from shardkv.diagnosis.shard_availability import missing_here
 from shardkv.http.cluster_events import Surroundings
 from shardkv.node.assembly import Assembly
@@ -20,7 +20,7 @@ from shardkv.node.event_log import Noticing, owed
 from shardkv.protocol.admin import NodeLoad, NodeStatus, NodeStorage
 from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.hinted_handoff import HintQueueStatus
-from shardkv.verify.scrubber import Inspector
+from shardkv.verify.scrubber import Scrubber
 
 if TYPE_CHECKING:
     from shardkv.node.tracing import Tracing
@@ -66,11 +66,11 @@ class RunningNode(NamedTuple):
     clerk: Clerk
     host: Host
     assembly: Assembly
-    databases: Opened | None = None
+    databases: NodeDatabases | None = None
     """None: all is kept in memory."""
     noticing: Noticing | None = None
     """Keeps the log of events; None: nobody does."""
-    inspector: Inspector | None = None
+    inspector: Scrubber | None = None
     """Compares replicas; None: nobody does."""
 
     @property
@@ -131,10 +131,10 @@ class RunningNode(NamedTuple):
         takes_part = view is not None and gid in (CONTROLLER, *view.config.groups)
         return wished_in(view.directory).of(gid) if view is not None and takes_part else 0
 
-    def _replicas(self) -> Iterable[Local]:
+    def _replicas(self) -> Iterable[LocalGroupView]:
         for gid, replica in sorted(self.host.replicas.items()):
             leader = replica.leader
-            yield Local(
+            yield LocalGroupView(
                 gid,
                 replica.core.term,
                 "" if leader is None else str(leader.node),

@@ -38,7 +38,7 @@ from shardctrler.types import CONTROLLER, GroupMember, NodeAddresses
 from shardkv.client.clerk import TIMEOUT_SECONDS, Clerk
 from shardkv.datadir import node_directory, shard_count
 from shardkv.datadir.disk_space import space_of
-from shardkv.datadir.reopen_reserve import RoomToOpen
+from shardkv.datadir.reopen_reserve import ReopenReserve
 from shardkv.errors import DataUnusable, InvalidArgument, StoreInUse, Unavailable
 from shardkv.limits import SHARDS_DEFAULT, SHARDS_MAX
 from shardkv.node.assembly import Assembly
@@ -204,7 +204,7 @@ async def _opened(directory: Path, shards: int | None, timeout: float) -> AsyncI
             closing.push_async_callback(databases.close)
             nshards = await _count_shards(directory, settings, databases, shards)
             clock = asyncio.get_running_loop().time
-            roomy = RoomToOpen(directory, lambda: space_of(directory), clock)
+            roomy = ReopenReserve(directory, lambda: space_of(directory), clock)
             storage = _Storage(identity, databases.log_store, databases.data_disk, nshards, roomy)
             clerk = await _start(storage, timeout, end, closing)
         yield clerk
@@ -289,7 +289,7 @@ def _damage_told() -> Iterator[None]:
 
 
 async def _count_shards(
-    directory: Path, settings: Settings, databases: node_directory.Opened, wished: int | None
+    directory: Path, settings: Settings, databases: node_directory.NodeDatabases, wished: int | None
 ) -> int:
     """How many shards the store was made with. Raises InvalidArgument."""
     log_store, data_disk = databases.log_store, databases.data_disk

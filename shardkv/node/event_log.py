@@ -28,7 +28,7 @@ from shardctrler.types import View
 from shardkv.diagnosis.events import (
     Event,
     EventLog,
-    Local,
+    LocalGroupView,
     back_event,
     disk_event,
     local_events,
@@ -98,7 +98,7 @@ class Noticing:
         self._around = around
         self._judge, self._keep = judge, keep
         self._loop = asyncio.get_running_loop()
-        self._local: dict[int, Local] = {}
+        self._local: dict[int, LocalGroupView] = {}
         self._condition: tuple[object, ...] = ()
         self._ways: dict[str, Way] = {}
         self._leaderless_since: float | None = None
@@ -238,12 +238,12 @@ def owed(node: str, host: Host, view: View) -> list[int]:
     ]
 
 
-def _local(replica: Replica, before: Local | None) -> Local:
+def _local(replica: Replica, before: LocalGroupView | None) -> LocalGroupView:
     core = replica.core
     leader = replica.leader if replica.hears_leader else None
     at = core.log.membership_index
     same = before is not None and before.membership_at == at
-    return Local(
+    return LocalGroupView(
         replica.gid,
         core.term,
         "" if leader is None else str(leader.node),

@@ -11,7 +11,7 @@ from labrpc.transport import Transport
 from raft.host.host import Host
 from raft.types import GroupId
 from shardkv.healing.healer import Healer
-from shardkv.healing.heartbeats import Own
+from shardkv.healing.heartbeats import LocalNodeState
 from shardkv.healing.planner import HealPolicy
 from shardkv.node.assembly import Assembly
 from shardkv.node.replica_removal import ReplicaRemoval
@@ -43,7 +43,7 @@ class Maintenance:
         *,
         rng: Random,
         retire: Callable[[GroupId], Awaitable[None]],
-        own: Callable[[], Own],
+        own: Callable[[], LocalNodeState],
         policy: HealPolicy,
     ) -> None:
         self.verifier = VerifyService(host, retire, rng)

@@ -18,7 +18,7 @@ from shardkv.node.duplicate_nodes import Namesakes
 from shardkv.node.event_log import Noticing
 from shardkv.node.maintenance import Maintenance
 from shardkv.node.rediscovery import Rediscovery
-from shardkv.verify.scrubber import Inspector
+from shardkv.verify.scrubber import Scrubber
 
 if TYPE_CHECKING:
     from shardkv.http.setup import NodeHttp
@@ -40,7 +40,7 @@ class BackgroundServices:
     maintenance: Maintenance
     duplicate_detector: Namesakes
     rediscovery: Rediscovery
-    scrubber: Inspector
+    scrubber: Scrubber
 
 
 @dataclass(slots=True)
@@ -53,7 +53,7 @@ class Components:
     """
 
     http: "NodeHttp | None" = None
-    databases: node_directory.Opened | None = None
+    databases: node_directory.NodeDatabases | None = None
     replicas: ReplicaLayer | None = None
     background: BackgroundServices | None = None
     clerk: Clerk | None = None
@@ -75,7 +75,7 @@ class ProcessState:
         started_at: The start time in seconds, on the monotonic clock.
     """
 
-    shards: shard_count.Count
+    shards: shard_count.KnownShardCount
     phase: Literal["starting", "running", "stopping"] = "starting"
     boot_id: int = field(default_factory=lambda: secrets.randbits(63))
     started_at: float = field(default_factory=time.monotonic)

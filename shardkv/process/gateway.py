@@ -33,7 +33,7 @@ from shardkv.protocol.access import GATEWAY, GATEWAY_ITSELF, Identity
 from shardkv.redis.accounts import Access
 from shardkv.redis.gateway import Gateway, cannot_listen, serving
 from shardkv.redis.scripts import DISABLED, NO_LUA, has_lua
-from shardkv.settings.tls import TlsFiles, Watched
+from shardkv.settings.tls import CertificateReloader, TlsFiles
 
 log = logging.getLogger("shardkv.redis")
 FOUND_SECONDS: Final = 1.0
@@ -75,7 +75,7 @@ async def _serve(config: GatewayConfig, say: Callable[[str], None]) -> None:
         watch_lifeline(loop, config.lifeline, lambda _: ended.set())
     tls = https = None
     if config.files is not None and config.files.certificate is not None:
-        watched = Watched(config.files, time.monotonic)
+        watched = CertificateReloader(config.files, time.monotonic)
         https = following(watched, ask=False)
         tls = following(watched, ask=config.tls_client_auth) if config.listen_tls else None
     host, port = config.listen

@@ -16,7 +16,7 @@ from shardkv.settings.backup_settings import CARRIED
 from shardkv.settings.table import NodeConfig
 
 
-def inherited_settings(directory: Path) -> dict[str, sources.Given]:
+def inherited_settings(directory: Path) -> dict[str, sources.RawValue]:
     """Return the settings in `node.yaml` that still apply when `--config` replaces that file.
 
     These are the ones that came from the cluster: `restore` writes all of `CARRIED` there, and `up`

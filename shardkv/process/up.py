@@ -58,7 +58,7 @@ from shardkv.admin.replication_factor import remember_founding
 from shardkv.backup.replication import complete_restore
 from shardkv.client.credentials import without_logins
 from shardkv.datadir import access_file, cluster_file, location_check, node_directory, node_secret
-from shardkv.datadir.cluster_file import ClusterFile, NodePlace
+from shardkv.datadir.cluster_file import ClusterFile, NodeEntry
 from shardkv.errors import ShardKVError, Unavailable
 from shardkv.settings import sources, tls
 from shardkv.settings.table import NodeConfig
@@ -87,7 +87,7 @@ class NodeProcess(ABC):
         shared: A file of settings that it is started with, beside its own.
     """
 
-    def __init__(self, name: str, place: NodePlace, shared: Path | None) -> None:
+    def __init__(self, name: str, place: NodeEntry, shared: Path | None) -> None:
         self.name, self.place = name, place
         self.command = ["shardkv", "node", "--data", place.data]
         if shared is not None:
@@ -118,7 +118,7 @@ def _common(shared: Path | None) -> NodeConfig:
 class FoundProcess(NodeProcess):
     """One that ran before `up` did, and is left to whoever started it."""
 
-    def __init__(self, name: str, place: NodePlace, shared: Path | None, pid: int) -> None:
+    def __init__(self, name: str, place: NodeEntry, shared: Path | None, pid: int) -> None:
         """
         Raises:
             ProcessLookupError: it has ended meanwhile.
@@ -181,7 +181,7 @@ class GatewayProcess:
 class OwnProcess(NodeProcess):
     """One that `up` started, and that ends with it."""
 
-    def __init__(self, name: str, place: NodePlace, shared: Path | None, lifeline: int) -> None:
+    def __init__(self, name: str, place: NodeEntry, shared: Path | None, lifeline: int) -> None:
         super().__init__(name, place, shared)
         self.process = _begun(self.command, lifeline, subprocess.DEVNULL)
 
@@ -269,10 +269,10 @@ class Launcher:
             return 0
         return max(self._gateway.process.wait(), 1)
 
-    def _started(self, name: str, place: NodePlace) -> OwnProcess:
+    def _started(self, name: str, place: NodeEntry) -> OwnProcess:
         return OwnProcess(name, place, self._shared, self._reading)
 
-    def _found(self, name: str, place: NodePlace) -> FoundProcess | None:
+    def _found(self, name: str, place: NodeEntry) -> FoundProcess | None:
         """The process that runs on the node's directory already; None if there is none."""
         pid = node_directory.runner(Path(place.data))
         if pid is None:

@@ -31,7 +31,7 @@ class HistoryParted(ShardKVError):
     """The controller cannot go on from what the nodes know of the history."""
 
 
-class Lacking(NamedTuple):
+class MissingHistory(NamedTuple):
     """What the controller's survivor has not heard of."""
 
     configs: tuple[ShardConfig, ...]  # the next one first
@@ -41,7 +41,7 @@ class Lacking(NamedTuple):
         return bool(self.configs) or self.directory is not None
 
 
-class Missed(NamedTuple):
+class MissedChanges(NamedTuple):
     """What a survivor has missed that the controller may go on from; for before anybody decides."""
 
     stands_at: int  # its newest configuration, if its whole log were committed
@@ -50,7 +50,7 @@ class Missed(NamedTuple):
     """Configurations between the two that no node that answers has."""
 
 
-async def missed(transport: Transport, nodes: Iterable[Address], stands_at: int) -> Missed:
+async def missed(transport: Transport, nodes: Iterable[Address], stands_at: int) -> MissedChanges:
     """Ask the nodes. Once it is decided, `lacking` asks them once more."""
     asked = tuple(dict.fromkeys(nodes))
     pages = await pages_of(transport, asked, ConfigNumber(stands_at))
@@ -60,10 +60,10 @@ async def missed(transport: Transport, nodes: Iterable[Address], stands_at: int)
         found = await pages_of(transport, asked, ConfigNumber(number))
         if all(page.config is None for page in found):
             nowhere.append(number)
-    return Missed(stands_at, newest, tuple(nowhere))
+    return MissedChanges(stands_at, newest, tuple(nowhere))
 
 
-def explained(what: Missed) -> list[str]:
+def explained(what: MissedChanges) -> list[str]:
     """In words, a line each."""
     stands_at, newest, nowhere = what
     if newest <= stands_at:
@@ -93,7 +93,7 @@ async def newest_users(transport: Transport, nodes: Iterable[Address]) -> Access
     return max(found, key=lambda access: access.version, default=NO_ACCESS)
 
 
-async def lacking(transport: Transport, nodes: Iterable[Address], survivor: View) -> Lacking:
+async def lacking(transport: Transport, nodes: Iterable[Address], survivor: View) -> MissingHistory:
     """Ask the nodes what the controller lacks.
 
     Args:
@@ -127,4 +127,4 @@ async def lacking(transport: Transport, nodes: Iterable[Address], survivor: View
     later = max(directories, key=lambda directory: directory.version, default=None)
     if later is not None and later.version <= survivor.directory.version:
         later = None
-    return Lacking(tuple(configs), later)
+    return MissingHistory(tuple(configs), later)

@@ -30,7 +30,7 @@ Others = Mapping[GroupId, ShardStates | None]
 for lost is not in it, since it has nothing."""
 
 
-class Forgotten(NamedTuple):
+class ForgottenShard(NamedTuple):
     """A shard that came to the group by entries that the survivor does not have."""
 
     shard: ShardId
@@ -38,20 +38,20 @@ class Forgotten(NamedTuple):
     source: GroupId  # the group that it came from
 
 
-class Fates(NamedTuple):
+class ShardOutcomes(NamedTuple):
     """What the survivor has forgotten."""
 
     node: str
     stands_at: int  # the configuration that its log ends in
     newest: int  # the controller's
-    anew: tuple[Forgotten, ...]  # begin anew, empty
-    unsure: tuple[tuple[Forgotten, GroupId], ...]
+    anew: tuple[ForgottenShard, ...]  # begin anew, empty
+    unsure: tuple[tuple[ForgottenShard, GroupId], ...]
     """Shards that may begin anew, each with the group that would know and does not answer."""
 
 
 def fates(
     gid: GroupId, survivor: ShardStates, history: Sequence[ShardConfig], others: Others
-) -> Fates:
+) -> ShardOutcomes:
     """What becomes of each shard that the survivor does not know to have come.
 
     Args:
@@ -62,8 +62,8 @@ def fates(
     """
     records = _by_shard(survivor)
     known = {other: None if it is None else _by_shard(it) for other, it in others.items()}
-    anew: list[Forgotten] = []
-    unsure: list[tuple[Forgotten, GroupId]] = []
+    anew: list[ForgottenShard] = []
+    unsure: list[tuple[ForgottenShard, GroupId]] = []
     nshards = len(history[0].shards) if history else max(records, default=-1) + 1
     for number in range(nshards):
         shard = ShardId(number)
@@ -73,14 +73,14 @@ def fates(
         elif fate is not None and fate[1] is not None:
             unsure.append((fate[0], fate[1]))
     newest = history[-1].number if history else survivor.config_number
-    return Fates(survivor.node, survivor.config_number, newest, tuple(anew), tuple(unsure))
+    return ShardOutcomes(survivor.node, survivor.config_number, newest, tuple(anew), tuple(unsure))
 
 
 def _by_shard(stands: ShardStates) -> dict[int, ShardState]:
     return {one.shard: one for one in stands.shards}
 
 
-_Fate = tuple[Forgotten, GroupId | None]
+_Fate = tuple[ForgottenShard, GroupId | None]
 """A shard that begins anew, and None; or one that may, and the group that would know."""
 
 
@@ -115,7 +115,7 @@ class _Walk:
 
     def _comes(self, number: ConfigNumber, source: GroupId, left: int) -> None:
         """The shard comes to the group, from a source that may still have it or not."""
-        forgotten = Forgotten(self._shard, number, source)
+        forgotten = ForgottenShard(self._shard, number, source)
         if source not in self._others:
             self._fate = (forgotten, None)
             return
@@ -146,7 +146,7 @@ class _Walk:
         return stands.get(self._shard, ShardState(self._shard, Phase.ABSENT, 0, 0, 0))
 
 
-def explained(found: Fates) -> list[str]:
+def explained(found: ShardOutcomes) -> list[str]:
     """In words: a line for each configuration and source from which forgotten shards had come."""
     lines = []
     if found.stands_at < found.newest:
@@ -172,7 +172,7 @@ def explained(found: Fates) -> list[str]:
     return lines
 
 
-def _gathered(forgotten: Iterable[Forgotten]) -> dict[tuple[int, int], str]:
+def _gathered(forgotten: Iterable[ForgottenShard]) -> dict[tuple[int, int], str]:
     """The shards in words, by the configuration and the source that they came by."""
     found: dict[tuple[int, int], list[int]] = {}
     for shard, number, source in forgotten:

@@ -40,7 +40,7 @@ from shardkv.protocol.recovery import (
     SurvivingReplica,
 )
 from shardkv.recovery.assessment import RecoveryRefused, choice_of, decided_survivor, sole_leader
-from shardkv.recovery.controller_history import Missed, lacking, newest_users
+from shardkv.recovery.controller_history import MissedChanges, lacking, newest_users
 from shardkv.recovery.survivors import ASK_SECONDS, PAUSE_SECONDS, STEP_SECONDS, Survivors
 from shardkv.util.text import quoted
 
@@ -278,7 +278,7 @@ class Recoverer(Survivors):
         self._progress(f"{former.node}: its replica of the former group {gid} is deleted")
 
 
-def check_history(choice: SurvivingReplica, missed: Missed | None) -> None:
+def check_history(choice: SurvivingReplica, missed: MissedChanges | None) -> None:
     """Raises RecoveryRefused: the controller cannot be taught all that it would have missed."""
     if missed is None:
         raise RecoveryRefused(

@@ -39,7 +39,7 @@ _OF_CLIENTS: Final = (
 M = TypeVar("M", bound=Machine)
 
 
-class WentOn(Exception):
+class ReplicaAdvanced(Exception):
     """The replica has applied or received something meanwhile: ask again."""
 
 
@@ -52,12 +52,12 @@ async def foreseen(
         wanted: Which commands matter; the others are passed over.
 
     Raises:
-        WentOn: the replica has a leader and goes on, or is taking in a snapshot.
+        ReplicaAdvanced: the replica has a leader and goes on, or is taking in a snapshot.
         StopReplica: a command of a newer format.
     """
     log, applied, end = replica.core.log, replica.applied, replica.core.log.last
     if replica.installing:
-        raise WentOn
+        raise ReplicaAdvanced
     rows = Overlay(replica.store.reader)
     machine.reload(rows)
     index = applied
@@ -69,7 +69,7 @@ async def foreseen(
                     machine.apply(index, command, rows)
         await asyncio.sleep(0)  # others are served between two pages
         if replica.installing or (replica.applied, log.last) != (applied, end):
-            raise WentOn
+            raise ReplicaAdvanced
     return machine
 
 

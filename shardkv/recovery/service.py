@@ -40,7 +40,7 @@ from shardkv.protocol.recovery import (
     SurvivingReplica,
     voters_of,
 )
-from shardkv.recovery.replay import WentOn
+from shardkv.recovery.replay import ReplicaAdvanced
 from shardkv.server.config_feed import ConfigFeed
 
 log = logging.getLogger("shardkv.recovery_service")
@@ -146,7 +146,7 @@ class RecoveryService:
         gid = GroupId(question.gid)
         try:
             stands = await self._groups.stands(gid, whole=bool(question.whole))
-        except WentOn:
+        except ReplicaAdvanced:
             raise Refused("ABORTED", f"group {gid}'s replica here goes on; look again") from None
         except StopReplica as error:
             raise Refused("FAILED_PRECONDITION", str(error)) from None

@@ -27,8 +27,8 @@ from shardkv.protocol.recovery import (
     SurvivingReplica,
 )
 from shardkv.recovery.assessment import Assessment, assess, decided_survivor, of_the_latest
-from shardkv.recovery.controller_history import Missed, missed
-from shardkv.recovery.lost_shards import Fates, fates
+from shardkv.recovery.controller_history import MissedChanges, missed
+from shardkv.recovery.lost_shards import ShardOutcomes, fates
 
 ASK_SECONDS: Final = 2.0
 STEP_SECONDS: Final = 15.0
@@ -98,7 +98,7 @@ class Survivors:
 
     async def forgotten(
         self, client: ControllerClient, view: View, found: Assessment
-    ) -> Fates | None:
+    ) -> ShardOutcomes | None:
         """Which shards a group would begin anew if it went on from the survivor that a plan chose.
 
         Returns:
@@ -127,7 +127,7 @@ class Survivors:
                 )
         return fates(GroupId(found.gid), survivor, history, others)
 
-    async def missed(self, found: Assessment) -> Missed | None:
+    async def missed(self, found: Assessment) -> MissedChanges | None:
         """What the survivor of the controller's group has missed. None for any other group, if
         there is nothing to recover, and if the survivor does not say."""
         choice = found.choice

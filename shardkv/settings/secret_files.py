@@ -25,7 +25,7 @@ _SUFFIXES: Final = frozenset(
 )
 
 
-class Typed(NamedTuple):
+class StdinSecret(NamedTuple):
     """A secret from standard input."""
 
     text: str
@@ -33,7 +33,7 @@ class Typed(NamedTuple):
     """The first line with its BOM, as version 0.3.0 read it. A stored password may be this."""
 
     def __repr__(self) -> str:
-        return "Typed(***)"
+        return "StdinSecret(***)"
 
 
 def path_of(text: str, label: str) -> Path:
@@ -115,7 +115,7 @@ def read_line(file: Path, label: str) -> str:
     raise ConfigError(f"{label}: {name_of(file)}: {why}")
 
 
-def read_stream(stream: BinaryIO, locale_encoding: str) -> Typed | None:
+def read_stream(stream: BinaryIO, locale_encoding: str) -> StdinSecret | None:
     """Return the first line of standard input that is not empty, or None if there is none.
 
     Further lines are ignored, as password managers print notes there. UTF-8 input is not read
@@ -146,7 +146,7 @@ def read_stream(stream: BinaryIO, locale_encoding: str) -> Typed | None:
         if not verbatim or text_files.encoding_of(data) != "utf-8":
             raise ConfigError(f"standard input {error}") from None
         text = verbatim
-    return Typed(text, verbatim or text)
+    return StdinSecret(text, verbatim or text)
 
 
 def _lines(text: str) -> list[str]:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from shardkv.settings import sources
-from shardkv.settings.sources import Given, variable
+from shardkv.settings.sources import RawValue, variable
 from shardkv.settings.table import ConfigError
 from shardkv.util.output_files import is_stream
 
@@ -72,5 +72,5 @@ def check_for_all(shared: Path) -> int | None:
     return found.shards if "shards" in given else None
 
 
-def _text(given: Given) -> str:
+def _text(given: RawValue) -> str:
     return given.text if isinstance(given.text, str) else ",".join(given.text)

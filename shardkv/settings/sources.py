@@ -45,7 +45,7 @@ class Settings(NamedTuple):
     warnings: tuple[str, ...]
 
 
-class Given(NamedTuple):
+class RawValue(NamedTuple):
     """A value as some source wrote it."""
 
     text: str | list[str]
@@ -58,7 +58,7 @@ def load(
     flags: Mapping[str, str] | None = None,
     environment: Mapping[str, str] | None = None,
     file: Path | None = None,
-    fallback: Mapping[str, Given] | None = None,
+    fallback: Mapping[str, RawValue] | None = None,
 ) -> Settings:
     """Find the value of every setting: flag, environment, file, default, in this order.
 
@@ -76,13 +76,13 @@ def load(
         given |= read_file(file)
     given |= _by_key(
         {
-            name: Given(environment[variable(name)], variable(name), "environment")
+            name: RawValue(environment[variable(name)], variable(name), "environment")
             for name in KEY_BY_NAME
             if environment is not None and variable(name) in environment
         }
     )
     given |= _by_key(
-        {name: Given(text, flag(name), "flag") for name, text in (flags or {}).items()}
+        {name: RawValue(text, flag(name), "flag") for name, text in (flags or {}).items()}
     )
     values = {key: _read(TABLE[key], one) for key, one in given.items()}
     missing = [key for key, row in TABLE.items() if row.required and key not in values]
@@ -95,13 +95,13 @@ def load(
     return Settings(config, origins, tuple(warnings))
 
 
-def _by_key(named: Mapping[str, Given]) -> dict[str, Given]:
+def _by_key(named: Mapping[str, RawValue]) -> dict[str, RawValue]:
     """Return the values of one source by their keys in `TABLE`, whichever name it used.
 
     Raises:
         ConfigError: The source gives different values for two names of one setting.
     """
-    given: dict[str, Given] = {}
+    given: dict[str, RawValue] = {}
     for name, one in named.items():
         key = KEY_BY_NAME[name]
         first = given.setdefault(key, one)
@@ -113,7 +113,7 @@ def _by_key(named: Mapping[str, Given]) -> dict[str, Given]:
     return given
 
 
-def _same_value(key: Key, first: Given, second: Given) -> bool:
+def _same_value(key: Key, first: RawValue, second: RawValue) -> bool:
     one, other = _read(key, first), _read(key, second)
     return set(one) == set(other) if key.kind.many else bool(one == other)
 
@@ -131,7 +131,7 @@ def _mistyped(environment: Mapping[str, str]) -> list[str]:
     return found
 
 
-def _read(key: Key, given: Given) -> Any:
+def _read(key: Key, given: RawValue) -> Any:
     try:
         return key.read(given.text)
     except ValueError as error:
@@ -141,7 +141,7 @@ def _read(key: Key, given: Given) -> Any:
         raise ConfigError(f"{given.where}: {quotation(text)} {error}") from error
 
 
-def read_file(file: Path) -> dict[str, Given]:
+def read_file(file: Path) -> dict[str, RawValue]:
     """The keys of a YAML file, as text with their lines.
 
     Raises:
@@ -149,7 +149,7 @@ def read_file(file: Path) -> dict[str, Given]:
     """
     from shardkv.settings import yaml_file  # a client reads none, and needs no library for it
 
-    given: dict[str, Given] = {}
+    given: dict[str, RawValue] = {}
     for key, value in yaml_file.read(file).fields(SETTINGS_RULE).items():
         if key not in KEY_BY_NAME:
             raise ConfigError(
@@ -161,9 +161,9 @@ def read_file(file: Path) -> dict[str, Given]:
             continue  # the default applies
         if value.is_list:
             items = [item.text("must be a list of plain values") for item in value.items()]
-            given[key] = Given(items, value.where, "file")
+            given[key] = RawValue(items, value.where, "file")
         else:
-            given[key] = Given(value.text(f"must be {row.rule}"), value.where, "file")
+            given[key] = RawValue(value.text(f"must be {row.rule}"), value.where, "file")
     return _by_key(given)
 
 

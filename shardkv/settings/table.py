@@ -30,7 +30,7 @@ from shardkv.settings.values import (
     URL_OR_OFF,
     WHOLE,
     WORD,
-    Kind,
+    ValueType,
     boolean,
     choice,
     host_of,
@@ -54,15 +54,15 @@ def pem_or_off(text: str) -> Path | Pem | None:
     return source_of(text, path_or_off)
 
 
-PEM_OR_OFF: Final = Kind("path, PEM text or off", pem_or_off)
-SECRET_FILE: Final = Kind(*PATH_OR_OFF)
+PEM_OR_OFF: Final = ValueType("path, PEM text or off", pem_or_off)
+SECRET_FILE: Final = ValueType(*PATH_OR_OFF)
 """A path that messages do not quote."""
 
 
 class Key(NamedTuple):
     """What the table says about one setting."""
 
-    kind: Kind
+    kind: ValueType
     help: str
     default: Any = None  # None: no default, or off
     low: int | None = None

@@ -3,7 +3,8 @@
 There are three, in PEM: the CA's certificates, one's own certificate (followed by those between it
 and the CA), and its key. Each is the path of a file, or the text itself. Files are looked at again
 at most once a second. If they have changed and fit together, they are used from the next handshake
-on. What is worse than what is in use does not take its place, and the log says why (`Watched`).
+on. What is worse than what is in use does not take its place, and the log says why
+(`CertificateReloader`).
 """
 
 import logging
@@ -76,7 +77,7 @@ class TlsFiles(NamedTuple):
         Raises:
             ConfigError: as `read`.
         """
-        watched = Watched(self._wherever(), clock)
+        watched = CertificateReloader(self._wherever(), clock)
         return Tls(watched.current, context=watched.context, flaw=watched.flaw)
 
     def _wherever(self) -> "TlsFiles":
@@ -167,7 +168,7 @@ def check_names(files: TlsFiles | None, addresses: Iterable[str]) -> None:
         )
 
 
-class Watched:
+class CertificateReloader:
     """What is in the files, read again when they change, unless it is worse than what there was.
 
     - What cannot be read, or does not fit together, is not used at all: an exchange is half done.

@@ -33,7 +33,7 @@ class ConfigError(InvalidArgument):
     that says what, the rule, and what to do."""
 
 
-class Kind(NamedTuple):
+class ValueType(NamedTuple):
     """A kind of value: what it is called, and how text is read as one."""
 
     name: str
@@ -191,19 +191,19 @@ def _word(text: str) -> str:
     return text
 
 
-WHOLE: Final = Kind("whole number", whole_number)
-NAME: Final = Kind("name", name)
-LOCATION_OR_OFF: Final = Kind("location or off", location_or_off)
-ADDRESS: Final = Kind("address", address)
-ADDRESS_OR_OFF: Final = Kind("address or off", address_or_off)
-ADDRESSES: Final = Kind("addresses", address, many=True)
-PREFIXES: Final = Kind("prefixes", key_prefix, many=True)
-URL_OR_OFF: Final = Kind("URL or off", url_or_off)
-HOST_OR_OFF: Final = Kind("host or off", host_or_off)
-PATH: Final = Kind("path", path)
-PATH_OR_OFF: Final = Kind("path or off", path_or_off)
-TRUTH: Final = Kind("true or false", truth)
-WORD: Final = Kind("word", _word)
+WHOLE: Final = ValueType("whole number", whole_number)
+NAME: Final = ValueType("name", name)
+LOCATION_OR_OFF: Final = ValueType("location or off", location_or_off)
+ADDRESS: Final = ValueType("address", address)
+ADDRESS_OR_OFF: Final = ValueType("address or off", address_or_off)
+ADDRESSES: Final = ValueType("addresses", address, many=True)
+PREFIXES: Final = ValueType("prefixes", key_prefix, many=True)
+URL_OR_OFF: Final = ValueType("URL or off", url_or_off)
+HOST_OR_OFF: Final = ValueType("host or off", host_or_off)
+PATH: Final = ValueType("path", path)
+PATH_OR_OFF: Final = ValueType("path or off", path_or_off)
+TRUTH: Final = ValueType("true or false", truth)
+WORD: Final = ValueType("word", _word)
 
 
 def did_you_mean(word: str, words: list[str]) -> str:

@@ -32,7 +32,7 @@ _TEMPLATE: Final = "; is `{{ ... }}` a place in a template that nobody filled in
 
 
 @dataclass(frozen=True, slots=True)
-class Value:
+class YamlValue:
     """A value in a file, and where it stands."""
 
     file: Path
@@ -85,22 +85,23 @@ class Value:
         node = self.node
         return isinstance(node, ScalarNode) and node.style is None and node.value in _NULLS
 
-    def items(self) -> "list[Value]":
+    def items(self) -> "list[YamlValue]":
         """The values in a list. Raises ConfigError."""
         if not isinstance(self.node, SequenceNode):
             raise self.wrong("must be a list")
         return [
-            Value(self.file, node, node.start_mark.line + 1, self.keys) for node in self.node.value
+            YamlValue(self.file, node, node.start_mark.line + 1, self.keys)
+            for node in self.node.value
         ]
 
-    def fields(self, rule: str = "must be a mapping") -> "dict[str, Value]":
+    def fields(self, rule: str = "must be a mapping") -> "dict[str, YamlValue]":
         """The values of a mapping by their keys. Raises ConfigError, also if a key is there twice
         or is no plain word."""
         if self.node is None or (isinstance(self.node, ScalarNode) and not self.node.value):
             return {}
         if not isinstance(self.node, MappingNode):
             raise self.wrong(rule)
-        found: dict[str, Value] = {}
+        found: dict[str, YamlValue] = {}
         for key, node in self.node.value:
             line = key.start_mark.line + 1
             if not isinstance(key, ScalarNode):
@@ -110,10 +111,10 @@ class Value:
                     f"{self.file}: key {quoted(key.value)} is set twice, in lines {before.line} "
                     f"and {line}"
                 )
-            found[key.value] = Value(self.file, node, line, (*self.keys, key.value))
+            found[key.value] = YamlValue(self.file, node, line, (*self.keys, key.value))
         return found
 
-    def field(self, key: str) -> "Value":
+    def field(self, key: str) -> "YamlValue":
         """A value of a mapping that must have it. Raises ConfigError."""
         found = self.fields().get(key)
         if found is None:
@@ -125,7 +126,7 @@ _piped: Final[dict[Path, bytes]] = {}
 """What came through pipes. That can be read once, and settings are looked at several times."""
 
 
-def read(file: Path) -> Value:
+def read(file: Path) -> YamlValue:
     """Read a file.
 
     Raises:
@@ -146,7 +147,7 @@ def read(file: Path) -> Value:
         raise ConfigError(f"{file}: longer than {FILE_BYTES_MAX} bytes")
     text = _decoded(file, data)
     try:
-        return Value(file, YAML(typ="safe", pure=True).compose(text))
+        return YamlValue(file, YAML(typ="safe", pure=True).compose(text))
     except RecursionError:
         raise ConfigError(f"{file}: no settings: brackets or indents are nested too deep") from None
     except MarkedYAMLError as error:

@@ -73,7 +73,7 @@ class Group(NamedTuple):
         )
 
 
-class Odd(NamedTuple):
+class DivergentReplica(NamedTuple):
     """A replica whose state is not that of the majority."""
 
     node: str
@@ -83,7 +83,7 @@ class Odd(NamedTuple):
 class Verdict(NamedTuple):
     """What follows from the digests."""
 
-    odd: tuple[Odd, ...]
+    odd: tuple[DivergentReplica, ...]
     undecided: tuple[int, ...]  # shards that differ, and no majority of the voters agrees
     right: Mapping[int, bytes]  # what the majority has of the shards that somebody has otherwise
 
@@ -134,11 +134,11 @@ def judge(voters: Collection[str], held: Mapping[str, Mapping[int, bytes]]) -> V
                 break
         else:
             undecided.append(shard)
-    odd = tuple(Odd(node, tuple(shards)) for node, shards in differs.items())
+    odd = tuple(DivergentReplica(node, tuple(shards)) for node, shards in differs.items())
     return Verdict(odd, tuple(undecided), right)
 
 
-class _Again(Exception):
+class _RetryComparison(Exception):
     """The replicas did not meet at one mark."""
 
 
@@ -181,13 +181,13 @@ class Verifier:
             mark = Mark(group.gid, group.uuid)
             marked = await self._ask(group.leader, MARK, mark, Marked)
             held = await self._digests(group, tickets, skipped, marked, deadline)
-        except (RpcError, BadAdmin, _Again) as error:
+        except (RpcError, BadAdmin, _RetryComparison) as error:
             return Comparison(group=group, skipped=skipped, trouble=str(error))
         return Comparison(
             group=group, index=marked.index, held=held, skipped=skipped, tickets=tickets
         )
 
-    async def condemn(self, found: Comparison, odd: Odd) -> None:
+    async def condemn(self, found: Comparison, odd: DivergentReplica) -> None:
         """Have a replica that differs from the majority stop, and go: healing makes a new one.
 
         Raises:
@@ -221,7 +221,8 @@ class Verifier:
         """What each replica holds at the mark; who never says so gets into `skipped`.
 
         Raises:
-            _Again: the leader's own replica never came to the mark, or it met another one first.
+            _RetryComparison: the leader's own replica never came to the mark, or it met another one
+            first.
         """
         loop = asyncio.get_running_loop()
         late, pause = loop.time() + WAIT_SECONDS, POLL_SECONDS
@@ -243,7 +244,7 @@ class Verifier:
                         continue
                     skipped[node] = "it lags behind"
                 elif (told.index, told.term) != (marked.index, marked.term):
-                    raise _Again("another comparison came between; try again")
+                    raise _RetryComparison("another comparison came between; try again")
                 elif told.state == DONE:
                     held[node] = {one.shard: one.digest for one in told.digests}
                 elif now < deadline:
@@ -252,7 +253,7 @@ class Verifier:
                     skipped[node] = f"not read in time: {told.bytes_read} bytes so far"
                 del left[node]
                 if node == group.leader and node in skipped:
-                    raise _Again(f"{node}, which led it: {skipped[node]}")
+                    raise _RetryComparison(f"{node}, which led it: {skipped[node]}")
             if left:
                 await asyncio.sleep(pause)
                 pause = min(2 * pause, POLL_SECONDS_MAX)

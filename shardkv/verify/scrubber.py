@@ -36,7 +36,7 @@ from raft.types import GroupId
 from shardctrler.types import CONTROLLER
 from shardkv.admin.replica_moves import title
 from shardkv.protocol.admin import BadAdmin
-from shardkv.verify.comparison import Comparison, Group, Odd, Verifier
+from shardkv.verify.comparison import Comparison, DivergentReplica, Group, Verifier
 
 log = logging.getLogger("shardkv.inspecting")
 
@@ -52,7 +52,7 @@ ALL: Final = -1
 """Stands for a shard where a group is compared as a whole."""
 
 
-class Inspector:
+class Scrubber:
     """`start` it; it compares what is led here until `close`.
 
     Args:
@@ -180,7 +180,9 @@ class Inspector:
         if len(odd) == 1 and not again.skipped and self._heal:
             await self._condemn(again, odd[0])
 
-    def _tell(self, gid: GroupId, shard: int, found: Comparison, odd: Sequence[Odd]) -> None:
+    def _tell(
+        self, gid: GroupId, shard: int, found: Comparison, odd: Sequence[DivergentReplica]
+    ) -> None:
         what = title(gid) if shard == ALL else f"{title(gid)}, shard {shard}"
         if odd:
             names = ", ".join(one.node for one in odd)
@@ -195,7 +197,7 @@ class Inspector:
             log.error("%s, at entry %d", text, found.index)
         self._differences[gid, shard] = f"{text} (`shardkv ctl verify {gid}` says what to do)"
 
-    async def _condemn(self, found: Comparison, odd: Odd) -> None:
+    async def _condemn(self, found: Comparison, odd: DivergentReplica) -> None:
         try:
             await self._verifier().condemn(found, odd)
         except (RpcError, BadAdmin) as error:  # it is found again

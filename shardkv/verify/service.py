@@ -73,7 +73,7 @@ DIFFERS: Final = "its state differs from that of the other replicas"
 """How the reason begins why a condemned replica stopped."""
 
 
-class _Reading:
+class _DigestJob:
     """A replica's state that is waited for, read or known."""
 
     def __init__(self, replica: Replica, question: Begin) -> None:
@@ -135,7 +135,7 @@ class VerifyService:
         self._host = host
         self._retire = retire
         self._rng = rng
-        self._readings: dict[int, _Reading] = {}
+        self._readings: dict[int, _DigestJob] = {}
         self._dropping: dict[GroupId, asyncio.Task[None]] = {}
         self._transport: Transport | None = None
 
@@ -162,7 +162,7 @@ class VerifyService:
         if len(self._readings) >= READINGS_MAX:
             raise Refused("RESOURCE_EXHAUSTED", f"{READINGS_MAX} states are being compared already")
         ticket = self._rng.getrandbits(62)
-        self._readings[ticket] = _Reading(replica, question)
+        self._readings[ticket] = _DigestJob(replica, question)
         self._remember(ticket)
         return Begun(ticket, replica.id)
 
@@ -251,7 +251,7 @@ class VerifyService:
         _check_runs(replica)
         return replica
 
-    def _reading(self, ticket: int) -> _Reading:
+    def _reading(self, ticket: int) -> _DigestJob:
         reading = self._readings.get(ticket)
         if reading is None:
             raise Refused(

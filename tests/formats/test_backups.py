@@ -13,7 +13,7 @@ import pytest
 from shardkv.backup import manifest
 from shardkv.backup.files import read_manifest
 from shardkv.backup.replication import PLAN_FILE, RestorePlan, pending_plan
-from shardkv.backup.restore import Shape, restore_to
+from shardkv.backup.restore import RestoreOptions, restore_to
 from shardkv.backup.rows import BackupDamaged
 from shardkv.process.restored import inherited_settings
 from shardkv.settings import sources
@@ -53,7 +53,7 @@ def test_a_backup_restores_with_its_names_replication_factor_and_settings(
 ) -> None:
     backup, new, said = golden(release, tmp_path), tmp_path / "new", []
 
-    file = restore_to(backup, new, Shape(), said.append)
+    file = restore_to(backup, new, RestoreOptions(), said.append)
 
     assert list(file.nodes) == NODES
     assert [carried_by(settings_of(new / node)) for node in NODES] == [settings] * 3
@@ -67,13 +67,13 @@ def test_a_backup_restores_with_its_names_replication_factor_and_settings(
 @pytest.mark.parametrize(
     ("shape", "names", "voters"),
     [
-        (Shape(nodes=2), NODES[:2], 2),
-        (Shape(nodes=6), [f"n{number}" for number in range(1, 7)], 5),
-        (Shape(names=("a", "b"), replicas=1), ["a", "b"], 1),
+        (RestoreOptions(nodes=2), NODES[:2], 2),
+        (RestoreOptions(nodes=6), [f"n{number}" for number in range(1, 7)], 5),
+        (RestoreOptions(names=("a", "b"), replicas=1), ["a", "b"], 1),
     ],
 )
 def test_flags_choose_another_layout(
-    shape: Shape, names: list[str], voters: int, tmp_path: Path
+    shape: RestoreOptions, names: list[str], voters: int, tmp_path: Path
 ) -> None:
     file = restore_to(golden("0.4.0", tmp_path), tmp_path / "new", shape, print)
 
@@ -84,15 +84,15 @@ def test_flags_choose_another_layout(
 @pytest.mark.parametrize(
     "shape",
     [
-        Shape(names=("a", "a")),
-        Shape(names=("",)),
-        Shape(names=("../a",)),
-        Shape(names=("growing",)),
-        Shape(names=("a", "b"), nodes=3),
+        RestoreOptions(names=("a", "a")),
+        RestoreOptions(names=("",)),
+        RestoreOptions(names=("../a",)),
+        RestoreOptions(names=("growing",)),
+        RestoreOptions(names=("a", "b"), nodes=3),
     ],
 )
 def test_unusable_names_are_refused_before_anything_is_written(
-    shape: Shape, tmp_path: Path
+    shape: RestoreOptions, tmp_path: Path
 ) -> None:
     backup = golden("0.4.0", tmp_path)
 
@@ -110,7 +110,9 @@ def test_any_prefixes_are_restored_and_survive_a_shared_settings_file(
     shared = tmp_path / "config.yaml"
     shared.write_text("node: kv-0\nheal_grace_seconds: 88\n")
 
-    restore_to(with_settings(carried_by(old), tmp_path), tmp_path / "new", Shape(nodes=1), print)
+    restore_to(
+        with_settings(carried_by(old), tmp_path), tmp_path / "new", RestoreOptions(nodes=1), print
+    )
 
     loaded = sources.load(file=shared, fallback=inherited_settings(tmp_path / "new" / "kv-0"))
     assert loaded.config == replace(old, heal_grace_seconds=88)
@@ -127,7 +129,7 @@ def test_a_node_that_was_not_restored_inherits_only_keep_writes(tmp_path: Path) 
 def test_a_setting_that_this_version_does_not_restore_is_reported(tmp_path: Path) -> None:
     backup, said = with_settings({"insecure_listen": ("true",)}, tmp_path), []
 
-    restore_to(backup, tmp_path / "new", Shape(nodes=1), said.append)
+    restore_to(backup, tmp_path / "new", RestoreOptions(nodes=1), said.append)
 
     assert not settings_of(tmp_path / "new" / "kv-0").insecure_listen
     assert any("NOT restored" in line and "insecure_listen" in line for line in said)
@@ -136,7 +138,7 @@ def test_a_setting_that_this_version_does_not_restore_is_reported(tmp_path: Path
 @pytest.mark.parametrize("settings", [{"heal": ("maybe",)}, {"heartbeat_ms": ("9000",)}])
 def test_invalid_settings_are_refused(settings: Carried, tmp_path: Path) -> None:
     with pytest.raises(BackupDamaged, match=next(iter(settings))):
-        restore_to(with_settings(settings, tmp_path), tmp_path / "new", Shape(), print)
+        restore_to(with_settings(settings, tmp_path), tmp_path / "new", RestoreOptions(), print)
 
 
 def test_differing_nodes_yield_all_prefixes_the_strictest_age_and_the_common_rest() -> None:

@@ -8,8 +8,8 @@ from raft.core.election_timeout import SharedElectionTimeout
 from raft.core.status import RaftStatus
 from shardkv.admin import replication_factor
 from shardkv.healing import growth, leader_placement
-from shardkv.healing.growth import Begun
-from shardkv.healing.planner import Growth, _Planner
+from shardkv.healing.growth import UnjoinedGroup
+from shardkv.healing.planner import GrowthView, _Planner
 from tests.scorecard.trials import Row, tests
 
 Patch = pytest.MonkeyPatch
@@ -21,9 +21,9 @@ def each_replica_waits_as_it_likes(patch: Patch) -> None:
 
 
 def begun_is_what_takes_no_part(patch: Patch) -> None:
-    def begun(self: _Planner, growth: Growth) -> tuple[Begun, ...]:
+    def begun(self: _Planner, growth: GrowthView) -> tuple[UnjoinedGroup, ...]:
         return tuple(
-            Begun(group.gid, tuple(member.node for member in group.members))
+            UnjoinedGroup(group.gid, tuple(member.node for member in group.members))
             for group in self._view.groups
             if group.gid not in {0, *growth.taking_part}
         )

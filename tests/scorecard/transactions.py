@@ -14,7 +14,7 @@ from raft.host.sessions import SessionTable, Verdict
 from raft.ports import Rows
 from shardctrler.types import ShardId
 from shardkv.backup import create
-from shardkv.backup.create import Taker
+from shardkv.backup.create import BackupCreator
 from shardkv.client.txn import coordinator, snapshots
 from shardkv.client.txn.coordinator import (
     AllocatedId,
@@ -392,16 +392,16 @@ def begins_beside_open_parts(patch: pytest.MonkeyPatch) -> None:
 
 def asks_no_second_time(patch: pytest.MonkeyPatch) -> None:
     """Whether groups stood still all the while is not looked at."""
-    stand_still = Taker._stand_still
+    stand_still = BackupCreator._stand_still
     said: dict[str, Any] = {}
 
-    async def broken(self: Taker, view: Any, seen: Any, seconds: float) -> Any:
+    async def broken(self: BackupCreator, view: Any, seen: Any, seconds: float) -> Any:
         stood = await stand_still(self, view, seen, seconds)
         if seconds:
             said["first"] = stood
         return said["first"]
 
-    patch.setattr(Taker, "_stand_still", broken)
+    patch.setattr(BackupCreator, "_stand_still", broken)
 
 
 def late_backups() -> Iterator[Trial]:

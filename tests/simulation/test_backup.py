@@ -15,9 +15,9 @@ from raft.ports import Rows as DiskRows
 from raft.types import EntryId, GroupId, Index, Term
 from shardctrler.errors import ChangeRefused, ShardCtrlerError
 from shardctrler.types import ShardId
-from shardkv.backup.create import BackupFailed, Cut, Taker
+from shardkv.backup.create import BackupCreator, BackupFailed, ConsistentCut
 from shardkv.backup.manifest import GroupFile, Manifest, decode, encode
-from shardkv.backup.restore import Birth, plant
+from shardkv.backup.restore import GroupBootstrap, plant
 from shardkv.backup.rows import BackupDamaged, RowReader, check_cut
 from shardkv.healing.planner import HealPolicy
 from shardkv.protocol import admin as messages
@@ -68,7 +68,7 @@ class Rows(RowReader):
                 self.kept[key[skip:]] = decode_row(key, row).value or b""
 
 
-def keys_in(cut: Cut, memory: Memory) -> dict[bytes, bytes]:
+def keys_in(cut: ConsistentCut, memory: Memory) -> dict[bytes, bytes]:
     """Every key of a backup; each in one group only."""
     found: dict[bytes, bytes] = {}
     contents = {}
@@ -137,7 +137,7 @@ def test_a_backup_in_a_storm_of_moves_and_crashes_is_consistent_or_none(seed: in
                 if op.writes and op.happened and op.value
             }
             memory, lines = Memory(), list[str]()
-            taker = Taker(transport, controller, RateLimit(50_000), lines.append)
+            taker = BackupCreator(transport, controller, RateLimit(50_000), lines.append)
             try:
                 cut = await taker.take(memory, settle_seconds=6.0)
             except (BackupFailed, ShardCtrlerError, RaftError):
@@ -168,7 +168,7 @@ def test_states_that_nobody_reads_are_let_go() -> None:
         _, admin = await cluster.begin()
         await asyncio.sleep(2.0)
         transport = cluster.network.transport(Address("operator"))
-        taker = Taker(transport, admin, RateLimit(1), lambda _: None)
+        taker = BackupCreator(transport, admin, RateLimit(1), lambda _: None)
         reading = asyncio.ensure_future(taker.take(Memory(), settle_seconds=5.0))
         await asyncio.sleep(1.0)
         held = [n.assembly.backups.streams for n in cluster.nodes.values() if n.assembly]
@@ -218,7 +218,7 @@ def test_a_new_group_has_its_state_before_it_has_a_log() -> None:
         old.adopt(7, ONE_VOTER)
         old.commit([(b"kept", b"1"), (b"rewritten", b"old")], entry_id(5, 2), ONE_VOTER)
         capture = old.capture()
-        birth = Birth(record(), ONE_VOTER.voters[0])
+        birth = GroupBootstrap(record(), ONE_VOTER.voters[0])
         store = await target.create()
 
         def rewrite(rows: DiskRows) -> None:
@@ -246,7 +246,7 @@ def test_a_cut_that_does_not_fit_together_is_found_on_the_rows() -> None:
         assert number == 1
         transport = cluster.network.transport(Address("operator"))
         first, second = Memory(), Memory()
-        taker = Taker(transport, admin, RateLimit(1e9), lambda _: None)
+        taker = BackupCreator(transport, admin, RateLimit(1e9), lambda _: None)
         one = await taker.take(first, settle_seconds=5.0)
         await admin.move(
             ShardId(0), GroupId(2 if one.contents[GroupId(1)].phases[0][0] == 0 else 1)

@@ -9,7 +9,7 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import EntryId, GroupId, Index, Term
 from shardctrler.types import ShardId
-from shardkv.backup.create import Cut, Taker
+from shardkv.backup.create import BackupCreator, ConsistentCut
 from shardkv.client.recipes.files import Files
 from shardkv.protocol.files import chunk_key, decode_head, is_head, unseal
 from shardkv.statemachine.rows import prefix_of
@@ -36,7 +36,7 @@ class WithLives(Rows):
         }
 
 
-def files_in(cut: Cut, memory: Memory) -> int:
+def files_in(cut: ConsistentCut, memory: Memory) -> int:
     """How many files a backup has, each of them whole, and to stay."""
     kept: dict[bytes, bytes] = {}
     lives: set[bytes] = set()
@@ -81,7 +81,7 @@ def test_a_backup_has_whole_files_whatever_is_written_meanwhile(seed: int) -> No
         found = 0
         for _ in range(3):
             memory = Memory()
-            taker = Taker(transport, admin, RateLimit(1e9), lambda _: None)
+            taker = BackupCreator(transport, admin, RateLimit(1e9), lambda _: None)
             found += files_in(await taker.take(memory, settle_seconds=20.0), memory)
             await asyncio.sleep(rng.uniform(0, 1))
         ended = True

@@ -9,7 +9,7 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from shardctrler.errors import ShardCtrlerError
-from shardkv.backup.create import BackupFailed, Taker
+from shardkv.backup.create import BackupCreator, BackupFailed
 from shardkv.util.backoff import RateLimit
 from simulator.nemesis import Nemesis
 from simulator.transfers import OPENING, Heirs, Transfers, list_of
@@ -44,7 +44,7 @@ def taken(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int:
         kept: list[dict[bytes, list[str]]] = []
         for _ in range(backups):
             memory = Memory()
-            taker = Taker(transport, controller, RateLimit(10**9), lambda _: None)
+            taker = BackupCreator(transport, controller, RateLimit(10**9), lambda _: None)
             try:
                 cut = await taker.take(memory, settle_seconds=10.0)
             except (BackupFailed, ShardCtrlerError):
@@ -88,10 +88,10 @@ def test_so_it_has_although_leaders_fail(seed: int) -> None:
 def nobody_stands_still(patch: pytest.MonkeyPatch) -> None:
     """States are taken whatever is under way."""
 
-    async def broken(self: Taker, *_: object) -> dict[object, object]:
+    async def broken(self: BackupCreator, *_: object) -> dict[object, object]:
         return {}
 
-    patch.setattr(Taker, "_stand_still", broken)
+    patch.setattr(BackupCreator, "_stand_still", broken)
 
 
 @pytest.mark.release

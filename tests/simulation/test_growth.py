@@ -11,7 +11,7 @@ from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER
 from shardkv.client.clerk import Clerk
-from shardkv.datadir.disk_space import Space
+from shardkv.datadir.disk_space import DiskUsage
 from shardkv.errors import ShardKVError
 from shardkv.healing.planner import HealPolicy
 from simulator.cluster import SimCluster
@@ -133,7 +133,7 @@ def test_a_spare_relieves_full_nodes_whoever_dies_meanwhile(seed: int) -> None:
         rng = Random(seed)
         await lasting(10.0, lambda: len(shares(cluster)) <= 1, "it is a spare")
         for name in OLD:
-            cluster.nodes[name].space = Space(30, 100)
+            cluster.nodes[name].space = DiskUsage(30, 100)
         await asyncio.sleep(POLICY.crowded_seconds)
         for _ in range(3):  # while the groups are born, grow, join, or take their shards
             await asyncio.sleep(rng.random())

@@ -15,7 +15,7 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER
 from shardkv.client.clerk import Clerk
-from shardkv.datadir.disk_space import Space
+from shardkv.datadir.disk_space import DiskUsage
 from shardkv.errors import DiskFull
 from simulator.cluster import SimCluster
 from tests.support.healing_cluster import (
@@ -421,7 +421,7 @@ def test_a_full_disk_gives_leaderships_to_disks_with_room() -> None:
         clients = Clients(cluster, "full")
         full = cluster.leader(GroupId(1))
         assert full is not None
-        full.space = Space(free=4, total=100)
+        full.space = DiskUsage(free=4, total=100)
 
         await until(lambda: leads(cluster)[str(full.name)] == 0, 10.0, "it leads nothing")
         acknowledged = clients.acknowledged
@@ -439,7 +439,7 @@ def test_where_all_disks_are_full_writes_are_refused_and_the_rest_goes_on() -> N
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await clerk.put("key", "before")
         for node in cluster.nodes.values():
-            node.space = Space(free=49, total=1000)
+            node.space = DiskUsage(free=49, total=1000)
         await asyncio.sleep(2.0)
 
         began = asyncio.get_running_loop().time()
@@ -451,12 +451,12 @@ def test_where_all_disks_are_full_writes_are_refused_and_the_rest_goes_on() -> N
         await lasting(5.0, lambda: len(given(cluster)) == 2, "groups are led")
 
         for node in cluster.nodes.values():
-            node.space = Space(free=59, total=1000)
+            node.space = DiskUsage(free=59, total=1000)
         await asyncio.sleep(2.0)
         with pytest.raises(DiskFull):
             await clerk.put("key", "a little more room is not enough")
         for node in cluster.nodes.values():
-            node.space = Space(free=60, total=1000)
+            node.space = DiskUsage(free=60, total=1000)
         await asyncio.sleep(2.0)
         await clerk.put("key", "lifted by itself")
 

@@ -20,7 +20,7 @@ from shardkv.healing.planner import HealPolicy
 from shardkv.migration import abandoned, driver
 from shardkv.protocol.commands import Abandoned
 from shardkv.recovery.abandon_group import Abandoner
-from shardkv.recovery.lost_shards import Fates
+from shardkv.recovery.lost_shards import ShardOutcomes
 from shardkv.recovery.recover_group import Recoverer
 from shardkv.statemachine.shard import HeldShard
 from simulator.cli import run_seed
@@ -89,7 +89,7 @@ def broken_by(config: ScenarioConfig) -> str:
 def test_a_plan_that_forgets_what_begins_anew_breaks_c8(monkeypatch: pytest.MonkeyPatch) -> None:
     forgotten = Recoverer.forgotten
 
-    async def broken(self: Recoverer, *asked: Any) -> Fates | None:
+    async def broken(self: Recoverer, *asked: Any) -> ShardOutcomes | None:
         fates = await forgotten(self, *asked)
         return None if fates is None else fates._replace(anew=())
 

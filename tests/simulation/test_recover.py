@@ -21,7 +21,7 @@ from shardkv.protocol import admin
 from shardkv.protocol.access import TABLE
 from shardkv.protocol.recovery import REBIRTH, SUPERSEDED, Rebirth
 from shardkv.recovery.assessment import RecoveryRefused, explained
-from shardkv.recovery.controller_history import Missed
+from shardkv.recovery.controller_history import MissedChanges
 from shardkv.routing import SlotRouting
 from simulator.history import Kind
 from simulator.linearizability import judge_list
@@ -452,7 +452,7 @@ def test_a_controller_that_missed_configurations_takes_them_over_from_those_who_
         await asyncio.sleep(1.0)
 
         plan = await world.recoverer.plan(0, None)
-        assert await world.recoverer.missed(plan) == Missed(1, number, ())
+        assert await world.recoverer.missed(plan) == MissedChanges(1, number, ())
         now = asyncio.get_running_loop().time()
         node, _ = await world.recoverer.apply(world.admin, 0, deadline=now + 30)
 

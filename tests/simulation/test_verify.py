@@ -19,8 +19,8 @@ from shardkv.healing.planner import HealPolicy
 from shardkv.node.assembly import Assembly
 from shardkv.protocol.verify import METHODS
 from shardkv.statemachine.rows import DATA, encode_row, prefix_of
-from shardkv.verify.comparison import OLDER, Odd
-from shardkv.verify.scrubber import AGAIN_SECONDS, Inspector
+from shardkv.verify.comparison import OLDER, DivergentReplica
+from shardkv.verify.scrubber import AGAIN_SECONDS, Scrubber
 from shardkv.verify.service import DIFFERS, DROP_SECONDS
 from simulator.cluster import SimCluster
 from simulator.observer import InvariantBroken
@@ -94,7 +94,7 @@ async def writing(clerk: Clerk, pause: float = 0.0) -> AsyncIterator[list[int]]:
 
 def inspecting(
     cluster: SimCluster, *, heal: bool = True, round_seconds: float = 20.0
-) -> list[Inspector]:
+) -> list[Scrubber]:
     """Every node compares what it leads, a shard each few seconds."""
     inspectors = []
     for name, node in cluster.nodes.items():
@@ -103,7 +103,7 @@ def inspecting(
         def shards(gid: GroupId, assembly: Assembly = node.assembly) -> list[int]:
             return [one.shard for one in assembly.shards(gid)]
 
-        inspector = Inspector(
+        inspector = Scrubber(
             node.host,
             node.transport,
             cluster.chance.rng(f"inspector/{name}"),
@@ -236,7 +236,7 @@ def test_a_replica_that_differs_is_named_with_its_shard() -> None:
             spoil(replica, b"k", 3)
             found = await compared(cluster, G1)
 
-        assert found.verdict.odd == (Odd(node, (3,)),)
+        assert found.verdict.odd == (DivergentReplica(node, (3,)),)
         assert not found.verdict.undecided
         assert (await compared(cluster, GroupId(0))).verdict.odd == ()
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from labrpc.grpc.tls import Admits, Tls
-from shardkv.settings.tls import TlsFiles, Watched
+from shardkv.settings.tls import CertificateReloader, TlsFiles
 
 _CURVE = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
 
@@ -69,7 +69,7 @@ class Authority:
 
 def tls(files: TlsFiles, *, ask: bool = True, admits: Admits | None = None) -> Tls:
     """As a node of these files has it."""
-    watched = Watched(files, time.monotonic)
+    watched = CertificateReloader(files, time.monotonic)
     return Tls(
         watched.current,
         ask,

@@ -18,7 +18,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
 from shardkv.healing.planner import HealPolicy
 from shardkv.recovery.abandon_group import Abandoner
-from shardkv.recovery.lost_shards import Fates
+from shardkv.recovery.lost_shards import ShardOutcomes
 from shardkv.recovery.recover_group import Recoverer
 from shardkv.statemachine.epochs import SPAN
 from shardkv.statemachine.phases import SETTLED, Phase
@@ -159,7 +159,7 @@ class World:
                 served[shard] += phase is Phase.SERVING
         return served == [1] * NSHARDS
 
-    async def fates(self, gid: GroupId) -> Fates:
+    async def fates(self, gid: GroupId) -> ShardOutcomes:
         """What the plan says of the shards of a group that lost its majority."""
         view = await self.admin.newest()
         plan = await self.recoverer.plan(gid, view.directory.groups[gid])

@@ -18,7 +18,7 @@ from labrpc.grpc.tls import Tls
 from shardkv.node.auth.peer_admission import KnownNodes, refusal
 from shardkv.settings import tls_contexts
 from shardkv.settings.table import NodeConfig
-from shardkv.settings.tls import TlsFiles, Watched
+from shardkv.settings.tls import CertificateReloader, TlsFiles
 from shardkv.settings.values import OFF, host_of
 from shardkv.util.text import shown
 
@@ -52,7 +52,7 @@ class NodeTls:
         addresses: Sequence[tuple[str, str]] = (),
     ) -> None:
         self._ask_clients, self._known, self._addresses = ask_clients, known, addresses
-        self._watched = watched = Watched(files, clock)
+        self._watched = watched = CertificateReloader(files, clock)
         self._judged = watched.current()
         self._not_after = 0.0
         self._flaws: tuple[str, ...] = ()
@@ -128,7 +128,7 @@ class NodeTls:
 
 
 def following(
-    watched: Watched, *, ask: bool, told: type[ssl.SSLObject] = ssl.SSLObject
+    watched: CertificateReloader, *, ask: bool, told: type[ssl.SSLObject] = ssl.SSLObject
 ) -> ssl.SSLContext:
     """A context for a port, which begins each handshake with the
     certificates of that moment."""

@@ -12,7 +12,7 @@ from raft.types import GroupId
 from shardkv.backup import files
 from shardkv.backup.files import BackupWriter
 from shardkv.backup.manifest import GroupFile, Manifest, decode, encode
-from shardkv.backup.restore import Shape, _planned
+from shardkv.backup.restore import RestoreOptions, _planned
 
 GID = GroupId(0)
 ROWS = b"rows"
@@ -119,4 +119,6 @@ def test_a_restored_cluster_has_as_many_nodes_as_there_were(nodes: int, restored
     )  # fmt: skip
 
     assert decode(encode(manifest)) == manifest
-    assert len(_planned(decode(encode(manifest)), Path("/data"), Shape()).nodes) == restored
+    assert (
+        len(_planned(decode(encode(manifest)), Path("/data"), RestoreOptions()).nodes) == restored
+    )

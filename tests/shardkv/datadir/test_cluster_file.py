@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 
 from shardkv.datadir import cluster_file
-from shardkv.datadir.cluster_file import ClusterFile, NodePlace
+from shardkv.datadir.cluster_file import ClusterFile, NodeEntry
 from shardkv.settings.table import ConfigError
 
 
-def place(port: int, node: str) -> NodePlace:
-    return NodePlace(
+def place(port: int, node: str) -> NodeEntry:
+    return NodeEntry(
         client=f"127.0.0.1:{port}",
         peer=f"127.0.0.1:{port + 1}",
         http=f"127.0.0.1:{port + 2}",

@@ -13,7 +13,7 @@ from shardkv.datadir.disk_space import (
     BALLAST_FILE,
     DatabaseSizes,
     DiskSpace,
-    Space,
+    DiskUsage,
     give_up_ballast,
     make_ballast,
     space_of,
@@ -25,7 +25,7 @@ from shardkv.types import SessionId
 
 S0 = ShardId(0)
 GIB = 1024 * MIB
-WIDE = Space(free=80 * GIB, total=100 * GIB)
+WIDE = DiskUsage(free=80 * GIB, total=100 * GIB)
 
 
 def test_a_full_disk_takes_what_makes_room_and_what_costs_none() -> None:
@@ -45,7 +45,7 @@ def test_the_two_marks_lie_apart() -> None:
     """A disk at its mark does not go on and off."""
     free = [100.0, 5.0, 4.9, 5.1, 5.9, 6.0, 5.0, 4.0]
     left = iter(free)
-    disk = DiskSpace(lambda: Space(int(next(left) * 10), 1000))
+    disk = DiskSpace(lambda: DiskUsage(int(next(left) * 10), 1000))
 
     roomy = []
     for _ in free:
@@ -58,7 +58,7 @@ def test_the_two_marks_lie_apart() -> None:
 def test_who_asks_after_a_node_with_a_full_disk_is_told() -> None:
     """As long as it lasts: with the figure of the last look, and what must be free again."""
     left = iter([0.5, 0.049, 0.055, 0.06])
-    disk = DiskSpace(lambda: Space(int(next(left) * 1000), 1000))
+    disk = DiskSpace(lambda: DiskUsage(int(next(left) * 1000), 1000))
 
     told = []
     for _ in range(4):
@@ -73,7 +73,7 @@ def test_who_asks_after_a_node_with_a_full_disk_is_told() -> None:
 
 
 def test_without_a_watermark_nobody_is_refused() -> None:
-    disk = DiskSpace(lambda: Space(0, 1000), percent_min=0)
+    disk = DiskSpace(lambda: DiskUsage(0, 1000), percent_min=0)
 
     disk.look()
 
@@ -81,9 +81,9 @@ def test_without_a_watermark_nobody_is_refused() -> None:
 
 
 def test_a_look_that_fails_changes_nothing() -> None:
-    answers: Iterator[Space | OSError] = iter([Space(1, 1000), OSError(errno.EIO, "gone")])
+    answers: Iterator[DiskUsage | OSError] = iter([DiskUsage(1, 1000), OSError(errno.EIO, "gone")])
 
-    def look() -> Space:
+    def look() -> DiskUsage:
         answer = next(answers)
         if isinstance(answer, OSError):
             raise answer
@@ -94,7 +94,7 @@ def test_a_look_that_fails_changes_nothing() -> None:
     disk.look()
 
     assert not disk.roomy
-    assert disk.space == Space(1, 1000)
+    assert disk.space == DiskUsage(1, 1000)
 
 
 def test_the_volume_of_a_directory(tmp_path: Path) -> None:
@@ -108,13 +108,15 @@ def test_the_volume_of_a_directory(tmp_path: Path) -> None:
     ("space", "size"),
     [
         pytest.param(WIDE, 64 * MIB, id="as wished for"),
-        pytest.param(Space(900 * MIB, 1000 * MIB), 50 * MIB, id="at most a twentieth"),
-        pytest.param(Space(7 * GIB, 100 * GIB), 64 * MIB, id="above the mark"),
-        pytest.param(Space(6 * GIB, 100 * GIB), 0, id="not where it takes what keeps writes going"),
-        pytest.param(Space(0, 0), 0, id="a volume that says nothing"),
+        pytest.param(DiskUsage(900 * MIB, 1000 * MIB), 50 * MIB, id="at most a twentieth"),
+        pytest.param(DiskUsage(7 * GIB, 100 * GIB), 64 * MIB, id="above the mark"),
+        pytest.param(
+            DiskUsage(6 * GIB, 100 * GIB), 0, id="not where it takes what keeps writes going"
+        ),
+        pytest.param(DiskUsage(0, 0), 0, id="a volume that says nothing"),
     ],
 )
-def test_the_ballast_s_size(tmp_path: Path, space: Space, size: int) -> None:
+def test_the_ballast_s_size(tmp_path: Path, space: DiskUsage, size: int) -> None:
     assert make_ballast(tmp_path, 64 * MIB, space, 5.0) == size
 
     path = tmp_path / BALLAST_FILE
@@ -168,11 +170,11 @@ def test_a_disk_without_room_for_it_is_no_reason_not_to_start(
 def test_the_ballast_leaves_what_opening_a_database_writes(tmp_path: Path) -> None:
     """Without a watermark it was made again at each start, out of the room that it had just been
     given up for."""
-    assert make_ballast(tmp_path, 72 * MIB, Space(72 * MIB, 20 * 1024 * MIB), 0.0) == 0
+    assert make_ballast(tmp_path, 72 * MIB, DiskUsage(72 * MIB, 20 * 1024 * MIB), 0.0) == 0
 
 
 def test_who_has_space_to_give_back_is_asked_as_long_as_there_is_little() -> None:
-    volume, asked = [Space(free, 100) for free in (50, 9, 11, 12, 50)], []
+    volume, asked = [DiskUsage(free, 100) for free in (50, 9, 11, 12, 50)], []
     space = DiskSpace(lambda: volume.pop(0), 10.0, lambda: asked.append(space.space.free))
     while volume:
         space.look()

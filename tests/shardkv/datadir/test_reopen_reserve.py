@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from shardkv.datadir.disk_space import Space
-from shardkv.datadir.reopen_reserve import ARRIVING_BYTES, LOOK_SECONDS, PLENTY_BYTES, RoomToOpen
+from shardkv.datadir.disk_space import DiskUsage
+from shardkv.datadir.reopen_reserve import ARRIVING_BYTES, LOOK_SECONDS, PLENTY_BYTES, ReopenReserve
 from shardkv.limits import MIB
 from tests.support.small_disk import small_disk
 
@@ -16,11 +16,11 @@ class Volume:
     def __init__(self, free: int) -> None:
         self.free, self.now, self.looks = free, 0.0, 0
 
-    def look(self) -> Space:
+    def look(self) -> DiskUsage:
         self.looks += 1
         if self.free < 0:
             raise OSError("gone")
-        return Space(self.free, 1 << 40)
+        return DiskUsage(self.free, 1 << 40)
 
 
 def test_the_logs_count_twice_and_tables_once(tmp_path: Path) -> None:
@@ -28,7 +28,7 @@ def test_the_logs_count_twice_and_tables_once(tmp_path: Path) -> None:
     (tmp_path / "log" / "7.log").write_bytes(bytes(3000))
     (tmp_path / "log" / "5.ldb").write_bytes(bytes(500))
     volume = Volume(ARRIVING_BYTES + 6500)
-    roomy = RoomToOpen(tmp_path, volume.look, lambda: volume.now)
+    roomy = ReopenReserve(tmp_path, volume.look, lambda: volume.now)
 
     assert roomy()
     volume.free -= 1

@@ -13,7 +13,7 @@ from raft.types import NodeId
 from shardctrler.types import Directory, NodeAddresses, View, first_config
 from shardkv.admin.cluster_init import ClusterOptions, founding
 from shardkv.cli.status import merged
-from shardkv.diagnosis.events import EventLog, Local, local_events
+from shardkv.diagnosis.events import EventLog, LocalGroupView, local_events
 from shardkv.healing.planner import NodeView
 from shardkv.node.event_log import Noticing, Surroundings
 from shardkv.node.peer_directories import NODES_FILE, Neighbours
@@ -142,11 +142,11 @@ def test_disks_that_fill_up_are_noted_and_who_leads_next_repeats_nothing() -> No
 
 
 def test_a_group_that_loses_its_leader_or_changes_its_voters_is_noted() -> None:
-    led = Local(1, 7, "n2", "", ("n1", "n2", "n3"), 5)
+    led = LocalGroupView(1, 7, "n2", "", ("n1", "n2", "n3"), 5)
     lost = led._replace(leader="")
     other = led._replace(voters=("n1", "n2", "n4"), membership_at=9, term=8)
 
-    def texts(before: Local | None, now: Local) -> list[str]:
+    def texts(before: LocalGroupView | None, now: LocalGroupView) -> list[str]:
         known = {} if before is None else {1: before}
         return [event.text for event in local_events("n1", [now], 0, known)]
 
@@ -157,7 +157,7 @@ def test_a_group_that_loses_its_leader_or_changes_its_voters_is_noted() -> None:
 
 
 def test_a_log_goes_on_after_a_restart_and_repeats_nothing() -> None:
-    led = Local(1, 7, "n2", "")
+    led = LocalGroupView(1, 7, "n2", "")
     before = EventLog()
     before.add(local_events("n1", [led], 3), "then")
 

@@ -13,17 +13,17 @@ import pytest
 from shardctrler.node_states import NodeState
 from shardkv.admin.bootstrap import GroupSpec, sets_of, spread
 from shardkv.admin.replica_placement import Place, apart, closeness, place
-from shardkv.healing.growth import Begun, Fill, is_crowded, next_groups, shared_groups
+from shardkv.healing.growth import NodeUsage, UnjoinedGroup, is_crowded, next_groups, shared_groups
 from shardkv.healing.planner import (
-    Add,
+    AbortChange,
+    AddVoters,
     ClusterView,
-    Found,
-    Growth,
+    CreateGroups,
+    GrowthView,
     HealPolicy,
+    MoveReplica,
     NodeView,
-    Replace,
-    Spread,
-    Undo,
+    ReplaceReplica,
     crowded,
     plan,
 )
@@ -39,7 +39,9 @@ def growing(
     *parts: Any, shards: int = 64, taking_part: tuple[int, ...] = (1,), seconds: float = 20.0
 ) -> ClusterView:
     known = frozenset(taking_part)
-    return replace(cluster(*parts), growth=Growth(3, 7, shards, known, known), new_seconds=seconds)
+    return replace(
+        cluster(*parts), growth=GrowthView(3, 7, shards, known, known), new_seconds=seconds
+    )
 
 
 @pytest.mark.parametrize(
@@ -108,7 +110,9 @@ def test_what_new_nodes_get(view: ClusterView, groups: dict[int, str]) -> None:
     step = plan(view, POLICY).step
 
     assert step == (
-        Found(tuple(GroupSpec(gid, tuple(nodes.split())) for gid, nodes in groups.items()), 7)
+        CreateGroups(
+            tuple(GroupSpec(gid, tuple(nodes.split())) for gid, nodes in groups.items()), 7
+        )
         if groups
         else None
     )
@@ -138,7 +142,9 @@ def test_each_node_gets_equally_many_groups_whatever_was_begun() -> None:
     parts = [(), ("n0",), ("n0", "n1", "n2")]
     for first, second, other in product(parts, parts, [(), ("n3",), ("n3", "n4", "n5")]):
         begun = tuple(
-            Begun(gid, nodes) for gid, nodes in enumerate((first, second, other), start=2) if nodes
+            UnjoinedGroup(gid, nodes)
+            for gid, nodes in enumerate((first, second, other), start=2)
+            if nodes
         )
 
         wishes = next_groups(dict.fromkeys(names, ()), begun, copies=3, each=2, first_gid=5)
@@ -192,7 +198,9 @@ def test_shared_groups_that_were_cut_off_are_finished() -> None:
     first = shared_groups(new, others, [others], (), copies=3, most=12, first_gid=2)
     assert len(first) == 3
     for cuts in product(range(4), repeat=3):
-        begun = [Begun(w.gid, w.nodes[:cut]) for w, cut in zip(first, cuts, strict=True) if cut]
+        begun = [
+            UnjoinedGroup(w.gid, w.nodes[:cut]) for w, cut in zip(first, cuts, strict=True) if cut
+        ]
 
         again = shared_groups(new, others, [others], begun, copies=3, most=12, first_gid=5)
 
@@ -203,7 +211,7 @@ def test_shared_groups_that_were_cut_off_are_finished() -> None:
 
 def test_who_is_full_stays_so_until_well_below_the_limit() -> None:
     def crowded(disk: float, *, before: bool, spare: float = 0.1, loop: float = 0.0) -> bool:
-        return is_crowded(Fill(spare), [Fill(0.2), Fill(disk, loop)], before=before)
+        return is_crowded(NodeUsage(spare), [NodeUsage(0.2), NodeUsage(disk, loop)], before=before)
 
     assert not crowded(0.59, before=False) and crowded(0.60, before=False)
     assert crowded(0.51, before=True) and not crowded(0.49, before=True)
@@ -223,7 +231,7 @@ def test_spares_get_groups_once_another_node_has_been_full_for_a_while() -> None
 
     step = plan(spared(view), POLICY).step
 
-    assert isinstance(step, Found)
+    assert isinstance(step, CreateGroups)
     assert [set(wish.nodes) for wish in step.groups] == [
         {"n4", "n1", "n2"}, {"n4", "n3", "n1"}, {"n4", "n2", "n3"},
     ]  # fmt: skip
@@ -296,7 +304,7 @@ class Zones:
         ]
         held = frozenset(range(1, len(groups) + 1))
         return replace(
-            cluster(*nodes, *groups), growth=Growth(3, 1, 64, held, held), close_seconds=100.0
+            cluster(*nodes, *groups), growth=GrowthView(3, 1, 64, held, held), close_seconds=100.0
         )
 
     def closeness(self) -> list[int]:
@@ -309,7 +317,7 @@ def test_copies_come_apart_and_to_rest(seed: int) -> None:
     only a node that would hold more than the others keeps a group from being as far as can be."""
     zones = Zones(Random(seed))
 
-    while isinstance(step := plan(zones.view(), POLICY).step, Spread):
+    while isinstance(step := plan(zones.view(), POLICY).step, MoveReplica):
         before = zones.closeness()
         names = zones.voters[step.gid - 1]
         assert step.to not in names
@@ -336,11 +344,11 @@ def test_a_replica_moves_only_while_all_is_well() -> None:
         held = frozenset({1})
         return replace(
             cluster(*nodes, group(1, **more)),
-            growth=Growth(3, 1, 64, held, held),
+            growth=GrowthView(3, 1, 64, held, held),
             close_seconds=100.0,
         )
 
-    step = Spread(1, "n1", "n2", 2, "n4", "n1 is in a, too")
+    step = MoveReplica(1, "n1", "n2", 2, "n4", "n1 is in a, too")
     assert plan(view(), POLICY).step == step
     assert plan(view(heard=("n2",)), POLICY).step is None, "its leader does not hear n3"
     assert plan(view(lags=(("n2", 0), ("n3", 101))), POLICY).step is None, "n3 lags"
@@ -369,9 +377,9 @@ def test_it_says_what_two_copies_share_and_need_not() -> None:
             for at, where in enumerate(places, start=1)
         ]
         held = frozenset({1})
-        view = replace(cluster(*nodes, group(1)), growth=Growth(3, 1, 64, held, held))
+        view = replace(cluster(*nodes, group(1)), growth=GrowthView(3, 1, 64, held, held))
         step = plan(replace(view, close_seconds=100.0), POLICY).step
-        assert isinstance(step, Spread)
+        assert isinstance(step, MoveReplica)
         return step.reason
 
     assert reason("eu/a/m1", "eu/a/m1", "eu/b/m1", "eu/c/m1") == "n1 is in eu/a, too"
@@ -407,7 +415,7 @@ def test_a_replica_that_moves_is_not_called_back_because_its_old_node_lives() ->
 
     assert plan(cluster(*nodes, node("n3"), under_way), POLICY).step is None
     taken_back = plan(cluster(*nodes, node("n3"), under_way._replace(spreads=False)), POLICY).step
-    assert isinstance(taken_back, Undo)
+    assert isinstance(taken_back, AbortChange)
 
 
 # From a layout until nothing more is done
@@ -450,7 +458,7 @@ class Played:
         known = frozenset(self.groups) - {0} - self.begun
         return replace(
             cluster(*nodes, *groups, uneven=0.0),
-            growth=Growth(3, 1, 64, known, known) if self.grows else None,
+            growth=GrowthView(3, 1, 64, known, known) if self.grows else None,
             close_seconds=100.0,
             new_seconds=100.0,
         )
@@ -462,12 +470,12 @@ class Played:
             match step:
                 case None:
                     return why
-                case Found(wishes, _):
+                case CreateGroups(wishes, _):
                     self.groups |= {wish.gid: list(wish.nodes) for wish in wishes}
                     self.begun -= {wish.gid for wish in wishes}
-                case Spread(gid, _, away, _, to, _) | Replace(gid, _, away, _, to):
+                case MoveReplica(gid, _, away, _, to, _) | ReplaceReplica(gid, _, away, _, to):
                     self.groups[gid][self.groups[gid].index(away)] = to
-                case Add(gid, _, more, _):
+                case AddVoters(gid, _, more, _):
                     self.groups[gid] += more
         raise AssertionError("it never ends")
 

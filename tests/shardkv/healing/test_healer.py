@@ -25,9 +25,9 @@ from shardctrler.types import (
 )
 from shardkv.errors import Unavailable
 from shardkv.healing.healer import STEP_SECONDS_MAX, Healer
-from shardkv.healing.heartbeats import Own
-from shardkv.healing.observations import REST_SECONDS, SHUN_SECONDS, Ours
-from shardkv.healing.planner import GroupView, HealingStep, HealPolicy, Plan, Undo
+from shardkv.healing.heartbeats import LocalNodeState
+from shardkv.healing.observations import REST_SECONDS, SHUN_SECONDS, StartedChange
+from shardkv.healing.planner import AbortChange, GroupView, HealingStep, HealPolicy, Plan
 from shardkv.protocol import admin
 from shardkv.protocol.admin import (
     BEAT,
@@ -94,7 +94,7 @@ class Watching:
             cast(Host, host),
             cast(Transport, nodes),
             view=lambda: self.view,
-            own=lambda: Own(1),
+            own=lambda: LocalNodeState(1),
             moving=lambda gid: False,
             controller=cast(ControllerClient, None),
             policy=HealPolicy(grace_seconds=600.0),
@@ -369,7 +369,7 @@ def test_a_newcomer_with_an_older_id_is_somebody_else_s(
         watching = Watching(Nodes({"n2": led_by_n2(**change), "n3": ALIVE}))
         await look(watching)
         assert watching.healer._watch is not None
-        watching.healer._watch.ours[1] = Ours(("n1",), (3,), 9)
+        watching.healer._watch.ours[1] = StartedChange(("n1",), (3,), 9)
         return (await look(watching)).ours
 
     assert run(main()) == ours
@@ -385,7 +385,7 @@ def test_a_replacement_that_ended_is_not_taken_for_the_next_one() -> None:
         watching = Watching(nodes)
         await look(watching)
         assert watching.healer._watch is not None
-        watching.healer._watch.ours[1] = Ours(("n1",), (3,), 9)
+        watching.healer._watch.ours[1] = StartedChange(("n1",), (3,), 9)
         await look(watching)
         nodes.answers["n2"] = led_by_n2(**change)
         return (await look(watching)).ours
@@ -420,7 +420,7 @@ def test_a_node_that_never_gets_further_than_its_start_is_silent_all_the_same() 
     assert run(main()) == ["suspect", "suspect", "dead", "dead", "suspect"]
 
 
-UNDO = Undo(1, "n2", (9,), "n3 never made it", "n3")
+UNDO = AbortChange(1, "n2", (9,), "n3 never made it", "n3")
 
 
 def carrying_out(monkeypatch: pytest.MonkeyPatch, work: Callable[[], Awaitable[None]]) -> Watching:

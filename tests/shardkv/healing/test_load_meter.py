@@ -2,7 +2,13 @@
 
 import time
 
-from shardkv.healing.load_meter import WINDOW_SECONDS, Effort, Spent, spent_here, this_machine
+from shardkv.healing.load_meter import (
+    WINDOW_SECONDS,
+    LoadMeter,
+    ThreadTimes,
+    spent_here,
+    this_machine,
+)
 from shardkv.protocol.admin import GroupWork, Work
 
 
@@ -10,8 +16,8 @@ class Thread:
     """One that computes as told, with what its groups were asked for."""
 
     def __init__(self) -> None:
-        self.now, self.spent, self.asked = 100.0, Spent(7.0, 3.0), {1: 50, 2: 50}
-        self.effort = Effort(lambda: self.spent, lambda: dict(self.asked), "m")
+        self.now, self.spent, self.asked = 100.0, ThreadTimes(7.0, 3.0), {1: 50, 2: 50}
+        self.effort = LoadMeter(lambda: self.spent, lambda: dict(self.asked), "m")
 
     def goes_on(
         self,
@@ -21,7 +27,7 @@ class Thread:
         asked: dict[int, int] | None = None,
     ) -> Work:
         self.now += seconds
-        self.spent = Spent(self.spent.computing + computing, self.spent.waiting + waiting)
+        self.spent = ThreadTimes(self.spent.computing + computing, self.spent.waiting + waiting)
         for gid, count in (asked or {}).items():
             self.asked[gid] = self.asked.get(gid, 0) + count
         return self.effort.now(self.now)

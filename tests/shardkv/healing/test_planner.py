@@ -8,17 +8,17 @@ from typing import Any
 import pytest
 
 from shardkv.healing.planner import (
-    Add,
+    AbortChange,
+    AddVoters,
     ClusterView,
-    Gather,
+    GatherLeaders,
     GroupView,
     HealingStep,
     HealPolicy,
     Health,
+    LeaderTransfer,
     NodeView,
-    Replace,
-    Transfer,
-    Undo,
+    ReplaceReplica,
     describe,
     health,
     misplaced,
@@ -61,14 +61,14 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
     [
         pytest.param(four(0.0, group()), None, id="all is well"),
         pytest.param(
-            four(0.0, WIPED), Replace(1, "n1", "n3", 3, "n3"), id="a node that lost its data"
+            four(0.0, WIPED), ReplaceReplica(1, "n1", "n3", 3, "n3"), id="a node that lost its data"
         ),
         pytest.param(
             four(0.0, WIPED._replace(wiped_seconds=4.9)), None, id="that may be about to change"
         ),
         pytest.param(
             cluster(node("n1"), node("n2"), node("n3", roomy=False), node("n4"), WIPED),
-            Replace(1, "n1", "n3", 3, "n4"),
+            ReplaceReplica(1, "n1", "n3", 3, "n4"),
             id="a node that lost its data and has no room",
         ),
         pytest.param(
@@ -76,12 +76,12 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
                 node("n1"), node("n2"), node("n3", GONE), node("n4"), node("n5"),
                 group(nodes="n1 n2 n3 n4 n5", heard=("n2", "n5"), wiped=(4,), wiped_seconds=5.0),
             ),
-            Replace(1, "n1", "n4", 4, "n4"),
+            ReplaceReplica(1, "n1", "n4", 4, "n4"),
             id="a dead one that has no other place keeps none waiting that has its own",
         ),
         pytest.param(
             holding(four(0.0, WIPED), "n3", (1, 9)),
-            Replace(1, "n1", "n3", 3, "n4"),
+            ReplaceReplica(1, "n1", "n3", 3, "n4"),
             id="a node that lost its data and has yet to drop another replica",
         ),
         pytest.param(
@@ -96,7 +96,7 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
         ),
         pytest.param(four(GONE - 0.1, WITHOUT_N3), None, id="the grace period is not over"),
         pytest.param(
-            four(GONE, WITHOUT_N3), Replace(1, "n1", "n3", 3, "n4"), id="dead past the grace"
+            four(GONE, WITHOUT_N3), ReplaceReplica(1, "n1", "n3", 3, "n4"), id="dead past the grace"
         ),
         pytest.param(
             four(GONE, group()), None, id="silent to us, and its group's leader hears it: not dead"
@@ -134,48 +134,48 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
         pytest.param(
             cluster(node("n1"), node("n2"), node("n3", GONE), node("n4", 4.0), node("n5"),
                     WITHOUT_N3),
-            Replace(1, "n1", "n3", 3, "n5"),
+            ReplaceReplica(1, "n1", "n3", 3, "n5"),
             id="a suspect node is no target",
         ),
         pytest.param(
             cluster(node("n1"), node("n2"), node("n3", GONE), node("n4", roomy=False), node("n5"),
                     WITHOUT_N3),
-            Replace(1, "n1", "n3", 3, "n5"),
+            ReplaceReplica(1, "n1", "n3", 3, "n5"),
             id="nor is one whose disk is full",
         ),
         pytest.param(
             cluster(node("n1"), node("n2"), node("n3", GONE), node("n4", shunned=True), node("n5"),
                     WITHOUT_N3),
-            Replace(1, "n1", "n3", 3, "n5"),
+            ReplaceReplica(1, "n1", "n3", 3, "n5"),
             id="nor one where it came to nothing lately",
         ),
         pytest.param(
             four(GONE, WITHOUT_N3._replace(resting=True), WITHOUT_N3._replace(gid=2)),
-            Replace(2, "n1", "n3", 3, "n4"),
+            ReplaceReplica(2, "n1", "n3", 3, "n4"),
             id="a group of which a step failed keeps no other waiting",
         ),
         pytest.param(
             cluster(node("n1"), node("n2"), node("n3", GONE), node("n4", 0.0, (1, 2)), node("n5"),
                     WITHOUT_N3._replace(learners=())),
-            Replace(1, "n1", "n3", 3, "n5"),
+            ReplaceReplica(1, "n1", "n3", 3, "n5"),
             id="nor one that still holds an earlier replica of the group",
         ),
         pytest.param(
             cluster(node("n1"), node("n2"), node("n3", GONE), node("n4"), node("n5"), node("n6"),
                     WITHOUT_N3, group(2, "n4", "n4 n5 n6"), group(3, "n5", "n5 n4 n6"),
                     group(4, "n4", "n4 n5 n1")),
-            Replace(1, "n1", "n3", 3, "n6"),
+            ReplaceReplica(1, "n1", "n3", 3, "n6"),
             id="the least loaded node takes it",
         ),
         pytest.param(
             cluster(node("n1"), node("n2"), node("n3", GONE), node("n4"), node("n5"),
                     WITHOUT_N3, group(2, "n4", "n4 n1 n2")),
-            Replace(1, "n1", "n3", 3, "n5"),
+            ReplaceReplica(1, "n1", "n3", 3, "n5"),
             id="an empty active node takes it first",
         ),
         pytest.param(
             four(GONE, WITHOUT_N3._replace(gid=0)),
-            Replace(0, "n1", "n3", 3, "n4"),
+            ReplaceReplica(0, "n1", "n3", 3, "n4"),
             id="the controller's group is mended too",
         ),
         pytest.param(
@@ -183,7 +183,7 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
         ),
         pytest.param(
             holding(four(0.0, LEARNS), "n4", (1, 4)),
-            Undo(1, "n1", (4,), "n3 is back"),
+            AbortChange(1, "n1", (4,), "n3 is back"),
             id="the dead returned before the promotion: undone",
         ),
         pytest.param(
@@ -198,7 +198,7 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
         ),
         pytest.param(
             cluster(node("n1"), node("n2"), node("n3", GONE), node("n4", 30.0), node("n5"), LEARNS),
-            Undo(1, "n1", (4,), "n4 is dead", "n4"),
+            AbortChange(1, "n1", (4,), "n4 is dead", "n4"),
             id="the newcomer died: another one is looked for",
         ),
         pytest.param(
@@ -208,7 +208,7 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
         ),
         pytest.param(
             cluster(node("n1"), node("n2"), node("n3"), node("n4", GONE), LEARNS._replace(ours=())),
-            Undo(1, "n1", (4,), "n4 is dead", "n4"),
+            AbortChange(1, "n1", (4,), "n4 is dead", "n4"),
             id="and not more than that",
         ),
         pytest.param(
@@ -218,7 +218,7 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
         ),
         pytest.param(
             four(GONE, LEARNS._replace(orphan_seconds=5.0, ours=())),
-            Undo(1, "n1", (4,), "n4 was never given that replica", "n4"),
+            AbortChange(1, "n1", (4,), "n4 was never given that replica", "n4"),
             id="a learner that was never filled is struck, whoever added it",
         ),
         pytest.param(
@@ -228,7 +228,7 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
         ),
         pytest.param(
             holding(four(GONE, LEARNS._replace(silent=(("n4", 30.0),))), "n4", (1, 4)),
-            Undo(1, "n1", (4,), "n1 does not hear n4: is its peer address right?", "n4"),
+            AbortChange(1, "n1", (4,), "n1 does not hear n4: is its peer address right?", "n4"),
             id="one that answers us and not its leader never catches up",
         ),
         pytest.param(
@@ -245,7 +245,7 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
         ),
         pytest.param(
             cluster(node("n1", roomy=False), node("n2"), node("n3"), group()),
-            Transfer(1, "n1", "n2", 2, "the disk of n1 is full"),
+            LeaderTransfer(1, "n1", "n2", 2, "the disk of n1 is full"),
             id="a leader without room: lead from where there is some",
         ),
         pytest.param(
@@ -282,17 +282,17 @@ def at_work(*shares: float, **more: Any) -> list[GroupView]:
     [
         pytest.param(
             cluster(*FULL, *at_work(0.5, 0.3)),
-            Transfer(1, "n1", "n2", 2, "n1 is busy for 90% of its time, n2 for 10%"),
+            LeaderTransfer(1, "n1", "n2", 2, "n1 is busy for 90% of its time, n2 for 10%"),
             id="the busiest group goes",
         ),
         pytest.param(
             cluster(FULL[0], busy("n2", 0.2), CALM[2], *at_work(0.5, 0.3)),
-            Transfer(1, "n1", "n3", 3, "n1 is busy for 90% of its time, n3 for 10%"),
+            LeaderTransfer(1, "n1", "n3", 3, "n1 is busy for 90% of its time, n3 for 10%"),
             id="to the idlest of its nodes",
         ),
         pytest.param(
             cluster(*FULL, *at_work(0.88, 0.2)),
-            Transfer(2, "n1", "n2", 2, "n1 is busy for 90% of its time, n2 for 10%"),
+            LeaderTransfer(2, "n1", "n2", 2, "n1 is busy for 90% of its time, n2 for 10%"),
             id="but not one that would only fill another node",
         ),
         pytest.param(
@@ -321,12 +321,12 @@ def at_work(*shares: float, **more: Any) -> list[GroupView]:
         ),
         pytest.param(
             cluster(*FULL, *at_work(0.5, 0.3, lags=(("n2", 101), ("n3", 0)))),
-            Transfer(1, "n1", "n3", 3, "n1 is busy for 90% of its time, n3 for 10%"),
+            LeaderTransfer(1, "n1", "n3", 3, "n1 is busy for 90% of its time, n3 for 10%"),
             id="never to a replica that lags",
         ),
         pytest.param(
             cluster(*FULL, *at_work(0.5, 0.3, heard=("n3",))),
-            Transfer(1, "n1", "n3", 3, "n1 is busy for 90% of its time, n3 for 10%"),
+            LeaderTransfer(1, "n1", "n3", 3, "n1 is busy for 90% of its time, n3 for 10%"),
             id="nor to one that the leader does not hear",
         ),
         pytest.param(
@@ -356,7 +356,7 @@ def at_work(*shares: float, **more: Any) -> list[GroupView]:
         pytest.param(
             cluster(busy("n1", 0.9, machine="m"), busy("n2", 0.1, machine="m"), CALM[2],
                     *at_work(0.5, 0.3)),
-            Transfer(1, "n1", "n2", 2, "n1 is busy for 90% of its time, n2 for 10%"),
+            LeaderTransfer(1, "n1", "n2", 2, "n1 is busy for 90% of its time, n2 for 10%"),
             id="a neighbour does where cores are idle",
         ),
         pytest.param(
@@ -373,8 +373,8 @@ def test_a_full_node_hands_a_group_on(view: ClusterView, step: HealingStep | Non
 def to_n2(*gids: int) -> HealingStep:
     """n1 hands groups to n2."""
     reason = "n2 leads most groups of the same nodes"
-    transfers = tuple(Transfer(gid, "n1", "n2", 2, reason) for gid in gids)
-    return transfers[0] if len(transfers) == 1 else Gather("n2", transfers, reason)
+    transfers = tuple(LeaderTransfer(gid, "n1", "n2", 2, reason) for gid in gids)
+    return transfers[0] if len(transfers) == 1 else GatherLeaders("n2", transfers, reason)
 
 
 LED_BY_N2 = [group(gid, "n2") for gid in (5, 6, 7)]
@@ -411,10 +411,10 @@ LED_BY_N2 = [group(gid, "n2") for gid in (5, 6, 7)]
         ),
         pytest.param(
             cluster(CALM[0], busy("n2", 0.1, quick=False), CALM[2], group(1), *LED_BY_N2),
-            Gather(
+            GatherLeaders(
                 "n1",
                 tuple(
-                    Transfer(gid, "n2", "n1", 1, "n1 leads a group of the same nodes")
+                    LeaderTransfer(gid, "n2", "n1", 1, "n1 leads a group of the same nodes")
                     for gid in (5, 6, 7)
                 ),
                 "n1 leads a group of the same nodes",
@@ -433,12 +433,12 @@ LED_BY_N2 = [group(gid, "n2") for gid in (5, 6, 7)]
         ),
         pytest.param(
             cluster(*CALM, busy("n4", 0.1), group(1), group(2, nodes="n1 n2 n4"), group(3, "n2")),
-            Transfer(3, "n2", "n1", 1, "n1 leads a group of the same nodes"),
+            LeaderTransfer(3, "n2", "n1", 1, "n1 leads a group of the same nodes"),
             id="groups of other nodes do not count",
         ),
         pytest.param(
             cluster(*CALM, group(0), group(1, "n2")),
-            Transfer(0, "n1", "n2", 2, "n2 leads a group of the same nodes"),
+            LeaderTransfer(0, "n1", "n2", 2, "n2 leads a group of the same nodes"),
             id="where an operator put the shards is home, and not where the controller is",
         ),
     ],
@@ -461,7 +461,7 @@ def test_no_node_is_the_home_of_two_more_than_another() -> None:
     at_work = plan(cluster(CALM[0], busy("n2", 0.45), busy("n3", 0.45), busy("n4", 0.45),
                            *[one._replace(work=0.1) for one in others]), POLICY)  # fmt: skip
 
-    assert idle.step == Transfer(1, "n1", "n2", 2, reason)
+    assert idle.step == LeaderTransfer(1, "n1", "n2", 2, reason)
     assert at_work.step is None, "its loop would be more than half full"
 
 
@@ -529,7 +529,7 @@ def test_a_group_gets_the_copies_that_were_wished_for(
 ) -> None:
     found = plan(view, POLICY)
 
-    assert found.step == (Add(1, "n1", to, view.groups[0].wished) if to else None)
+    assert found.step == (AddVoters(1, "n1", to, view.groups[0].wished) if to else None)
     assert why in " ".join(found.why)
     assert bool(why) is bool(found.why)
 
@@ -633,7 +633,7 @@ def test_no_more_groups_are_mended_at_once_than_allowed() -> None:
     three = plan(cluster(*nodes, *busy[:3], fifth, uneven=0.0), POLICY)
     four_of_them = plan(cluster(*nodes, *busy, fifth, uneven=0.0), POLICY)
 
-    assert three.step == Replace(5, "n1", "n3", 3, "n5")
+    assert three.step == ReplaceReplica(5, "n1", "n3", 3, "n5")
     assert four_of_them.step is None
     assert "group 5 waits: 4 groups are being mended" in four_of_them.why
 
@@ -684,9 +684,9 @@ class Working:
         return cluster(*[busy(name, self.busy(name)) for name in self.names], *self.groups)
 
     def obey(self, step: HealingStep) -> None:
-        transfers = step.transfers if isinstance(step, Gather) else (step,)
+        transfers = step.transfers if isinstance(step, GatherLeaders) else (step,)
         for transfer in transfers:
-            assert isinstance(transfer, Transfer)
+            assert isinstance(transfer, LeaderTransfer)
             (at,) = [n for n, one in enumerate(self.groups) if one.gid == transfer.gid]
             before = self.groups[at]
             nodes = " ".join(member.node for member in before.voters)
@@ -722,7 +722,7 @@ def test_changes_that_somebody_else_began_keep_no_group_waiting() -> None:
     theirs = [group(gid, **catching_up) for gid in range(2, 2 + POLICY.changes_max)]
     ours = [other._replace(ours=(4,)) for other in theirs]
 
-    assert isinstance(plan(four(GONE, WITHOUT_N3, *theirs), POLICY).step, Replace)
+    assert isinstance(plan(four(GONE, WITHOUT_N3, *theirs), POLICY).step, ReplaceReplica)
     waits = plan(four(GONE, WITHOUT_N3, *ours), POLICY)
-    assert not isinstance(waits.step, Replace)
+    assert not isinstance(waits.step, ReplaceReplica)
     assert f"group 1 waits: {POLICY.changes_max} groups are being mended" in waits.why

@@ -4,15 +4,15 @@ import pytest
 
 from shardctrler.node_states import NodeState
 from shardkv.healing.planner import (
-    Add,
+    AbortChange,
+    AddVoters,
     ClusterView,
     GroupView,
     HealingStep,
+    LeaderTransfer,
+    MoveReplica,
     NodeView,
-    Replace,
-    Spread,
-    Transfer,
-    Undo,
+    ReplaceReplica,
     plan,
 )
 from shardkv.healing.state_updates import state_updates
@@ -45,15 +45,15 @@ CASES: dict[str, tuple[ClusterView, HealingStep | None]] = {
     "a cordoned node replaces no dead one": (view(DEAD, WITHOUT_N3, n4=CORDONED), None),
     "a cordoned node does not get its lost replica back": (
         view(WIPED, n3=CORDONED),
-        Replace(1, "n1", "n3", 3, "n4"),
+        ReplaceReplica(1, "n1", "n3", 3, "n4"),
     ),
     "a missing voter goes to an active node": (
         view(group(nodes="n1 n2", wished=3), n3=DRAINED),
-        Add(1, "n1", ("n4",), 3),
+        AddVoters(1, "n1", ("n4",), 3),
     ),
     "an implicitly drained node is the last resort": (
         view(DEAD, WITHOUT_N3, n4=VACATED),
-        Replace(1, "n1", "n3", 3, "n4"),
+        ReplaceReplica(1, "n1", "n3", 3, "n4"),
     ),
     "it is not used while an active node restarts": (
         view(DEAD, NodeView("n5", 4.0, running=False), WITHOUT_N3, n4=VACATED),
@@ -62,11 +62,11 @@ CASES: dict[str, tuple[ClusterView, HealingStep | None]] = {
     "a drain never uses it": (view(group(), n3=DRAINING, n4=VACATED), None),
     "a draining node loses its replica": (
         view(group(), n3=DRAINING),
-        Spread(1, "n1", "n3", 3, "n4", "n3 is draining"),
+        MoveReplica(1, "n1", "n3", 3, "n4", "n3 is draining"),
     ),
     "a lost replica comes before a drain": (
         view(DEAD, WITHOUT_N3, n2=DRAINING),
-        Replace(1, "n1", "n3", 3, "n4"),
+        ReplaceReplica(1, "n1", "n3", 3, "n4"),
     ),
     "drains copy one replica at a time": (
         view(node("n4", 0.0, (1, 4)), LEARNS, group(2), n3=DRAINING),
@@ -74,15 +74,15 @@ CASES: dict[str, tuple[ClusterView, HealingStep | None]] = {
     ),
     "a move to a draining node is undone, whoever began it": (
         view(LEARNS._replace(ours=()), n4=DRAINING),
-        Undo(1, "n1", (4,), "n4 is draining"),
+        AbortChange(1, "n1", (4,), "n4 is draining"),
     ),
     "an idle learner leaves a draining node": (
         view(group(learners=(member(4, "n4"),)), n4=DRAINING),
-        Undo(1, "n1", (4,), "n4 is draining"),
+        AbortChange(1, "n1", (4,), "n4 is draining"),
     ),
     "a leader with a full disk prefers an active successor": (
         view(node("n1", roomy=False), group(), n2=CORDONED),
-        Transfer(1, "n1", "n3", 3, "the disk of n1 is full"),
+        LeaderTransfer(1, "n1", "n3", 3, "the disk of n1 is full"),
     ),
     "leaderships do not gather on a cordoned node": (
         view(group(1), group(2), group(3, "n2"), n1=CORDONED, n2=CORDONED),

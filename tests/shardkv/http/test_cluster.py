@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from shardctrler.types import ConfigNumber, Directory, GroupInfo, ShardConfig, View
-from shardkv.diagnosis.events import Event, EventLog, Local, events_between, local_events
+from shardkv.diagnosis.events import Event, EventLog, LocalGroupView, events_between, local_events
 from shardkv.http.browser_origin import CONFIRM
 from shardkv.http.cluster import BUCKETS, Sample, cluster_document
 from shardkv.http.cluster_events import LINGER_SECONDS
@@ -207,7 +207,9 @@ def test_events_are_read_off_two_looks() -> None:
 
 def test_an_event_is_logged_once_whoever_noticed_it() -> None:
     log = EventLog(events_max=3)
-    log.add(local_events("n1", [Local(1, 4, "n1", ""), Local(2, 1, "", "")], 2), "t1")
+    log.add(
+        local_events("n1", [LocalGroupView(1, 4, "n1", ""), LocalGroupView(2, 1, "", "")], 2), "t1"
+    )
     log.add(events_between({"n1": node("n1")}, {"n1": node("n1", replica(1, "leader"))}), "t2")
 
     assert [(e["number"], e["at"], e["kind"]) for e in log.after(0)] == [

@@ -20,8 +20,8 @@ from shardkv.protocol.views import (
 )
 from shardkv.recovery.controller_history import (
     HistoryParted,
-    Lacking,
-    Missed,
+    MissedChanges,
+    MissingHistory,
     explained,
     lacking,
     missed,
@@ -63,7 +63,7 @@ class Network:
         return node.answer(method, body)
 
 
-def ask(survivor: View, **nodes: Node | None) -> Lacking:
+def ask(survivor: View, **nodes: Node | None) -> MissingHistory:
     network = Network(**nodes)
     return run(lacking(cast(Any, network), [Address(name) for name in nodes], survivor))
 
@@ -83,29 +83,29 @@ def test_nothing_is_lacking_where_nobody_knows_more() -> None:
 
 
 def test_a_plan_says_what_would_be_taken_over_and_what_nobody_has() -> None:
-    def plan(stands_at: int, **nodes: Node | None) -> tuple[Missed, list[str]]:
+    def plan(stands_at: int, **nodes: Node | None) -> tuple[MissedChanges, list[str]]:
         network = Network(**nodes)
         addresses = [Address(name) for name in nodes]
         found = run(missed(cast(Any, network), addresses, stands_at))
         return found, explained(found)
 
     found, lines = plan(1, n1=Node(ONE, TWO, THREE), n2=Node(), n3=None)
-    assert found == Missed(1, 3, ())
+    assert found == MissedChanges(1, 3, ())
     assert lines == [
         "configurations 2 to 3: nodes know of them and it does not; they are taken over"
     ]
     found, lines = plan(1, n1=Node(ONE), n2=Node(THREE))
-    assert found == Missed(1, 3, (2,))
+    assert found == MissedChanges(1, 3, (2,))
     assert "MISSING: configuration 2" in lines[1] and "start the nodes" in lines[1]
     found, lines = plan(3, n1=Node(THREE), n2=None)
-    assert found == Missed(3, 3, ())
+    assert found == MissedChanges(3, 3, ())
     assert lines == ["configurations: it has all that a node which answers knows of, up to 3"]
 
 
 def test_a_later_directory_alone_is_lacking_too() -> None:
     found = ask(View(TWO, Directory(4)), n1=Node(TWO, version=5))
 
-    assert found == Lacking((), Directory(5)) and found
+    assert found == MissingHistory((), Directory(5)) and found
 
 
 def test_a_page_that_nobody_has_stops_it_and_says_what_to_do() -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from shardctrler.types import NO_GROUP, ConfigNumber, ShardConfig
 from shardkv.protocol.recovery import ShardState, ShardStates
-from shardkv.recovery.lost_shards import Fates, Forgotten, explained, fates
+from shardkv.recovery.lost_shards import ForgottenShard, ShardOutcomes, explained, fates
 from shardkv.statemachine.phases import Phase
 from tests.support.stores import S0, S1, A, B, C, History
 
@@ -26,7 +26,9 @@ def history(*owners: tuple[int, ...]) -> list[ShardConfig]:
     return made.configs[1:]
 
 
-def told(survivor: ShardStates, configs: list[ShardConfig], **others: ShardStates | None) -> Fates:
+def told(
+    survivor: ShardStates, configs: list[ShardConfig], **others: ShardStates | None
+) -> ShardOutcomes:
     named = {"B": B, "C": C}
     missed = [config for config in configs if config.number > survivor.config_number]
     return fates(A, survivor, missed, {named[gid]: it for gid, it in others.items()})
@@ -46,7 +48,7 @@ def test_a_survivor_that_missed_nothing_forgot_nothing() -> None:
 
     found = told(survivor, configs, B=stands(2, (1, ABSENT, 2, 1, 0)))
 
-    assert found == Fates("n1", 2, 2, (), ())
+    assert found == ShardOutcomes("n1", 2, 2, (), ())
     assert explained(found) == []
 
 
@@ -66,7 +68,7 @@ def test_what_was_on_its_way_when_the_survivor_was_cut_off_counts_too() -> None:
 
     assert anew(survivor, configs, B=stands(2, (1, LEAVING, 2, 1, A))) == []
     found = told(survivor, configs, B=stands(2, (1, ABSENT, 2, 1, 0)))
-    assert found.anew == (Forgotten(S1, N2, B),)
+    assert found.anew == (ForgottenShard(S1, N2, B),)
 
 
 def test_what_a_later_owner_took_over_is_not_lost() -> None:
@@ -111,9 +113,9 @@ def test_a_group_that_nobody_answers_for_leaves_it_open() -> None:
     configs = history((A, B), (A, A), (A, C))
     survivor = stands(1, (0, SERVING, 1, 1, 0))
 
-    assert told(survivor, configs, B=None, C=stands(2)).unsure == ((Forgotten(S1, N2, B), B),)
+    assert told(survivor, configs, B=None, C=stands(2)).unsure == ((ForgottenShard(S1, N2, B), B),)
     dropped = stands(3, (1, ABSENT, 2, 1, 0))
-    assert told(survivor, configs, B=dropped, C=None).unsure == ((Forgotten(S1, N2, B), C),)
+    assert told(survivor, configs, B=dropped, C=None).unsure == ((ForgottenShard(S1, N2, B), C),)
     in_ = stands(3, (1, SERVING, 3, 3, 0))
     assert anew(survivor, configs, B=None, C=in_) == [], "whoever has it says so"
 
@@ -125,10 +127,10 @@ def test_what_a_group_that_was_given_up_gave_is_gone() -> None:
 
 
 def test_the_words_name_each_shard_and_what_is_gone() -> None:
-    found = Fates(
+    found = ShardOutcomes(
         "n2", 1, 4,
-        (Forgotten(S0, N2, B), Forgotten(S1, N2, B)),
-        ((Forgotten(S1, N3, C), C),),
+        (ForgottenShard(S0, N2, B), ForgottenShard(S1, N2, B)),
+        ((ForgottenShard(S1, N3, C), C),),
     )  # fmt: skip
 
     assert explained(found) == [

@@ -26,7 +26,7 @@ def arguments(source: str, values: Mapping[str, str], directory: Path) -> dict[s
     file.write_text(
         "".join(f"{name}: [{text}]\n" for name, text in values.items() if name != "node")
     )
-    return {"file": file, "fallback": {"node": sources.Given("n1", "the test", "file")}}
+    return {"file": file, "fallback": {"node": sources.RawValue("n1", "the test", "file")}}
 
 
 @pytest.mark.parametrize("source", SOURCES)

@@ -49,7 +49,7 @@ def written(directory: Path, data: bytes) -> Path:
     return directory / "file"
 
 
-def piped(data: bytes, encoding: str = "utf-8") -> secret_files.Typed | None:
+def piped(data: bytes, encoding: str = "utf-8") -> secret_files.StdinSecret | None:
     return secret_files.read_stream(io.BytesIO(data), encoding)
 
 

@@ -12,15 +12,15 @@ import pytest
 
 from labrpc.errors import Unreachable
 from labrpc.sim.loop import run
-from shardkv.verify.comparison import Comparison, Group, Odd, Verifier
-from shardkv.verify.scrubber import AGAIN_SECONDS, ROUND_SECONDS, Inspector
+from shardkv.verify.comparison import Comparison, DivergentReplica, Group, Verifier
+from shardkv.verify.scrubber import AGAIN_SECONDS, ROUND_SECONDS, Scrubber
 
 UUID = b"u" * 16
 NODES = ("n1", "n2", "n3")
 HELD = [2, 3, 5, 9]
 
 
-class Days(Inspector):
+class Days(Scrubber):
     """An inspector of a node that leads the controller and one group."""
 
     def __init__(self, heal: bool = True) -> None:
@@ -134,9 +134,9 @@ def test_a_difference_is_forgotten_with_the_shard_or_the_leadership() -> None:
 def test_who_is_wrong_is_told_and_told_again_if_that_was_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    told: list[tuple[int, Odd]] = []
+    told: list[tuple[int, DivergentReplica]] = []
 
-    async def condemn(self: Verifier, found: Comparison, odd: Odd) -> None:
+    async def condemn(self: Verifier, found: Comparison, odd: DivergentReplica) -> None:
         told.append((found.index, odd))
         if len(told) == 1:
             raise Unreachable("no answer")
@@ -147,7 +147,7 @@ def test_who_is_wrong_is_told_and_told_again_if_that_was_lost(
         inspector.wrong[9] = {"n1": b"a", "n2": b"b", "n3": b"a"}
         while len(told) < 2:  # noqa: ASYNC110
             await asyncio.sleep(AGAIN_SECONDS / 2)
-        assert told == [(7, Odd("n2", (9,)))] * 2
+        assert told == [(7, DivergentReplica("n2", (9,)))] * 2
         first, *_, last = inspector.looked[1, (9,)]
         assert last - first < 2 * AGAIN_SECONDS
 

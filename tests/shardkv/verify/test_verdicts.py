@@ -36,10 +36,10 @@ from shardkv.protocol.verify import (
     VerifyProgress,
 )
 from shardkv.verify import comparison, digests
-from shardkv.verify.comparison import Comparison, Group, Odd, Verdict, Verifier, judge
+from shardkv.verify.comparison import Comparison, DivergentReplica, Group, Verdict, Verifier, judge
 from shardkv.verify.digests import Digest
 from shardkv.verify.replica_eviction import goes_on
-from shardkv.verify.scrubber import Inspector
+from shardkv.verify.scrubber import Scrubber
 from tests.support import stores
 from tests.support.memory_rows import MemoryRows
 
@@ -72,7 +72,7 @@ def test_who_differs_from_most_voters_is_wrong_and_nobody_else(count: int) -> No
             verdict = judge(voters, {node: {7: d} if d else {} for node, d in said.items()})
 
             assert verdict == Verdict(
-                tuple(Odd(node, (7,)) for node in said if node in odd),
+                tuple(DivergentReplica(node, (7,)) for node in said if node in odd),
                 (7,) if differ and right is None else (),
                 {7: right} if differ and right is not None else {},
             ), (voters, said)
@@ -91,7 +91,7 @@ def test_each_shard_is_judged_by_itself() -> None:
 # What a leader does about it
 
 
-class Watched(Inspector):
+class Watched(Scrubber):
     """An inspector that is handed what it finds."""
 
     def __init__(self, *found: Comparison, heal: bool = True) -> None:
@@ -103,7 +103,7 @@ class Watched(Inspector):
     async def _compare(self, *_: object) -> Comparison:
         return self.left.pop(0)
 
-    async def _condemn(self, found: Comparison, odd: Odd) -> None:
+    async def _condemn(self, found: Comparison, odd: DivergentReplica) -> None:
         self.condemned.append(odd.node)
 
 

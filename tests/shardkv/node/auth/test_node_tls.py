@@ -10,7 +10,7 @@ import pytest
 
 from shardkv.node.auth.node_tls import NodeTls
 from shardkv.settings.table import ConfigError
-from shardkv.settings.tls import LOOK_SECONDS, TlsFiles, Watched, of_environment
+from shardkv.settings.tls import LOOK_SECONDS, CertificateReloader, TlsFiles, of_environment
 from tests.support.certs import Authority
 from tests.support.wire import SOON, run
 
@@ -24,7 +24,7 @@ def test_a_node_looks_again_at_its_files_and_keeps_what_fits(
     first, second = (authority.sign(name, ("localhost",)) for name in ("first", "second"))
     used = TlsFiles(first.ca, tmp_path / "tls.crt", tmp_path / "tls.key")
     copy(first, used)
-    watched = Watched(used, lambda: now)
+    watched = CertificateReloader(used, lambda: now)
     was = watched.current()
 
     copy(TlsFiles(first.ca, second.certificate), used)
@@ -156,7 +156,7 @@ def test_a_key_that_nobody_else_may_read_any_more_is_used(
     ca = Authority(tmp_path)
     files = ca.sign("n1", ("n1",))
     now = 0.0
-    watched = Watched(files, lambda: now)
+    watched = CertificateReloader(files, lambda: now)
     first = watched.current()
     ca.sign("n1", ("n1",))
     Path(str(files.key)).chmod(0o644)
@@ -234,7 +234,7 @@ def test_a_new_ca_counts_at_once(tmp_path: Path) -> None:
     old, new = Authority(tmp_path / "old"), Authority(tmp_path / "new")
     used = TlsFiles(tmp_path / "ca.crt", tmp_path / "tls.crt", tmp_path / "tls.key")
     copy(old.sign("n1", ("n1",)), used, ca=True)
-    watched = Watched(used, lambda: now)
+    watched = CertificateReloader(used, lambda: now)
 
     copy(TlsFiles(new.certificate), TlsFiles(used.ca), ca=True)
     now += LOOK_SECONDS
