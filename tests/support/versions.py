@@ -6,6 +6,7 @@ as it was.
 """
 
 import io
+import os
 import subprocess
 import sys
 import tarfile
@@ -24,16 +25,21 @@ def program(newest: int, oldest: int) -> tuple[str, ...]:
     return (*PROGRAM, str(newest), str(oldest))
 
 
-FIRST = "88dc3d6"
-"""The commit whose programs and data every later version gets on with."""
-SECOND = "5dfdf60"
-"""The first one with transactions, of keys that one group serves."""
-THIRD = "5e3ae49"
-"""The first one with transactions over several groups, and with keys that end."""
-BEFORE_USERS = "07cf536"
-"""0.2.0, the last one of protocol version 1."""
-RELEASE_0_3 = "cc9cfa1"
+# The commits that the upgrade tests run. Add each new release here and to `RELEASES`.
+FIRST = "88dc3d6909413a85791e70da26adeedd576863b5"
+"""0.1.0, the oldest release whose programs and data every later version supports."""
+SECOND = "5dfdf60670f54a1a51be401f601d7df630f369d1"
+"""Not a release: the first commit with transactions within one group."""
+THIRD = "5e3ae496698b805ab80cfb2e7a7512dccc4e320b"
+"""Not a release: the first commit with transactions across groups, and with TTLs."""
+BEFORE_USERS = "07cf536ff06392c5d18e3dfb86dfccd0904fba35"
+"""0.2.0, the last release with protocol version 1."""
+RELEASE_0_3 = "cc9cfa100585d2ebe8381fa569111df447744482"
 """0.3.0, the first release with users, hinted writes and the Redis gateway."""
+RELEASE_0_4 = "72200ff4285728dcd9bdbe30f4a5c7d3e832cab2"
+RELEASES = {"0.1.0": FIRST, "0.2.0": BEFORE_USERS, "0.3.0": RELEASE_0_3, "0.4.0": RELEASE_0_4}
+"""The commit of each released version."""
+
 _AS_IT_WAS = (
     "import runpy, sys; sys.path.insert(0, sys.argv.pop(1)); "
     "runpy.run_module('shardkv', run_name='__main__', alter_sys=True)"
@@ -53,11 +59,20 @@ def extract(tar: tarfile.TarFile, directory: Path) -> None:
 
 
 def version_of(commit: str, directory: Path) -> tuple[str, ...]:
-    """The command of a node of an older version, whose sources are taken from the history."""
+    """Extract an older version from the Git history and return the command that runs it.
+
+    If the clone lacks the commit, the calling test is skipped. In CI (`CI` is set) it fails
+    instead, so that a shallow clone cannot silently disable the upgrade tests.
+    """
     root = Path(__file__).parents[2]
     asked = ["git", "archive", commit, "raft", "labrpc", "shardctrler", "shardkv"]
     found = subprocess.run(asked, cwd=root, capture_output=True, check=False)
     if found.returncode:
+        if os.environ.get("CI"):
+            pytest.fail(
+                f"cannot read commit {commit}: {found.stderr.decode().strip()}. Upgrade tests "
+                "need the full history in CI; run `git fetch --unshallow`"
+            )
         pytest.skip(f"this clone has no commit {commit}")
     with tarfile.open(fileobj=io.BytesIO(found.stdout)) as tar:
         extract(tar, directory)
