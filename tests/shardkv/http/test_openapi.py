@@ -4,16 +4,32 @@ import re
 from pathlib import Path
 from typing import Any
 
-from shardkv.http.openapi import page
-from shardkv.http.reference import reference
-from tests.support.http import World, with_world
+import pytest
 
-ROOT = Path(__file__).parents[3]
+from docs.http_tables import PAGE, with_current_tables
+from shardkv.http.openapi import page
+from tests.support.http import World, with_world
 
 
 def test_docs_http_md_is_fresh() -> None:
-    """`make http-docs` writes it."""
-    assert (ROOT / "docs/http.md").read_text() == reference()
+    text = PAGE.read_text()
+
+    assert text == with_current_tables(text), "run `make http-docs`"
+
+
+@pytest.mark.parametrize("row", ["| `GET /cluster` ", "| `Shardkv-Ttl` ", "| 504 ", "| a URL "])
+def test_regenerating_restores_a_table_and_keeps_edited_prose(row: str) -> None:
+    text = PAGE.read_text().replace("## Limits\n", "## Limits\n\nA new sentence.\n")
+    stale = text.replace(row, "| outdated ")
+
+    assert stale != text
+    assert with_current_tables(stale) == text
+
+
+@pytest.mark.parametrize("marker", ["BEGIN GENERATED limits", "END GENERATED limits"])
+def test_a_missing_table_marker_is_an_error(marker: str) -> None:
+    with pytest.raises(ValueError, match=marker):
+        with_current_tables(PAGE.read_text().replace(marker, ""))
 
 
 def test_the_document_has_every_route_and_only_what_it_defines(tmp_path: Path) -> None:

@@ -1,0 +1,121 @@
+"""Regenerate the tables of `docs/http.md` from the HTTP server's sources: `make http-docs`.
+
+Each table is written between `<!-- BEGIN GENERATED name -->` and `<!-- END GENERATED name -->`.
+The rest of the page is edited directly.
+"""
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, Final
+
+from shardkv.http import limits
+from shardkv.http.openapi import WHY, document_of
+from shardkv.http.routes import ROUTES
+
+PAGE: Final = Path(__file__).with_name("http.md")
+
+UNUSUAL: Final = (409, 412, 429, 500, 503, 504, 507)
+"""Statuses that say here more than elsewhere."""
+
+KNOWN: Final = frozenset(
+    ("If-Match", "If-None-Match", "If-Modified-Since", "If-Unmodified-Since", "If-Range", "Range")
+) | {"key", "value", "values", "prefix", "after", "limit"}
+"""Parameters that need no row: the page explains them above, or they mean what they say."""
+
+ELSEWHERE_MIN: Final = 4
+"""A meaning that a parameter has in more routes than this is the usual one, and names none."""
+
+
+def with_current_tables(page: str) -> str:
+    """Return the page with each generated table replaced by its current contents.
+
+    Raises:
+        ValueError: A table's markers are missing, repeated or in the wrong order.
+    """
+    document = document_of(ROUTES)
+    tables = {
+        "routes": _routes(document),
+        "parameters": _parameters(document),
+        "statuses": _statuses(),
+        "limits": _limits(),
+    }
+    for name, rows in tables.items():
+        begin, end = f"<!-- BEGIN GENERATED {name} -->", f"<!-- END GENERATED {name} -->"
+        if page.count(begin) != 1 or page.count(end) != 1 or page.index(end) < page.index(begin):
+            raise ValueError(f"{PAGE.name} must contain {begin} once, followed by {end} once")
+        before, after = page.partition(begin)[0], page.partition(end)[2]
+        page = "\n".join([before + begin, "", *rows, "", end + after])
+    return page
+
+
+def _routes(document: dict[str, Any]) -> list[str]:
+    """Return a table with one row for each route."""
+    lines = ["| route | | parameters |", "|---|---|---|"]
+    for path, methods in document["paths"].items():
+        for method, operation in methods.items():
+            names = ", ".join(f"`{one['name']}`" for one in _query_and_headers(operation))
+            summary = operation["summary"].rstrip(".")
+            lines.append(f"| `{method.upper()} {path}` | {summary} | {names} |")
+    return lines
+
+
+def _query_and_headers(operation: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return an operation's parameters, except those in the path, which the guide explains."""
+    return [one for one in operation.get("parameters", ()) if one["in"] != "path"]
+
+
+def _parameters(document: dict[str, Any]) -> list[str]:
+    """Return a table with one row for each meaning of a parameter."""
+    meanings: dict[str, dict[str, list[tuple[str, str]]]] = {}
+    for path, methods in document["paths"].items():
+        for method, operation in methods.items():
+            for parameter in _query_and_headers(operation):
+                if parameter["name"] not in KNOWN:
+                    found = meanings.setdefault(f"`{parameter['name']}`", {})
+                    found.setdefault(parameter["description"], []).append((method.upper(), path))
+    lines = ["| parameter | |", "|---|---|"]
+    for name, found in sorted(meanings.items(), key=lambda item: item[0].lower()):
+        for meaning, routes in sorted(found.items(), key=lambda item: len(item[1])):
+            where = f"{_where(routes, found.values())}: " if len(found) > 1 else ""
+            lines.append(f"| {name} | {where}{meaning} |")
+    return lines
+
+
+def _where(routes: list[tuple[str, str]], all_routes: Iterable[list[tuple[str, str]]]) -> str:
+    """Where a parameter has one of its meanings, in few words."""
+    if len(routes) > ELSEWHERE_MIN:
+        return "elsewhere"
+    others = {path for found in all_routes if found is not routes for _, path in found}
+    names = (path if path not in others else f"{method} {path}" for method, path in routes)
+    return ", ".join(f"`{name}`" for name in dict.fromkeys(names))
+
+
+def _statuses() -> list[str]:
+    return ["| status | |", "|---|---|", *(f"| {status} | {WHY[status]} |" for status in UNUSUAL)]
+
+
+def _limits() -> list[str]:
+    rows = {
+        "a URL": f"{limits.URL_BYTES_MAX} bytes",
+        "headers": f"{limits.HEADERS_MAX}, together {limits.HEADERS_BYTES_MAX} bytes",
+        "time for the headers": f"{limits.HEADERS_SECONDS:g} s",
+        "time for the body": f"{limits.BODY_SECONDS:g} s, and one more for each "
+        f"{limits.BODY_RATE_MIN} bytes",
+        "a client that takes nothing of its answer": f"cut off after {limits.SEND_SECONDS:g} s; "
+        "a slow one is not",
+        "a client that pauses while it sends a file": f"cut off after {limits.FILE_SECONDS:g} s",
+        "a refused client that sends on": f"cut off after {limits.PARTING_SECONDS:g} s",
+        "an idle connection": f"closed after {limits.KEEP_ALIVE_SECONDS} s; after "
+        f"{limits.GIVES_WAY_SECONDS} s, if a new one finds no room",
+        "connections of a node": f"{limits.CONNECTIONS_MAX}",
+        "bodies being read at a time": f"{limits.BODIES_BYTES_MAX} bytes",
+        "readers of `/events`": f"{limits.STREAMS_MAX}",
+        "watches of keys, and reads that `wait`": f"{limits.STREAMS_MAX}",
+        "lists being streamed": f"{limits.LISTINGS_MAX}",
+        "`timeout`": f"{limits.TIMEOUT_SECONDS_MIN:g} to {limits.TIMEOUT_SECONDS_MAX:g} s",
+    }
+    return ["| | |", "|---|---|", *(f"| {name} | {limit} |" for name, limit in rows.items())]
+
+
+if __name__ == "__main__":
+    PAGE.write_text(with_current_tables(PAGE.read_text(encoding="utf-8")), encoding="utf-8")
