@@ -361,6 +361,8 @@ def test_the_client_is_installed_without_the_server(endpoint: str, tmp_path: Pat
     subprocess.run(
         [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", "install",
          "--no-deps", "--no-build-isolation", "--target", packages, sdist],
+        # pip rejects the Makefile's build constraints together with --no-build-isolation.
+        env={name: value for name, value in os.environ.items() if name != "PIP_BUILD_CONSTRAINT"},
         check=True,
     )  # fmt: skip
     for name in NEEDED:

@@ -1,0 +1,38 @@
+name: nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: nightly-${{ github.ref }}
+
+jobs:
+  release-check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0  # The upgrade tests run earlier releases from the history.
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          # .ci/pythons tests the versions that `make` did not choose for .venv.
+          python-version: |
+            3.13
+            3.12
+            3.11
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 22
+      # The tests that use network namespaces and loop devices are skipped unless they run as root.
+      # As root, .ci/run also installs the system packages that it needs.
+      - name: make release-check
+        run: >-
+          sudo env CI=true PATH="$PATH" PYTHON=python3.11 CHROMIUM="$(command -v google-chrome)"
+          make release-check
