@@ -28,10 +28,10 @@ from shardkv.admin.relocation import Relocation
 from shardkv.http.browser_origin import check_action
 from shardkv.http.limits import ACTION_BODY_BYTES_MAX, ACTION_SECONDS
 from shardkv.http.node_view import RunningNode
-from shardkv.http.problems import Bad, Problem
+from shardkv.http.problems import BadRequest, Problem
 from shardkv.http.replies import Reply, json_reply
 from shardkv.http.requests import (
-    Asked,
+    RequestContext,
     expect_json,
     json_flag,
     json_of,
@@ -48,7 +48,7 @@ GROUPS_MAX: Final = 64
 Fields = dict[str, Any]
 
 
-class Actions:
+class ActionHandlers:
     """The handlers of `/cluster/...`.
 
     Args:
@@ -60,29 +60,29 @@ class Actions:
         self._node = node
         self._allowed = allowed
 
-    async def join(self, asked: Asked) -> Reply:
+    async def join(self, asked: RequestContext) -> Reply:
         """Let groups take part; new ones are born on their nodes."""
         fields = {"groups": _groups, "few_copies": json_flag, "expect": json_whole}
         return await self._carry_out(asked, "join", self._join, fields, "groups")
 
-    async def leave(self, asked: Asked) -> Reply:
+    async def leave(self, asked: RequestContext) -> Reply:
         """Let groups take part no more."""
         fields = {"gids": _gids, "expect": json_whole}
         return await self._carry_out(asked, "leave", self._leave, fields, "gids")
 
-    async def move(self, asked: Asked) -> Reply:
+    async def move(self, asked: RequestContext) -> Reply:
         """Give one shard to one group."""
         fields = {"shard": json_whole, "gid": _gid, "expect": json_whole}
         return await self._carry_out(asked, "move", self._move, fields, "shard", "gid")
 
-    async def transfer(self, asked: Asked) -> Reply:
+    async def transfer(self, asked: RequestContext) -> Reply:
         """Let a node lead a group."""
         fields = {"gid": json_whole, "node": json_text}
         return await self._carry_out(asked, "transfer", self._transfer, fields, "gid", "node")
 
     async def _carry_out(
         self,
-        asked: Asked,
+        asked: RequestContext,
         action: str,
         act: Callable[[RunningNode, Fields], Awaitable[Fields]],
         fields: Mapping[str, Callable[[object, str], Any]],
@@ -94,13 +94,13 @@ class Actions:
         given = json_of(await asked.body.read(ACTION_BODY_BYTES_MAX), fields)
         missing = [name for name in required if name not in given]
         if missing:
-            raise Bad(f"the JSON body must have {', '.join(missing)}")
+            raise BadRequest(f"the JSON body must have {', '.join(missing)}")
         node = self._node()
         log.warning("action over HTTP: %s", action, extra={"by": asked.client})
         try:
             return json_reply(await act(node, given))
         except (ConfigError, UnknownNode, GroupIsElsewhere) as error:
-            raise Bad(str(error)) from None
+            raise BadRequest(str(error)) from None
         except (MembersRefused, TooFewCopies) as error:
             raise Problem(409, "change-refused", str(error)) from None
 
@@ -155,28 +155,30 @@ def _expect(given: Fields) -> ConfigNumber | None:
 def _gid(value: object, what: str) -> int:
     gid = json_whole(value, what)
     if not 1 <= gid <= GID_MAX:
-        raise Bad(f"field '{what}' must be a group's id from 1 to {GID_MAX}")
+        raise BadRequest(f"field '{what}' must be a group's id from 1 to {GID_MAX}")
     return gid
 
 
 def _gids(value: object, what: str) -> tuple[int, ...]:
     if type(value) is not list or not 1 <= len(value) <= GROUPS_MAX:
-        raise Bad(f"field '{what}' must be a list of 1 to {GROUPS_MAX} group ids")
+        raise BadRequest(f"field '{what}' must be a list of 1 to {GROUPS_MAX} group ids")
     gids = tuple(_gid(item, what) for item in value)
     if len(dict.fromkeys(gids)) != len(gids):
-        raise Bad(f"field '{what}' names a group twice")
+        raise BadRequest(f"field '{what}' names a group twice")
     return gids
 
 
 def _groups(value: object, what: str) -> tuple[GroupSpec, ...]:
     if type(value) is not dict or not 1 <= len(value) <= GROUPS_MAX:
-        raise Bad(f'field \'{what}\' must be an object such as {{"3": ["n4", "n5", "n6"]}}')
+        raise BadRequest(f'field \'{what}\' must be an object such as {{"3": ["n4", "n5", "n6"]}}')
     wishes = []
     for key, nodes in value.items():
         if not (key.isascii() and key.isdigit() and key[0] != "0" and len(key) <= 10):
-            raise Bad(f"field '{what}': a group's id is a whole number from 1 to {GID_MAX}")
+            raise BadRequest(f"field '{what}': a group's id is a whole number from 1 to {GID_MAX}")
         if type(nodes) is not list or not 1 <= len(nodes) <= NODES_OF_GROUP_MAX:
-            raise Bad(f"field '{what}': a group has a list of 1 to {NODES_OF_GROUP_MAX} nodes")
+            raise BadRequest(
+                f"field '{what}': a group has a list of 1 to {NODES_OF_GROUP_MAX} nodes"
+            )
         wishes.append(
             GroupSpec(_gid(int(key), what), tuple(json_text(node, what) for node in nodes))
         )

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Final, TypeAlias, cast
 from shardctrler.errors import ShardCtrlerError
 from shardkv.access.rules import AccessRule
 from shardkv.errors import ShardKVError
-from shardkv.http.authentication import Visitors
+from shardkv.http.authentication import RequestAuthenticator
 from shardkv.http.browser_origin import (
     SAFE_METHODS,
-    UnknownPage,
+    UnknownOrigin,
     check_host,
     check_known_page,
     check_not_embedded,
@@ -27,7 +27,7 @@ from shardkv.http.browser_origin import (
 )
 from shardkv.http.conditions import check_any, check_write
 from shardkv.http.message import ClientGone, Header, Headers, Request
-from shardkv.http.metrics import HttpMeasures
+from shardkv.http.metrics import HttpMetrics
 from shardkv.http.problems import Problem, internal, no_such_path, problem_of
 from shardkv.http.replies import (
     ALWAYS,
@@ -36,11 +36,11 @@ from shardkv.http.replies import (
     EVENT_STREAM,
     LINES,
     Reply,
-    Streamed,
+    StreamingReply,
     events_later,
     problem_reply,
 )
-from shardkv.http.requests import Asked, Body, Budget, staying
+from shardkv.http.requests import Body, BodyBudget, RequestContext, staying
 from shardkv.node.auth.audit import OK
 from shardkv.node.auth.principal import Visitor
 
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from shardkv.node.tracing import Tracing
 
 
-async def send_streamed(streamed: Streamed, request: Request) -> None:
+async def send_streamed(streamed: StreamingReply, request: Request) -> None:
     """Send all pieces, or only the headers in response to HEAD, and close the pieces' source.
 
     If the client does not read, this waits until the server cuts the client off.
@@ -70,7 +70,7 @@ async def send_streamed(streamed: Streamed, request: Request) -> None:
         await pieces.aclose()
 
 
-async def _judged(streamed: Streamed, by: Visitor) -> AsyncIterator[bytes]:
+async def _judged(streamed: StreamingReply, by: Visitor) -> AsyncIterator[bytes]:
     """The pieces, each only if the client may still have it. If not, a stream that has words for it
     ends with them, and any other breaks off."""
     pieces = cast(AsyncGenerator[bytes, None], streamed.pieces)
@@ -97,7 +97,7 @@ _LAST_WORDS: Final = {
 }
 
 
-def _stream_headers(streamed: Streamed) -> tuple[Header, ...]:
+def _stream_headers(streamed: StreamingReply) -> tuple[Header, ...]:
     caching = AT_ONCE if streamed.media_type == EVENT_STREAM else ALWAYS
     return ((b"content-type", streamed.media_type.encode()), *streamed.headers, *caching)
 
@@ -142,8 +142,8 @@ class App:
     def __init__(
         self,
         routes: Iterable["Route"],
-        measures: HttpMeasures,
-        visitors: Visitors,
+        measures: HttpMetrics,
+        visitors: RequestAuthenticator,
         *,
         host: str | None,
         tracing: "Tracing | None" = None,
@@ -161,7 +161,7 @@ class App:
         self._measures = measures
         self._visitors = visitors
         self._host = host
-        self._budget = Budget()
+        self._budget = BodyBudget()
 
     async def __call__(self, request: Request) -> None:
         methods, rest = self._found(request.path)
@@ -202,7 +202,7 @@ class App:
         route: "Route | None",
         rest: bytes,
         request: Request,
-    ) -> Reply | Streamed:
+    ) -> Reply | StreamingReply:
         parents = request.headers.values(TRACE)
         parent = parents[0].decode("latin-1") if len(parents) == 1 else ""
         path = next((each.path for each in methods.values()), "")
@@ -213,7 +213,7 @@ class App:
 
     async def _handled(
         self, methods: Methods, route: "Route | None", rest: bytes, request: Request
-    ) -> Reply | Streamed:
+    ) -> Reply | StreamingReply:
         rule, path = (None, "*") if route is None else (route.rule, route.path)
         by = self._visitors.visitor(request, rule, path)
         body = Body(request, self._budget, by.still)
@@ -230,9 +230,11 @@ class App:
             if route.takes is not None:
                 check_write(request.headers, route.takes, route.instead)
             client = request.connection.peer.address
-            asked = Asked(request.method, rest, request.query, request.headers, body, client, by)
+            asked = RequestContext(
+                request.method, rest, request.query, request.headers, body, client, by
+            )
             reply = await (_noted(route, asked) if rule is _OPERATE else route.handler(asked))
-            if isinstance(reply, Streamed):
+            if isinstance(reply, StreamingReply):
                 return reply._replace(pieces=_judged(reply, by))
             if route.takes is None:  # it may have waited long, and what it tells is not told yet
                 await by.still()
@@ -241,7 +243,7 @@ class App:
             by.failed(error)
             if isinstance(error, Problem) and error.status == 403:  # its words may quote headers
                 by.audit.refusal(by.deed, error.name)
-            if isinstance(error, UnknownPage) and shows_pages(request.headers):
+            if isinstance(error, UnknownOrigin) and shows_pages(request.headers):
                 return unknown_page_reply()
             answer = refusal(error)
             if answer.status in (429, 503) and _is_event_source(request.headers):
@@ -279,7 +281,7 @@ class App:
                 check_known_page(headers)
 
 
-async def _noted(route: "Route", asked: Asked) -> Reply | Streamed:
+async def _noted(route: "Route", asked: RequestContext) -> Reply | StreamingReply:
     """Carry out an operator's action, and tell the audit who asked for it. What was changed is told
     by the node that changes it, in the name of this node."""
     outcome: str | None = "unknown"

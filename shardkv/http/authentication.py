@@ -16,7 +16,7 @@ from shardkv.node.auth.principal import Visitor
 AUTHORIZATION: Final = b"authorization"
 
 
-class Visitors:
+class RequestAuthenticator:
     """Finds out who it is: by the header `Authorization`, else by a login at the node's page, else
     by the connection's certificate."""
 

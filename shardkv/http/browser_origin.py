@@ -28,7 +28,7 @@ from ipaddress import ip_address
 from typing import Final
 
 from shardkv.http.message import Headers
-from shardkv.http.problems import Bad, Problem
+from shardkv.http.problems import BadRequest, Problem
 from shardkv.http.replies import Reply
 from shardkv.http.requests import header, listed, qualities
 from shardkv.util.text import quoted
@@ -140,7 +140,7 @@ def check_not_embedded(headers: Headers) -> None:
         raise Problem(403, "cross-origin", "a page of another origin may not look at anything here")
 
 
-class UnknownPage(Problem):
+class UnknownOrigin(Problem):
     """A browser does not say for which page it asks for a key."""
 
     def __init__(self) -> None:
@@ -156,10 +156,10 @@ def check_known_page(headers: Headers) -> None:
     """Refuse a browser's request for keys that a page of another origin may have made.
 
     Raises:
-        UnknownPage: 403.
+        UnknownOrigin: 403.
     """
     if _is_unknown_page(headers):
-        raise UnknownPage
+        raise UnknownOrigin
 
 
 def _is_unknown_page(headers: Headers) -> bool:
@@ -241,7 +241,7 @@ def check_action(headers: Headers, client: str, action: str, allowed: str) -> No
             428, "not-confirmed", f"an action needs the header {CONFIRM.decode()}: {action}"
         )
     if confirmed != action.encode():
-        raise Bad(f"the header {CONFIRM.decode()} must be {action}, not {quoted(confirmed)}")
+        raise BadRequest(f"the header {CONFIRM.decode()} must be {action}, not {quoted(confirmed)}")
 
 
 _HEADERS: Final = (

@@ -51,7 +51,7 @@ FRESH_SECONDS: Final = 1.5
 """How old the answer of `/cluster` may be."""
 
 
-class Surroundings(NamedTuple):
+class MonitorContext(NamedTuple):
     """What watching needs of its node."""
 
     node: str
@@ -67,7 +67,7 @@ class Surroundings(NamedTuple):
     kept: Callable[[], HintQueueStatus | None] = lambda: None
 
 
-class Told(NamedTuple):
+class NodeReport(NamedTuple):
     """A node's answers; None where it did not answer."""
 
     status: NodeStatus | None
@@ -82,10 +82,10 @@ class WallClock(Protocol):
     def __call__(self) -> str: ...
 
 
-class Watching:
+class ClusterMonitor:
     """Watches the cluster for one node's clients."""
 
-    def __init__(self, around: Surroundings, when: WallClock) -> None:
+    def __init__(self, around: MonitorContext, when: WallClock) -> None:
         self.events = around.events if around.events is not None else EventLog()
         self.watchers = 0
         self._around = around
@@ -256,9 +256,9 @@ class Watching:
         if not news.done():
             news.set_result(None)
 
-    async def _ask(self, to: str) -> Told:
+    async def _ask(self, to: str) -> NodeReport:
         transport = self._around.transport
-        return Told(
+        return NodeReport(
             *await asyncio.gather(
                 ask(transport, to, admin.STATUS, NodeStatus, seconds=ASK_SECONDS),
                 ask(transport, to, LOAD, NodeLoad, seconds=ASK_SECONDS),

@@ -22,7 +22,7 @@ from enum import Enum
 from typing import Any, Final, NamedTuple
 
 from shardkv.http.message import Headers
-from shardkv.http.problems import Bad, Problem
+from shardkv.http.problems import BadRequest, Problem
 from shardkv.http.requests import header, listed
 from shardkv.limits import INTEGER_MAX
 from shardkv.util.text import quoted
@@ -32,7 +32,7 @@ _TAG: Final = re.compile(rb'(W/)?"([!#-~\x80-\xff]*)"')
 _VERSION: Final = re.compile(rb"[1-9][0-9]{0,18}")
 
 
-class There(NamedTuple):
+class ResourceState(NamedTuple):
     """What is there, as far as conditions ask."""
 
     tags: Sequence[bytes] = ()
@@ -43,7 +43,7 @@ class There(NamedTuple):
     """Whether there is nothing of any kind."""
 
 
-NOTHING: Final = There(is_free=True)
+NOTHING: Final = ResourceState(is_free=True)
 
 
 class Verdict(Enum):
@@ -54,13 +54,13 @@ class Verdict(Enum):
     UNMET = "412"
 
 
-class Tags(NamedTuple):
+class EntityTags(NamedTuple):
     """The entity tags that a condition names, without their quotes."""
 
     named: frozenset[bytes] = frozenset()
     any: bool = False  # `*`
 
-    def name(self, there: There) -> bool:
+    def name(self, there: ResourceState) -> bool:
         return self.any or not self.named.isdisjoint(there.tags)
 
     @property
@@ -73,12 +73,12 @@ class Tags(NamedTuple):
 class Condition(NamedTuple):
     """The conditions of one request."""
 
-    match: Tags | None = None
-    none_match: Tags | None = None
+    match: EntityTags | None = None
+    none_match: EntityTags | None = None
     unmodified_since: int | None = None
     modified_since: int | None = None
 
-    def judge(self, there: There, *, reads: bool = False) -> Verdict:
+    def judge(self, there: ResourceState, *, reads: bool = False) -> Verdict:
         """What becomes of a request.
 
         Args:
@@ -128,12 +128,12 @@ class Condition(NamedTuple):
 
 ALWAYS: Final = Condition()
 """That of a request without one."""
-_EVERY: Final = Tags(any=True)
+_EVERY: Final = EntityTags(any=True)
 
 
-def at_version(version: int) -> There:
+def at_version(version: int) -> ResourceState:
     """A key at this version; 0: it is absent."""
-    return There((b"%d" % version,)) if version else NOTHING
+    return ResourceState((b"%d" % version,)) if version else NOTHING
 
 
 _CONDITIONS: Final = frozenset(
@@ -150,7 +150,7 @@ def condition_of(headers: Headers, *, reads: bool = False) -> Condition:
             that its client thinks it has.
 
     Raises:
-        Bad: a list of tags is none; or of a write a date is none.
+        BadRequest: a list of tags is none; or of a write a date is none.
     """
     found = ALWAYS
     if _CONDITIONS.isdisjoint(headers.by_name):
@@ -163,23 +163,25 @@ def condition_of(headers: Headers, *, reads: bool = False) -> Condition:
         elif name == b"if-unmodified-since":
             date = date_of(value)
             if date is None and not reads:
-                raise Bad(f"If-Unmodified-Since must be a date such as {EXAMPLE}")
+                raise BadRequest(f"If-Unmodified-Since must be a date such as {EXAMPLE}")
             found = found._replace(unmodified_since=date)
         elif name == b"if-modified-since" and reads:
             found = found._replace(modified_since=date_of(value))
     return found
 
 
-def _tags(headers: Headers, name: bytes, words: str) -> Tags:
+def _tags(headers: Headers, name: bytes, words: str) -> EntityTags:
     """The tags that a header names. `If-None-Match` compares weakly, so `W/"3"` is `"3"` there. In
     `If-Match` it is nothing's (section 13.1)."""
     value = (listed(headers, name) or b"").strip()
     if value == b"*":
         return _EVERY
     if b'"' not in value or _TAG.sub(b"", value).strip(b", \t"):
-        raise Bad(f'{words} must be *, or tags as ETag gave them, such as "3"')
+        raise BadRequest(f'{words} must be *, or tags as ETag gave them, such as "3"')
     weakly = name == b"if-none-match"
-    return Tags(frozenset([tag for prefix, tag in _TAG.findall(value) if weakly or not prefix]))
+    return EntityTags(
+        frozenset([tag for prefix, tag in _TAG.findall(value) if weakly or not prefix])
+    )
 
 
 EXAMPLE: Final = "Sun, 06 Nov 1994 08:49:37 GMT"
@@ -196,7 +198,7 @@ def date_of(value: bytes) -> int | None:
         return None
 
 
-def takes_part(headers: Headers, there: There, now: float) -> bool:
+def takes_part(headers: Headers, there: ResourceState, now: float) -> bool:
     """Whether a range of what is there is wanted: `If-Range` names it, or is not given.
 
     A date says less than a tag: within the second that it names there may be another content yet.
@@ -263,7 +265,7 @@ def check_write(headers: Headers, takes: frozenset[bytes], instead: str) -> None
             if name in _ADDING or (name == b"if-unmodified-since" and b"if-match" in names):
                 continue  # the second one counts only without the first (section 13.1.4)
             words = instead or _DEMANDS.get(name, "")
-            raise Bad(f"this route does not take {_shown(name)}{words and f': {words}'}")
+            raise BadRequest(f"this route does not take {_shown(name)}{words and f': {words}'}")
         if name == b"content-encoding":
             check_unpacked(headers)
 
@@ -286,10 +288,10 @@ def check_any(headers: Headers, *, reads: bool) -> None:
         if not name.startswith(OURS):
             continue
         if name == b"shardkv-ttl" and reads:
-            raise Bad("a read gives a key no other ttl: PUT /ttl/KEY does")
+            raise BadRequest("a read gives a key no other ttl: PUT /ttl/KEY does")
         if name not in _KNOWN:
             known = ", ".join(_shown(one) for one in sorted(_KNOWN))
-            raise Bad(f"unknown header {quoted(_shown(name))}; of ours there are {known}")
+            raise BadRequest(f"unknown header {quoted(_shown(name))}; of ours there are {known}")
 
 
 def _may_have_ours(headers: Headers) -> bool:

@@ -17,21 +17,21 @@ from shardkv.file_errors import NoSuchFile, NotAFile
 from shardkv.http.conditions import (
     ALWAYS,
     Condition,
-    There,
+    ResourceState,
     Verdict,
     condition_of,
     takes_part,
 )
-from shardkv.http.idempotency_key import Name, name_of
+from shardkv.http.idempotency_key import IdempotencyHeader, name_of
 from shardkv.http.limits import JSON_BODY_BYTES_MAX, STREAMS_MAX
 from shardkv.http.listing import shown
 from shardkv.http.message import ClientGone
 from shardkv.http.message import Headers as RequestHeaders
 from shardkv.http.problems import Problem, retry_after
-from shardkv.http.replies import Headers, Reply, Streamed, json_reply
+from shardkv.http.replies import Headers, Reply, StreamingReply, json_reply
 from shardkv.http.requests import (
     OCTETS,
-    Asked,
+    RequestContext,
     header,
     key_of,
     query_of,
@@ -59,14 +59,14 @@ _RANGE: Final = re.compile(rb"bytes=[ \t,]*([0-9]*)-([0-9]*)[ \t,]*", re.IGNOREC
 """One range. A list may have empty places (RFC 9110, section 5.6.1)."""
 
 
-class Part(NamedTuple):
+class ByteRange(NamedTuple):
     """Bytes `begin` to `end`, which is the first one not asked for."""
 
     begin: int
     end: int
 
 
-class Files:
+class FileHandlers:
     """The handlers of files.
 
     Args:
@@ -79,7 +79,7 @@ class Files:
         self._uploads = Uploads()
         self._streams = 0
 
-    async def get(self, asked: Asked) -> Reply | Streamed:
+    async def get(self, asked: RequestContext) -> Reply | StreamingReply:
         """`GET /files/{key}`, all of it or a range."""
         key, seconds = key_of(asked.rest), _seconds(asked, "timeout")
         condition = condition_of(asked.headers, reads=True)
@@ -88,7 +88,7 @@ class Files:
         info = source.info
         now = self._wall_clock()
         # No answer is older than what it shows (RFC 9110, section 8.8.2.1).
-        there = There((info.etag.encode(),), int(min(info.modified, now)))
+        there = ResourceState((info.etag.encode(),), int(min(info.modified, now)))
         about = _about(there)
         match condition.judge(there, reads=True):
             case Verdict.UNMET:
@@ -97,7 +97,7 @@ class Files:
                 return Reply(304, b"", about)
         if asked.method == "HEAD":  # `Range` is for GET alone (section 14.2)
             nothing = _pieces(source, b"", 0)
-            return Streamed(OCTETS, nothing, lambda: None, 200, _long(about, info.size))
+            return StreamingReply(OCTETS, nothing, lambda: None, 200, _long(about, info.size))
         part = part_of(asked.headers, info.size) if takes_part(asked.headers, there, now) else None
         size = info.size if part is None else part.end - part.begin
         headers = _long(about, size)
@@ -115,12 +115,12 @@ class Files:
             raise
         self._streams += 1
         pieces = _pieces(source, first, size)
-        return Streamed(OCTETS, pieces, self._ended, 200 if part is None else 206, headers)
+        return StreamingReply(OCTETS, pieces, self._ended, 200 if part is None else 206, headers)
 
     def _ended(self) -> None:
         self._streams -= 1
 
-    async def put(self, asked: Asked) -> Reply:
+    async def put(self, asked: RequestContext) -> Reply:
         """`PUT /files/{key}`: the body is the file."""
         key, seconds = key_of(asked.rest), _seconds(asked, "timeout")
         condition, name = condition_of(asked.headers), name_of(asked.headers)
@@ -162,7 +162,7 @@ class Files:
                 return await _done_before(clerk, key, name, written, seconds)
         return _written(IdempotencyRecord(bytes.fromhex(out.etag), out.size), version)
 
-    async def delete(self, asked: Asked) -> Reply:
+    async def delete(self, asked: RequestContext) -> Reply:
         """`DELETE /files/{key}`."""
         key, seconds = key_of(asked.rest), _seconds(asked, "timeout")
         condition = condition_of(asked.headers)
@@ -179,7 +179,7 @@ class Files:
                 continue  # it was written meanwhile: look again what it is
             return Reply(204)
 
-    async def list_(self, asked: Asked) -> Reply:
+    async def list_(self, asked: RequestContext) -> Reply:
         """`GET /files`: a page of files in the order of their keys."""
         query = query_of(asked.query, "prefix", "after", "limit", "timeout")
         found = self._clerk(asked.by).files.list(
@@ -206,7 +206,7 @@ async def _note_of(pieces: AsyncIterator[bytes]) -> IdempotencyRecord:
 
 
 async def _done_before(
-    clerk: Store, key: bytes, name: Name, sent: IdempotencyRecord, seconds: float
+    clerk: Store, key: bytes, name: IdempotencyHeader, sent: IdempotencyRecord, seconds: float
 ) -> Reply:
     """The answer to a request that is sent again: the first one's, whatever is there by now.
 
@@ -228,23 +228,23 @@ def _written(note: IdempotencyRecord, version: int | None) -> Reply:
     return json_reply(facts, headers=((b"etag", b'"%b"' % tag.encode()),))
 
 
-async def _look(clerk: Store, key: bytes, seconds: float) -> tuple[There, Version]:
+async def _look(clerk: Store, key: bytes, seconds: float) -> tuple[ResourceState, Version]:
     """What is there, and at which version of the key. A write names that version, so it replaces
     what was judged."""
     value, version = await clerk.row_of(key, seconds)
     if value is None or not is_head(value):
-        return There(is_free=not version), version
+        return ResourceState(is_free=not version), version
     head = decode_head(value)
-    return There((head.digest.hex().encode(),), head.modified_ms // 1000), version
+    return ResourceState((head.digest.hex().encode(),), head.modified_ms // 1000), version
 
 
-def _check(condition: Condition, there: There) -> None:
+def _check(condition: Condition, there: ResourceState) -> None:
     """Raises Problem if a write's condition does not hold."""
     if condition.judge(there) is not Verdict.GO_ON:
         raise _unmet(there)
 
 
-def _unmet(there: There) -> Problem:
+def _unmet(there: ResourceState) -> Problem:
     if there.tags:
         words = f"the file's ETag is {_tag(there).decode()}"
     else:
@@ -252,7 +252,7 @@ def _unmet(there: There) -> Problem:
     return Problem(412, "version-mismatch", words)
 
 
-def _seconds(asked: Asked, *known: str) -> float:
+def _seconds(asked: RequestContext, *known: str) -> float:
     """How long each step may take."""
     query = query_of(asked.query, *known)
     return timeout_of(query) if "timeout" in query else STEP_SECONDS
@@ -263,11 +263,11 @@ def _document(info: FileInfo) -> dict[str, object]:
     return {**shown("key", info.key), **about, "version": info.version}
 
 
-def _tag(there: There) -> bytes:
+def _tag(there: ResourceState) -> bytes:
     return b'"%b"' % there.tags[0]
 
 
-def _about(there: There) -> Headers:
+def _about(there: ResourceState) -> Headers:
     return (
         (b"etag", _tag(there)),
         (b"last-modified", formatdate(there.modified, usegmt=True).encode()),
@@ -295,7 +295,7 @@ async def _pieces(source: FileReader, first: bytes, size: int) -> AsyncIterator[
         await source.close()
 
 
-def part_of(headers: RequestHeaders, size: int) -> Part | None:
+def part_of(headers: RequestHeaders, size: int) -> ByteRange | None:
     """What `Range` asks for of a file of `size` bytes; None: everything, also where it asks for
     several parts, or for a part of an empty file (RFC 9110, section 14.2, allows both).
 
@@ -310,13 +310,13 @@ def part_of(headers: RequestHeaders, size: int) -> Part | None:
     if first is None and last is None:
         return None
     if first is None:
-        part = Part(max(size - (last or 0), 0), size)
+        part = ByteRange(max(size - (last or 0), 0), size)
     elif last is None:
-        part = Part(first, size)
+        part = ByteRange(first, size)
     elif last < first:
         return None  # it is no range (section 14.1.1)
     else:
-        part = Part(first, min(last + 1, size))
+        part = ByteRange(first, min(last + 1, size))
     if part.begin >= part.end:
         place = ((b"content-range", b"bytes */%d" % size),)
         raise Problem(416, "no-such-range", f"the file has {size} bytes", place)

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 from shardkv.errors import OutcomeUnknown, RequestNameReused, VersionMismatch
 from shardkv.http.message import Headers
-from shardkv.http.problems import Bad, not_ready
+from shardkv.http.problems import BadRequest, not_ready
 from shardkv.http.requests import header
 from shardkv.limits import INTEGER_MAX
 from shardkv.node.auth.authorized_store import Store
@@ -35,7 +35,7 @@ _NEVER: Final = INTEGER_MAX
 """No key comes to this version."""
 
 
-class Name(NamedTuple):
+class IdempotencyHeader(NamedTuple):
     """The name of a request."""
 
     once: IdempotencyKey
@@ -70,11 +70,11 @@ class Name(NamedTuple):
         raise AssertionError(f"a key at version {_NEVER}")
 
 
-def name_of(headers: Headers) -> Name | None:
+def name_of(headers: Headers) -> IdempotencyHeader | None:
     """The name in a request's headers; None if the client gave it none.
 
     Raises:
-        Bad: it is empty or too long, or not printable.
+        BadRequest: it is empty or too long, or not printable.
     """
     given = header(headers, IDEMPOTENCY)
     if given is None:
@@ -82,8 +82,12 @@ def name_of(headers: Headers) -> Name | None:
     is_quoted = len(given) > 2 and given.startswith(b'"') and given.endswith(b'"')
     name = given[1:-1] if is_quoted else given
     if not _NAME.fullmatch(name):
-        raise Bad(f"Idempotency-Key must be 1 to {NAME_BYTES_MAX} printable ASCII characters")
-    return Name(IdempotencyKey.named(name), IdempotencyKey.named(given) if is_quoted else None)
+        raise BadRequest(
+            f"Idempotency-Key must be 1 to {NAME_BYTES_MAX} printable ASCII characters"
+        )
+    return IdempotencyHeader(
+        IdempotencyKey.named(name), IdempotencyKey.named(given) if is_quoted else None
+    )
 
 
 class Deadline:

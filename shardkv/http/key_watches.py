@@ -17,9 +17,9 @@ from shardkv.errors import ShardKVError
 from shardkv.http.conditions import Condition
 from shardkv.http.limits import STREAMS_MAX
 from shardkv.http.listing import row_document, truth
-from shardkv.http.problems import Bad, Problem, problem_of, retry_after
-from shardkv.http.replies import EVENT_STREAM, RETRY_MS, Streamed
-from shardkv.http.requests import Asked, query_of, timeout_of
+from shardkv.http.problems import BadRequest, Problem, problem_of, retry_after
+from shardkv.http.replies import EVENT_STREAM, RETRY_MS, StreamingReply
+from shardkv.http.requests import RequestContext, query_of, timeout_of
 from shardkv.limits import KIB
 from shardkv.node.auth.authorized_store import Store
 from shardkv.node.auth.principal import ClerkOf
@@ -42,14 +42,14 @@ class KeyWatches:
         self._clerk = clerk
         self._open: dict[Watch, None] = {}
 
-    async def watch(self, asked: Asked) -> Streamed:
+    async def watch(self, asked: RequestContext) -> StreamingReply:
         """`GET /watch?prefix=`, or `?key=`."""
         query = query_of(asked.query, "prefix", "key", "existing", "timeout")
         existing = truth(query, "existing")
         timeout = timeout_of(query)
         prefix, key = query.get("prefix", b""), query.get("key")
         if key is not None and prefix:
-            raise Bad("watch a prefix or a key, not both")
+            raise BadRequest("watch a prefix or a key, not both")
         clerk = self._clerk(asked.by)
         self._take_place()
         try:
@@ -63,7 +63,7 @@ class KeyWatches:
             self.count -= 1
             self._open.pop(watch, None)
 
-        return Streamed(EVENT_STREAM, self._events(watch), ended)
+        return StreamingReply(EVENT_STREAM, self._events(watch), ended)
 
     async def _events(self, watch: Watch) -> AsyncIterator[bytes]:
         async with watch:

@@ -20,14 +20,14 @@ from shardkv.http.conditions import (
     at_version,
     condition_of,
 )
-from shardkv.http.idempotency_key import Deadline, Name, name_of
+from shardkv.http.idempotency_key import Deadline, IdempotencyHeader, name_of
 from shardkv.http.limits import (
     JSON_BODY_BYTES_MAX,
     RAW_BODY_BYTES_MAX,
     TIMEOUT_SECONDS_MAX,
 )
 from shardkv.http.message import Headers
-from shardkv.http.problems import Bad, Problem, problem_of
+from shardkv.http.problems import BadRequest, Problem, problem_of
 from shardkv.http.replies import (
     APPENDED,
     BY_FORM,
@@ -46,7 +46,7 @@ from shardkv.http.requests import (
     JSON,
     OCTETS,
     SETS_TTL,
-    Asked,
+    RequestContext,
     header,
     how_of,
     key_of,
@@ -74,7 +74,7 @@ _DEFAULT_TYPES: Final = (_FORM, "text/plain", "")
 """What `curl -d`, `fetch` and `curl -T` send when the user chooses no media type."""
 
 
-class Another(Protocol):
+class VersionWaiter(Protocol):
     """Waits until a key has a version that a condition awaits, for so many seconds."""
 
     async def __call__(
@@ -82,7 +82,7 @@ class Another(Protocol):
     ) -> Row: ...
 
 
-class Keys:
+class KeyHandlers:
     """The handlers of single keys.
 
     Args:
@@ -92,12 +92,12 @@ class Keys:
         another: Waits for another version of a key (`key_watches.py`).
     """
 
-    def __init__(self, clerk: ClerkOf, *, get_writes: bool, another: Another) -> None:
+    def __init__(self, clerk: ClerkOf, *, get_writes: bool, another: VersionWaiter) -> None:
         self._clerk = clerk
         self._get_writes = get_writes
         self._another = another
 
-    async def get(self, asked: Asked) -> Reply:
+    async def get(self, asked: RequestContext) -> Reply:
         """`GET /kv/{key}`."""
         key = key_of(asked.rest)
         query = query_of(asked.query, "consistency", "max_age", "timeout", "ttl", "wait")
@@ -127,7 +127,7 @@ class Keys:
             reply = _as_known(row, condition) or row_reply(key, row, form)
             return marked(reply, session)
 
-    async def put(self, asked: Asked) -> Reply:
+    async def put(self, asked: RequestContext) -> Reply:
         """`PUT /kv/{key}`: JSON `{"value": TEXT}`, or raw bytes."""
         key, timeout, condition, is_one = _write_of(asked, "consistency")
         name, ttl = name_of(asked.headers), ttl_of(asked.headers)
@@ -152,7 +152,7 @@ class Keys:
             version = await _carried_out(clerk, key, condition, name, timeout, write)
         return marked(written_reply(key, form, version, STORED, shown), session)
 
-    async def append(self, asked: Asked) -> Reply:
+    async def append(self, asked: RequestContext) -> Reply:
         """`POST /append/{key}`: the body goes to the end of the value."""
         key, timeout, condition, _ = _write_of(asked)
         name, ttl = name_of(asked.headers), ttl_of(asked.headers)
@@ -172,7 +172,7 @@ class Keys:
             version = await _carried_out(clerk, key, condition, name, timeout, write)
         return marked(written_reply(key, form, version, APPENDED, None), session)
 
-    async def delete(self, asked: Asked) -> Reply:
+    async def delete(self, asked: RequestContext) -> Reply:
         """`DELETE /kv/{key}`. An absent key is a success, too, unless there is an `If-Match`."""
         key, timeout, condition, is_one = _write_of(asked, "consistency")
         name = name_of(asked.headers)
@@ -197,7 +197,7 @@ class Keys:
             await _carried_out(clerk, key, condition, name, timeout, write)
         return marked(written_reply(key, form, 0, DELETED, None), session)
 
-    async def old_get(self, asked: Asked) -> Reply:
+    async def old_get(self, asked: RequestContext) -> Reply:
         """`GET /get?key=`: the value, as text."""
         query = query_of(asked.query, "key", "consistency", "max_age", "timeout")
         key, how = _query_key(query), how_of(query)
@@ -219,7 +219,7 @@ class Keys:
             text_or_406(row.value)
             return marked(text_reply(row.value, etag(row.version)), session)
 
-    async def old_set(self, asked: Asked) -> Reply:
+    async def old_set(self, asked: RequestContext) -> Reply:
         """`POST /set?key=&value=`; `GET` too, where it is typed or the configuration allows it."""
         if asked.method != "POST" and not (
             asked.method == "GET" and (self._get_writes or is_typed(asked.headers, asked.client))
@@ -235,7 +235,7 @@ class Keys:
         key, timeout = _query_key(query), timeout_of(query)
         value = query.get("value")
         if value is None:
-            raise Bad("the query parameter value is missing")
+            raise BadRequest("the query parameter value is missing")
         ttl = ttl_of(asked.headers)
         await asked.body.read(JSON_BODY_BYTES_MAX)
         clerk = self._clerk(asked.by)
@@ -250,24 +250,26 @@ def _wait_of(
 ) -> float:
     """The seconds of the parameter `wait`, of a read that says which versions it knows."""
     if condition.none_match is None or condition.match is not None:
-        raise Bad('wait is for another version than those that If-None-Match names, such as "3"')
+        raise BadRequest(
+            'wait is for another version than those that If-None-Match names, such as "3"'
+        )
     if session is not None or "consistency" in query:
-        raise Bad("a read that waits is linearizable, and takes no session")
+        raise BadRequest("a read that waits is linearizable, and takes no session")
     seconds = seconds_in(query["wait"], "wait")
     if seconds > TIMEOUT_SECONDS_MAX:
-        raise Bad(f"wait must be at most {TIMEOUT_SECONDS_MAX:g} seconds")
+        raise BadRequest(f"wait must be at most {TIMEOUT_SECONDS_MAX:g} seconds")
     return seconds
 
 
 def _wants_life(query: Mapping[str, bytes], session: ReadSession | None) -> bool:
-    """Whether a read is to tell how long the key still lives. Raises Bad."""
+    """Whether a read is to tell how long the key still lives. Raises BadRequest."""
     asked = query["ttl"].lower()
     if asked == b"false":
         return False
     if asked != b"true":
-        raise Bad(f"on a read, ttl must be true or false; {SETS_TTL}")
+        raise BadRequest(f"on a read, ttl must be true or false; {SETS_TTL}")
     if session is not None or not {"consistency", "max_age", "wait"}.isdisjoint(query):
-        raise Bad("with ttl the leader answers at once: no session, consistency or wait")
+        raise BadRequest("with ttl the leader answers at once: no session, consistency or wait")
     return True
 
 
@@ -287,7 +289,7 @@ def _as_known(row: Row, condition: Condition) -> Reply | None:
     return None
 
 
-def _write_of(asked: Asked, *more: str) -> tuple[bytes, float, Condition, bool]:
+def _write_of(asked: RequestContext, *more: str) -> tuple[bytes, float, Condition, bool]:
     """Its key, seconds and condition, and whether it says `consistency=one`.
 
     Args:
@@ -304,7 +306,7 @@ def _carried_out(
     clerk: Store,
     key: bytes,
     condition: Condition,
-    name: Name | None,
+    name: IdempotencyHeader | None,
     timeout: float,
     write: Callable[[int | None, IdempotencyKey | None, float], Awaitable[T]],
 ) -> Awaitable[T]:
@@ -327,7 +329,7 @@ async def _on_terms(
     clerk: Store,
     key: bytes,
     condition: Condition,
-    name: Name | None,
+    name: IdempotencyHeader | None,
     timeout: float,
     write: Callable[[int | None, IdempotencyKey | None, float], Awaitable[T]],
 ) -> T:
@@ -340,7 +342,7 @@ async def _on_terms(
     if name is not None:
         if not is_plain:
             # Sent again it would find the version that it made itself, and so be another request.
-            raise Bad("with an Idempotency-Key, If-Match names one version, as ETag gave it")
+            raise BadRequest("with an Idempotency-Key, If-Match names one version, as ETag gave it")
         once = await name.token(clerk, key, timeout)
         return await write(condition.if_version, once, deadline.left)
     while True:
@@ -353,7 +355,7 @@ async def _on_terms(
             continue
 
 
-async def value_of(asked: Asked) -> tuple[bytes, str]:
+async def value_of(asked: RequestContext) -> tuple[bytes, str]:
     """Return the value in the body of a write, and its form: `JSON` or `OCTETS`.
 
     Raises:
@@ -407,7 +409,7 @@ def _write_form(headers: Headers, sent: str) -> str:
 def _query_key(query: dict[str, bytes]) -> bytes:
     key = query.get("key")
     if key is None:
-        raise Bad("the query parameter key is missing")
+        raise BadRequest("the query parameter key is missing")
     check_key(key)
     return key
 

@@ -14,11 +14,11 @@ from shardctrler.errors import ShardCtrlerError
 from shardkv.errors import ShardKVError
 from shardkv.http.keys import SESSION
 from shardkv.http.limits import LISTINGS_MAX
-from shardkv.http.problems import Bad, Problem, internal, problem_of, retry_after
-from shardkv.http.replies import LINES, Reply, Streamed, json_reply
+from shardkv.http.problems import BadRequest, Problem, internal, problem_of, retry_after
+from shardkv.http.replies import LINES, Reply, StreamingReply, json_reply
 from shardkv.http.requests import (
     JSON,
-    Asked,
+    RequestContext,
     header,
     how_of,
     query_of,
@@ -34,14 +34,14 @@ _PIECE_BYTES: Final = 16 * 1024
 """Lines are gathered until they have this many bytes, and sent together."""
 
 
-class Listing:
+class ListHandler:
     """The handler of `GET /kv`."""
 
     def __init__(self, clerk: ClerkOf) -> None:
         self._clerk = clerk
         self._streams = 0
 
-    async def list_(self, asked: Asked) -> Reply | Streamed:
+    async def list_(self, asked: RequestContext) -> Reply | StreamingReply:
         query = query_of(
             asked.query,
             *("prefix", "after", "limit", "token", "values"),
@@ -51,12 +51,12 @@ class Listing:
         values = truth(query, "values")
         form = wanted(asked.headers, JSON, LINES)
         if header(asked.headers, SESSION) is not None:
-            raise Bad("a list takes no session over HTTP")
+            raise BadRequest("a list takes no session over HTTP")
         prefix, after = query.get("prefix", b""), query.get("after")
         clerk = self._clerk(asked.by)
         if form == LINES:
             if "token" in query:
-                raise Bad("a stream takes after=KEY instead of a token")
+                raise BadRequest("a stream takes after=KEY instead of a token")
             limit = query_whole(query, "limit", 0, 1, INTEGER_MAX) or None
             rows = clerk.list(
                 prefix,
@@ -81,7 +81,7 @@ class Listing:
         )
         return json_reply({"keys": [row_document(row) for row in page.rows], "token": page.token})
 
-    async def _stream(self, rows: AsyncIterator[Listed]) -> Streamed:
+    async def _stream(self, rows: AsyncIterator[Listed]) -> StreamingReply:
         """Stream a list. The answer begins only once the first row has come, so that an earlier
         error still gets its own status."""
         if self._streams >= LISTINGS_MAX:
@@ -92,7 +92,7 @@ class Listing:
         except BaseException:
             self._streams -= 1
             raise
-        return Streamed(LINES, self._lines(first, rows), self._ended)
+        return StreamingReply(LINES, self._lines(first, rows), self._ended)
 
     def _ended(self) -> None:
         self._streams -= 1
@@ -149,5 +149,5 @@ def truth(query: Mapping[str, bytes], name: str) -> bool:
     """A query parameter that is a flag; false where it is absent."""
     raw = query.get(name, b"false").lower()
     if raw not in {b"true", b"false"}:
-        raise Bad(f"{name} must be true or false")
+        raise BadRequest(f"{name} must be true or false")
     return raw == b"true"

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from raft.host.background import cancel_and_wait, start_supervised_task
 from shardkv.diagnosis.ask_nodes import ask
-from shardkv.http.cluster_events import Surroundings
+from shardkv.http.cluster_events import MonitorContext
 from shardkv.protocol import admin
 from shardkv.protocol.admin import NodeLoad, percentile_ms
 from shardkv.protocol.load_history import PAST, LoadSample, LoadSamples
@@ -32,7 +32,7 @@ class LoadHistory:
         wall_clock: Seconds since the epoch.
     """
 
-    def __init__(self, around: Surroundings, wall_clock: Callable[[], float]) -> None:
+    def __init__(self, around: MonitorContext, wall_clock: Callable[[], float]) -> None:
         self._around, self._wall_clock = around, wall_clock
         self._noted: deque[tuple[int, NodeLoad]] = deque(maxlen=STEPS_MAX + 1)
         self._task: asyncio.Task[None] | None = None

@@ -18,9 +18,9 @@ from shardkv.errors import WrongLogin
 from shardkv.http.browser_origin import PAGE
 from shardkv.http.limits import JSON_BODY_BYTES_MAX
 from shardkv.http.message import Headers
-from shardkv.http.problems import Bad
+from shardkv.http.problems import BadRequest
 from shardkv.http.replies import Reply, json_reply
-from shardkv.http.requests import Asked, expect_json, json_of, json_text, query_of
+from shardkv.http.requests import RequestContext, expect_json, json_of, json_text, query_of
 from shardkv.node.auth.logins import Logins
 
 LOGIN_SECONDS: Final = 12 * 3600
@@ -68,14 +68,14 @@ class PageLogins:
             return None
         return user
 
-    async def login(self, asked: Asked) -> Reply:
+    async def login(self, asked: RequestContext) -> Reply:
         """`POST /login`: a name, and a password or a token."""
         query_of(asked.query)
         expect_json(asked.headers)
         fields = {"name": json_text, "secret": json_text}
         given = json_of(await asked.body.read(JSON_BODY_BYTES_MAX), fields)
         if len(given) < len(fields):
-            raise Bad('the JSON body must have the fields "name" and "secret"')
+            raise BadRequest('the JSON body must have the fields "name" and "secret"')
         user = await self._logins.password(given["name"], given["secret"], asked.client)
         if user.name != given["name"]:  # an open cluster lets everybody in, under no name
             raise WrongLogin
@@ -85,13 +85,13 @@ class PageLogins:
         self._open[cookie] = Login(user, page, self._logins.now() + LOGIN_SECONDS)
         return json_reply({**_told(user), "page": page}, headers=self._set(cookie, LOGIN_SECONDS))
 
-    async def logout(self, asked: Asked) -> Reply:
+    async def logout(self, asked: RequestContext) -> Reply:
         """`POST /logout`."""
         query_of(asked.query)
         self._open.pop(self._cookie(asked.headers), None)
         return Reply(204, b"", self._set("", 0))
 
-    async def whoami(self, asked: Asked) -> Reply:
+    async def whoami(self, asked: RequestContext) -> Reply:
         """`GET /whoami`: who asks, and what he or she may do."""
         query_of(asked.query)
         return json_reply(_told(asked.by.user))

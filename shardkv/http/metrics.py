@@ -26,13 +26,13 @@ from shardkv.datadir.node_directory import NodeDatabases
 from shardkv.diagnosis.readiness import reasons_not_ready
 from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.http.cluster import placement_of
-from shardkv.http.node_view import AccessFigures, RunningNode, StartingNode
+from shardkv.http.node_view import AccessStats, RunningNode, StartingNode
 from shardkv.node.assembly import Assembly
 from shardkv.node.auth.audit import DOORS
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus
 
 
-class HttpMeasures:
+class HttpMetrics:
     """Requests by kind and status, their latency by kind, and how many are under way.
 
     Args:
@@ -83,10 +83,10 @@ Aside = Callable[[Callable[[], Any]], Awaitable[Any]]
 Family = CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily
 
 
-class HttpFigures(NamedTuple):
+class HttpStats(NamedTuple):
     """What the node's HTTP counts."""
 
-    measures: HttpMeasures
+    measures: HttpMetrics
     connections: int
     refused: Mapping[str, int]  # why -> connections
     watchers: int
@@ -103,7 +103,7 @@ class NodeMetrics:
         self,
         node: StartingNode,
         running: Callable[[], RunningNode | None],
-        http: Callable[[], HttpFigures],
+        http: Callable[[], HttpStats],
     ) -> None:
         self._storage = node.storage
         self._sizes: dict[str, int] = {}
@@ -122,7 +122,7 @@ class _NodeCollector(Collector):
         self,
         node: StartingNode,
         running: Callable[[], RunningNode | None],
-        http: Callable[[], HttpFigures],
+        http: Callable[[], HttpStats],
         sizes: Mapping[str, int],
     ) -> None:
         self._start, self._running, self._http, self._sizes = node, running, http, sizes
@@ -174,7 +174,7 @@ def _node(status: NodeStatus, owed: Sequence[int], well: Collection[int] = ()) -
     )
 
 
-def _access(access: AccessFigures) -> Iterator[Family]:
+def _access(access: AccessStats) -> Iterator[Family]:
     yield _gauge(
         "shardkv_access_version", "Of the table of users that holds here; 0: there is none.",
         access.version,
@@ -226,7 +226,7 @@ def _inspected(compared: int, differing: int) -> Iterator[Family]:
     )
 
 
-def _http(http: HttpFigures) -> Iterator[Family]:
+def _http(http: HttpStats) -> Iterator[Family]:
     measures = http.measures
     requests = CounterMetricFamily(
         "shardkv_http_requests", "HTTP requests answered; 499: the client left before.",

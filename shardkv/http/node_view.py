@@ -13,7 +13,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.datadir.node_directory import NodeDatabases
 from shardkv.diagnosis.events import EventLog, LocalGroupView
 from shardkv.diagnosis.shard_availability import missing_here
-from shardkv.http.cluster_events import Surroundings
+from shardkv.http.cluster_events import MonitorContext
 from shardkv.node.assembly import Assembly
 from shardkv.node.auth.audit import Door
 from shardkv.node.event_log import Noticing, owed
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from shardkv.node.tracing import Tracing
 
 
-class AccessFigures(NamedTuple):
+class AccessStats(NamedTuple):
     """What a node counts of who may do what."""
 
     version: int = 0
@@ -56,7 +56,7 @@ class StartingNode(NamedTuple):
     """The directories of nodes, as far as this one knows them."""
     tls_not_after: Callable[[], float] | None = None
     """Until when the node's certificates are valid (`NodeTls.not_after`); None: it has none."""
-    access: Callable[[], AccessFigures] = AccessFigures
+    access: Callable[[], AccessStats] = AccessStats
 
 
 class RunningNode(NamedTuple):
@@ -78,10 +78,10 @@ class RunningNode(NamedTuple):
         """The newest configuration that was heard of."""
         return self.assembly.feed.view
 
-    def surroundings(self) -> Surroundings:
+    def surroundings(self) -> MonitorContext:
         """What watching the cluster needs."""
         start, noticing = self.start, self.noticing
-        return Surroundings(
+        return MonitorContext(
             start.node,
             start.status,
             start.load,

@@ -18,7 +18,7 @@ from shardkv.consistency import REPLICAS, STALE_SECONDS_MAX, Consistency
 from shardkv.http.limits import TIMEOUT_SECONDS_MAX, TIMEOUT_SECONDS_MIN
 from shardkv.http.problems import MEDIA_TYPE, TITLES
 from shardkv.http.replies import Headers, Reply
-from shardkv.http.requests import JSON, OCTETS, Asked, query_of
+from shardkv.http.requests import JSON, OCTETS, RequestContext, query_of
 from shardkv.http.schemas import COMPONENTS, Spec, schema
 from shardkv.limits import (
     INTEGER_MAX,
@@ -863,17 +863,17 @@ def document_of(routes: Iterable["Route"]) -> dict[str, Any]:
     }
 
 
-class Documents:
+class OpenApiHandlers:
     """Serves `/openapi.json` and `/docs`; both are made when they are first asked for."""
 
     def __init__(self, routes: Iterable["Route"]) -> None:
         self._routes = routes
 
-    async def openapi(self, asked: Asked) -> Reply:
+    async def openapi(self, asked: RequestContext) -> Reply:
         query_of(asked.query)
         return self._openapi
 
-    async def docs(self, asked: Asked) -> Reply:
+    async def docs(self, asked: RequestContext) -> Reply:
         query_of(asked.query)
         return self._docs
 

@@ -15,11 +15,11 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from shardkv.http.conditions import There, Verdict, condition_of
+from shardkv.http.conditions import ResourceState, Verdict, condition_of
 from shardkv.http.message import Headers as RequestHeaders
 from shardkv.http.problems import Problem, no_such_path
 from shardkv.http.replies import Headers, Reply
-from shardkv.http.requests import Asked, takes_gzip
+from shardkv.http.requests import RequestContext, takes_gzip
 
 STATIC: Final = Path(__file__).parent / "static"
 INDEX: Final = "index.html"
@@ -76,13 +76,13 @@ class Page:
         self._contents: Mapping[str, bytes] | None = None
         self._assets: dict[str, Asset] = {}
 
-    async def index(self, asked: Asked) -> Reply:
+    async def index(self, asked: RequestContext) -> Reply:
         return self.reply(INDEX, asked.headers)
 
-    async def icon(self, asked: Asked) -> Reply:
+    async def icon(self, asked: RequestContext) -> Reply:
         return self.reply("favicon.svg", asked.headers)
 
-    async def asset(self, asked: Asked) -> Reply:
+    async def asset(self, asked: RequestContext) -> Reply:
         """A file whose name has its hash."""
         return self.reply(HASHED + asked.rest.decode("latin-1"), asked.headers)
 
@@ -98,7 +98,9 @@ class Page:
         is_zipped = takes_gzip(headers)
         tag = asset.zipped_tag if is_zipped else asset.tag
         sent = (*asset.headers, (b"etag", tag), *_ALWAYS)
-        match condition_of(headers, reads=True).judge(There((tag.strip(b'"'),)), reads=True):
+        match condition_of(headers, reads=True).judge(
+            ResourceState((tag.strip(b'"'),)), reads=True
+        ):
             case Verdict.KNOWN:
                 return Reply(304, b"", sent, kept=True)
             case Verdict.UNMET:

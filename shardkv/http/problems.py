@@ -126,7 +126,7 @@ class Problem(Exception):
         return json.dumps(fields).encode()
 
 
-class Bad(Problem):
+class BadRequest(Problem):
     """The request itself is wrong: 400."""
 
     def __init__(

@@ -40,7 +40,7 @@ DELETED: Final = "Key-value pair deleted successfully"
 KEPT: Final = "Kept on one node, until a majority is back"
 
 
-class Streamed(NamedTuple):
+class StreamingReply(NamedTuple):
     """An answer whose body comes piece by piece."""
 
     media_type: str

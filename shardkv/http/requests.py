@@ -28,7 +28,7 @@ from shardkv.http.limits import (
     URL_BYTES_MAX,
 )
 from shardkv.http.message import CLOSE, ClientGone, Headers, Request
-from shardkv.http.problems import ANY_SIZE, Bad, Problem, problem_of, retry_after
+from shardkv.http.problems import ANY_SIZE, BadRequest, Problem, problem_of, retry_after
 from shardkv.limits import INTEGER_MAX
 from shardkv.node.auth.principal import Visitor
 from shardkv.protocol.commands import check_key
@@ -63,7 +63,7 @@ _SENT_ELSEWHERE: Final = {
 """Hints for query parameters and JSON fields that this API takes in another form."""
 
 
-class How(NamedTuple):
+class ReadOptions(NamedTuple):
     """How a read is to be done."""
 
     consistency: Consistency | str = Consistency.LINEARIZABLE
@@ -72,14 +72,14 @@ class How(NamedTuple):
 
 
 def percent_decoded(raw: bytes, what: str = "the path") -> bytes:
-    """Percent-decode once. Raises Bad if a `%` is not followed by two hexadecimal digits."""
+    """Percent-decode once. Raises BadRequest if a `%` is not followed by two hexadecimal digits."""
     if _PERCENT not in raw:
         return raw
 
     def byte(match: re.Match[bytes]) -> bytes:
         digits = match[1]
         if digits is None:
-            raise Bad(f"{what} has a % that two hexadecimal digits do not follow; write %25")
+            raise BadRequest(f"{what} has a % that two hexadecimal digits do not follow; write %25")
         return bytes.fromhex(digits.decode())
 
     return _HEX.sub(byte, raw)
@@ -106,7 +106,7 @@ def query_of(raw: bytes, *known: str) -> dict[str, bytes]:
     """The parameters of a query. `+` means a space.
 
     Raises:
-        Bad: a parameter is not among `known`, or is given twice.
+        BadRequest: a parameter is not among `known`, or is given twice.
     """
     if not raw:
         return {}
@@ -121,19 +121,19 @@ def query_of(raw: bytes, *known: str) -> dict[str, bytes]:
         if name not in known:
             names = ", ".join(known) or "nothing"
             hint = _SENT_ELSEWHERE.get(name, f"here it may be: {names}")
-            raise Bad(f"unknown query parameter {quoted(name)}; {hint}")
+            raise BadRequest(f"unknown query parameter {quoted(name)}; {hint}")
         if name in found:
-            raise Bad(f"query parameter {quoted(name)} is given twice")
+            raise BadRequest(f"query parameter {quoted(name)} is given twice")
         found[name] = percent_decoded(right, f"query parameter {name}")
     return found
 
 
 def text_of(value: bytes, what: str) -> str:
-    """Decode UTF-8. Raises Bad if it is none."""
+    """Decode UTF-8. Raises BadRequest if it is none."""
     try:
         return value.decode()
     except UnicodeDecodeError:
-        raise Bad(f"{what} is not valid UTF-8") from None
+        raise BadRequest(f"{what} is not valid UTF-8") from None
 
 
 def timeout_of(query: Mapping[str, bytes]) -> float:
@@ -143,7 +143,9 @@ def timeout_of(query: Mapping[str, bytes]) -> float:
         return TIMEOUT_SECONDS_DEFAULT
     seconds = seconds_in(raw, "timeout")
     if not TIMEOUT_SECONDS_MIN <= seconds <= TIMEOUT_SECONDS_MAX:
-        raise Bad(f"timeout must be {TIMEOUT_SECONDS_MIN:g} to {TIMEOUT_SECONDS_MAX:g} seconds")
+        raise BadRequest(
+            f"timeout must be {TIMEOUT_SECONDS_MIN:g} to {TIMEOUT_SECONDS_MAX:g} seconds"
+        )
     return seconds
 
 
@@ -151,11 +153,11 @@ def seconds_in(raw: bytes, what: str) -> float:
     """A parameter that is a number of seconds."""
     text = raw.decode("utf-8", "replace")
     if not _TIMEOUT.fullmatch(text):
-        raise Bad(f"{what} must be a number of seconds such as 2 or 0.5, not {quoted(text)}")
+        raise BadRequest(f"{what} must be a number of seconds such as 2 or 0.5, not {quoted(text)}")
     return float(text)
 
 
-def how_of(query: Mapping[str, bytes]) -> How:
+def how_of(query: Mapping[str, bytes]) -> ReadOptions:
     """The parameters `consistency`, `max_age` and `timeout` of a read."""
     if not query:
         return _PLAIN
@@ -166,21 +168,21 @@ def how_of(query: Mapping[str, bytes]) -> How:
     try:
         chosen = reading(name, max_age)
     except InvalidArgument as error:
-        raise Bad(str(error)) from None
-    return How(ONE if name == ONE else chosen.consistency, max_age, timeout)
+        raise BadRequest(str(error)) from None
+    return ReadOptions(ONE if name == ONE else chosen.consistency, max_age, timeout)
 
 
-_PLAIN: Final = How()
+_PLAIN: Final = ReadOptions()
 
 
 def header(headers: Headers, name: bytes) -> bytes | None:
     """A header's value; None when it is absent.
 
     Raises:
-        Bad: it is there twice. A proxy on the way may have taken the other one.
+        BadRequest: it is there twice. A proxy on the way may have taken the other one.
     """
     if headers.has_repeats and len(headers.values(name)) > 1:
-        raise Bad(f"header {name.decode()} is given twice")
+        raise BadRequest(f"header {name.decode()} is given twice")
     return headers.by_name.get(name)
 
 
@@ -274,33 +276,36 @@ def json_of(
     A byte-order mark before it is ignored, as RFC 8259 (section 8.1) allows: PowerShell writes one.
 
     Raises:
-        Bad: the body is no JSON object, or has a field that is unknown, wrong or there twice; or
+        BadRequest: the body is no JSON object, or has a field that is unknown, wrong or there
+        twice; or
             not the one that is needed.
     """
     try:
         document = _DECODER.decode(body.removeprefix(_BOM).decode())
     except UnicodeDecodeError:
-        raise Bad("the JSON body is not valid UTF-8") from None
+        raise BadRequest("the JSON body is not valid UTF-8") from None
     except (ValueError, RecursionError) as error:
         place = f": {error}" if isinstance(error, json.JSONDecodeError) else ""
-        raise Bad(f"the body is no JSON{place}") from None
+        raise BadRequest(f"the body is no JSON{place}") from None
     if type(document) is not dict:
-        raise Bad("the JSON body must be an object" + (needed and f' with the field "{needed}"'))
+        raise BadRequest(
+            "the JSON body must be an object" + (needed and f' with the field "{needed}"')
+        )
     given = json_fields(document, fields)
     if needed and needed not in given:
-        raise Bad(f'the JSON body must have the field "{needed}"')
+        raise BadRequest(f'the JSON body must have the field "{needed}"')
     return given
 
 
 def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) != len(pairs):
-        raise Bad("the JSON body has a field twice")
+        raise BadRequest("the JSON body has a field twice")
     return found
 
 
 def _no_constant(name: str) -> NoReturn:
-    raise Bad(f"{name} is no JSON")
+    raise BadRequest(f"{name} is no JSON")
 
 
 _DECODER: Final = json.JSONDecoder(object_pairs_hook=_without_repeats, parse_constant=_no_constant)
@@ -309,39 +314,42 @@ _DECODER: Final = json.JSONDecoder(object_pairs_hook=_without_repeats, parse_con
 def json_fields(
     document: Mapping[str, object], fields: Mapping[str, Callable[[object, str], Any]]
 ) -> dict[str, Any]:
-    """Read an object's fields, each by its function. Raises Bad if one is unknown or wrong."""
+    """Read an object's fields, each by its function. Raises BadRequest if one is unknown or
+    wrong."""
     for name in document:
         if name not in fields:
             known = ", ".join(fields)
             hint = f"it may have: {known}"
             if known == "value" and name in _SENT_ELSEWHERE:  # the body of a single write
                 hint = _SENT_ELSEWHERE[name]
-            raise Bad(f"unknown field {quoted(name)} in the JSON body; {hint}")
+            raise BadRequest(f"unknown field {quoted(name)} in the JSON body; {hint}")
     return {name: fields[name](value, name) for name, value in document.items()}
 
 
 def json_text(value: object, what: str) -> str:
     """A field that must be text. UTF-8 must be able to hold it, so no lone surrogates."""
     if type(value) is not str:
-        raise Bad(f"field {quoted(what)} must be a string")
+        raise BadRequest(f"field {quoted(what)} must be a string")
     try:
         value.encode()
     except UnicodeEncodeError:
-        raise Bad(f"field {quoted(what)} is not valid Unicode: it has a lone surrogate") from None
+        raise BadRequest(
+            f"field {quoted(what)} is not valid Unicode: it has a lone surrogate"
+        ) from None
     return value
 
 
 def json_whole(value: object, what: str) -> int:
     """A field that must be a whole number from 0 to 2^63 - 1."""
     if type(value) is not int or not 0 <= value <= INTEGER_MAX:
-        raise Bad(f"field {quoted(what)} must be a whole number from 0 to 2^63 - 1")
+        raise BadRequest(f"field {quoted(what)} must be a whole number from 0 to 2^63 - 1")
     return value
 
 
 def json_flag(value: object, what: str) -> bool:
     """A field that must be `true` or `false`."""
     if type(value) is not bool:
-        raise Bad(f"field {quoted(what)} must be true or false")
+        raise BadRequest(f"field {quoted(what)} must be true or false")
     return value
 
 
@@ -349,9 +357,9 @@ def put_value(body: bytes) -> bytes:
     """The value in a body such as `{"value": "hello"}`."""
     try:
         value: str = json_of(body, {"value": json_text}, "value")["value"]
-    except Bad as error:
+    except BadRequest as error:
         hint = f"To store the body itself, send it as {OCTETS}"
-        raise Bad(f"{error.detail}. {hint}") from None
+        raise BadRequest(f"{error.detail}. {hint}") from None
     return value.encode()
 
 
@@ -362,7 +370,9 @@ def query_whole(query: Mapping[str, bytes], name: str, default: int, least: int,
         return default
     text = raw.decode("utf-8", "replace")
     if not _WHOLE.fullmatch(text) or not least <= int(text) <= most:
-        raise Bad(f"{name} must be a whole number from {least} to {most}, not {quoted(text)}")
+        raise BadRequest(
+            f"{name} must be a whole number from {least} to {most}, not {quoted(text)}"
+        )
     return int(text)
 
 
@@ -396,7 +406,7 @@ async def staying(request: Request) -> AsyncIterator[None]:
         leaving.cancel()
 
 
-class Budget:
+class BodyBudget:
     """Bounds the bytes of all bodies that this node is reading."""
 
     def __init__(self, bytes_max: int = BODIES_BYTES_MAX) -> None:
@@ -425,7 +435,7 @@ class Body:
     __slots__ = ("_budget", "_request", "_still", "_taken")
 
     def __init__(
-        self, request: Request, budget: Budget, still: Callable[[], Awaitable[None]]
+        self, request: Request, budget: BodyBudget, still: Callable[[], Awaitable[None]]
     ) -> None:
         self._still = still
         self._request = request
@@ -512,7 +522,7 @@ _SECONDS: Final = re.compile(r"[0-9]{1,9}(\.[0-9]{1,3})?", re.ASCII)
 
 
 def ttl_of(headers: Headers) -> float | Keep | None:
-    """For how many seconds a written key lives; None: it stays. Raises Bad."""
+    """For how many seconds a written key lives; None: it stays. Raises BadRequest."""
     raw = header(headers, TTL)
     if raw is None:
         return None
@@ -520,19 +530,19 @@ def ttl_of(headers: Headers) -> float | Keep | None:
     if text == KEEP.value:
         return KEEP
     if not _SECONDS.fullmatch(text):
-        raise Bad(f"Shardkv-Ttl must be `keep`, or seconds such as 60, not {quoted(text)}")
+        raise BadRequest(f"Shardkv-Ttl must be `keep`, or seconds such as 60, not {quoted(text)}")
     return checked_ttl(float(text))
 
 
 def json_ttl(value: object, what: str) -> float | Keep:
-    """The field `ttl` of an operation. Raises Bad."""
+    """The field `ttl` of an operation. Raises BadRequest."""
     return KEEP if value == KEEP.value else json_life(value, what)
 
 
 def json_life(value: object, what: str) -> float:
-    """How many seconds a key that is there shall live. Raises Bad."""
+    """How many seconds a key that is there shall live. Raises BadRequest."""
     if type(value) not in (int, float):
-        raise Bad(f"field {quoted(what)} must be a number of seconds")
+        raise BadRequest(f"field {quoted(what)} must be a number of seconds")
     assert isinstance(value, int | float)
     return checked_ttl(value)
 
@@ -541,11 +551,11 @@ def checked_ttl(seconds: float) -> float:
     try:
         new_ttl_ms(seconds)
     except InvalidArgument as error:
-        raise Bad(str(error)) from None
+        raise BadRequest(str(error)) from None
     return seconds
 
 
-class Asked(NamedTuple):
+class RequestContext(NamedTuple):
     """A request, as the door hands it to a handler."""
 
     method: str

@@ -7,20 +7,20 @@ from typing import Any, Final
 
 from shardkv.access.rules import AccessRule
 from shardkv.http import openapi
-from shardkv.http.actions import Actions
+from shardkv.http.actions import ActionHandlers
 from shardkv.http.conditions import taken
-from shardkv.http.files import Files
+from shardkv.http.files import FileHandlers
 from shardkv.http.key_watches import KeyWatches
-from shardkv.http.keys import Keys
-from shardkv.http.listing import Listing
+from shardkv.http.keys import KeyHandlers
+from shardkv.http.listing import ListHandler
 from shardkv.http.login import PageLogins
-from shardkv.http.openapi import Documents
+from shardkv.http.openapi import OpenApiHandlers
 from shardkv.http.page import Page
-from shardkv.http.replies import Reply, Streamed
-from shardkv.http.siblings import Copies
-from shardkv.http.status import StatusPages
-from shardkv.http.transactions import Transactions
-from shardkv.http.ttl_keys import TtlKeys
+from shardkv.http.replies import Reply, StreamingReply
+from shardkv.http.siblings import SiblingHandlers
+from shardkv.http.status import StatusHandlers
+from shardkv.http.transactions import TransactionHandlers
+from shardkv.http.ttl_keys import TtlHandlers
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class Route:
     what is before that."""
     kind: str
     """The name of such requests in metrics."""
-    handler: Callable[..., Awaitable[Reply | Streamed]]
+    handler: Callable[..., Awaitable[Reply | StreamingReply]]
     rule: AccessRule | None = None
     """What somebody needs for it; None: nobody has said, so only operators may."""
     tag: str = ""
@@ -63,58 +63,61 @@ _IN_ITS_BODY: Final = (
     "your own is absent, and write that key, too"
 )
 ROUTES: Final = (
-    Route("GET", "/kv/{key}", "get", Keys.get, _KEYS, "keys", "Read a key.", openapi.GET_KEY),
-    Route("PUT", "/kv/{key}", "put", Keys.put, _KEYS, "keys", "Write a key.", openapi.PUT_KEY),
+    Route("GET", "/kv/{key}", "get", KeyHandlers.get, _KEYS, "keys", "Read a key.",
+        openapi.GET_KEY),
+    Route("PUT", "/kv/{key}", "put", KeyHandlers.put, _KEYS, "keys", "Write a key.",
+        openapi.PUT_KEY),
     Route(
-        "DELETE", "/kv/{key}", "delete", Keys.delete, _KEYS,
+        "DELETE", "/kv/{key}", "delete", KeyHandlers.delete, _KEYS,
         "keys", "Make a key absent.", openapi.DELETE_KEY,
     ),
     Route(
-        "POST", "/append/{key}", "append", Keys.append, _KEYS,
+        "POST", "/append/{key}", "append", KeyHandlers.append, _KEYS,
         "keys", "Add to the end of a value.", openapi.APPEND_KEY,
         "POST /batch appends on a condition, if_version",
     ),
     Route(
-        "GET", "/ttl/{key}", "ttl", TtlKeys.get, _KEYS,
+        "GET", "/ttl/{key}", "ttl", TtlHandlers.get, _KEYS,
         "keys", "See how long a key still lives.", openapi.GET_TTL,
     ),
     Route(
-        "PUT", "/ttl/{key}", "ttl", TtlKeys.put, _KEYS,
+        "PUT", "/ttl/{key}", "ttl", TtlHandlers.put, _KEYS,
         "keys", "Let a key that is there end.", openapi.PUT_TTL, _LIVES,
     ),
     Route(
-        "DELETE", "/ttl/{key}", "ttl", TtlKeys.delete, _KEYS,
+        "DELETE", "/ttl/{key}", "ttl", TtlHandlers.delete, _KEYS,
         "keys", "Let a key that is there stay.", openapi.DELETE_TTL, _LIVES,
     ),
     Route(
-        "GET", "/files/{key}", "file", Files.get, _KEYS,
+        "GET", "/files/{key}", "file", FileHandlers.get, _KEYS,
         "files", "Read a file, or a part of it.", openapi.GET_FILE,
     ),
     Route(
-        "PUT", "/files/{key}", "file", Files.put, _KEYS,
+        "PUT", "/files/{key}", "file", FileHandlers.put, _KEYS,
         "files", "Write a file of any size.", openapi.PUT_FILE, "a file stays until it is deleted",
     ),
     Route(
-        "DELETE", "/files/{key}", "file", Files.delete, _KEYS,
+        "DELETE", "/files/{key}", "file", FileHandlers.delete, _KEYS,
         "files", "Delete a file.", openapi.DELETE_FILE, "If-Match keeps it from being done twice",
     ),
     Route(
-        "GET", "/kv", "list", Listing.list_, _KEYS, "keys", "List keys by prefix.", openapi.LIST,
+        "GET", "/kv", "list", ListHandler.list_, _KEYS, "keys", "List keys by prefix.",
+        openapi.LIST,
     ),
     Route(
-        "GET", "/copies", "list", Copies.keys, _KEYS,
+        "GET", "/copies", "list", SiblingHandlers.keys, _KEYS,
         "keys", "List the keys that have copies.", openapi.LIST_COPIES,
     ),
     Route(
-        "GET", "/copies/{key}", "list", Copies.get, _KEYS,
+        "GET", "/copies/{key}", "list", SiblingHandlers.get, _KEYS,
         "keys", "Read a key, and what nodes kept while others wrote it.", openapi.GET_COPIES,
     ),
     Route(
-        "PUT", "/copies/{key}", "txn", Copies.put, _KEYS,
+        "PUT", "/copies/{key}", "txn", SiblingHandlers.put, _KEYS,
         "keys", "Write a key, and delete its copies.", openapi.PUT_COPIES, _SEEN,
     ),
     Route(
-        "DELETE", "/copies/{key}", "txn", Copies.delete, _KEYS,
+        "DELETE", "/copies/{key}", "txn", SiblingHandlers.delete, _KEYS,
         "keys", "Delete the copies of a key.", openapi.DELETE_COPIES, _SEEN,
     ),
     Route(
@@ -122,88 +125,89 @@ ROUTES: Final = (
         "keys", "Hear of changes of keys.", openapi.WATCH,
     ),
     Route(
-        "POST", "/batch", "batch", Transactions.batch, _KEYS,
+        "POST", "/batch", "batch", TransactionHandlers.batch, _KEYS,
         "keys", "Write several keys: all of them, or none.", openapi.BATCH,
         "its operations have fields for that, if_version and ttl",
     ),
     Route(
-        "POST", "/txn", "txn", Transactions.txn, _KEYS,
+        "POST", "/txn", "txn", TransactionHandlers.txn, _KEYS,
         "keys", "If all checks are true do all writes, else nothing.", openapi.TXN, _IN_ITS_BODY,
     ),
     Route(
-        "POST", "/add", "add", Transactions.add, _KEYS,
+        "POST", "/add", "add", TransactionHandlers.add, _KEYS,
         "keys", "Add to a number.", openapi.ADD,
         f"it has the field ttl; POST /txn adds on conditions: {_IN_ITS_BODY}",
     ),
     Route(
-        "POST", "/snapshot", "snapshot", Transactions.snapshot, _KEYS,
+        "POST", "/snapshot", "snapshot", TransactionHandlers.snapshot, _KEYS,
         "keys", "Read several keys as they are at one instant.", openapi.SNAPSHOT,
     ),
     Route(
-        "POST", "/renew", "renew", TtlKeys.renew, _KEYS,
+        "POST", "/renew", "renew", TtlHandlers.renew, _KEYS,
         "keys", "Let keys live for their whole ttl again.", openapi.RENEW,
         "each key comes with its version",
     ),
     Route(
-        "GET", "/get", "get", Keys.old_get, _KEYS,
+        "GET", "/get", "get", KeyHandlers.old_get, _KEYS,
         "keys", "Read a key, as text.", openapi.OLD_GET,
     ),
     Route(
-        "POST", "/set", "put", Keys.old_set, _KEYS,
+        "POST", "/set", "put", KeyHandlers.old_set, _KEYS,
         "keys", "Write a key.", openapi.OLD_SET, "PUT /kv/ does",
     ),
     Route(
-        "GET", "/set", "put", Keys.old_set, _KEYS,
+        "GET", "/set", "put", KeyHandlers.old_set, _KEYS,
         "keys", "Write a key by a GET, typed on the node's own machine.", openapi.OLD_SET,
         "PUT /kv/ does",
     ),
-    Route("GET", "/files", "list", Files.list_, _KEYS, "files", "List files.", openapi.LIST_FILES),
+    Route("GET", "/files", "list", FileHandlers.list_, _KEYS, "files", "List files.",
+        openapi.LIST_FILES),
     Route(
-        "GET", "/status", "status", StatusPages.status, _USER,
+        "GET", "/status", "status", StatusHandlers.status, _USER,
         "node", "The node and its replicas.", openapi.STATUS,
     ),
     Route(
-        "GET", "/health", "probe", StatusPages.health, _USER,
+        "GET", "/health", "probe", StatusHandlers.health, _USER,
         "node", "Whether it is ready, and why not.", openapi.HEALTH,
     ),
     Route(
-        "GET", "/readyz", "probe", StatusPages.health, _OPEN,
+        "GET", "/readyz", "probe", StatusHandlers.health, _OPEN,
         "node", "Whether it is ready.", openapi.HEALTH,
     ),
     Route(
-        "GET", "/livez", "probe", StatusPages.alive, _OPEN,
+        "GET", "/livez", "probe", StatusHandlers.alive, _OPEN,
         "node", "Whether the process runs.", openapi.ALIVE,
     ),
     Route(
-        "GET", "/metrics", "metrics", StatusPages.metrics, _USER,
+        "GET", "/metrics", "metrics", StatusHandlers.metrics, _USER,
         "node", "What the node counts.", openapi.METRICS,
     ),
     Route(
-        "GET", "/cluster", "cluster", StatusPages.cluster, _USER,
+        "GET", "/cluster", "cluster", StatusHandlers.cluster, _USER,
         "cluster", "All nodes, groups and shards, once.", openapi.CLUSTER,
     ),
     Route(
-        "GET", "/events", "events", StatusPages.events, _USER,
+        "GET", "/events", "events", StatusHandlers.events, _USER,
         "cluster", "The cluster each second, and what happens.", openapi.EVENTS,
     ),
     Route(
-        "GET", "/cluster/past", "cluster", StatusPages.past, _USER,
+        "GET", "/cluster/past", "cluster", StatusHandlers.past, _USER,
         "cluster", "How busy it was in the last minutes.", openapi.PAST,
     ),
     Route(
-        "POST", "/cluster/join", "join", Actions.join, _OPERATE,
+        "POST", "/cluster/join", "join", ActionHandlers.join, _OPERATE,
         "actions", "Let groups take part; new ones are born on their nodes.", openapi.JOIN,
     ),
     Route(
-        "POST", "/cluster/leave", "leave", Actions.leave, _OPERATE,
+        "POST", "/cluster/leave", "leave", ActionHandlers.leave, _OPERATE,
         "actions", "Let groups take part no more.", openapi.LEAVE,
     ),
     Route(
-        "POST", "/cluster/move", "move", Actions.move, _OPERATE,
+        "POST", "/cluster/move", "move", ActionHandlers.move, _OPERATE,
         "actions", "Give one shard to one group.", openapi.MOVE,
     ),
     Route(
-        "POST", "/cluster/transfer", "transfer", Actions.transfer, _OPERATE,
+        "POST", "/cluster/transfer", "transfer", ActionHandlers.transfer, _OPERATE,
         "actions", "Let a node lead a group.", openapi.TRANSFER,
     ),
     Route(
@@ -218,8 +222,8 @@ ROUTES: Final = (
         "POST", "/logout", "login", PageLogins.logout, _OPEN,
         "users", "Log out of the node's page.", openapi.LOGOUT,
     ),
-    Route("GET", "/openapi.json", "other", Documents.openapi, _USER),
-    Route("GET", "/docs", "other", Documents.docs, _USER),
+    Route("GET", "/openapi.json", "other", OpenApiHandlers.openapi, _USER),
+    Route("GET", "/docs", "other", OpenApiHandlers.docs, _USER),
     Route("GET", "/", "page", Page.index, _OPEN),
     Route("GET", "/index.html", "page", Page.index, _OPEN),
     Route("GET", "/favicon.svg", "page", Page.icon, _OPEN),

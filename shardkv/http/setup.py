@@ -9,27 +9,27 @@ from typing import NamedTuple, TypeVar
 from labrpc.errors import CannotListen
 from labrpc.grpc.addresses import probe
 from labrpc.transport import Address
-from shardkv.http.actions import Actions
+from shardkv.http.actions import ActionHandlers
 from shardkv.http.app import App
-from shardkv.http.authentication import Visitors
-from shardkv.http.cluster_events import Watching
-from shardkv.http.files import Files
+from shardkv.http.authentication import RequestAuthenticator
+from shardkv.http.cluster_events import ClusterMonitor
+from shardkv.http.files import FileHandlers
 from shardkv.http.key_watches import KeyWatches
-from shardkv.http.keys import Keys
-from shardkv.http.listing import Listing
+from shardkv.http.keys import KeyHandlers
+from shardkv.http.listing import ListHandler
 from shardkv.http.load_history import LoadHistory
 from shardkv.http.login import PageLogins
-from shardkv.http.metrics import Aside, HttpFigures, HttpMeasures, NodeMetrics
+from shardkv.http.metrics import Aside, HttpMetrics, HttpStats, NodeMetrics
 from shardkv.http.node_view import RunningNode, StartingNode
-from shardkv.http.openapi import Documents
+from shardkv.http.openapi import OpenApiHandlers
 from shardkv.http.page import Page
 from shardkv.http.problems import not_ready
 from shardkv.http.routes import ROUTES, bound
 from shardkv.http.server import HttpServer
-from shardkv.http.siblings import Copies
-from shardkv.http.status import StatusPages, Warnings, no_warnings
-from shardkv.http.transactions import Transactions
-from shardkv.http.ttl_keys import TtlKeys
+from shardkv.http.siblings import SiblingHandlers
+from shardkv.http.status import StatusHandlers, Warnings, no_warnings
+from shardkv.http.transactions import TransactionHandlers
+from shardkv.http.ttl_keys import TtlHandlers
 from shardkv.node.auth.authorized_store import Store
 from shardkv.node.auth.logins import Logins
 from shardkv.node.auth.principal import Visitor
@@ -76,7 +76,7 @@ class NodeHttp:
         wall_clock: Seconds since the epoch.
         aside: Runs long work in a thread.
         tls: The TLS settings of HTTPS; None: HTTP in the clear.
-        warnings: See `StatusPages`.
+        warnings: See `StatusHandlers`.
     """
 
     def __init__(
@@ -93,26 +93,26 @@ class NodeHttp:
     ) -> None:
         self.start_node = node
         self.node: RunningNode | None = None
-        self.measures = HttpMeasures(clock)
+        self.measures = HttpMetrics(clock)
         self._config = config
         self._wall_clock = wall_clock
         self._tls = tls
         self._logins = logins
-        self._watching: Watching | None = None
+        self._watching: ClusterMonitor | None = None
         self._history: LoadHistory | None = None
         self._server: HttpServer | None = None
         self._watches = KeyWatches(self._clerk)
         pages = PageLogins(logins, config.port, is_secure=tls is not None)
         metrics = NodeMetrics(node, lambda: self.node, self._figures)
         handlers = (
-            Keys(self._clerk, get_writes=config.get_writes, another=self._watches.another),
-            Transactions(self._clerk),
-            TtlKeys(self._clerk),
-            Files(self._clerk, wall_clock),
-            Listing(self._clerk),
-            Copies(self._clerk),
+            KeyHandlers(self._clerk, get_writes=config.get_writes, another=self._watches.another),
+            TransactionHandlers(self._clerk),
+            TtlHandlers(self._clerk),
+            FileHandlers(self._clerk, wall_clock),
+            ListHandler(self._clerk),
+            SiblingHandlers(self._clerk),
             self._watches,
-            StatusPages(
+            StatusHandlers(
                 node.status,
                 lambda: self.node,
                 lambda: _there(self._watching),
@@ -120,15 +120,15 @@ class NodeHttp:
                 metrics.text,
                 warnings,
             ),
-            Actions(lambda: _there(self.node), config.actions),
-            Documents(ROUTES),
+            ActionHandlers(lambda: _there(self.node), config.actions),
+            OpenApiHandlers(ROUTES),
             Page(),
             pages,
         )
         self.app = App(
             bound(ROUTES, handlers),
             self.measures,
-            Visitors(logins, pages),
+            RequestAuthenticator(logins, pages),
             host=None if config.any_host else config.host,
             tracing=node.tracing,
         )
@@ -153,7 +153,7 @@ class NodeHttp:
         """Serve everything from here on, since the node runs now."""
         self.node = node
         around = node.surroundings()
-        self._watching = Watching(around, self._when)
+        self._watching = ClusterMonitor(around, self._when)
         self._watching.start()
         self._history = LoadHistory(around, self._wall_clock)
         self._history.start()
@@ -178,9 +178,9 @@ class NodeHttp:
         now = datetime.fromtimestamp(self._wall_clock(), UTC)
         return now.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
-    def _figures(self) -> HttpFigures:
+    def _figures(self) -> HttpStats:
         server, watching = self._server, self._watching
-        return HttpFigures(
+        return HttpStats(
             self.measures,
             server.connections if server is not None else 0,
             server.refused if server is not None else {},

@@ -7,9 +7,17 @@ from shardkv.client.siblings import merge_seen, siblings
 from shardkv.http.keys import value_of
 from shardkv.http.limits import JSON_BODY_BYTES_MAX
 from shardkv.http.listing import row_document, shown
-from shardkv.http.problems import Bad
+from shardkv.http.problems import BadRequest
 from shardkv.http.replies import Reply, json_reply
-from shardkv.http.requests import JSON, Asked, key_of, query_of, text_of, timeout_of, wanted
+from shardkv.http.requests import (
+    JSON,
+    RequestContext,
+    key_of,
+    query_of,
+    text_of,
+    timeout_of,
+    wanted,
+)
 from shardkv.limits import PAGE_ROWS_MAX
 from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.lists import Listed
@@ -17,7 +25,7 @@ from shardkv.protocol.lists import Listed
 _NOT_SEEN: Final = "the query parameter seen is missing: GET /copies/KEY tells it"
 
 
-class Copies:
+class SiblingHandlers:
     """The handlers.
 
     Args:
@@ -27,7 +35,7 @@ class Copies:
     def __init__(self, clerk: ClerkOf) -> None:
         self._clerk = clerk
 
-    async def keys(self, asked: Asked) -> Reply:
+    async def keys(self, asked: RequestContext) -> Reply:
         """`GET /copies?prefix=`: the keys that have any."""
         query = query_of(asked.query, "prefix", "timeout")
         timeout = timeout_of(query)
@@ -36,7 +44,7 @@ class Copies:
         some = [shown("key", key) for key in keys[:PAGE_ROWS_MAX]]
         return json_reply({"keys": some, "count": len(keys)})
 
-    async def get(self, asked: Asked) -> Reply:
+    async def get(self, asked: RequestContext) -> Reply:
         """`GET /copies/{key}`: the key, and its copies."""
         key, timeout = key_of(asked.rest), timeout_of(query_of(asked.query, "timeout"))
         wanted(asked.headers, JSON)
@@ -48,24 +56,24 @@ class Copies:
         ]
         return json_reply({"own": own, "copies": copies, "seen": found.seen})
 
-    async def put(self, asked: Asked) -> Reply:
+    async def put(self, asked: RequestContext) -> Reply:
         """`PUT /copies/{key}?seen=`: one value in the place of all."""
         key, seen, timeout = _merge_of(asked)
         value, _ = await value_of(asked)
         return _merged(*await merge_seen(self._clerk(asked.by), key, value, seen, timeout))
 
-    async def delete(self, asked: Asked) -> Reply:
+    async def delete(self, asked: RequestContext) -> Reply:
         """`DELETE /copies/{key}?seen=`: the key stays as it is."""
         key, seen, timeout = _merge_of(asked)
         await asked.body.read(JSON_BODY_BYTES_MAX)  # unused, but a broken one spoils the request
         return _merged(*await merge_seen(self._clerk(asked.by), key, None, seen, timeout))
 
 
-def _merge_of(asked: Asked) -> tuple[bytes, str, float]:
+def _merge_of(asked: RequestContext) -> tuple[bytes, str, float]:
     key, query = key_of(asked.rest), query_of(asked.query, "seen", "timeout")
     wanted(asked.headers, JSON)
     if "seen" not in query:
-        raise Bad(_NOT_SEEN)
+        raise BadRequest(_NOT_SEEN)
     return key, text_of(query["seen"], "seen"), timeout_of(query)
 
 

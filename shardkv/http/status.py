@@ -6,14 +6,14 @@ from typing import Any, Final
 
 from shardkv.access.rules import AccessRule, is_allowed
 from shardkv.diagnosis.readiness import deserted_replicas, reasons_not_ready
-from shardkv.http.cluster_events import Watching
+from shardkv.http.cluster_events import ClusterMonitor
 from shardkv.http.limits import STREAMS_MAX
 from shardkv.http.load_history import LoadHistory
 from shardkv.http.metrics import MEDIA_TYPE
 from shardkv.http.node_view import RunningNode
-from shardkv.http.problems import Bad, Problem, retry_after
-from shardkv.http.replies import EVENT_STREAM, Reply, Streamed, json_reply, text_reply
-from shardkv.http.requests import Asked, header, query_of
+from shardkv.http.problems import BadRequest, Problem, retry_after
+from shardkv.http.replies import EVENT_STREAM, Reply, StreamingReply, json_reply, text_reply
+from shardkv.http.requests import RequestContext, header, query_of
 from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus
 
 
@@ -98,7 +98,7 @@ def no_warnings(_: bool) -> tuple[str, ...]:
     return ()
 
 
-class StatusPages:
+class StatusHandlers:
     """The handlers.
 
     Args:
@@ -114,7 +114,7 @@ class StatusPages:
         self,
         status: Callable[[], NodeStatus],
         running: Callable[[], RunningNode | None],
-        watching: Callable[[], Watching],
+        watching: Callable[[], ClusterMonitor],
         history: Callable[[], LoadHistory],
         metrics: Callable[[], Awaitable[bytes]],
         warnings: Warnings = no_warnings,
@@ -126,14 +126,14 @@ class StatusPages:
         self._metrics = metrics
         self._warnings = warnings
 
-    async def status(self, asked: Asked) -> Reply:
+    async def status(self, asked: RequestContext) -> Reply:
         query_of(asked.query)
         node = self._running()
         if node is None:
             return json_reply(status_document(self._status()))
         return json_reply(status_document(self._status(), node.owed(), node.well()))
 
-    async def health(self, asked: Asked) -> Reply:
+    async def health(self, asked: RequestContext) -> Reply:
         query_of(asked.query)
         node, status = self._running(), self._status()
         warnings = self._warnings(asked.by.user.operates)
@@ -147,28 +147,28 @@ class StatusPages:
             document |= {"reasons": [], "warnings": []}
         return json_reply(document, code)
 
-    async def alive(self, asked: Asked) -> Reply:
+    async def alive(self, asked: RequestContext) -> Reply:
         query_of(asked.query)
         return text_reply(b"alive\n")
 
-    async def metrics(self, asked: Asked) -> Reply:
+    async def metrics(self, asked: RequestContext) -> Reply:
         query_of(asked.query)
         return Reply(200, await self._metrics(), ((b"content-type", MEDIA_TYPE.encode()),))
 
-    async def cluster(self, asked: Asked) -> Reply:
+    async def cluster(self, asked: RequestContext) -> Reply:
         query_of(asked.query)
         return json_reply(await self._watching().document())
 
-    async def events(self, asked: Asked) -> Streamed:
+    async def events(self, asked: RequestContext) -> StreamingReply:
         query_of(asked.query)
         raw = header(asked.headers, b"last-event-id") or b"0"
         if not _NUMBER.fullmatch(raw):
-            raise Bad("Last-Event-ID must be the number of an event")
+            raise BadRequest("Last-Event-ID must be the number of an event")
         watching = self._watching()
         if watching.watchers >= STREAMS_MAX:
             raise Problem(429, "overloaded", f"{STREAMS_MAX} watch already", retry_after())
-        return Streamed(EVENT_STREAM, watching.stream(int(raw)), lambda: None)
+        return StreamingReply(EVENT_STREAM, watching.stream(int(raw)), lambda: None)
 
-    async def past(self, asked: Asked) -> Reply:
+    async def past(self, asked: RequestContext) -> Reply:
         query_of(asked.query)
         return json_reply(await self._history().document())

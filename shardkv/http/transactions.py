@@ -25,11 +25,11 @@ from shardkv.http.idempotency_key import Deadline, name_of
 from shardkv.http.keys import marked, marked_too, session_of
 from shardkv.http.limits import BATCH_BODY_BYTES_MAX, JSON_BODY_BYTES_MAX
 from shardkv.http.listing import row_document
-from shardkv.http.problems import Bad
+from shardkv.http.problems import BadRequest
 from shardkv.http.replies import Reply, json_reply
 from shardkv.http.requests import (
     JSON,
-    Asked,
+    RequestContext,
     expect_json,
     json_fields,
     json_of,
@@ -52,7 +52,7 @@ def operations_of(body: bytes) -> tuple[BatchOperation, ...]:
     """The operations in a body. The clerk checks the limits of keys and values.
 
     Raises:
-        Bad: the body is not right. If one operation is the reason, `operation` is its place.
+        BadRequest: the body is not right. If one operation is the reason, `operation` is its place.
     """
     fields = json_of(body, {"operations": _operations}, "operations")
     operations: tuple[BatchOperation, ...] = fields["operations"]
@@ -61,34 +61,36 @@ def operations_of(body: bytes) -> tuple[BatchOperation, ...]:
 
 def _operations(value: object, what: str) -> tuple[BatchOperation, ...]:
     if type(value) is not list or not 1 <= len(value) <= BATCH_OPERATIONS_MAX:
-        raise Bad(f"field {quoted(what)} must be a list of 1 to {BATCH_OPERATIONS_MAX} operations")
+        raise BadRequest(
+            f"field {quoted(what)} must be a list of 1 to {BATCH_OPERATIONS_MAX} operations"
+        )
     return tuple([operation(at, one) for at, one in enumerate(value)])
 
 
 def operation(at: int, value: object) -> BatchOperation:
-    """Operation `at`, from JSON. Raises Bad."""
+    """Operation `at`, from JSON. Raises BadRequest."""
     try:
         if type(value) is not dict:
-            raise Bad("it must be an object")
+            raise BadRequest("it must be an object")
         given = json_fields(value, _FIELDS)
         op, if_version, ttl = given.get("op"), given.get("if_version"), given.get("ttl")
         key = either(given, "key")
         if op == "delete":
             if "value" in given or "value_base64" in given or "ttl" in given:
-                raise Bad("a delete has no value, and no ttl")
+                raise BadRequest("a delete has no value, and no ttl")
             return Delete(key, if_version)
         if op not in _WRITES:
-            raise Bad('field "op" must be "put", "append" or "delete"')
+            raise BadRequest('field "op" must be "put", "append" or "delete"')
         return _WRITES[op](key, either(given, "value"), if_version, ttl)
-    except Bad as error:
-        raise Bad(f"operation {at} of the batch: {error.detail}", operation=at) from None
+    except BadRequest as error:
+        raise BadRequest(f"operation {at} of the batch: {error.detail}", operation=at) from None
 
 
 def either(given: Mapping[str, Any], name: str) -> bytes:
     """Bytes, from the field `name` or from its base64 form: there must be exactly one of them."""
     both = f"{name}_base64"
     if (name in given) == (both in given):
-        raise Bad(f'it must have either "{name}" or "{both}"')
+        raise BadRequest(f'it must have either "{name}" or "{both}"')
     data: bytes = given[name] if name in given else given[both]
     return data
 
@@ -101,7 +103,7 @@ def _base64(value: object, what: str) -> bytes:
     try:
         return b64decode(json_text(value, what), validate=True)
     except (binascii.Error, ValueError):
-        raise Bad(f"field {quoted(what)} is no base64") from None
+        raise BadRequest(f"field {quoted(what)} is no base64") from None
 
 
 KEY_FIELDS: Final[Mapping[str, Callable[[object, str], Any]]] = {
@@ -119,7 +121,7 @@ _FIELDS: Final[Mapping[str, Callable[[object, str], Any]]] = {
 _WRITES: Final[Mapping[Any, type[Put] | type[Append]]] = {"put": Put, "append": Append}
 
 
-class Transactions:
+class TransactionHandlers:
     """The handlers.
 
     Args:
@@ -129,7 +131,7 @@ class Transactions:
     def __init__(self, clerk: ClerkOf) -> None:
         self._clerk = clerk
 
-    async def batch(self, asked: Asked) -> Reply:
+    async def batch(self, asked: RequestContext) -> Reply:
         """`POST /batch`: writes to any keys, all done or none (`transactions.py`)."""
         timeout = timeout_of(query_of(asked.query, "timeout"))
         name = name_of(asked.headers)
@@ -146,7 +148,7 @@ class Transactions:
             )
         return marked(json_reply({"versions": versions}), session)
 
-    async def txn(self, asked: Asked) -> Reply:
+    async def txn(self, asked: RequestContext) -> Reply:
         """`POST /txn`: if all checks are true all writes are done, else nothing."""
         timeout = _timeout_of(asked)
         fields = json_of(
@@ -159,7 +161,7 @@ class Transactions:
             done = await clerk.txn(checks, writes, session=session, timeout=timeout)
         return marked(json_reply({"versions": done.versions, "numbers": done.numbers}), session)
 
-    async def add(self, asked: Asked) -> Reply:
+    async def add(self, asked: RequestContext) -> Reply:
         """`POST /add`: the sum of the number that the key's value is, and this one."""
         timeout = _timeout_of(asked)
         known = {**KEY_FIELDS, "number": _signed, "ttl": json_ttl}
@@ -173,7 +175,7 @@ class Transactions:
         (total,), (version,) = done.numbers, done.versions
         return marked(json_reply({"number": total, "version": version}), session)
 
-    async def snapshot(self, asked: Asked) -> Reply:
+    async def snapshot(self, asked: RequestContext) -> Reply:
         """`POST /snapshot`: rows as they are at one instant."""
         timeout = _timeout_of(asked)
         fields = json_of(await asked.body.read(BATCH_BODY_BYTES_MAX), {"keys": _keys}, "keys")
@@ -183,7 +185,7 @@ class Transactions:
         return json_reply({"keys": shown})
 
 
-def _timeout_of(asked: Asked) -> float:
+def _timeout_of(asked: RequestContext) -> float:
     """The seconds that it may take."""
     timeout = timeout_of(query_of(asked.query, "timeout"))
     wanted(asked.headers, JSON)
@@ -199,12 +201,12 @@ def _check(at: int, value: object) -> Checked:
     """Which kind it is says the field beside the key."""
     try:
         if type(value) is not dict:
-            raise Bad("it must be an object")
+            raise BadRequest("it must be an object")
         given = json_fields(value, _CHECK_FIELDS)
         key = either(given, "key")
         (kind, *more) = [name for name in given if name not in KEY_FIELDS] or [""]
         if more:
-            raise Bad(f'it has both "{kind}" and "{more[0]}": a check is one of them')
+            raise BadRequest(f'it has both "{kind}" and "{more[0]}": a check is one of them')
         match kind:
             case "version":
                 return Version(key, given["version"])
@@ -214,8 +216,8 @@ def _check(at: int, value: object) -> Checked:
                 return Version(key)
             case _:
                 return Value(key, given[kind])  # as text, or in base64
-    except Bad as error:
-        raise Bad(f"check {at}: {error.detail}") from None
+    except BadRequest as error:
+        raise BadRequest(f"check {at}: {error.detail}") from None
 
 
 def _writes(value: object, what: str) -> tuple[Written, ...]:
@@ -229,8 +231,8 @@ def _write(at: int, value: object) -> Written:
         given = json_fields(value, _ADD_FIELDS)
         key, number = either(given, "key"), given.get("number", 1)
         return Add(key, number, given.get("if_version"), given.get("ttl"))
-    except Bad as error:
-        raise Bad(f"operation {at} of the batch: {error.detail}", operation=at) from None
+    except BadRequest as error:
+        raise BadRequest(f"operation {at} of the batch: {error.detail}", operation=at) from None
 
 
 def _keys(value: object, what: str) -> tuple[bytes, ...]:
@@ -242,20 +244,20 @@ def _keys(value: object, what: str) -> tuple[bytes, ...]:
         elif type(one) is dict:
             keys.append(either(json_fields(one, KEY_FIELDS), "key"))
         else:
-            raise Bad(f"key {at} must be a string, or an object with key_base64")
+            raise BadRequest(f"key {at} must be a string, or an object with key_base64")
     return tuple(keys)
 
 
 def _several(value: object, what: str) -> list[object]:
     if type(value) is not list or len(value) > TRANSACTION_OPERATIONS_MAX:
         most = TRANSACTION_OPERATIONS_MAX
-        raise Bad(f"field {quoted(what)} must be a list of at most {most}")
+        raise BadRequest(f"field {quoted(what)} must be a list of at most {most}")
     return value
 
 
 def _signed(value: object, what: str) -> int:
     if type(value) is not int or not -INTEGER_MAX <= value <= INTEGER_MAX:
-        raise Bad(f"field {quoted(what)} must be a whole number of at most 63 bits")
+        raise BadRequest(f"field {quoted(what)} must be a whole number of at most 63 bits")
     return value
 
 

@@ -14,11 +14,11 @@ from typing import Final
 
 from shardkv.errors import InvalidArgument
 from shardkv.http.limits import BATCH_BODY_BYTES_MAX, JSON_BODY_BYTES_MAX
-from shardkv.http.problems import Bad, Problem, problem_of
+from shardkv.http.problems import BadRequest, Problem, problem_of
 from shardkv.http.replies import Reply, json_reply
 from shardkv.http.requests import (
     JSON,
-    Asked,
+    RequestContext,
     expect_json,
     json_fields,
     json_life,
@@ -42,7 +42,7 @@ RENEWED_MAX: Final = 1024
 """Keys of one request."""
 
 
-class TtlKeys:
+class TtlHandlers:
     """The handlers of `/ttl/{key}` and `/renew`.
 
     Args:
@@ -52,7 +52,7 @@ class TtlKeys:
     def __init__(self, clerk: ClerkOf) -> None:
         self._clerk = clerk
 
-    async def get(self, asked: Asked) -> Reply:
+    async def get(self, asked: RequestContext) -> Reply:
         """How many seconds the key still lives; null: it stays."""
         key, timeout = _key_of(asked)
         life = await self._clerk(asked.by).life(key, timeout=timeout)
@@ -60,7 +60,7 @@ class TtlKeys:
             raise Problem(404, "key-not-found", ABSENT)
         return _told(None if life.left_ms is None else life.left_ms / 1000)
 
-    async def put(self, asked: Asked) -> Reply:
+    async def put(self, asked: RequestContext) -> Reply:
         """Let the key end after so many seconds, whatever life it had."""
         key, timeout = _key_of(asked)
         expect_json(asked.headers)
@@ -70,7 +70,7 @@ class TtlKeys:
             raise Problem(404, "key-not-found", ABSENT)
         return _told(ttl)
 
-    async def delete(self, asked: Asked) -> Reply:
+    async def delete(self, asked: RequestContext) -> Reply:
         """Let the key stay."""
         key, timeout = _key_of(asked)
         await asked.body.read(JSON_BODY_BYTES_MAX)  # unused, but a broken one spoils the request
@@ -78,7 +78,7 @@ class TtlKeys:
             raise Problem(404, "key-not-found", ABSENT)
         return _told(None)
 
-    async def renew(self, asked: Asked) -> Reply:
+    async def renew(self, asked: RequestContext) -> Reply:
         """Let keys live for their whole ttl again."""
         timeout = timeout_of(query_of(asked.query, "timeout"))
         wanted(asked.headers, JSON)
@@ -89,7 +89,7 @@ class TtlKeys:
         return json_reply({"gone": [at for at, key in enumerate(keys) if key in gone]})
 
 
-def _key_of(asked: Asked) -> tuple[bytes, float]:
+def _key_of(asked: RequestContext) -> tuple[bytes, float]:
     key, timeout = key_of(asked.rest), timeout_of(query_of(asked.query, "timeout"))
     wanted(asked.headers, JSON)
     return key, timeout
@@ -101,11 +101,11 @@ def _told(seconds: float | None) -> Reply:
 
 def _keys(value: object, what: str) -> dict[bytes, Version]:
     if type(value) is not list or not 1 <= len(value) <= RENEWED_MAX:
-        raise Bad(f"field {quoted(what)} must be a list of 1 to {RENEWED_MAX} keys")
+        raise BadRequest(f"field {quoted(what)} must be a list of 1 to {RENEWED_MAX} keys")
     found: dict[bytes, Version] = {}
     for at, pair in enumerate(value):
         if type(pair) is not list or len(pair) != 2:
-            raise Bad(f"key {at} must come with its version, as in [KEY, 3]")
+            raise BadRequest(f"key {at} must come with its version, as in [KEY, 3]")
         name, version = pair
         if type(name) is dict:  # bytes that are no text
             key = either(json_fields(name, KEY_FIELDS), "key")
@@ -116,8 +116,8 @@ def _keys(value: object, what: str) -> dict[bytes, Version]:
         except InvalidArgument as error:
             raise problem_of(error) from None
         if key in found:
-            raise Bad(f"key {at} is given twice")
+            raise BadRequest(f"key {at} is given twice")
         if json_whole(version, f"version of key {at}") == 0:
-            raise Bad(f"version of key {at} is 0: an absent key has no ttl")
+            raise BadRequest(f"version of key {at} is 0: an absent key has no ttl")
         found[key] = Version(version)
     return found

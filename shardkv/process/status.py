@@ -33,7 +33,7 @@ from shardkv.settings.sources import Settings
 from shardkv.settings.table import PROTECT, NodeConfig
 
 if TYPE_CHECKING:
-    from shardkv.http.node_view import AccessFigures
+    from shardkv.http.node_view import AccessStats
 
 
 class StatusReporter:
@@ -138,12 +138,12 @@ class StatusReporter:
         reads = (disk.reads_of_memory, disk.reads_of_tables) if disk is not None else (0, 0)
         return NodeStorage(*reads, data_bytes, log_bytes)
 
-    def auth_metrics(self) -> "AccessFigures":
+    def auth_metrics(self) -> "AccessStats":
         """Return the authentication and audit metrics for the HTTP server."""
-        from shardkv.http.node_view import AccessFigures
+        from shardkv.http.node_view import AccessStats
 
         refusals = self._access.keeper.audit.refusals
-        return AccessFigures(
+        return AccessStats(
             self._users_version(), self._access.age, refusals, self._audit_writer.lost
         )
 

@@ -14,7 +14,7 @@ from labrpc.sim.loop import run
 from shardctrler.types import View
 from shardkv.access.table import OPEN, UserIndex, UserTable
 from shardkv.client.clerk import Clerk
-from shardkv.http.authentication import Visitors
+from shardkv.http.authentication import RequestAuthenticator
 from shardkv.http.login import PageLogins
 from shardkv.http.message import Application, ClientGone, Header, Headers, Peer, Request
 from shardkv.http.node_view import RunningNode, StartingNode
@@ -72,10 +72,10 @@ def logins(table: UserTable = OPEN, clock: Callable[[], float] = lambda: 0.0) ->
     return Logins(Authenticator(UserIndex(1, table), silent), at_once, clock, Random(3).randbytes)
 
 
-def visitors() -> Visitors:
+def visitors() -> RequestAuthenticator:
     """Of an application without a node."""
     shown = logins()
-    return Visitors(shown, PageLogins(shown, 7402, is_secure=False))
+    return RequestAuthenticator(shown, PageLogins(shown, 7402, is_secure=False))
 
 
 class RecordingConnection:

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from shardkv.http.app import TRACE, App
-from shardkv.http.metrics import HttpMeasures
+from shardkv.http.metrics import HttpMetrics
 from shardkv.http.replies import ALWAYS, Reply
 from shardkv.http.routes import Route
 from tests.support.http import Answer, answer_to, visitors
@@ -17,7 +17,7 @@ from tests.support.http import Answer, answer_to, visitors
 def through(handler: Any, path: bytes = b"/docs") -> Answer:
     """What leaves the application where `/docs` is answered by this handler."""
     routes = [Route("GET", "/docs", "get", handler)]
-    app = App(routes, HttpMeasures(lambda: 0.0), visitors(), host=None)
+    app = App(routes, HttpMetrics(lambda: 0.0), visitors(), host=None)
     return asyncio.run(answer_to(app, path))
 
 
@@ -56,7 +56,7 @@ def test_two_parents_of_a_trace_are_none_and_refuse_nothing() -> None:
     async def main() -> None:
         routes = [Route("GET", "/docs", "get", handler)]
         tracing = cast(Any, SimpleNamespace(request=request))
-        measures = HttpMeasures(lambda: 0.0)
+        measures = HttpMetrics(lambda: 0.0)
         app = App(routes, measures, visitors(), host=None, tracing=tracing)
         for count in range(3):
             answer = await answer_to(app, b"/docs", [(TRACE, b"00-1-1-01")] * count)

@@ -11,7 +11,7 @@ from labrpc.transport import Address
 from raft.types import NodeId
 from shardctrler.types import Directory, NodeAddresses, View, first_config
 from shardkv.http.cluster import Sample
-from shardkv.http.cluster_events import LINGER_SECONDS, LOOK_SECONDS, Surroundings, Watching
+from shardkv.http.cluster_events import LINGER_SECONDS, LOOK_SECONDS, ClusterMonitor, MonitorContext
 from shardkv.protocol import admin
 from shardkv.protocol.admin import HEALTH, HealthReport, NodeLoad, NodeStatus, NodeStorage
 
@@ -31,8 +31,10 @@ class Cluster:
         self.report: HealthReport | None = None
         nodes = {NodeId(name): NodeAddresses(f"{name}:1", "") for name in ("n1", "n2", "n3")}
         view = View(first_config(4), Directory(1, {}, nodes))
-        around = Surroundings("n1", lambda: STATUS, lambda: LOAD, stored, tuple, lambda: view, self)  # type: ignore[arg-type]
-        self.watching = Watching(around, lambda: "now")
+        around = MonitorContext(
+            "n1", lambda: STATUS, lambda: LOAD, stored, tuple, lambda: view, self
+        )  # type: ignore[arg-type]
+        self.watching = ClusterMonitor(around, lambda: "now")
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         if (to, method) == ("n2:1", admin.STATUS):

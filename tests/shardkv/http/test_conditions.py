@@ -8,20 +8,20 @@ import pytest
 from shardkv.http.conditions import (
     ALWAYS,
     NOTHING,
-    There,
+    ResourceState,
     Verdict,
     condition_of,
     date_of,
     takes_part,
 )
 from shardkv.http.message import Headers
-from shardkv.http.problems import Bad
+from shardkv.http.problems import BadRequest
 from shardkv.http.requests import takes_gzip, wanted
 from tests.support.http import JSON, OCTETS, Answer, World, with_world
 
 ABSENT = 0
 FIRST, SECOND, THIRD = (f"Sun, 06 Nov 1994 08:49:3{second} GMT" for second in (6, 7, 8))
-FILE = There((b"x",), 784_111_777)
+FILE = ResourceState((b"x",), 784_111_777)
 """Written at the second of these dates."""
 
 
@@ -89,12 +89,12 @@ def test_conditions_count_in_their_order(
 def test_what_has_no_date_takes_no_condition_on_it() -> None:
     dated = of({"If-Unmodified-Since": FIRST, "If-Modified-Since": THIRD})
 
-    for there in (There((b"x",)), NOTHING):
+    for there in (ResourceState((b"x",)), NOTHING):
         assert condition_of(dated, reads=True).judge(there, reads=True) is DO
 
 
 def test_a_value_is_no_file_and_yet_there() -> None:
-    value = There()
+    value = ResourceState()
 
     assert condition_of(of({"If-Match": "*"})).judge(value) is UNMET
     assert condition_of(of({"If-None-Match": "*"})).judge(value) is UNMET
@@ -112,7 +112,7 @@ def test_a_date_that_is_none_stops_a_write_alone() -> None:
     wrong = of({"If-Unmodified-Since": "yesterday"})
 
     assert condition_of(wrong, reads=True).judge(FILE, reads=True) is DO
-    with pytest.raises(Bad, match="must be a date"):
+    with pytest.raises(BadRequest, match="must be a date"):
         condition_of(wrong)
 
 

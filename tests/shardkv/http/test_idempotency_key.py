@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.http.idempotency_key import name_of
 from shardkv.http.message import Headers
-from shardkv.http.problems import Bad
+from shardkv.http.problems import BadRequest
 from shardkv.protocol.commands import IdempotencyKey
 from shardkv.types import Append
 from tests.support.http import JSON, OCTETS, World, with_world
@@ -29,7 +29,7 @@ def test_one_pair_of_quotes_is_syntax() -> None:
     assert tokens[b"x"] == tokens[b'"x"'] == IdempotencyKey.named(b"x")
     assert len(dict.fromkeys(tokens.values())) == 5
     assert name_of(Headers([])) is None
-    with pytest.raises(Bad):
+    with pytest.raises(BadRequest):
         name_of(Headers([(b"idempotency-key", b'" "')]))
 
 

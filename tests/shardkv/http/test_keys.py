@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from shardkv.http.keys import Asked, Keys
+from shardkv.http.keys import KeyHandlers, RequestContext
 from shardkv.http.message import ClientGone, Headers
 from tests.support.http import JSON, OCTETS, HttpClient, World, with_world
 
@@ -288,9 +288,9 @@ def test_a_write_whose_body_is_none_is_not_done() -> None:
         raise AssertionError("it was asked")
 
     store = cast(Any, SimpleNamespace(delete=clerk, put=clerk))
-    keys = Keys(lambda _: store, get_writes=True, another=cast(Any, clerk))
+    keys = KeyHandlers(lambda _: store, get_writes=True, another=cast(Any, clerk))
     for handler, query in ((keys.delete, b""), (keys.old_set, b"key=a&value=b")):
-        asked = Asked(
+        asked = RequestContext(
             "POST", b"a", query, Headers(), cast(Any, Broken()), "127.0.0.1", cast(Any, None)
         )
         with pytest.raises(ClientGone):

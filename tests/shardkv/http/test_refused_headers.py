@@ -7,7 +7,7 @@ import pytest
 
 from shardkv.http.conditions import check_any, check_write
 from shardkv.http.message import Headers
-from shardkv.http.problems import Bad, Problem
+from shardkv.http.problems import BadRequest, Problem
 from tests.support.http import JSON, OCTETS, World, with_world
 
 DATE = "Sun, 06 Nov 2044 08:49:37 GMT"
@@ -88,12 +88,12 @@ def test_a_date_beside_a_tag_does_not_count() -> None:
     takes = frozenset({b"if-match"})
 
     check_write(Headers([(b"if-match", b'"1"'), dated]), takes, "")
-    with pytest.raises(Bad, match="has no date: If-Match"):
+    with pytest.raises(BadRequest, match="has no date: If-Match"):
         check_write(Headers([dated]), takes, "")
 
 
 def test_a_misspelt_header_of_ours_is_told_with_the_right_ones() -> None:
-    with pytest.raises(Bad, match=r"'Shardkv-Sesion'; of ours there are .*Shardkv-Session"):
+    with pytest.raises(BadRequest, match=r"'Shardkv-Sesion'; of ours there are .*Shardkv-Session"):
         check_any(Headers([(b"shardkv-sesion", b"new")]), reads=True)
     with pytest.raises(Problem, match="a-miracle"):
         check_any(Headers([(b"expect", b"a-miracle")]), reads=False)
@@ -105,7 +105,7 @@ def test_a_read_that_names_a_ttl_is_refused() -> None:
     ttl = Headers([(b"shardkv-ttl", b"60")])
 
     check_any(ttl, reads=False)
-    with pytest.raises(Bad, match="PUT /ttl/KEY"):
+    with pytest.raises(BadRequest, match="PUT /ttl/KEY"):
         check_any(ttl, reads=True)
 
 

@@ -44,7 +44,7 @@ from shardkv.admin.operator import Operator
 from shardkv.datadir import node_directory
 from shardkv.http.app import App
 from shardkv.http.message import Peer
-from shardkv.http.metrics import HttpMeasures
+from shardkv.http.metrics import HttpMetrics
 from shardkv.http.problems import not_ready
 from shardkv.http.routes import Route
 from shardkv.node.tracing import ENTRIES_MAX, GroupTracer, Tracing, context_of
@@ -436,7 +436,7 @@ def test_the_span_of_a_request_has_what_opentelemetry_asks_of_a_server() -> None
     async def main() -> None:
         routes = [Route("GET", "/kv/{key}", "get", handler)]
         tracing = Tracing(recorder.provider, "n1")
-        measures = HttpMeasures(lambda: 0.0)
+        measures = HttpMetrics(lambda: 0.0)
         app = App(routes, measures, visitors(), host=None, tracing=tracing)
         peer = Peer(("10.0.0.2", 50000), ("10.0.0.1", 7402), "https")
         await answer_to(app, b"/kv/%b?after=%b" % (SECRET, SECRET), peer=peer)
