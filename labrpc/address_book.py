@@ -63,6 +63,8 @@ class AddressBook:
             # No name resolution is involved, so this older node has probably taken the address
             # over. It cannot say so, and it may be the only source of a newer list.
             return ""
+        # Wire format: this text must not contain "mismatch", which callers take to mean another
+        # cluster or protocol version.
         return (
             f"{address} is the address of node {' or '.join(sorted(expected))}, but node "
             f"{peer.name[:_SHOWN_CHARACTERS_MAX]!r} answered"

@@ -480,6 +480,7 @@ class NotLoggedIn(NotAllowed):
 
     def __init__(
         self,
+        # Wire format: clients compare this text to choose the exception (`access/rules.py`).
         text: str = "this cluster asks who you are: `shardkv login NAME`, or give a token",
     ) -> None:
         super().__init__(text)
@@ -492,6 +493,7 @@ class WrongLogin(NotLoggedIn):
     """For the node's audit: the name that was shown, if a user has it."""
 
     def __init__(self) -> None:
+        # Wire format: clients compare this text to choose the exception (`access/rules.py`).
         super().__init__("no user has this name and secret")
 
 

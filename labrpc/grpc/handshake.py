@@ -16,6 +16,7 @@ both speak; the newer one then says only what the older one understands.
 From version 2 on whoever dials may show who it is, and single operations of a call may be refused.
 """
 CREDENTIAL_BYTES_MAX: Final = 1024
+# Wire format: the dialing process searches a refusal for it to choose the log level.
 NO_CLUSTER: Final = "(none)"
 """Stands in a mismatch message for the cluster ID of a process that has none yet."""
 
@@ -54,6 +55,8 @@ class Identity:
     def mismatch(self, hello: wire.Hello) -> str | None:
         """Why the process that sent `hello` is no partner of this one; None if it is."""
         sender = hello.sender[:_SHOWN_CHARACTERS_MAX]
+        # Wire format: clients match both messages up to the colon (`shardctrler/rejections.py`),
+        # and nodes and the CLI search every refusal for the word "mismatch".
         oldest = hello.oldest or hello.version
         if max(oldest, PROTOCOL_OLDEST) > min(hello.version, PROTOCOL_VERSION):
             return (

@@ -37,6 +37,7 @@ Admits = Callable[[str, Sequence[str]], str | None]
 """Takes what a partner calls itself, and the names in its certificate. Returns why the partner may
 not speak here; None if it may."""
 
+# Not wire format: only the refusing process compares it, and the caller sees UNAVAILABLE.
 NOT_YET: Final = "this node has just started, and has yet to hear which nodes there are"
 """Why a partner may not speak now, and perhaps will in a moment: it should dial again."""
 

@@ -131,6 +131,8 @@ def local_events(
     Args:
         before: What they said last, by their groups.
     """
+    # Wire format: `shardkv status` merges the logs of all nodes by the texts of these events, and a
+    # restarted node compares them with the texts that it stored.
     events = []
     for replica in replicas:
         was = before.get(replica.gid)

@@ -81,6 +81,7 @@ from shardkv.util.text import name_of, named
 class Health(Enum):
     """How a node looks to the node that leads the controller's group."""
 
+    # Wire format: the CLI and the web UI compare these values.
     ALIVE = "alive"
     SUSPECT = "suspect"
     DEAD = "dead"
@@ -391,6 +392,8 @@ class _Planner:
         self._nodes: Mapping[str, NodeView] = {node.node: node for node in view.nodes}
         self._health = {node.node: health(node, view, policy) for node in view.nodes}
         self._led = led(view)
+        # Wire format: `shardkv explain` matches the group or node name that a line starts with, and
+        # node names as whole words anywhere in a line.
         self._why: list[str] = []
         # Found once a look: to find them for each group costs groups x nodes, each second.
         self._living = [node.node for node in view.nodes if node.running and self._alive(node.node)]

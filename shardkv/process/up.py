@@ -244,6 +244,7 @@ class Launcher:
             if status == 0 and not self._stopping.is_set():
                 first = next(iter(self._file.nodes.values()))
                 scheme = "http" if tls.of_environment(sources.environment()) is None else "https"
+                # Wire format: `shardkv demo`, the Makefile and the benchmarks parse these lines.
                 self._say(f"page {scheme}://{first.http}/")
                 self._say("ready")
                 watch = loop.create_task(self._watch())
@@ -265,6 +266,7 @@ class Launcher:
         """Returns 0, or the exit status of why it failed."""
         self._gateway = GatewayProcess(self._file, self._reading)
         if url := await self._gateway.url():
+            # Wire format: scripts parse this line.
             self._say(f"redis {url}")
             return 0
         return max(self._gateway.process.wait(), 1)
@@ -409,6 +411,7 @@ class Launcher:
                 if status.state == "stopping":
                     break  # `_first_death` starts it again when it has ended
                 node = waiting.pop(0)
+                # Wire format: `shardkv demo` and the benchmarks split this line into words.
                 self._say(f"{node.name} client {node.place.client} pid {status.pid}")
             if waiting and asyncio.get_running_loop().time() > deadline:
                 raise Unavailable(f"{waiting[0].name} does not answer; see {waiting[0].place.log}")

@@ -78,6 +78,7 @@ class ShardStatus(NamedTuple):
     bytes_per_second: int = 0
 
 
+# Wire format: other nodes and the CLI compare `ReplicaStatus.stopped` with this text.
 SUPERSEDED: Final = "its gid means another group by now: this one was recovered or abandoned"
 """Why a replica fell silent although it has lost nothing: the group goes on from another
 survivor, or was given up."""
@@ -444,8 +445,10 @@ BEAT_2: Final = "admin.beat2"
 """The same, how busy the node is, and where. Nodes of older versions do not know it, and are asked
 for `BEAT`."""
 HEALTH: Final = "admin.health"
+# Wire format: clients search the controller leader's report for it (`HealthReport.coming`).
 IT_WILL: Final = " s it will "
 """Stands in a sentence of `HealthReport.why` that tells a step beforehand."""
+# Wire format: clients search the controller leader's report for it (`HealthReport.at_risk`).
 STOPS_IF: Final = " stops if "
 """Stands in a sentence of `HealthReport.why` that tells of a group which the loss of one place
 would stop, and need not."""

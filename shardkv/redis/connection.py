@@ -161,6 +161,7 @@ class Connection(asyncio.Protocol):
         self.id = self.gateway.connected(self)
         self.set_user(self._default_user)
         if not self.id:
+            # Wire format: redis-py compares the whole text.
             self._reply_and_close(Refused("ERR max number of clients reached"))
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -817,6 +818,7 @@ class Connection(asyncio.Protocol):
             transaction.clear()
             if transaction.is_aborted:
                 self.db = transaction.original_db
+                # Wire format: Redis clients match the first word.
                 raise Refused("EXECABORT Transaction discarded because of previous errors.")
             return self._start_task(lambda: self._execute_transaction(queued, watched), 1)
         return True
@@ -954,4 +956,5 @@ def _run_local_command(act: Callable[[], Reply]) -> Reply:
 def _unknown_command_error(words: Sequence[bytes]) -> Refused:
     shown = [word[:128].decode("utf-8", "replace") for word in words[:20]]
     following = "".join([f"'{word}' " for word in shown[1:]])
+    # Wire format: Redis clients match "ERR unknown command" to detect a missing command.
     return Refused(f"ERR unknown command '{shown[0]}', with args beginning with: {following}")

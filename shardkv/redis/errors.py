@@ -24,6 +24,7 @@ from shardkv.errors import (
 from shardkv.redis.data.replies import Refused
 from shardkv.util.text import one_line
 
+# Wire format: Redis clients choose an exception by the first word of each error in this module.
 NO_AUTH: Final = "NOAUTH Authentication required."
 
 

@@ -62,6 +62,7 @@ async def hello(here: "Connection", args: Args) -> Reply:
             words.popleft(), "ERR Protocol version is not an integer or out of range"
         )
         if protocol not in (2, 3):
+            # Wire format: Redis clients match the first word and then fall back to RESP2.
             raise Refused("NOPROTO unsupported protocol version")
     while words:
         word = words.popleft()

@@ -23,6 +23,7 @@ from typing import Final
 class Phase(IntEnum):
     """Where a shard stands in this group. The numbers are stored."""
 
+    # Wire format: status replies carry these names in lower case; the CLI and web UI compare them.
     ABSENT = 0  # nothing here; another group has it, or nobody
     ARRIVING = 1  # owned by this group, and on its way here
     SERVING = 2  # answers clients

@@ -92,4 +92,5 @@ def _character(character: str) -> str:
 
 def name_of(gid: int) -> str:
     """A group as people call it."""
+    # Wire format: `shardkv explain` selects the lines of a health report that start with this name.
     return "the controller's group" if gid == CONTROLLER else f"group {gid}"

@@ -42,6 +42,7 @@ def renamenx(rows: Rows, args: Args) -> Reply:
 def _rename(rows: Rows, args: Args) -> None:
     kept = rows.get(args[0])
     if kept is None:
+        # Wire format: Redis clients match this text.
         raise Refused("ERR no such key")
     if args[0] != args[1]:
         rows.put(args[1], rows.moved(kept.value, args[1]), kept.ends)

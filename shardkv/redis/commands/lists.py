@@ -96,6 +96,7 @@ def lset(rows: Rows, args: Args) -> Reply:
     key, text, item = args
     value = rows.of(key, List)
     if value is None:
+        # Wire format: Redis clients match this text.
         raise Refused("ERR no such key")
     at = integer(text)
     at = at + len(value) if at < 0 else at

@@ -20,6 +20,7 @@ from shardkv.redis.data.stream import (
 )
 
 BAD_ID: Final = "ERR Invalid stream ID specified as stream command argument"
+# Wire format: Redis clients match this text.
 NO_KEY: Final = "ERR no such key"
 NODE_ENTRIES: Final = 100
 """As Redis does, entries lie in parts of this size, which are cut off as a whole where a limit is
@@ -555,6 +556,7 @@ def _create(rows: Rows, key: bytes, name: bytes, words: Args) -> Reply:
         stream = Stream() if makes else _stream(rows, key)
     last = stream.last if text == b"$" else parsed(text)
     if name in stream.groups:
+        # Wire format: Redis clients match this text to ignore an existing group.
         raise Refused("BUSYGROUP Consumer Group name already exists")
     stream.do("XGROUP", name, text_of(last), read)
     rows.keep(key, stream)

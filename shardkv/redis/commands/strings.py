@@ -11,6 +11,7 @@ from shardkv.redis.data.values import MARK
 from shardkv.types import KEEP, Keep
 
 SYNTAX: Final = "ERR syntax error"
+# Wire format: Redis clients match this text.
 NOT_AN_INTEGER: Final = "ERR value is not an integer or out of range"
 NOT_A_FLOAT: Final = "ERR value is not a valid float"
 UNITS: Final = (b"EX", b"PX", b"EXAT", b"PXAT")

@@ -90,6 +90,7 @@ def _script(rows: Rows, args: Sequence[bytes]) -> Reply:
 
 
 def _unknown_script(rows: Rows, args: Sequence[bytes]) -> Reply:
+    # Wire format: Redis clients match this text and then send the script again.
     raise Refused("NOSCRIPT No matching script. Please use EVAL.")
 
 
@@ -317,4 +318,5 @@ def call(words: Sequence[bytes], db: int) -> Call | None:
 def check_arity(name: str, arity: int, count: int) -> None:
     """Raises Refused where a command of this arity does not have so many words."""
     if (count != arity) if arity > 0 else (count < -arity):
+        # Wire format: redis-py compares the whole text for AUTH.
         raise Refused(f"ERR wrong number of arguments for '{name}' command")

@@ -26,6 +26,7 @@ from shardkv.types import KEEP, Append, Delete, Keep, Put
 
 V = TypeVar("V", bound=Value)
 
+# Wire format: Redis clients match this text.
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 DATABASES: Final = 16
 MOVED_BYTES_MAX: Final = 900 * KIB
