@@ -33,7 +33,7 @@ from shardkv.healing.heartbeats import LocalNodeState
 from shardkv.healing.planner import HealPolicy
 from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.node.admin_service import AdminService
-from shardkv.node.assembly import Assembly
+from shardkv.node.assembly import GroupServices
 from shardkv.node.maintenance import Maintenance
 from shardkv.protocol.admin import NodeStatus, Work
 from shardkv.server.node_services import NodeServices
@@ -135,7 +135,7 @@ class SimNode:
         """Everything that its processes do; the loop can let it stand still."""
         self.transport: SimTransport | None = None
         self.host: WatchedHost | None = None
-        self.assembly: Assembly | None = None
+        self.assembly: GroupServices | None = None
         self.healer: Healer | None = None
         self.space: DiskUsage | None = None
         """What is free on its disk; None: plenty."""
@@ -256,7 +256,7 @@ class SimNode:
         transport.listen(self.host.receive)
         transport.on_peer_down(self.host.peer_down)
         space = self.disk_space = DiskSpace(lambda: self.space or PLENTY)
-        self.assembly = Assembly(
+        self.assembly = GroupServices(
             self.host,
             transport,
             addresses=NodeAddresses(self.address, self.address),
@@ -277,7 +277,7 @@ class SimNode:
             self._start_maintenance(self.assembly, self.host, transport, Random(rng.random()))
 
     def _start_maintenance(
-        self, assembly: Assembly, host: Host, transport: SimTransport, rng: Random
+        self, assembly: GroupServices, host: Host, transport: SimTransport, rng: Random
     ) -> None:
         """What a production node has besides: operators' commands, and healing."""
         assert self._cluster.heal is not None

@@ -15,7 +15,7 @@ import pytest
 
 from shardkv.datadir import node_directory
 from shardkv.datadir.cluster_file import NodeEntry
-from shardkv.process.up import FoundProcess
+from shardkv.process.up import ExternalProcess
 from shardkv.settings.table import ConfigError
 from shardkv.util import output_files, portable
 from tests.support.certs import Authority, variables
@@ -235,7 +235,7 @@ def test_up_notices_the_end_of_a_node_that_it_did_not_start(tmp_path: Path) -> N
     command = [sys.executable, "-c", HOLD_LOCK, tmp_path / node_directory.LOCK_FILE]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
         assert node.stdin and node.stdout and node.stdout.readline()
-        found = FoundProcess("n1", place, None, node.pid)
+        found = ExternalProcess("n1", place, None, node.pid)
         assert found.end() == ""
 
         node.stdin.close()

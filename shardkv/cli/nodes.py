@@ -201,7 +201,7 @@ def auto(
     to the next, but for the name.
     The peer's port is the client's + 1 and HTTP's + 2, unless they are set.
     """
-    from shardkv.process.auto import Founding, run
+    from shardkv.process.auto import BootstrapOptions, run
 
     location_check.check(data, new=not node_directory.exists(data))
     never_wait()
@@ -220,7 +220,7 @@ def auto(
             file=file,
             say=lambda line: click.echo(f"shardkv auto: {line}", err=True),
         )
-    founding = Founding(groups=groups, replicas=replicas)
+    founding = BootstrapOptions(groups=groups, replicas=replicas)
     with ports_chosen(BY_FLAGS):
         return run(data.absolute(), flags=given, founding=founding, file=file, lifeline=lifeline)
 

@@ -114,7 +114,10 @@ def server(
             "its own with --data-dir=NEW_DIRECTORY"
         )
 
-    from shardkv.process.auto import Founding, run  # it takes a moment: mistakes are told first
+    from shardkv.process.auto import (  # it takes a moment: mistakes are told first
+        BootstrapOptions,
+        run,
+    )
 
     never_wait()
     at = "" if values.is_off(place["http"]) else f", page http://{place['http']}/"
@@ -128,7 +131,7 @@ def server(
         return run(
             data_dir.absolute(),
             flags=flags,
-            founding=Founding(groups=None, replicas=replicas),
+            founding=BootstrapOptions(groups=None, replicas=replicas),
         )
 
 

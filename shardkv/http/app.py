@@ -42,7 +42,7 @@ from shardkv.http.replies import (
 )
 from shardkv.http.requests import Body, BodyBudget, RequestContext, staying
 from shardkv.node.auth.audit import OK
-from shardkv.node.auth.principal import Visitor
+from shardkv.node.auth.principal import Principal
 
 if TYPE_CHECKING:
     from shardkv.http.routes import Route
@@ -70,7 +70,7 @@ async def send_streamed(streamed: StreamingReply, request: Request) -> None:
         await pieces.aclose()
 
 
-async def _judged(streamed: StreamingReply, by: Visitor) -> AsyncIterator[bytes]:
+async def _judged(streamed: StreamingReply, by: Principal) -> AsyncIterator[bytes]:
     """The pieces, each only if the client may still have it. If not, a stream that has words for it
     ends with them, and any other breaks off."""
     pieces = cast(AsyncGenerator[bytes, None], streamed.pieces)

@@ -9,9 +9,9 @@ from shardkv.errors import NotLoggedIn, Unavailable
 from shardkv.http.browser_origin import is_forwarded
 from shardkv.http.login import PageLogins
 from shardkv.http.message import Request
-from shardkv.node.auth.audit import Deed
-from shardkv.node.auth.logins import Logins
-from shardkv.node.auth.principal import Visitor
+from shardkv.node.auth.audit import AuditEvent
+from shardkv.node.auth.logins import CredentialVerifier
+from shardkv.node.auth.principal import Principal
 
 AUTHORIZATION: Final = b"authorization"
 
@@ -20,7 +20,7 @@ class RequestAuthenticator:
     """Finds out who it is: by the header `Authorization`, else by a login at the node's page, else
     by the connection's certificate."""
 
-    def __init__(self, logins: Logins, pages: PageLogins) -> None:
+    def __init__(self, logins: CredentialVerifier, pages: PageLogins) -> None:
         self._logins, self._pages = logins, pages
 
     @property
@@ -31,14 +31,14 @@ class RequestAuthenticator:
         except Unavailable:
             return False
 
-    def visitor(self, request: Request, rule: AccessRule | None, path: str) -> Visitor:
+    def visitor(self, request: Request, rule: AccessRule | None, path: str) -> Principal:
         """Return the sender of a request, who has not been authenticated yet.
 
         Args:
             path: The route's path for the audit log; it contains no key.
         """
         who, deed = partial(self._who, request), partial(_deed, request, path)
-        return Visitor(self._logins.keeper, rule, who, deed)
+        return Principal(self._logins.keeper, rule, who, deed)
 
     async def _who(self, request: Request) -> User:
         headers, peer = request.headers, request.connection.peer
@@ -57,6 +57,6 @@ class RequestAuthenticator:
         return user
 
 
-def _deed(request: Request, path: str, name: str, action: str) -> Deed:
+def _deed(request: Request, path: str, name: str, action: str) -> AuditEvent:
     address = request.connection.peer.address
-    return Deed(name, address, "http", action or f"{request.method} {path}")
+    return AuditEvent(name, address, "http", action or f"{request.method} {path}")

@@ -41,7 +41,7 @@ from shardkv.http.requests import (
 from shardkv.limits import INTEGER_MAX, KIB, PAGE_ROWS_MAX
 from shardkv.node.auth.authorized_store import Store
 from shardkv.node.auth.principal import ClerkOf
-from shardkv.node.uploads import CHUNKS_EACH, Uploads
+from shardkv.node.uploads import CHUNKS_EACH, UploadSlots
 from shardkv.protocol.files import (
     CHUNK_BYTES,
     Digest,
@@ -76,7 +76,7 @@ class FileHandlers:
     def __init__(self, clerk: ClerkOf, wall_clock: Callable[[], float]) -> None:
         self._clerk = clerk
         self._wall_clock = wall_clock
-        self._uploads = Uploads()
+        self._uploads = UploadSlots()
         self._streams = 0
 
     async def get(self, asked: RequestContext) -> Reply | StreamingReply:

@@ -21,7 +21,7 @@ from shardkv.http.message import Headers
 from shardkv.http.problems import BadRequest
 from shardkv.http.replies import Reply, json_reply
 from shardkv.http.requests import RequestContext, expect_json, json_of, json_text, query_of
-from shardkv.node.auth.logins import Logins
+from shardkv.node.auth.logins import CredentialVerifier
 
 LOGIN_SECONDS: Final = 12 * 3600
 LOGINS_MAX: Final = 1024
@@ -49,7 +49,7 @@ class PageLogins:
         is_secure: Whether it speaks HTTPS.
     """
 
-    def __init__(self, logins: Logins, port: int, *, is_secure: bool) -> None:
+    def __init__(self, logins: CredentialVerifier, port: int, *, is_secure: bool) -> None:
         self._logins = logins
         self._name = f"{'__Host-' if is_secure else ''}shardkv-{port}"
         self._terms = f"Path=/; HttpOnly; SameSite=Strict{'; Secure' if is_secure else ''}"

@@ -27,7 +27,7 @@ from shardkv.diagnosis.readiness import reasons_not_ready
 from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.http.cluster import placement_of
 from shardkv.http.node_view import AccessStats, RunningNode, StartingNode
-from shardkv.node.assembly import Assembly
+from shardkv.node.assembly import GroupServices
 from shardkv.node.auth.audit import DOORS
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus
 
@@ -436,7 +436,7 @@ _UNFINISHED: Final = {
 }
 
 
-def _transactions(assembly: Assembly) -> Iterator[Family]:
+def _transactions(assembly: GroupServices) -> Iterator[Family]:
     families = {
         name: GaugeMetricFamily(f"shardkv_transaction_{name}", words, labels=("group",))
         for name, words in _UNFINISHED.items()
@@ -456,7 +456,7 @@ def _transactions(assembly: Assembly) -> Iterator[Family]:
     yield settled
 
 
-def _levels(assembly: Assembly) -> Family:
+def _levels(assembly: GroupServices) -> Family:
     family = GaugeMetricFamily(
         "shardkv_command_format",
         "The newest format of commands that the group has taken: programs that do not know it "
@@ -508,7 +508,7 @@ def _disk(node: StartingNode, database_bytes: Mapping[str, int]) -> Iterator[Fam
     yield _gauge("shardkv_disk_total_bytes", "All that this volume holds.", space.total)
 
 
-def _locks(assembly: Assembly) -> Iterator[Family]:
+def _locks(assembly: GroupServices) -> Iterator[Family]:
     held = GaugeMetricFamily(
         "shardkv_locks_held", "Locks of a group that is led here.", labels=("group",)
     )

@@ -14,9 +14,9 @@ from shardkv.datadir.node_directory import NodeDatabases
 from shardkv.diagnosis.events import EventLog, LocalGroupView
 from shardkv.diagnosis.shard_availability import missing_here
 from shardkv.http.cluster_events import MonitorContext
-from shardkv.node.assembly import Assembly
+from shardkv.node.assembly import GroupServices
 from shardkv.node.auth.audit import Door
-from shardkv.node.event_log import Noticing, owed
+from shardkv.node.event_log import EventRecorder, owed
 from shardkv.protocol.admin import NodeLoad, NodeStatus, NodeStorage
 from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.hinted_handoff import HintQueueStatus
@@ -65,10 +65,10 @@ class RunningNode(NamedTuple):
     start: StartingNode
     clerk: Clerk
     host: Host
-    assembly: Assembly
+    assembly: GroupServices
     databases: NodeDatabases | None = None
     """None: all is kept in memory."""
-    noticing: Noticing | None = None
+    noticing: EventRecorder | None = None
     """Keeps the log of events; None: nobody does."""
     inspector: Scrubber | None = None
     """Compares replicas; None: nobody does."""

@@ -30,7 +30,7 @@ from shardkv.http.limits import (
 from shardkv.http.message import CLOSE, ClientGone, Headers, Request
 from shardkv.http.problems import ANY_SIZE, BadRequest, Problem, problem_of, retry_after
 from shardkv.limits import INTEGER_MAX
-from shardkv.node.auth.principal import Visitor
+from shardkv.node.auth.principal import Principal
 from shardkv.protocol.commands import check_key
 from shardkv.types import KEEP, Keep
 from shardkv.util.text import quoted
@@ -564,4 +564,4 @@ class RequestContext(NamedTuple):
     headers: Headers
     body: Body
     client: str  # the address that it came from
-    by: Visitor
+    by: Principal

@@ -31,8 +31,8 @@ from shardkv.http.status import StatusHandlers, Warnings, no_warnings
 from shardkv.http.transactions import TransactionHandlers
 from shardkv.http.ttl_keys import TtlHandlers
 from shardkv.node.auth.authorized_store import Store
-from shardkv.node.auth.logins import Logins
-from shardkv.node.auth.principal import Visitor
+from shardkv.node.auth.logins import CredentialVerifier
+from shardkv.node.auth.principal import Principal
 from shardkv.settings.table import NodeConfig
 from shardkv.settings.values import host_of, is_loopback
 
@@ -83,7 +83,7 @@ class NodeHttp:
         self,
         config: HttpConfig,
         node: StartingNode,
-        logins: Logins,
+        logins: CredentialVerifier,
         *,
         clock: Callable[[], float],
         wall_clock: Callable[[], float],
@@ -167,7 +167,7 @@ class NodeHttp:
         if self._server is not None:
             await self._server.close()
 
-    def _clerk(self, by: Visitor) -> Store:
+    def _clerk(self, by: Principal) -> Store:
         return by.store(_there(self.node).clerk)
 
     def _is_protected(self) -> bool:

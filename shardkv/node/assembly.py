@@ -38,7 +38,7 @@ from shardkv.hinted_handoff.service import HintedHandoffService
 from shardkv.limits import LATE_SECONDS
 from shardkv.migration.driver import MigrationDriver
 from shardkv.node.controller_redirect import ControllerRedirect
-from shardkv.node.file_gc import FileCleaning
+from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.node.local_reads import LocalReads
 from shardkv.node.registration import Registrar
 from shardkv.protocol import hinted_codec
@@ -84,7 +84,7 @@ class _Group(NamedTuple):
     server: GroupServer
     migration: MigrationDriver
     settling: TransactionResolver
-    files: FileCleaning
+    files: FileGarbageCollector
     sessions: SessionExpiry
 
     async def close(self) -> None:
@@ -97,7 +97,7 @@ class _Group(NamedTuple):
         await asyncio.gather(*closing)
 
 
-class Assembly:
+class GroupServices:
     """Everything that one node runs above its replicas.
 
     Args:
@@ -229,7 +229,7 @@ class Assembly:
             server,
             migration,
             TransactionResolver(server, self._settle_by),
-            FileCleaning(server, self._clean_by),
+            FileGarbageCollector(server, self._clean_by),
             SessionExpiry(server),
         )
         self.service.groups[gid] = server

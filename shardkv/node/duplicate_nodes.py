@@ -61,7 +61,7 @@ def refusal(other: NodeStatus) -> DataInUse:
     )
 
 
-class Namesakes:
+class DuplicateNodeDetector:
     """`start` it; it looks until `close`.
 
     Args:

@@ -41,7 +41,7 @@ from shardkv.datadir.disk_space import space_of
 from shardkv.datadir.reopen_reserve import ReopenReserve
 from shardkv.errors import DataUnusable, InvalidArgument, StoreInUse, Unavailable
 from shardkv.limits import SHARDS_DEFAULT, SHARDS_MAX
-from shardkv.node.assembly import Assembly
+from shardkv.node.assembly import GroupServices
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.server.group import GroupServer
 from shardkv.server.node_services import NodeServices, always
@@ -140,7 +140,7 @@ async def _in_memory(shards: int | None, timeout: float) -> AsyncIterator[Clerk]
             shards or SHARDS_DEFAULT,
             compaction=MEMORY_COMPACTION,
         )
-        yield await _start(storage, timeout, _EndOfStorage(), closing)
+        yield await _start(storage, timeout, _StorageFailureHandler(), closing)
     finally:
         await run_shielded(closing.aclose())
 
@@ -190,7 +190,7 @@ async def _opened(directory: Path, shards: int | None, timeout: float) -> AsyncI
         )
     settings = sources.load(file=directory / node_directory.SETTINGS_FILE)
     _check_shards(directory, shards, shard_count.remembered(directory))
-    end = _EndOfStorage()
+    end = _StorageFailureHandler()
     closing = AsyncExitStack()  # in the opposite order
     try:
         with _damage_told():
@@ -225,7 +225,7 @@ class _Storage(NamedTuple):
 
 
 async def _start(
-    storage: _Storage, timeout: float, end: "_EndOfStorage", closing: AsyncExitStack
+    storage: _Storage, timeout: float, end: "_StorageFailureHandler", closing: AsyncExitStack
 ) -> Clerk:
     """Start the node and return its client. `closing` receives the callbacks that stop them."""
     identity, nshards = storage.identity, storage.nshards
@@ -252,7 +252,7 @@ async def _start(
     return clerk
 
 
-class _EndOfStorage:
+class _StorageFailureHandler:
     """What happens when the storage fails. Nothing is written after a failed write, and nobody is
     told that it was: who waits hears that the outcome is unknown, and all who come later that the
     store is closed."""
@@ -329,9 +329,9 @@ async def _found_groups(host: Host) -> None:
 
 def _assembly(
     roomy: Callable[[], bool], host: Host, transport: InprocTransport, nshards: int, rng: Random
-) -> Assembly:
+) -> GroupServices:
     address = transport.address
-    return Assembly(
+    return GroupServices(
         host,
         transport,
         addresses=NodeAddresses(client=address, peer=address),
@@ -364,7 +364,7 @@ async def _raise_level(server: GroupServer) -> None:
         await asyncio.sleep(LEVEL_POLL_SECONDS)
 
 
-async def _join(assembly: Assembly, host: Host, address: Address) -> None:
+async def _join(assembly: GroupServices, host: Host, address: Address) -> None:
     """Let the one group own every shard, if it does not yet."""
     uuid = next(record.uuid for record in host.records() if record.gid == GROUP)
     group = JoiningGroup(GROUP, uuid, (GroupMember(NODE, address),))

@@ -52,7 +52,7 @@ ASK_AGAIN_SECONDS: Final = 10.0
 TELL_SECONDS: Final = 1.0
 
 
-class Way(NamedTuple):
+class NodeCondition(NamedTuple):
     """How a node is, as far as events tell."""
 
     silent: bool
@@ -60,7 +60,7 @@ class Way(NamedTuple):
     slow: bool
 
 
-class Surroundings(NamedTuple):
+class RecorderContext(NamedTuple):
     """What noticing needs of its node."""
 
     node: str
@@ -74,7 +74,7 @@ class Surroundings(NamedTuple):
     homes: Callable[[], Iterable[NodeLocation]] = tuple
 
 
-class Noticing:
+class EventRecorder:
     """Keeps a node's event log. `start` it.
 
     Args:
@@ -84,7 +84,7 @@ class Noticing:
 
     def __init__(
         self,
-        around: Surroundings,
+        around: RecorderContext,
         events: EventLog,
         *,
         judge: Callable[[], Awaitable[None]],
@@ -100,7 +100,7 @@ class Noticing:
         self._loop = asyncio.get_running_loop()
         self._local: dict[int, LocalGroupView] = {}
         self._condition: tuple[object, ...] = ()
-        self._ways: dict[str, Way] = {}
+        self._ways: dict[str, NodeCondition] = {}
         self._leaderless_since: float | None = None
         self._asked_at = float("-inf")
         self._kept = events.last
@@ -179,7 +179,7 @@ class Noticing:
             if 0 < node.silent_seconds < SILENT_SECONDS:
                 continue
             before = self._ways.get(node.node)
-            way = Way(node.silent_seconds > 0, not node.roomy, not node.quick)
+            way = NodeCondition(node.silent_seconds > 0, not node.roomy, not node.quick)
             if way.silent and before is not None:
                 way = before._replace(silent=True)
             self._ways[node.node] = way
@@ -255,7 +255,7 @@ def _local(replica: Replica, before: LocalGroupView | None) -> LocalGroupView:
     )
 
 
-def _changes(node: NodeView, before: Way | None, now: Way) -> list[NodeEvent]:
+def _changes(node: NodeView, before: NodeCondition | None, now: NodeCondition) -> list[NodeEvent]:
     """What is to be told of a node. Of one that was not looked at before everything: whoever
     looked until then may not have told all."""
     found = []

@@ -62,21 +62,21 @@ _GOLDEN: Final = 0x9E3779B97F4A7C15
 """Its multiples, as fractions of 2^64, lie as far from each other as can be."""
 
 
-class Place(NamedTuple):
+class ScanPosition(NamedTuple):
     """Where a look at all records begins: no two leaders of a few have one close to another's."""
 
     shard: ShardId
     key: bytes
 
     @classmethod
-    def of(cls, term: int, nshards: int) -> "Place":
+    def of(cls, term: int, nshards: int) -> "ScanPosition":
         """That of the leader of a term."""
         turn = term * _GOLDEN % 2**64
         shard, rest = divmod(turn * nshards, 2**64)
         return cls(ShardId(shard), RECORDS + b"%016x" % rest)  # the ids of files are random digits
 
 
-class _Ending(NamedTuple):
+class _DeleteProgress(NamedTuple):
     """How far c4 has come with a file."""
 
     touched: Version
@@ -100,7 +100,7 @@ async def _yield_to_clients(begun: float) -> None:
         await asyncio.sleep(took)
 
 
-class FileCleaning:
+class FileGarbageCollector:
     """Done for one group by the replica that leads it.
 
     Args:
@@ -112,7 +112,7 @@ class FileCleaning:
         self._clerk = clerk
         self.ended = 0
         """Files whose last chunk is gone, since the node started."""
-        self._unfinished: dict[str, _Ending] = {}
+        self._unfinished: dict[str, _DeleteProgress] = {}
         self._task = LeaderTask(server.rsm, self._go_round, "chunks of deleted files stay")
 
     async def close(self) -> None:
@@ -128,7 +128,7 @@ class FileCleaning:
         """Look at each record once."""
         loop = asyncio.get_running_loop()
         nshards = self._server.machine.nshards
-        begin = Place.of(self._server.replica.core.term, nshards)
+        begin = ScanPosition.of(self._server.replica.core.term, nshards)
         unfinished, self._unfinished = self._unfinished, {}
         for turn in range(nshards + 1):  # the first shard comes in two halves
             shard = ShardId((begin.shard + turn) % nshards)
@@ -201,16 +201,16 @@ class FileCleaning:
             return
         if await clerk.files.names(record.key, file, None):  # c3
             return
-        await self._end(file, record.chunks, _Ending(touched))
+        await self._end(file, record.chunks, _DeleteProgress(touched))
 
-    async def _end(self, file: str, chunks: int, ending: _Ending) -> None:
+    async def _end(self, file: str, chunks: int, ending: _DeleteProgress) -> None:
         """c4 for the next chunks, and behind the last one c5."""
         clerk, key = self._clerk(), record_key(file)
         self._unfinished[file] = ending  # an error loses only this look's work
         numbers = range(ending.looked, chunks)[:CHUNKS_A_LOOK]
         gone = ending.gone + await self._shorten(file, numbers)
         if numbers.stop < chunks:
-            self._unfinished[file] = _Ending(ending.touched, numbers.stop, gone)
+            self._unfinished[file] = _DeleteProgress(ending.touched, numbers.stop, gone)
             return
         del self._unfinished[file]
         if gone >= chunks:  # c5

@@ -9,7 +9,7 @@ from shardkv.client.recipes.files import FileInfo
 from shardkv.errors import InvalidArgument
 from shardkv.limits import KIB, MIB
 from shardkv.node.auth.authorized_store import Store
-from shardkv.node.uploads import CHUNKS_EACH, Uploads
+from shardkv.node.uploads import CHUNKS_EACH, UploadSlots
 
 DOWNLOADS_MAX: Final = 64
 PIECE_BYTES: Final = 512 * KIB
@@ -19,7 +19,7 @@ class TypedFiles:
     """Carries the calls of all callers out; what fails is a `ShardKVError`, or `Refused`."""
 
     def __init__(self) -> None:
-        self._uploads = Uploads()
+        self._uploads = UploadSlots()
         self._downloads = 0
 
     async def put(

@@ -46,10 +46,10 @@ from shardkv.errors import (
 )
 from shardkv.file_errors import NoSuchFile
 from shardkv.limits import MIB, PAGE_ROWS_MAX
-from shardkv.node.auth.audit import Deed
+from shardkv.node.auth.audit import AuditEvent
 from shardkv.node.auth.authorized_store import Store
-from shardkv.node.auth.logins import Logins
-from shardkv.node.auth.principal import Visitor
+from shardkv.node.auth.logins import CredentialVerifier
+from shardkv.node.auth.principal import Principal
 from shardkv.node.grpc_files import TypedFiles
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.commands import NAME_BYTES_MAX, IdempotencyKey, check_key
@@ -101,7 +101,7 @@ _OPEN: Final = AccessRule.OPEN  # Looking up an enum member is slow, and every c
 _LASTING: Final = frozenset({"Snapshot", "List", "Watch", "PutFile", "GetFile"})
 
 
-class Places:
+class CallLimits:
     """What bounds all callers of a node together."""
 
     def __init__(self) -> None:
@@ -109,7 +109,7 @@ class Places:
         self.files = TypedFiles()
 
 
-class TypedDoor:
+class TypedAuthenticator:
     """Says who makes a typed call, and what serves it; a `labrpc.grpc.kv.KvAuthorizer`.
 
     Args:
@@ -121,16 +121,16 @@ class TypedDoor:
         self,
         clerk: Callable[[], Clerk | None],
         status: Callable[[], NodeStatus],
-        logins: Logins,
+        logins: CredentialVerifier,
     ) -> None:
         self._clerk, self._status, self._logins = clerk, status, logins
-        self._places = Places()
+        self._places = CallLimits()
 
     async def admitted(self, method: str, asking: CallerInfo) -> "TypedService":
         rule = METHODS.get(method)
         who, deed = partial(self._who, asking), partial(_deed, asking, method)
         # Everybody is told which cluster this is; who is a user hears more of it.
-        by = Visitor(self._logins.keeper, AccessRule.USER if rule is _OPEN else rule, who, deed)
+        by = Principal(self._logins.keeper, AccessRule.USER if rule is _OPEN else rule, who, deed)
         by.lasts = method in _LASTING
         try:
             if rule is not _OPEN:
@@ -151,8 +151,8 @@ class TypedDoor:
         return self._logins.who(shown, asking.address, () if shown else asking.names)
 
 
-def _deed(asking: CallerInfo, method: str, name: str, action: str) -> Deed:
-    return Deed(name, asking.address, "grpc", action or method)
+def _deed(asking: CallerInfo, method: str, name: str, action: str) -> AuditEvent:
+    return AuditEvent(name, asking.address, "grpc", action or method)
 
 
 class TypedService:
@@ -168,12 +168,12 @@ class TypedService:
         self,
         store: Callable[[], Store | None],
         status: Callable[[], NodeStatus],
-        places: Places | None = None,
-        by: Visitor | None = None,
+        places: CallLimits | None = None,
+        by: Principal | None = None,
     ) -> None:
         self._store_now = store
         self._status = status
-        self._places = places or Places()
+        self._places = places or CallLimits()
         self._by = by
 
     def fail(self, error: ShardKVError) -> NoReturn:
@@ -478,18 +478,18 @@ _CONSISTENCIES: Final[Mapping[int, Consistency | str]] = {
 }
 
 
-class _Reading(TypedDict):
+class _ReadOptions(TypedDict):
     consistency: Consistency | str
     max_age: float | None
 
 
-def _reading(request: kv.GetRequest | kv.ListRequest) -> _Reading:
+def _reading(request: kv.GetRequest | kv.ListRequest) -> _ReadOptions:
     """Raises InvalidArgument for a consistency that this version does not know."""
     consistency = _CONSISTENCIES.get(request.consistency)
     if consistency is None:
         raise InvalidArgument(f"consistency {int(request.consistency)} is not known here")
     max_age = request.max_age_seconds if request.HasField("max_age_seconds") else None
-    return _Reading(consistency=consistency, max_age=max_age)
+    return _ReadOptions(consistency=consistency, max_age=max_age)
 
 
 def _is_kept(request: kv.PutRequest | kv.DeleteRequest, *terms: object) -> bool:

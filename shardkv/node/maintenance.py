@@ -13,7 +13,7 @@ from raft.types import GroupId
 from shardkv.healing.healer import Healer
 from shardkv.healing.heartbeats import LocalNodeState
 from shardkv.healing.planner import HealPolicy
-from shardkv.node.assembly import Assembly
+from shardkv.node.assembly import GroupServices
 from shardkv.node.replica_removal import ReplicaRemoval
 from shardkv.verify.service import VerifyService
 
@@ -38,7 +38,7 @@ class Maintenance:
     def __init__(
         self,
         host: Host,
-        assembly: Assembly,
+        assembly: GroupServices,
         transport: Transport,
         *,
         rng: Random,

@@ -23,7 +23,7 @@ PEERS_MAX: Final = 1024
 HTTP_MAX: Final = 1024
 
 
-class Shares(NamedTuple):
+class ConnectionLimits(NamedTuple):
     """What the ports get."""
 
     clients: PortLimits
@@ -49,7 +49,7 @@ def allow_all() -> int:
     return allowed()
 
 
-def shares(files: int, *, tls: bool) -> Shares:
+def shares(files: int, *, tls: bool) -> ConnectionLimits:
     """Divide what the process may open among its ports.
 
     A partner takes two: gRPC's connection and a direct one. With TLS there may be as many again
@@ -62,7 +62,7 @@ def shares(files: int, *, tls: bool) -> Shares:
     reserved = min(RESERVED_CONNECTIONS, left // (16 * each))
     http = min(HTTP_MAX, 2 * left // 16)
     clients = min(CONNECTIONS_MAX, 9 * left // (16 * each))
-    return Shares(
+    return ConnectionLimits(
         PortLimits(connections_max=clients, reserved_connections=reserved),
         PortLimits(connections_max=peers, reserved_connections=0),
         http,

@@ -41,7 +41,7 @@ def homes_beside(directory: Path, own: NodeLocation, cluster: bytes) -> NodeLoca
     return NodeLocations((own,))
 
 
-class Neighbours:
+class PeerDirectories:
     """What a node knows of all nodes, also before it has heard the controller."""
 
     def __init__(self, directory: Path, own: NodeLocation, cluster: bytes) -> None:

@@ -19,7 +19,7 @@ CHUNKS_MAX: Final = 72
 CHUNKS_EACH: Final = 6
 
 
-class Uploads:
+class UploadSlots:
     """The files that are being sent."""
 
     def __init__(self) -> None:

@@ -42,16 +42,16 @@ from shardkv.datadir.shard_count import agreed
 from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.errors import ShardKVError
 from shardkv.node.auth.authenticator import Authenticator
-from shardkv.node.auth.logins import Logins
+from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.auth.node_tls import NodeTls, addresses_of, files_of
-from shardkv.node.grpc_kv import TypedDoor
+from shardkv.node.grpc_kv import TypedAuthenticator
 from shardkv.process import logs
 from shardkv.process.cluster_formation import (
-    Adopt,
     Answers,
     Conflict,
-    Found,
-    Said,
+    CreateCluster,
+    JoinCluster,
+    SeedReply,
     namesake,
     next_for_blank,
     next_for_founder,
@@ -90,7 +90,7 @@ PORTS_BESIDE: Final = {"peer": 1, "http": 2}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Founding:
+class BootstrapOptions:
     """What the cluster is founded with, if this node founds it."""
 
     groups: int | None
@@ -102,7 +102,7 @@ def run(
     directory: Path,
     *,
     flags: Mapping[str, str],
-    founding: Founding,
+    founding: BootstrapOptions,
     file: Path | None = None,
     lifeline: int | None = None,
 ) -> int:
@@ -134,12 +134,12 @@ def run(
             logs.to_stream(level=settings.config.log_level, form=settings.config.log_format)
             stopped = asyncio.Event()
             with asyncio.Runner(loop_factory=loop_factory()) as runner:
-                runner.run(_Blank(directory, settings).until_made(stopped))
+                runner.run(_UninitializedNode(directory, settings).until_made(stopped))
             if stopped.is_set():  # perhaps just as the directory was made
                 return 0
             heed_sigterm()  # the loop that ended took its handlers with it
         leads = settings.config.client == settings.config.seeds[0]
-        beside = _Founder(settings.config, directory, founding).work if leads else None
+        beside = _Bootstrapper(settings.config, directory, founding).work if leads else None
         return run_node(directory, flags=given, file=file, lifeline=lifeline, beside=beside)
     finally:
         os.close(lock)
@@ -186,7 +186,7 @@ def _lock(directory: Path) -> int:
     return handle
 
 
-class _Blank:
+class _UninitializedNode:
     """A node that has no directory yet."""
 
     def __init__(self, directory: Path, settings: Settings) -> None:
@@ -243,8 +243,8 @@ class _Blank:
 
         transport.serve(admin.STATUS, status)
         nobody = Authenticator(None, _nothing)  # there is no cluster yet, and so no users
-        logins = Logins(nobody, aside, time.monotonic, secrets.token_bytes)
-        transport.serve_kv(TypedDoor(lambda: None, self._status, logins))
+        logins = CredentialVerifier(nobody, aside, time.monotonic, secrets.token_bytes)
+        transport.serve_kv(TypedAuthenticator(lambda: None, self._status, logins))
         close_http = await self._open_http()
         try:
             await transport.server.set_serving(False)
@@ -300,12 +300,12 @@ class _Blank:
             answers = await self._ask_seeds(transport)
             step = next_for_blank(settings.client, self._boot, settings.seeds, answers)
             match step:
-                case Found():
+                case CreateCluster():
                     cluster = secrets.token_bytes(16)
                     secret = self._first_secret()
                     log.info("all seeds are blank: a cluster is founded")
                     return lambda: self._make(cluster, settings.shards, secret, drew=True)
-                case Adopt(cluster, address):
+                case JoinCluster(cluster, address):
                     secret = self._secret(cluster)
                     await self._check_joining(cluster, address)
                     at = [seed for seed, said in answers.items() if said and said.cluster]
@@ -387,16 +387,16 @@ class _Blank:
         found = await asyncio.gather(*(self._ask(transport, address) for address in seeds))
         return dict(zip(seeds, found, strict=True))
 
-    async def _ask(self, transport: GrpcTransport, address: str) -> Said | None:
+    async def _ask(self, transport: GrpcTransport, address: str) -> SeedReply | None:
         try:
             found = await cluster_at(Address(address), timeout=ASK_SECONDS, tls=self._tls)
             if found.cluster:
                 self._found[address] = found
-                return Said(found.cluster)
+                return SeedReply(found.cluster)
             status = await answer_of(
                 transport, address, admin.STATUS, NodeStatus, seconds=ASK_SECONDS
             )
-            return Said(b"", status.boot)
+            return SeedReply(b"", status.boot)
         except (RpcError, admin.BadAdmin) as error:
             self._tell_silence(address, error)
             return None
@@ -443,11 +443,11 @@ async def _nothing() -> None:
     pass
 
 
-class _Founder:
+class _Bootstrapper:
     """The first seed, once it runs: takes care of births, growth and configuration 1
     if they are missing."""
 
-    def __init__(self, settings: NodeConfig, directory: Path, founding: Founding) -> None:
+    def __init__(self, settings: NodeConfig, directory: Path, founding: BootstrapOptions) -> None:
         self._settings, self._directory, self._founding = settings, directory, founding
 
     async def work(self) -> None:

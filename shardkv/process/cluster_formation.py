@@ -36,25 +36,25 @@ from shardkv.admin.bootstrap import GroupSpec, Wait, sets_of, spread
 from shardkv.protocol.admin import NodeStatus
 
 
-class Said(NamedTuple):
+class SeedReply(NamedTuple):
     """What a node said at its address for clients."""
 
     cluster: bytes  # empty: it is blank, and waits like us
     boot: int = 0  # which process it is, of a blank node
 
 
-Answers: TypeAlias = Mapping[str, Said | None]
+Answers: TypeAlias = Mapping[str, SeedReply | None]
 """What the node at each address said; None: it is silent."""
 
 
-class Adopt(NamedTuple):
+class JoinCluster(NamedTuple):
     """Make the directory for this cluster, to which the node at `address` belongs."""
 
     cluster: bytes
     address: str
 
 
-class Found(NamedTuple):
+class CreateCluster(NamedTuple):
     """Draw the id of a new cluster, and make the directory."""
 
 
@@ -64,7 +64,7 @@ class Conflict(NamedTuple):
     reason: str
 
 
-BirthStep: TypeAlias = Adopt | Found | Wait | Conflict
+BirthStep: TypeAlias = JoinCluster | CreateCluster | Wait | Conflict
 
 
 def next_for_blank(own: str, boot: int, seeds: Sequence[str], answers: Answers) -> BirthStep:
@@ -92,7 +92,7 @@ def next_for_blank(own: str, boot: int, seeds: Sequence[str], answers: Answers) 
                     f"{address} belongs to cluster {first.cluster.hex()}, {other} to cluster "
                     f"{said.cluster.hex()}: seeds must be nodes of one cluster"
                 )
-        return Adopt(first.cluster, address)
+        return JoinCluster(first.cluster, address)
     if own != seeds[0]:
         return Wait(f"no cluster yet: {seeds[0]}, the first seed, founds it")
     silent = [address for address in seeds if answers.get(address) is None]
@@ -104,7 +104,7 @@ def next_for_blank(own: str, boot: int, seeds: Sequence[str], answers: Answers) 
     myself = answers[own]
     if myself is not None and myself.boot != boot:
         return Wait(f"another process answers at {own}, which is this node's own address")
-    return Found()
+    return CreateCluster()
 
 
 def namesake(

@@ -13,9 +13,9 @@ from shardctrler.types import View
 from shardkv.client.clerk import Clerk
 from shardkv.datadir import node_directory, shard_count
 from shardkv.node.admin_service import AdminService
-from shardkv.node.assembly import Assembly
-from shardkv.node.duplicate_nodes import Namesakes
-from shardkv.node.event_log import Noticing
+from shardkv.node.assembly import GroupServices
+from shardkv.node.duplicate_nodes import DuplicateNodeDetector
+from shardkv.node.event_log import EventRecorder
 from shardkv.node.maintenance import Maintenance
 from shardkv.node.rediscovery import Rediscovery
 from shardkv.verify.scrubber import Scrubber
@@ -29,7 +29,7 @@ class ReplicaLayer:
     """The node's Raft replicas and the services that answer requests for them."""
 
     host: Host
-    assembly: Assembly
+    assembly: GroupServices
     admin: AdminService
 
 
@@ -38,7 +38,7 @@ class BackgroundServices:
     """The services that run beside the replicas. Closing one that was never started is safe."""
 
     maintenance: Maintenance
-    duplicate_detector: Namesakes
+    duplicate_detector: DuplicateNodeDetector
     rediscovery: Rediscovery
     scrubber: Scrubber
 
@@ -57,7 +57,7 @@ class Components:
     replicas: ReplicaLayer | None = None
     background: BackgroundServices | None = None
     clerk: Clerk | None = None
-    event_recorder: Noticing | None = None
+    event_recorder: EventRecorder | None = None
 
     @property
     def view(self) -> View | None:

@@ -80,7 +80,7 @@ async def _serve(config: GatewayConfig, say: Callable[[str], None]) -> None:
         tls = following(watched, ask=config.tls_client_auth) if config.listen_tls else None
     host, port = config.listen
     async with AsyncExitStack() as stack:
-        served = serving(Cluster(config), host.strip("[]"), port, tls, scripts=config.scripts)
+        served = serving(ClusterStore(config), host.strip("[]"), port, tls, scripts=config.scripts)
         gateway = await stack.enter_async_context(served)
         if config.http is not None:
             stack.push_async_callback((await _http(gateway, *config.http, https)).close)
@@ -88,7 +88,7 @@ async def _serve(config: GatewayConfig, say: Callable[[str], None]) -> None:
         await ended.wait()
 
 
-class Cluster:
+class ClusterStore:
     """The cluster as a gateway's `Store`."""
 
     def __init__(self, config: GatewayConfig) -> None:
@@ -158,7 +158,7 @@ class Cluster:
 async def _http(gateway: Gateway, host: str, port: int, tls: ssl.SSLContext | None) -> HttpServer:
     """Serves `/metrics`, `/livez` and `/readyz`. They name no key and no user."""
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Figures(gateway))
+    registry.register(_GatewayCollector(gateway))
     ProcessCollector(registry=registry)
 
     def page(path: str) -> tuple[int, bytes]:
@@ -182,7 +182,7 @@ async def _http(gateway: Gateway, host: str, port: int, tls: ssl.SSLContext | No
     return server
 
 
-class _Figures(Collector):
+class _GatewayCollector(Collector):
     """Reads the plain numbers that the gateway keeps anyway."""
 
     def __init__(self, gateway: Gateway) -> None:

@@ -198,7 +198,7 @@ class FileSink:
         self._reopen()
 
 
-class LateSink:
+class LazySink:
     """A sink that is opened for its first line. While that fails lines are lost, and no more."""
 
     def __init__(self, opened: Callable[[], Sink]) -> None:

@@ -23,7 +23,7 @@ from shardkv.process.log_writer import (
     FLUSH_SECONDS,
     DescriptorSink,
     FileSink,
-    LateSink,
+    LazySink,
     LogWriter,
     Sink,
     StreamSink,
@@ -146,7 +146,7 @@ def audit_writer(path: Path, *, bytes_max: int, files: int) -> LogWriter:
         why = "lines are missing here: the disk did not take them in time, or not at all"
         return line_of(time_text(time.time()), "lost", None, why, lines)
 
-    sink = LateSink(lambda: FileSink(path, bytes_max=bytes_max, files=files, mode=0o600))
+    sink = LazySink(lambda: FileSink(path, bytes_max=bytes_max, files=files, mode=0o600))
     return LogWriter(sink, lost)
 
 

@@ -19,7 +19,7 @@ EXPORT_SECONDS: Final = 1
 waits no longer either."""
 
 
-class Export:
+class SpanExportThread:
     """Sends a node's spans to a collector, by OTLP over HTTP, from a thread of its own.
 
     Args:

@@ -39,7 +39,7 @@ def never_wait() -> None:
             setattr(sys, name, _patient(descriptor, stream))
 
 
-class PatientWriter(io.RawIOBase):
+class BestEffortWriter(io.RawIOBase):
     """Writes to a descriptor while that takes something, and drops the rest.
 
     After a reader was waited for in vain, no more time is spent on it until it has read.
@@ -80,7 +80,7 @@ class PatientWriter(io.RawIOBase):
 
 def _patient(descriptor: int, like: io.TextIOWrapper) -> io.TextIOWrapper:
     return io.TextIOWrapper(
-        io.BufferedWriter(PatientWriter(descriptor)),
+        io.BufferedWriter(BestEffortWriter(descriptor)),
         encoding=like.encoding,
         errors=like.errors,
         line_buffering=like.line_buffering or like.write_through,

@@ -16,7 +16,7 @@ from shardkv.admin.auth_setup import NO_NODE
 from shardkv.datadir.disk_space import DatabaseSizes, DiskSpace
 from shardkv.node.auth.access_feed import AccessFeed
 from shardkv.node.auth.node_tls import NodeTls
-from shardkv.node.peer_directories import Neighbours
+from shardkv.node.peer_directories import PeerDirectories
 from shardkv.process.components import Components, ProcessState
 from shardkv.process.log_writer import LogWriter
 from shardkv.protocol import access as access_protocol
@@ -57,7 +57,7 @@ class StatusReporter:
         audit_writer: LogWriter,
         disk_space: DiskSpace,
         database_sizes: DatabaseSizes,
-        peer_directories: Neighbours,
+        peer_directories: PeerDirectories,
     ) -> None:
         self._config = settings.config
         self._config_warnings = settings.warnings

@@ -115,7 +115,7 @@ def _common(shared: Path | None) -> NodeConfig:
     return sources.load(flags={"node": "n1"}, environment=_inherited(), file=shared).config
 
 
-class FoundProcess(NodeProcess):
+class ExternalProcess(NodeProcess):
     """One that ran before `up` did, and is left to whoever started it."""
 
     def __init__(self, name: str, place: NodeEntry, shared: Path | None, pid: int) -> None:
@@ -178,7 +178,7 @@ class GatewayProcess:
             self.process.kill()
 
 
-class OwnProcess(NodeProcess):
+class ChildProcess(NodeProcess):
     """One that `up` started, and that ends with it."""
 
     def __init__(self, name: str, place: NodeEntry, shared: Path | None, lifeline: int) -> None:
@@ -256,7 +256,7 @@ class Launcher:
                 self._gateway.stop()
             killed = await self._stop_all()
             for process in self._processes.values():
-                if isinstance(process, FoundProcess):
+                if isinstance(process, ExternalProcess):
                     process.close()
             os.close(self._lifeline)
             os.close(self._reading)
@@ -271,24 +271,24 @@ class Launcher:
             return 0
         return max(self._gateway.process.wait(), 1)
 
-    def _started(self, name: str, place: NodeEntry) -> OwnProcess:
-        return OwnProcess(name, place, self._shared, self._reading)
+    def _started(self, name: str, place: NodeEntry) -> ChildProcess:
+        return ChildProcess(name, place, self._shared, self._reading)
 
-    def _found(self, name: str, place: NodeEntry) -> FoundProcess | None:
+    def _found(self, name: str, place: NodeEntry) -> ExternalProcess | None:
         """The process that runs on the node's directory already; None if there is none."""
         pid = node_directory.runner(Path(place.data))
         if pid is None:
             return None
         try:
-            found = FoundProcess(name, place, self._shared, pid)
+            found = ExternalProcess(name, place, self._shared, pid)
         except ProcessLookupError:
             return None
         self._warn(f"{name} runs already, process {pid}: it is not stopped with the others")
         return found
 
     @property
-    def _own(self) -> list[OwnProcess]:
-        return [node for node in self._processes.values() if isinstance(node, OwnProcess)]
+    def _own(self) -> list[ChildProcess]:
+        return [node for node in self._processes.values() if isinstance(node, ChildProcess)]
 
     def _on_signal(self) -> None:
         self._signals += 1
@@ -419,21 +419,21 @@ class Launcher:
                 self._waits_for = f"{waiting[0].name} to answer"
                 await asyncio.sleep(0.05)
 
-    async def _first_death(self) -> OwnProcess:
+    async def _first_death(self) -> ChildProcess:
         """The first process of ours that ends. If one that ran before ends, it is started again by
         us: it was on its way out, as nodes are when their `up` was killed."""
         while True:
             for name, process in self._processes.items():
                 if not process.end():
                     continue
-                if isinstance(process, OwnProcess):
+                if isinstance(process, ChildProcess):
                     return process
                 self._processes[name] = self._started(name, process.place)
-                if isinstance(process, FoundProcess):
+                if isinstance(process, ExternalProcess):
                     process.close()
             await asyncio.sleep(0.05)
 
-    def _explain_death(self, process: OwnProcess) -> int:
+    def _explain_death(self, process: ChildProcess) -> int:
         self._warn(f"{process.obituary()}; its log: {process.place.log}")
         status = process.status or 0
         return status if status > 0 else 1

@@ -59,7 +59,9 @@ def test_a_blank_node_is_not_serving(tmp_path: Path) -> None:
             "http": f"127.0.0.1:{port + 2}",
             "seeds": f"127.0.0.1:{port},127.0.0.1:{other}",
         }
-        blank = auto._Blank(tmp_path / "node", sources.load(flags=flags, environment={}))
+        blank = auto._UninitializedNode(
+            tmp_path / "node", sources.load(flags=flags, environment={})
+        )
         work = asyncio.create_task(blank._work())
         try:
             for _ in range(100):

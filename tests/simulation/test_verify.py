@@ -16,7 +16,7 @@ from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.errors import Unavailable
 from shardkv.healing.planner import HealPolicy
-from shardkv.node.assembly import Assembly
+from shardkv.node.assembly import GroupServices
 from shardkv.protocol.verify import METHODS
 from shardkv.statemachine.rows import DATA, encode_row, prefix_of
 from shardkv.verify.comparison import OLDER, DivergentReplica
@@ -100,7 +100,7 @@ def inspecting(
     for name, node in cluster.nodes.items():
         assert node.host is not None and node.transport is not None and node.assembly is not None
 
-        def shards(gid: GroupId, assembly: Assembly = node.assembly) -> list[int]:
+        def shards(gid: GroupId, assembly: GroupServices = node.assembly) -> list[int]:
             return [one.shard for one in assembly.shards(gid)]
 
         inspector = Scrubber(

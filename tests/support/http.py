@@ -22,7 +22,7 @@ from shardkv.http.setup import HttpConfig, NodeHttp
 from shardkv.http.status import Warnings, no_warnings
 from shardkv.node.admin_service import AdminService
 from shardkv.node.auth.authenticator import Authenticator
-from shardkv.node.auth.logins import Logins
+from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.local_reads import NodeClerk
 from shardkv.protocol import admin
 from shardkv.protocol.admin import LOAD, STORAGE, NodeStatus, NodeStorage
@@ -67,9 +67,11 @@ async def silent() -> None:
     """A controller that does not answer."""
 
 
-def logins(table: UserTable = OPEN, clock: Callable[[], float] = lambda: 0.0) -> Logins:
+def logins(table: UserTable = OPEN, clock: Callable[[], float] = lambda: 0.0) -> CredentialVerifier:
     """Who may do what, for the doors of a node."""
-    return Logins(Authenticator(UserIndex(1, table), silent), at_once, clock, Random(3).randbytes)
+    return CredentialVerifier(
+        Authenticator(UserIndex(1, table), silent), at_once, clock, Random(3).randbytes
+    )
 
 
 def visitors() -> RequestAuthenticator:

@@ -20,7 +20,7 @@ from shardctrler.client import ControllerClient
 from shardkv.access.table import ANYBODY, User, UserIndex, UserTable
 from shardkv.client.clerk import Clerk
 from shardkv.node.auth.authenticator import Authenticator
-from shardkv.node.auth.rpc_authorizer import Callers
+from shardkv.node.auth.rpc_authorizer import RpcAuthorizer
 from shardkv.protocol import kv
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Asked
@@ -53,7 +53,7 @@ class Connections:
 
     async def _answer(self, port: Any, assembly: Any, method: str, body: bytes) -> bytes:
         keeper = self._judged.keeper
-        judge = Callers(keeper, CLUSTER, b"", None, keys=lambda: assembly.limited)
+        judge = RpcAuthorizer(keeper, CLUSTER, b"", None, keys=lambda: assembly.limited)
         users, caller = keeper.users, judge.caller(self._partner)
         handler = port._handlers.get(f"stands for {method}") or port._handlers[method]
         if caller is not None:

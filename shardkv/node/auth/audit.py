@@ -34,7 +34,7 @@ Door = Literal["clients", "peers", "grpc", "http"]
 DOORS: Final[tuple[Door, ...]] = ("clients", "peers", "grpc", "http")
 
 
-class Deed(NamedTuple):
+class AuditEvent(NamedTuple):
     """Who has asked for what."""
 
     user: str
@@ -46,7 +46,7 @@ class Deed(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Folded:
+class _SuppressedEvents:
     """What was alike since the last line of its kind."""
 
     timer: asyncio.TimerHandle
@@ -54,7 +54,7 @@ class _Folded:
     outcome: str = ""
 
 
-class Audit:
+class AuditLog:
     """One for all doors of a node.
 
     Args:
@@ -66,17 +66,17 @@ class Audit:
         self, write: Callable[[bytes], None] | None = None, when: Callable[[], str] = str
     ) -> None:
         self._write, self._when = write, when
-        self._folded: dict[tuple[Event, Deed], _Folded] = {}
+        self._folded: dict[tuple[Event, AuditEvent], _SuppressedEvents] = {}
         self.refusals: Counter[Door] = Counter()
 
-    def login(self, deed: Deed) -> None:
+    def login(self, deed: AuditEvent) -> None:
         self._fold("login", deed, OK)
 
-    def refusal(self, deed: Deed, why: str) -> None:
+    def refusal(self, deed: AuditEvent, why: str) -> None:
         self.refusals[deed.door] += 1
         self._fold("refusal", deed, why)
 
-    def refused(self, deed: Deed, error: ShardKVError) -> None:
+    def refused(self, deed: AuditEvent, error: ShardKVError) -> None:
         """A refusal by the error that says why."""
         if isinstance(error, WrongLogin | TooManyLogins):
             deed = deed._replace(user=error.known_name, what="login")
@@ -84,7 +84,7 @@ class Audit:
         why = "too many wrong passwords" if isinstance(error, TooManyLogins) else str(error)
         self.refusal(deed, why)
 
-    def done(self, event: Event, deed: Deed, outcome: str) -> None:
+    def done(self, event: Event, deed: AuditEvent, outcome: str) -> None:
         """What an operator did. It is never folded."""
         self._line(event, deed, outcome, 1)
 
@@ -96,34 +96,34 @@ class Audit:
                 self._line(*kind, folded.outcome, folded.count)
         self._folded.clear()
 
-    def _fold(self, event: Event, deed: Deed, outcome: str) -> None:
+    def _fold(self, event: Event, deed: AuditEvent, outcome: str) -> None:
         if self._write is None:
             return
         folded = self._folded.get((event, deed))
         if folded is None and len(self._folded) >= KINDS_MAX:
-            deed = Deed(MANY, MANY, deed.door, MANY)
+            deed = AuditEvent(MANY, MANY, deed.door, MANY)
             folded = self._folded.get((event, deed))
         if folded is None:
             self._begin(event, deed, outcome, 1)
         else:
             folded.count, folded.outcome = folded.count + 1, outcome
 
-    def _begin(self, event: Event, deed: Deed, outcome: str, count: int) -> None:
+    def _begin(self, event: Event, deed: AuditEvent, outcome: str, count: int) -> None:
         self._line(event, deed, outcome, count)
         timer = asyncio.get_running_loop().call_later(FOLD_SECONDS, self._end, event, deed)
-        self._folded[event, deed] = _Folded(timer)
+        self._folded[event, deed] = _SuppressedEvents(timer)
 
-    def _end(self, event: Event, deed: Deed) -> None:
+    def _end(self, event: Event, deed: AuditEvent) -> None:
         folded = self._folded.pop((event, deed))
         if folded.count:
             self._begin(event, deed, folded.outcome, folded.count)
 
-    def _line(self, event: Event, deed: Deed, outcome: str, count: int) -> None:
+    def _line(self, event: Event, deed: AuditEvent, outcome: str, count: int) -> None:
         if self._write is not None:
             self._write(line_of(self._when(), event, deed, outcome, count))
 
 
-def line_of(time: str, event: str, deed: Deed | None, outcome: str, count: int) -> bytes:
+def line_of(time: str, event: str, deed: AuditEvent | None, outcome: str, count: int) -> bytes:
     """A line of the file. It is plain ASCII, so nothing in it can forge another."""
     facts = {**(deed._asdict() if deed is not None else {}), "outcome": outcome}
     texts = {name: one_line(text, TEXT_CHARACTERS_MAX) for name, text in facts.items()}

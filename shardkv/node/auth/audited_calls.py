@@ -22,9 +22,9 @@ from shardkv.access.rpc_table import AUDITED, RPCS
 from shardkv.access.table import ANYBODY, OPEN, User, UserTable, decode_table
 from shardkv.access.tokens import TOKEN_SHOWN, read_token
 from shardkv.errors import InvalidArgument, NotAllowed
-from shardkv.node.auth.audit import OK, Deed, Door
+from shardkv.node.auth.audit import OK, AuditEvent, Door
 from shardkv.node.auth.authenticator import Authenticator
-from shardkv.node.auth.rpc_authorizer import Callers
+from shardkv.node.auth.rpc_authorizer import RpcAuthorizer
 from shardkv.protocol import admin
 from shardkv.protocol import backup as backups
 from shardkv.util.text import quoted, shown
@@ -37,7 +37,7 @@ _FIELDS_LEFT_OUT: Final = ("boot", "uuid")
 class AuditedCalls:
     """A `labrpc.grpc.authorization.Authorizer` that judges as `callers` does."""
 
-    def __init__(self, callers: Callers, keeper: Authenticator, door: Door) -> None:
+    def __init__(self, callers: RpcAuthorizer, keeper: Authenticator, door: Door) -> None:
         self._callers, self._keeper, self._door = callers, keeper, door
         self.listen = callers.listen
         callers.denied = self._denied
@@ -59,7 +59,7 @@ class AuditedCalls:
     def caller(self, partner: PeerInfo) -> Caller | None:
         deed = self._deed(partner, "stay connected")
         try:
-            return _Noting(self._callers.caller(partner), self._keeper, deed)
+            return _AuditedPeer(self._callers.caller(partner), self._keeper, deed)
         except Refused as refused:
             _note_refusal(self._keeper, deed, refused)
             raise
@@ -67,10 +67,10 @@ class AuditedCalls:
     def _denied(self, partner: PeerInfo, error: NotAllowed) -> None:
         self._keeper.audit.refusal(self._deed(partner, "kv"), str(error))
 
-    def _deed(self, partner: PeerInfo, what: str) -> Deed:
+    def _deed(self, partner: PeerInfo, what: str) -> AuditEvent:
         # gRPC names it `ipv4:10.0.0.7:51234`, or `ipv6:%5B::1%5D:51234`.
         host = unquote(partner.address).partition(":")[2].rpartition(":")[0].strip("[]")
-        return Deed(self._name(partner), host, self._door, what)
+        return AuditEvent(self._name(partner), host, self._door, what)
 
     def _name(self, partner: PeerInfo) -> str:
         """Who the partner says that it is, if there is such a user."""
@@ -87,19 +87,19 @@ class AuditedCalls:
         return self._keeper.known_name(token.name) if token is not None else ""
 
 
-def _note_refusal(keeper: Authenticator, deed: Deed, refused: Refused) -> None:
+def _note_refusal(keeper: Authenticator, deed: AuditEvent, refused: Refused) -> None:
     if refused.code in ("PERMISSION_DENIED", "UNAUTHENTICATED"):  # all others mean "later"
         keeper.audit.refusal(deed, refused.message)
 
 
-class _Noting:
+class _AuditedPeer:
     """The calls of one partner. A call for keys costs a look into a set, whatever it holds.
 
     Args:
         judged: What judges them; None: all may be asked.
     """
 
-    def __init__(self, judged: Caller | None, keeper: Authenticator, deed: Deed) -> None:
+    def __init__(self, judged: Caller | None, keeper: Authenticator, deed: AuditEvent) -> None:
         self._judged, self._keeper, self._deed = judged, keeper, deed
 
     def handler(self, method: str, body: bytes, usual: CallHandler) -> CallHandler:

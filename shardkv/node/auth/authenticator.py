@@ -6,30 +6,30 @@ from typing import Final, NamedTuple
 from shardkv.access.table import ANYBODY, User, UserIndex
 from shardkv.access.tokens import NOBODY, Credential
 from shardkv.errors import Unavailable, WrongLogin
-from shardkv.node.auth.audit import Audit, Deed, Door
+from shardkv.node.auth.audit import AuditEvent, AuditLog, Door
 from shardkv.protocol.access import CALLERS_MAX, ConnectedClient
 
 REMEMBERED_SECONDS: Final = 120.0
 """Longer than most monitors pause between two requests."""
 
 
-class _Visits(NamedTuple):
+class _CallerActivity(NamedTuple):
     first: float
     last: float
     what: str
 
 
-class Nameless:
+class AnonymousCallers:
     """Who was served lately over HTTP or typed gRPC without showing anything. Such callers hold no
     connection that `shardkv access who` could show, and `access on` would refuse them."""
 
     def __init__(self) -> None:
-        self._visits: dict[tuple[str, Door], _Visits] = {}  # the latest comes last
+        self._visits: dict[tuple[str, Door], _CallerActivity] = {}  # the latest comes last
 
-    def note(self, deed: Deed, now: float) -> None:
+    def note(self, deed: AuditEvent, now: float) -> None:
         before = self._visits.pop((deed.address, deed.door), None)
         first = before.first if before and now - before.last < REMEMBERED_SECONDS else now
-        self._visits[deed.address, deed.door] = _Visits(first, now, deed.what)
+        self._visits[deed.address, deed.door] = _CallerActivity(first, now, deed.what)
         if len(self._visits) > CALLERS_MAX:
             del self._visits[next(iter(self._visits))]
 
@@ -60,9 +60,9 @@ class Authenticator:
         self._ask = ask
         self._founding = founding
         self._is_due = False  # the founding has just ended, and the table is being asked for
-        self.audit = Audit()
+        self.audit = AuditLog()
         """Told by the doors who came. Until the node sets its own, refusals are only counted."""
-        self.nameless = Nameless()
+        self.nameless = AnonymousCallers()
         self._listeners: dict[object, Callable[[], None]] = {}
 
     @property

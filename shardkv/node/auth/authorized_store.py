@@ -1,8 +1,9 @@
 """The store as a user sees it who may not do everything.
 
 HTTP and typed gRPC act through the node's own clerk, which may do everything. So what serves a
-limited user never has that clerk, but `Guarded`: there each of a clerk's methods stands with the
-keys that it touches. One that somebody adds to the clerk is not there until its line is written.
+limited user never has that clerk, but `AuthorizedClerk`: there each of a clerk's methods stands
+with the keys that it touches. One that somebody adds to the clerk is not there until its line is
+written.
 """
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
@@ -39,15 +40,15 @@ T = TypeVar("T")
 def _of_key(
     need: RequiredPermission,
 ) -> Callable[
-    [Callable[Concatenate[Clerk, Key, P], T]], Callable[Concatenate["Guarded", Key, P], T]
+    [Callable[Concatenate[Clerk, Key, P], T]], Callable[Concatenate["AuthorizedClerk", Key, P], T]
 ]:
     """Makes a clerk's method, whose first argument is a key, one that needs a right to that."""
 
     def guarding(
         method: Callable[Concatenate[Clerk, Key, P], T],
-    ) -> Callable[Concatenate["Guarded", Key, P], T]:
+    ) -> Callable[Concatenate["AuthorizedClerk", Key, P], T]:
         @wraps(method)
-        def guarded(self: "Guarded", key: Key, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        def guarded(self: "AuthorizedClerk", key: Key, /, *args: P.args, **kwargs: P.kwargs) -> T:
             self.expect(need, key)
             answer: T = getattr(self.clerk, method.__name__)(key, *args, **kwargs)
             return answer
@@ -57,7 +58,7 @@ def _of_key(
     return guarding
 
 
-class Guarded:
+class AuthorizedClerk:
     """A clerk for one request of a limited user.
 
     Each method raises NotAllowed before anything is looked at or done, if the user lacks a right to
@@ -164,8 +165,8 @@ class Guarded:
         return self.clerk.watch(prefix, key=key, **how)
 
     @property
-    def files(self) -> "GuardedFiles":
-        return GuardedFiles(self, self.clerk.files)
+    def files(self) -> "AuthorizedFiles":
+        return AuthorizedFiles(self, self.clerk.files)
 
     def session(self, token: str | None = None) -> ReadSession:
         """It needs no right of its own: its token says which versions were seen, and of no key."""
@@ -176,15 +177,15 @@ class Guarded:
             self.expect(need, key)
 
 
-Store = Clerk | Guarded
+Store = Clerk | AuthorizedClerk
 """What serves a request: the node's own clerk for who may do everything, else a guarded one."""
 
 
-class GuardedFiles:
+class AuthorizedFiles:
     """The files that a user may read and write. Their chunks have keys of their own, which the node
     reads and writes for the user."""
 
-    def __init__(self, store: Guarded, files: Files) -> None:
+    def __init__(self, store: AuthorizedClerk, files: Files) -> None:
         self._store, self._files = store, files
 
     @overload

@@ -29,7 +29,7 @@ CACHED_MAX: Final = 4096
 """Maximum number of (credential, address) pairs whose login is cached."""
 
 
-class Logins:
+class CredentialVerifier:
     """One for all doors of a node.
 
     Args:

@@ -113,7 +113,7 @@ class NodeTls:
 
     def http(self) -> ssl.SSLContext:
         """The context for the HTTP port."""
-        return following(self._watched, ask=self._ask_clients, told=_Told)
+        return following(self._watched, ask=self._ask_clients, told=_LoggingSSLObject)
 
     def _port_context(self) -> ssl.SSLContext:
         """The context for ports of direct connections. It asks for no certificate: the end that
@@ -147,7 +147,7 @@ def following(
             newest, material = made(), now
         return newest
 
-    context = _Following(ssl.PROTOCOL_TLS_SERVER)
+    context = _ReloadingContext(ssl.PROTOCOL_TLS_SERVER)
     context.choose = choose
     return context
 
@@ -165,7 +165,7 @@ def addresses_of(settings: NodeConfig) -> tuple[tuple[str, str], ...]:
     return (("client", settings.client), ("peer", settings.peer), ("http", settings.http))
 
 
-class _Following(ssl.SSLContext):
+class _ReloadingContext(ssl.SSLContext):
     """Each connection begins in the context that `choose` returns. If it began in an older
     one and changed over, it could resume a session of that one, with a certificate that is
     trusted no longer."""
@@ -176,7 +176,7 @@ class _Following(ssl.SSLContext):
         return self.choose().wrap_bio(*args, **kwargs)
 
 
-class _Told(ssl.SSLObject):
+class _LoggingSSLObject(ssl.SSLObject):
     """Logs why a handshake failed, once for each connection: asyncio ends it without a word."""
 
     def do_handshake(self) -> None:

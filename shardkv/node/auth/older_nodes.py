@@ -21,7 +21,7 @@ OLDER_CLIENTS: Final = frozenset(("clerk", "backup", "ctl", "lock", "recover", "
 """What clients and commands called themselves up to 0.2.0. `init` and `up` make nodes."""
 
 
-class WithoutOlderNodes:
+class OldNodeFilter:
     """The judge of one port, around the one that judges all others.
 
     Args:

@@ -9,16 +9,16 @@ from shardkv.access.rules import AccessRule, check
 from shardkv.access.table import ANYBODY, OPEN, User, UserIndex
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotAllowed, ShardKVError, TooManyLogins, Unavailable
-from shardkv.node.auth.audit import Audit, Deed
+from shardkv.node.auth.audit import AuditEvent, AuditLog
 from shardkv.node.auth.authenticator import Authenticator
-from shardkv.node.auth.authorized_store import Guarded, Store
+from shardkv.node.auth.authorized_store import AuthorizedClerk, Store
 
 NOBODY: Final = User(ANYBODY)
 _OPEN: Final = AccessRule.OPEN  # Looking up an enum member is slow, and every request needs it.
 _FOUNDING: Final = UserIndex(0, OPEN)
 
 
-class Visitor:
+class Principal:
     """Who asks for one thing, and what serves it.
 
     What takes long, such as a stream, calls `still` before each piece, and waits for one within
@@ -39,7 +39,7 @@ class Visitor:
         keeper: Authenticator,
         rule: AccessRule | None,
         who: Callable[[], Awaitable[User]],
-        deed: Callable[[str, str], Deed],
+        deed: Callable[[str, str], AuditEvent],
     ) -> None:
         self._keeper, self._rule, self._who, self._deed = keeper, rule, who, deed
         self._judged: UserIndex | None = None
@@ -85,7 +85,7 @@ class Visitor:
                 check(self._rule, self.user)
                 if self.user.name == ANYBODY:
                     self._keeper.nameless.note(self.deed, asyncio.get_running_loop().time())
-            if type(self._clerk) is Guarded:
+            if type(self._clerk) is AuthorizedClerk:
                 self._clerk.reach = self.user.reach
                 self._clerk.still()
             self._judged = users
@@ -134,11 +134,11 @@ class Visitor:
         await self.still()
 
     @property
-    def audit(self) -> Audit:
+    def audit(self) -> AuditLog:
         return self._keeper.audit
 
     @property
-    def deed(self) -> Deed:
+    def deed(self) -> AuditEvent:
         """What the audit says of this visit."""
         return self._deed(self.user.name, "")
 
@@ -155,9 +155,9 @@ class Visitor:
         """What serves the visitor: the node's own clerk only if that may do everything."""
         if self._clerk is None:
             is_free = self.user.operates and not self.lasts
-            self._clerk = clerk if is_free else Guarded(clerk, self.user.reach)
+            self._clerk = clerk if is_free else AuthorizedClerk(clerk, self.user.reach)
         return self._clerk
 
 
-ClerkOf = Callable[[Visitor], Store]
+ClerkOf = Callable[[Principal], Store]
 """Gives a visitor what serves it, or raises: the node is starting."""

@@ -7,7 +7,7 @@
 - *Everybody* may do everything while the cluster is open.
 
 For all of these no call is looked at, but for what certificates keep for nodes (`NodeGuard`). All
-others are `Limited`: each method has a rule (`shardkv/access/rpc_table.py`), and keys are
+others are `RestrictedCalls`: each method has a rule (`shardkv/access/rpc_table.py`), and keys are
 judged by `shardkv/server/authorization.py`.
 """
 
@@ -43,7 +43,7 @@ Keys = Callable[[], AuthorizingService | None]
 """What serves calls with keys to limited users; None: the node is starting."""
 
 
-class Limited:
+class RestrictedCalls:
     """The calls of a user who may not do everything, on one connection.
 
     Args:
@@ -79,7 +79,7 @@ class Limited:
             raise refused(error, self._version) from None
 
 
-class Callers:
+class RpcAuthorizer:
     """The judge of one port.
 
     Args:
@@ -168,7 +168,7 @@ class Callers:
             check(AccessRule.USER, user)
         except (NotAllowed, Unavailable) as error:
             raise refused(error, partner.version) from None
-        return Limited(user, partner.version, self._keys, partial(self.denied, partner))
+        return RestrictedCalls(user, partner.version, self._keys, partial(self.denied, partner))
 
     def _refuse_strangers(self, partner: PeerInfo) -> None:
         """Somebody speaks as a node who has not shown to be one. Until the cluster has users, that

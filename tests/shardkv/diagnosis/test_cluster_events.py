@@ -15,8 +15,8 @@ from shardkv.admin.cluster_init import ClusterOptions, founding
 from shardkv.cli.status import merged
 from shardkv.diagnosis.events import EventLog, LocalGroupView, local_events
 from shardkv.healing.planner import NodeView
-from shardkv.node.event_log import Noticing, Surroundings
-from shardkv.node.peer_directories import NODES_FILE, Neighbours
+from shardkv.node.event_log import EventRecorder, RecorderContext
+from shardkv.node.peer_directories import NODES_FILE, PeerDirectories
 from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.events import NEWS
 
@@ -62,9 +62,9 @@ class World:
             each.serve()
             each.start()
 
-    def _noticing(self, name: str, view: View) -> Noticing:
+    def _noticing(self, name: str, view: View) -> EventRecorder:
         loop = asyncio.get_running_loop()
-        around = Surroundings(
+        around = RecorderContext(
             name,
             SimpleNamespace(replicas={}),  # type: ignore[arg-type]
             lambda: view,
@@ -76,7 +76,7 @@ class World:
         async def judge() -> None:
             self.judged += 1
 
-        return Noticing(around, EventLog(), judge=judge)
+        return EventRecorder(around, EventLog(), judge=judge)
 
     def set(self, node: str, **what: Any) -> None:
         self.nodes["n1"] = [
@@ -212,7 +212,8 @@ def test_a_node_knows_the_others_before_it_has_heard_the_controller(tmp_path: Pa
 
     def known(cluster: str) -> list[tuple[str, str, str]]:
         return [
-            tuple(home) for home in Neighbours(data / "n1", own, bytes.fromhex(cluster)).known()
+            tuple(home)
+            for home in PeerDirectories(data / "n1", own, bytes.fromhex(cluster)).known()
         ]
 
     elsewhere = ("n7", "kv-7:7400", "")

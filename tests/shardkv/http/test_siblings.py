@@ -13,7 +13,7 @@ from shardkv.access.permissions import KeyPermissions
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotAllowed
 from shardkv.hinted_handoff.service import HintedHandoffService
-from shardkv.node.auth.authorized_store import Guarded
+from shardkv.node.auth.authorized_store import AuthorizedClerk
 from shardkv.node.grpc_kv import TypedService
 from simulator.node import KEPT
 from tests.support.http import World, series, with_world
@@ -80,7 +80,7 @@ def test_by_http(tmp_path: Path) -> None:
 def test_by_typed_grpc_as_a_limited_user(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         clerk, there = await cut_off(world)
-        store = Guarded(
+        store = AuthorizedClerk(
             clerk, KeyPermissions("web", reads=(b"cart/7", b"cart/8"), writes=(b"cart/7",))
         )
         typed = TypedService(lambda: store, world.fronts[0].facts)

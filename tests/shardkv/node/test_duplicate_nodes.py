@@ -11,7 +11,7 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import NodeId
 from shardctrler.types import Directory, NodeAddresses, View, first_config
-from shardkv.node.duplicate_nodes import Namesakes
+from shardkv.node.duplicate_nodes import DuplicateNodeDetector
 from shardkv.protocol import admin
 from shardkv.server.config_feed import ConfigFeed
 
@@ -49,7 +49,7 @@ def meets(other_uptime_ms: int) -> tuple[list[Exception], tuple[str, ...]]:
 
         transport = InprocTransport(Address(OTHER))
         transport.serve(admin.STATUS, status)
-        namesakes = Namesakes(
+        namesakes = DuplicateNodeDetector(
             transport, cast(ConfigFeed, News()), node="n1", client="here:1", boot=1,
             uptime=lambda: 1000, end=ends.append,
         )  # fmt: skip

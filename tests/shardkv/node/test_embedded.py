@@ -25,7 +25,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.datadir import node_directory
 from shardkv.limits import SHARDS_MAX
 from shardkv.node import embedded
-from shardkv.node.assembly import Assembly
+from shardkv.node.assembly import GroupServices
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 
 
@@ -47,10 +47,10 @@ def test_what_was_written_is_there_after_closing(tmp_path: Path) -> None:
 def test_a_new_store_is_at_the_newest_feature_level_when_it_opens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assemblies: list[Assembly] = []
-    open_assembly = Assembly.open
+    assemblies: list[GroupServices] = []
+    open_assembly = GroupServices.open
 
-    async def remembered(assembly: Assembly) -> None:
+    async def remembered(assembly: GroupServices) -> None:
         assemblies.append(assembly)
         await open_assembly(assembly)
 
@@ -58,7 +58,7 @@ def test_a_new_store_is_at_the_newest_feature_level_when_it_opens(
         async with aio.open(tmp_path / "store"):
             return assemblies[0].groups[embedded.GROUP].server.machine.level
 
-    monkeypatch.setattr(Assembly, "open", remembered)
+    monkeypatch.setattr(GroupServices, "open", remembered)
     monkeypatch.setattr(embedded, "END_SECONDS", 30.0)  # the machine may be busy
 
     assert asyncio.run(level()) == NEWEST_FORMAT

@@ -9,12 +9,12 @@ import pytest
 from shardkv.admin.bootstrap import GroupSpec, Wait
 from shardkv.process.auto import completed
 from shardkv.process.cluster_formation import (
-    Adopt,
     Answers,
     BirthStep,
     Conflict,
-    Found,
-    Said,
+    CreateCluster,
+    JoinCluster,
+    SeedReply,
     namesake,
     next_for_blank,
     next_for_founder,
@@ -24,34 +24,48 @@ from shardkv.settings.table import ConfigError
 
 SEEDS = ("a:1", "b:1", "c:1")
 ONE, OTHER = b"1" * 16, b"2" * 16
-SELF = Said(b"", 7)
-BLANK = Said(b"", 6)
+SELF = SeedReply(b"", 7)
+BLANK = SeedReply(b"", 6)
 
 
-def answers(a: Said | None, b: Said | None, c: Said | None) -> Answers:
+def answers(a: SeedReply | None, b: SeedReply | None, c: SeedReply | None) -> Answers:
     return dict(zip(SEEDS, (a, b, c), strict=True))
 
 
 @pytest.mark.parametrize(
     ("own", "seen", "step"),
     [
-        pytest.param("a:1", answers(SELF, BLANK, BLANK), Found(), id="all blank: the first seed"),
+        pytest.param(
+            "a:1", answers(SELF, BLANK, BLANK), CreateCluster(), id="all blank: the first seed"
+        ),
         pytest.param("b:1", answers(BLANK, SELF, BLANK), Wait, id="nobody but the first founds"),
         pytest.param("d:1", answers(BLANK, BLANK, BLANK), Wait, id="nor one that is no seed"),
         pytest.param("a:1", answers(SELF, None, BLANK), Wait, id="who is silent may hold one"),
         pytest.param("a:1", answers(None, BLANK, BLANK), Wait, id="it cannot reach itself"),
         pytest.param(
-            "a:1", answers(Said(b"", 8), BLANK, BLANK), Wait, id="another process has its address"
+            "a:1",
+            answers(SeedReply(b"", 8), BLANK, BLANK),
+            Wait,
+            id="another process has its address",
         ),
         pytest.param(
-            "a:1", answers(SELF, None, Said(ONE)), Adopt(ONE, "c:1"), id="its disk was lost"
+            "a:1",
+            answers(SELF, None, SeedReply(ONE)),
+            JoinCluster(ONE, "c:1"),
+            id="its disk was lost",
         ),
-        pytest.param("b:1", answers(Said(ONE), SELF, None), Adopt(ONE, "a:1"), id="it joins"),
-        pytest.param("d:1", answers(None, Said(ONE), None), Adopt(ONE, "b:1"), id="a late one"),
+        pytest.param(
+            "b:1", answers(SeedReply(ONE), SELF, None), JoinCluster(ONE, "a:1"), id="it joins"
+        ),
+        pytest.param(
+            "d:1", answers(None, SeedReply(ONE), None), JoinCluster(ONE, "b:1"), id="a late one"
+        ),
         pytest.param(
             "a:1", answers(SELF, SELF, BLANK), Wait, id="b's name is out of date: b may hold one"
         ),
-        pytest.param("b:1", answers(Said(ONE), SELF, Said(OTHER)), Conflict, id="two clusters"),
+        pytest.param(
+            "b:1", answers(SeedReply(ONE), SELF, SeedReply(OTHER)), Conflict, id="two clusters"
+        ),
     ],
 )
 def test_what_a_blank_node_does_next(
@@ -67,7 +81,9 @@ def test_what_a_blank_node_does_next(
     [
         pytest.param(answers(SELF, BLANK, BLANK), id="the first seed: all would wait for it"),
         pytest.param(answers(BLANK, SELF, BLANK), id="another one"),
-        pytest.param(answers(Said(ONE), SELF, Said(ONE)), id="which the founder waits for"),
+        pytest.param(
+            answers(SeedReply(ONE), SELF, SeedReply(ONE)), id="which the founder waits for"
+        ),
     ],
 )
 def test_a_seed_whose_address_is_written_otherwise_there_says_so(seen: Answers) -> None:
@@ -95,16 +111,16 @@ class World:
         seen = {
             seed: None
             if self.rng.random() < 0.3
-            else Said(self.disks[seed] or b"", self.boots[seed])
+            else SeedReply(self.disks[seed] or b"", self.boots[seed])
             for seed in SEEDS
         }
         self.decided[own] = next_for_blank(own, self.boots[own], SEEDS, seen)
 
     def act(self, own: str) -> None:
         match self.decided.pop(own, None):
-            case Adopt(cluster, _):
+            case JoinCluster(cluster, _):
                 self.disks[own] = cluster
-            case Found():
+            case CreateCluster():
                 self.founded += 1
                 self.disks[own] = bytes([self.founded]) * 16
 

@@ -18,7 +18,7 @@ from shardkv.client.own_writes import OwnWrites
 from shardkv.client.recipes import files
 from shardkv.client.recipes.lock_queue import claim_prefix as claims_of
 from shardkv.errors import OutcomeUnknown
-from shardkv.node.auth.authorized_store import Guarded
+from shardkv.node.auth.authorized_store import AuthorizedClerk
 from shardkv.protocol import change_feed, kv, lists, locks, reads
 from shardkv.protocol.causal_tokens import NOTHING
 from shardkv.protocol.command_codec import encode
@@ -475,8 +475,8 @@ def test_a_head_that_is_made_up_opens_no_other_file_over_http_or_grpc() -> None:
         await world.clerk(OTHER).put_newly(b"other/file", head, None, 5)
 
         with pytest.raises(NotAllowed, match="may not read this file"):
-            await Guarded(world.ops, OTHER.reach).files.open(b"other/file")
-        async with Guarded(world.ops, READER.reach).files.open(b"web/file") as file:
+            await AuthorizedClerk(world.ops, OTHER.reach).files.open(b"other/file")
+        async with AuthorizedClerk(world.ops, READER.reach).files.open(b"web/file") as file:
             assert await file.read() == DATA
 
     with_users(story)

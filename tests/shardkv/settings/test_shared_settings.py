@@ -7,7 +7,7 @@ import pytest
 
 from shardkv.admin.cluster_init import ClusterOptions, founding
 from shardkv.cli.main import run
-from shardkv.process.up import OwnProcess
+from shardkv.process.up import ChildProcess
 from shardkv.settings import sources
 from shardkv.settings.shared import addresses, check_for_all, own_settings
 from shardkv.settings.table import ConfigError
@@ -93,7 +93,7 @@ def test_up_hands_the_file_to_its_nodes(
     monkeypatch.setattr("subprocess.Popen", lambda words, **_: started.append(words))
     place = founding(ClusterOptions(data=tmp_path, nodes=1), "").nodes["n1"]
 
-    node = OwnProcess("n1", place, shared, 7)
+    node = ChildProcess("n1", place, shared, 7)
 
     assert node.command[-2:] == ["--config", str(shared)]
     assert started[0][-4:] == ["--config", str(shared), "--lifeline", "7"]

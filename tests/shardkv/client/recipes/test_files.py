@@ -27,7 +27,7 @@ from shardkv.file_errors import (
 )
 from shardkv.node import file_gc
 from shardkv.node.embedded import open_store
-from shardkv.node.file_gc import FileCleaning
+from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.protocol.files import CHUNK_BYTES, HIDDEN, HIDDEN_END, chunk_key, record_key
 
 SIZES = (0, 1, 16 * 1024, 16 * 1024 + 1, CHUNK_BYTES - 1, CHUNK_BYTES, 3 * CHUNK_BYTES + 17)
@@ -170,17 +170,17 @@ class Clean:
     """The cleaner of an embedded store."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.cleaners: list[FileCleaning] = []
+        self.cleaners: list[FileGarbageCollector] = []
         monkeypatch.setattr(file_gc, "PATIENCE_SECONDS", 0.0)
         monkeypatch.setattr(file_gc, "KEPT_SECONDS", 1.0)
         monkeypatch.setattr(file_gc, "PAUSE_SECONDS", 0.0)
-        make = FileCleaning.__init__
+        make = FileGarbageCollector.__init__
 
-        def note(cleaner: FileCleaning, *arguments: Any) -> None:
+        def note(cleaner: FileGarbageCollector, *arguments: Any) -> None:
             make(cleaner, *arguments)
             self.cleaners.append(cleaner)
 
-        monkeypatch.setattr(FileCleaning, "__init__", note)
+        monkeypatch.setattr(FileGarbageCollector, "__init__", note)
 
     async def rounds(self, count: int = 2) -> None:
         for _ in range(count):

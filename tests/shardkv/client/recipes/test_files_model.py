@@ -21,7 +21,7 @@ from shardkv.client.recipes.files import FileReader, Files
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError, Unavailable, VersionMismatch
 from shardkv.file_errors import FileIsThere, FileNotWritten, NoSuchFile
 from shardkv.node import file_gc
-from shardkv.node.file_gc import FileCleaning
+from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.protocol.files import HIDDEN, RECORDS, Record, decode_head, decode_record
 from shardkv.protocol.kv import TtlResult as LifeLeft
 from shardkv.protocol.lists import Listed
@@ -318,7 +318,7 @@ class World:
         assert found == (whole[begin:] if size < 0 else whole[begin : begin + size])
 
     async def play(self) -> None:
-        cleaner = FileCleaning(self.keys.server(), self.clerk)
+        cleaner = FileGarbageCollector(self.keys.server(), self.clerk)
         reading = []
         for _ in range(40):
             reading.append(asyncio.ensure_future(self.read()))
@@ -326,7 +326,7 @@ class World:
             await asyncio.sleep(self.rng.choice((0, 1, 100)))
             if self.rng.random() < 0.05:  # another replica leads
                 await cleaner.close()
-                cleaner = FileCleaning(self.keys.server(), self.clerk)
+                cleaner = FileGarbageCollector(self.keys.server(), self.clerk)
         await asyncio.gather(*reading)
         self.keys.trouble = 0.0
         await asyncio.sleep(HOUR)
@@ -440,7 +440,7 @@ def test_a_file_appears_between_any_two_steps_of_a_cleaner(
         monkeypatch.setattr(keys, "txn", late)
         clerk.files = SimpleNamespace(names=step(world.files.names))
         clerk.put, clerk.give_life = step(clerk.put), step(clerk.give_life)
-        cleaner = FileCleaning(keys.server(), lambda: clerk)
+        cleaner = FileGarbageCollector(keys.server(), lambda: clerk)
         writing = asyncio.ensure_future(written(world.files, b"x" * 35))
         async with asyncio.timeout(HOUR):
             version = await writing
@@ -468,7 +468,7 @@ def test_clients_are_served_between_slow_searches(monkeypatch: pytest.MonkeyPatc
         world = World(0, trouble=0.0)
         server = world.keys.server()
         server.machine.nshards, server.replica.store.reader.range = 32, slow_search
-        cleaner = FileCleaning(server, world.clerk)
+        cleaner = FileGarbageCollector(server, world.clerk)
         cleaning = asyncio.ensure_future(cleaner.clean())
         for _ in range(10):
             await asyncio.sleep(0)
@@ -496,7 +496,7 @@ def test_a_slow_writer_is_not_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
 
             return slow
 
-        cleaner = FileCleaning(world.keys.server(), world.clerk)
+        cleaner = FileGarbageCollector(world.keys.server(), world.clerk)
         monkeypatch.setattr(world.keys, "give_life", slowly(world.keys.give_life, 16))
         monkeypatch.setattr(world.keys, "txn", slowly(world.keys.txn, 40))
         assert await written(world.files, b"x" * 200)
@@ -516,7 +516,7 @@ def test_a_record_that_names_chunks_without_end_holds_up_no_other_file(
         world = World(0, trouble=0.0)
         keys, forged = world.keys, client.record_key("0" * 32)
         keys.write(forged, Record(b"b", 2**64 - 1).encode())
-        cleaner = FileCleaning(keys.server(), world.clerk)
+        cleaner = FileGarbageCollector(keys.server(), world.clerk)
         await asyncio.sleep(HOUR / 6)
 
         assert await written(world.files, b"x" * 95)

@@ -16,10 +16,10 @@ from shardctrler import protocol as ctrl
 from shardctrler.commands import Answer, Code, Request, SetAccess, encode_answer, encode_command
 from shardkv.access.table import UserIndex, encode_table
 from shardkv.access.tokens import Credential
-from shardkv.node.auth.audit import FOLD_SECONDS, KINDS_MAX, Audit, Deed
+from shardkv.node.auth.audit import FOLD_SECONDS, KINDS_MAX, AuditEvent, AuditLog
 from shardkv.node.auth.audited_calls import AuditedCalls
 from shardkv.node.auth.authenticator import Authenticator
-from shardkv.node.auth.rpc_authorizer import Callers
+from shardkv.node.auth.rpc_authorizer import RpcAuthorizer
 from shardkv.process import logs
 from shardkv.process.log_writer import WAITING_BYTES_MAX
 from tests.support.http import JSON, World, silent, with_world
@@ -27,7 +27,7 @@ from tests.support.processes import SOON, wait_for
 from tests.support.users import OPS, PASSWORD, TABLE, WRITER, basic, bearer, secret, user
 from tests.support.wire import CLUSTER, echo
 
-WEB = Deed("web", "10.0.0.7", "http", "PUT /kv/{key}")
+WEB = AuditEvent("web", "10.0.0.7", "http", "PUT /kv/{key}")
 
 
 class Lines(list[dict[str, Any]]):
@@ -35,7 +35,7 @@ class Lines(list[dict[str, Any]]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.audit = Audit(lambda line: self.append(json.loads(line)))
+        self.audit = AuditLog(lambda line: self.append(json.loads(line)))
 
     def of(self, *fields: str) -> list[tuple[Any, ...]]:
         return [tuple(line[field] for field in fields) for line in self]
@@ -97,7 +97,7 @@ def test_a_disk_that_takes_nothing_holds_nobody_up(tmp_path: Path) -> None:
 def test_lines_that_found_no_file_are_counted_in_it_once_there_is_one(tmp_path: Path) -> None:
     file = tmp_path / "not yet" / "audit.log"
     writer = logs.audit_writer(file, bytes_max=2**30, files=1)
-    audit = Audit(writer.put)
+    audit = AuditLog(writer.put)
     audit.done("change", WEB, "ok")
     wait_for(lambda: writer.lost, "a lost line")
 
@@ -152,7 +152,7 @@ def test_our_protocol_tells_of_the_same_and_of_what_became_of_the_users() -> Non
     async def main() -> None:
         lines, keeper = Lines(), Authenticator(UserIndex(1, TABLE), silent)
         keeper.audit = lines.audit
-        judge = AuditedCalls(Callers(keeper, CLUSTER, b"", None), keeper, "clients")
+        judge = AuditedCalls(RpcAuthorizer(keeper, CLUSTER, b"", None), keeper, "clients")
         table = TABLE.without_user("other").with_user(user("new", reads=[b"a/"], writes=[b""]))
         table = table.with_user(WRITER._replace(secrets=()))
         change = encode_command(Request(1, 1, 0, SetAccess(1, encode_table(table))))

@@ -7,8 +7,8 @@ import pytest
 from shardkv.access.table import ANYBODY, OPEN, SecretKind, StoredSecret, User, UserIndex, UserTable
 from shardkv.access.tokens import Credential, digest_of
 from shardkv.errors import Unavailable, WrongLogin
-from shardkv.node.auth.audit import Deed
-from shardkv.node.auth.authenticator import REMEMBERED_SECONDS, Authenticator, Nameless
+from shardkv.node.auth.audit import AuditEvent
+from shardkv.node.auth.authenticator import REMEMBERED_SECONDS, AnonymousCallers, Authenticator
 from shardkv.protocol.access import CALLERS_MAX
 
 WEB = User("web", secrets=(StoredSecret(SecretKind.TOKEN, digest_of(bytes(32))),))
@@ -75,7 +75,7 @@ def test_all_doors_hear_of_new_rights_in_one_turn() -> None:
 
 
 def test_who_showed_nothing_is_remembered_for_a_while_and_only_so_many() -> None:
-    nameless, monitor = Nameless(), Deed(ANYBODY, "10.0.0.7", "http", "GET /metrics")
+    nameless, monitor = AnonymousCallers(), AuditEvent(ANYBODY, "10.0.0.7", "http", "GET /metrics")
     for now in (0, 60, 120):
         nameless.note(monitor, now)
 

@@ -10,7 +10,7 @@ from shardkv.access.permissions import KeyPermissions
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes.files import Files
 from shardkv.errors import NotAllowed
-from shardkv.node.auth.authorized_store import Guarded, GuardedFiles
+from shardkv.node.auth.authorized_store import AuthorizedClerk, AuthorizedFiles
 from shardkv.transactions import AtLeast
 from shardkv.types import Put
 
@@ -37,7 +37,7 @@ NOT_OFFERED = {
     # The node's own.
     *("aclose", "close", "closes_with", "check_cluster"),
 }
-"""Of a clerk. Whoever adds a method decides: a line in `Guarded`, or a name here."""
+"""Of a clerk. Whoever adds a method decides: a line in `AuthorizedClerk`, or a name here."""
 
 
 def methods(kind: type) -> set[str]:
@@ -47,14 +47,14 @@ def methods(kind: type) -> set[str]:
 def test_each_method_of_a_clerk_has_its_line_or_is_not_offered() -> None:
     assert (
         methods(Clerk) | {"turns", "rng", "clock"}
-        == (methods(Guarded) - {"expect", "still"}) | NOT_OFFERED
+        == (methods(AuthorizedClerk) - {"expect", "still"}) | NOT_OFFERED
     )
-    assert methods(Files) - methods(GuardedFiles) == {"stat", "delete", "names"}
+    assert methods(Files) - methods(AuthorizedFiles) == {"stat", "delete", "names"}
 
 
 def test_rights_that_go_end_what_lasts() -> None:
     clerk = cast(Any, SimpleNamespace(watch=lambda *_, **__: "a watch"))
-    store = Guarded(clerk, KeyPermissions("web", (b"web/", b"shared/"), (b"web/",)))
+    store = AuthorizedClerk(clerk, KeyPermissions("web", (b"web/", b"shared/"), (b"web/",)))
     assert store.watch("shared/") == "a watch"
 
     store.reach = KeyPermissions("web", (b"shared/a",), ())
@@ -65,7 +65,7 @@ def test_rights_that_go_end_what_lasts() -> None:
 
 def test_nothing_of_a_transaction_is_sent_if_one_key_is_not_allowed() -> None:
     """Neither half of it is done, nor does its check tell what another's key holds."""
-    store = Guarded(cast(Any, None), KeyPermissions("web", (b"web/",), (b"web/",)))
+    store = AuthorizedClerk(cast(Any, None), KeyPermissions("web", (b"web/",), (b"web/",)))
     for checks, writes in (
         ([AtLeast("billing", 5)], []),
         ([], [Put("web/a", "1"), Put("billing", "1")]),

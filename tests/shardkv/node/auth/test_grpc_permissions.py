@@ -15,7 +15,7 @@ from labrpc.transport import Address
 from shardkv import aio
 from shardkv.access.rules import AccessRule
 from shardkv.access.table import OPEN, UserIndex
-from shardkv.node.grpc_kv import METHODS, TypedDoor
+from shardkv.node.grpc_kv import METHODS, TypedAuthenticator
 from shardkv.protocol.admin import NodeStatus
 from tests.support.http import logins
 from tests.support.users import NOBODY, OPS, OTHER, READER, SALT, TABLE, WATCHER, WRITER, bearer
@@ -84,7 +84,7 @@ async def port(directory: Path, table: Any = TABLE) -> AsyncIterator[Port]:
     shown = logins(table)
     async with aio.open(directory / "store") as clerk:
         transport = GrpcTransport(CLUSTER, "n1", address=Address("127.0.0.1:0"))
-        transport.serve_kv(TypedDoor(lambda: clerk, lambda: STATUS, shown))
+        transport.serve_kv(TypedAuthenticator(lambda: clerk, lambda: STATUS, shown))
         async with grpc.aio.insecure_channel(await transport.start()) as channel:
             yield Port(channel, shown.keeper)
         await transport.close()

@@ -11,7 +11,7 @@ from shardkv.access.table import OPEN, UserIndex
 from shardkv.access.tokens import Credential, of_password
 from shardkv.errors import InvalidArgument, NotLoggedIn, Overloaded, TooManyLogins, WrongLogin
 from shardkv.node.auth.authenticator import Authenticator
-from shardkv.node.auth.logins import Logins
+from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.auth.passwords import GUESS_SECONDS, GUESSES_MAX, WAITING_MAX
 from tests.support.users import OPS, PASSWORD, SALT, TABLE, secret, with_password
 
@@ -27,7 +27,9 @@ class Door:
     def __init__(self, users: UserIndex = USERS) -> None:
         self.computed = 0
         self.keeper = Authenticator(users, self._silent)
-        self.logins = Logins(self.keeper, self._aside, asyncio.get_running_loop().time, bytes)
+        self.logins = CredentialVerifier(
+            self.keeper, self._aside, asyncio.get_running_loop().time, bytes
+        )
 
     async def _silent(self) -> None:
         """The controller does not answer."""

@@ -15,7 +15,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.errors import Overloaded, WrongLogin
 from shardkv.node.auth import passwords
 from shardkv.node.auth.authenticator import Authenticator
-from shardkv.node.auth.logins import Logins
+from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.auth.passwords import GUESSES_MAX, WAITING_MAX, PasswordChecker
 from shardkv.protocol.access import Identity
 from shardkv.redis.accounts import Access, Accounts
@@ -38,7 +38,7 @@ class Server:
         self._version = 0
         self._keeper = Authenticator(None, lambda: asyncio.sleep(0))
         time = asyncio.get_running_loop().time
-        self._logins = Logins(self._keeper, self._aside, time, Random(1).randbytes)
+        self._logins = CredentialVerifier(self._keeper, self._aside, time, Random(1).randbytes)
         self.accounts = Accounts(self, time, Random(1), self._aside)
         self.set_password(NEW)
 

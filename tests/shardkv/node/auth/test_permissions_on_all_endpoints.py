@@ -27,7 +27,7 @@ from shardkv.access.table import User
 from shardkv.client.clerk import Clerk
 from shardkv.datadir import node_directory
 from shardkv.errors import CheckFailed, NotAllowed
-from shardkv.node.grpc_kv import TypedDoor
+from shardkv.node.grpc_kv import TypedAuthenticator
 from shardkv.process.node import Node
 from shardkv.protocol import change_feed, hinted_handoff, kv, lists, locks, reads
 from shardkv.protocol.causal_tokens import NOTHING
@@ -267,7 +267,7 @@ async def by_http(world: World, step: Step) -> object:
     return said.status == 200
 
 
-async def by_typed(door: TypedDoor, step: Step) -> object:
+async def by_typed(door: TypedAuthenticator, step: Step) -> object:
     keys, value = [key.encode() for key in step.keys], step.value.encode()
     writes = [typed.BatchOperation(key=key.encode(), put=value) for key in step.writes]
     first = (*step.keys, *step.writes)[0].encode()
@@ -306,7 +306,10 @@ def test_a_limited_user_finds_each_door_as_the_model(seed: int, tmp_path: Path) 
     async def story(world: World) -> None:
         rng, front = Random(seed), world.fronts[0]
         judged = Judged(world.cluster, front.logins.keeper)
-        clerk, door = judged.clerk(TWIN), TypedDoor(lambda: front.clerk, front.facts, front.logins)
+        clerk, door = (
+            judged.clerk(TWIN),
+            TypedAuthenticator(lambda: front.clerk, front.facts, front.logins),
+        )
         doors: dict[str, Callable[[Step], Awaitable[object]]] = {
             "leaders": lambda step: by_clerk(clerk, step, "linearizable"),
             "replicas": lambda step: by_clerk(clerk, step, "spread"),

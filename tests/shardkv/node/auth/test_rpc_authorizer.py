@@ -15,7 +15,7 @@ from shardkv.access.table import SecretKind as Kind
 from shardkv.access.tokens import Credential, digest_of, node_shown
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.peer_admission import KnownNodes, NodeGuard
-from shardkv.node.auth.rpc_authorizer import Callers
+from shardkv.node.auth.rpc_authorizer import RpcAuthorizer
 from tests.support.wire import CLUSTER, echo
 
 SECRET = b"what the nodes share"
@@ -41,8 +41,8 @@ def partner(credential: bytes = b"", *names: str, sender: str = "clerk") -> Peer
     return PeerInfo(sender, "n1:7400", 2, credential, names, "ipv4:127.0.0.1:9")
 
 
-def callers(users: UserIndex | None = PROTECTED, **options: Any) -> Callers:
-    return Callers(Authenticator(users, asks_nobody), CLUSTER, SECRET, None, **options)
+def callers(users: UserIndex | None = PROTECTED, **options: Any) -> RpcAuthorizer:
+    return RpcAuthorizer(Authenticator(users, asks_nobody), CLUSTER, SECRET, None, **options)
 
 
 def refusal(ask: Callable[[], object]) -> str:
@@ -121,7 +121,7 @@ def test_a_certificate_of_a_node_or_a_user_says_who_it_is(tmp_path: Path) -> Non
     known.remember([("n2", ("10.0.0.2:7400",))])
     nightly = User("nightly", reads=(ALL,), certificates=("nightly.example",))
     table = PROTECTED.table.with_user(nightly)
-    judge = Callers(Authenticator(UserIndex(2, table), asks_nobody), CLUSTER, b"", known)
+    judge = RpcAuthorizer(Authenticator(UserIndex(2, table), asks_nobody), CLUSTER, b"", known)
 
     assert isinstance(judge.caller(partner(b"", "10.0.0.2", sender="n2")), NodeGuard)
     assert isinstance(judge.caller(partner(b"", "n2", sender="n2")), NodeGuard)
