@@ -45,7 +45,7 @@ async def surely(kv: Clerk, key: str, value: str | None) -> str:
             return (await kv.write_or_keep(key, value)).kept_by
 
 
-@pytest.mark.patches  # `dialled.py` goes between a node and its connections
+@pytest.mark.patches  # `proxied_node.py` goes between a node and its connections
 @pytest.mark.parametrize(
     ("most", "seconds"), [(40, 5), pytest.param(2000, 60, marks=pytest.mark.real)]
 )

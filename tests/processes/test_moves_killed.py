@@ -12,7 +12,7 @@ from tests.support import crashing_node
 from tests.support.load import Load
 from tests.support.processes import Cluster, Eyes, Seen, run, running, wait_for
 
-pytestmark = pytest.mark.patches  # `doomed.py` stands between a group and its machine
+pytestmark = pytest.mark.patches  # `crashing_node.py` stands between a group and its machine
 
 SHARDS = 8
 STEPS = [

@@ -20,7 +20,7 @@ Scenario = Callable[[Cluster, Eyes, Links, Load, int, int], Coroutine[Any, Any, 
 SHORT = (1, 120)
 LONG = (2, 1200)
 """Cycles, and acknowledged operations in each state of the network."""
-pytestmark = pytest.mark.patches  # `dialled.py` goes between a node and its connections
+pytestmark = pytest.mark.patches  # `proxied_node.py` goes between a node and its connections
 
 LENGTHS = [
     pytest.param(*SHORT, id="short"),

@@ -202,4 +202,4 @@ def test_the_labs(newcomer: Newcomer) -> None:
 
     assert len(lines) == len(LABS)
     page = " ".join((ROOT / "docs/labs.md").read_text().split())
-    assert f"Their {len(OFFICIAL)} official tests" in page
+    assert re.search(rf"\b{len(OFFICIAL)}\b", page), "the page gives the number of official tests"

@@ -42,7 +42,7 @@ def printed() -> set[str]:
         found
         for name in SOURCES
         for path in (ROOT / name).rglob("*.py")
-        if path.name not in ("invariants.py", "wrong_rafts.py")  # the table; ids of bugs
+        if path.name not in ("invariants.py", "buggy_rafts.py")  # the table; ids of bugs
         for found in ID.findall(path.read_text(encoding="utf-8"))
     }
 

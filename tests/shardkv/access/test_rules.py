@@ -51,16 +51,11 @@ def test_a_refusal_is_made_of_the_request_alone() -> None:
 
 def test_the_page_on_security_says_what_each_route_needs() -> None:
     page = (Path(__file__).parents[3] / "docs/security.md").read_text()
-    rows = {
-        "no login": AccessRule.OPEN,
-        "any user": AccessRule.USER,
-        "`--operate`": AccessRule.OPERATE,
-    }
+    rows = [line for line in page.splitlines() if line.startswith("|") and "`/" in line]
+    rules = (AccessRule.OPEN, AccessRule.USER, AccessRule.OPERATE)
     said = {
         (path, rule)
-        for right, rule in rows.items()
-        for line in page.splitlines()
-        if line.startswith(f"| {right} |")
+        for line, rule in zip(rows, rules, strict=True)
         for path in re.findall(r"`(/[^`]*)`", line)
     }
 

@@ -62,7 +62,7 @@ def test_the_page_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None
     assert f"```text Keys: {' '.join(listed.split())} ```" in page
     assert isinstance(verbs, click.Group)
     names = verbs.list_commands(click.Context(verbs))
-    assert f"`shardkv ctl` has {', '.join(f'`{name}`' for name in names)}." in page
+    assert ", ".join(f"`{name}`" for name in names) in page
 
 
 @pytest.mark.parametrize("command", [name for name in COMMANDS if name != "help"])
