@@ -100,10 +100,11 @@ test: $(DEV_STAMP)  ## the quick tests, under 3 minutes; PYTEST_ARGS=tests/raft 
 slow-tests: $(DEV_STAMP)  ## what `make verify` adds to them: the tests marked `slow`
 	$(TESTS) -n 3 --dist loadfile -m 'slow and not (release or real)' $(PYTEST_ARGS)
 
-# A busy machine makes tests of real processes late. Which ones it was stands in the output: one that
-# passes only now is to be looked into all the same. A fresh seed that failed fails again.
-test-again: $(DEV_STAMP)  ## what failed in the last run of the tests, alone
-	$(TESTS) --last-failed --last-failed-no-failures none $(PYTEST_ARGS)
+# A busy machine can make a test of real processes or sockets time out, so CI retries the tests marked
+# `retryable` once. If any other test has failed, the `*-again` targets fail without running a test.
+RETRY := -p tests.support.retries --last-failed --last-failed-no-failures none
+test-again: $(DEV_STAMP)  ## retry the process and socket tests that failed in the last run
+	$(TESTS) $(RETRY) $(PYTEST_ARGS)
 
 # Everything that the other targets check, one after the other; a table at the end tells of each.
 release-check:  ## everything there is: about two hours; then a table of what passed
@@ -131,9 +132,8 @@ release-real: PYTEST_ARGS := tests/processes
 release-rest: PYTEST_ARGS := --ignore=tests/processes
 release-real release-rest: release-tests
 
-# As `test-again`.
-release-tests-again: $(VENV)/.frames $(VENV)/.queues  ## what failed in the last `release-tests`, alone
-	$(RELEASE_TESTS) --last-failed --last-failed-no-failures none $(PYTEST_ARGS)
+release-tests-again: $(VENV)/.frames $(VENV)/.queues  ## like `test-again`, after `release-tests`
+	$(RELEASE_TESTS) $(RETRY) $(PYTEST_ARGS)
 
 lint: $(DEV_STAMP) lint-workflows  ## what CI checks besides the tests; writes nothing
 	$(BIN)/ruff check .
@@ -175,10 +175,9 @@ ci-real: $(DEV_STAMP)  ## real processes under faults for long: kills, power cut
 	$(LIMIT) $(REAL_SECONDS_MAX) \
 		$(BIN)/python -m pytest -q -m real --timeout 300 --durations=0 tests/processes
 
-# As `test-again`.
-ci-real-again: $(DEV_STAMP)  ## what failed in the last `ci-real`, alone
+ci-real-again: $(DEV_STAMP)  ## like `test-again`, after `ci-real`
 	$(LIMIT) $(REAL_SECONDS_MAX) \
-		$(BIN)/python -m pytest -q -m real --timeout 300 --last-failed --last-failed-no-failures none tests/processes
+		$(BIN)/python -m pytest -q -m real --timeout 300 $(RETRY) tests/processes
 
 # Into a venv of its own: Helm's library alone is 75 MB, and nothing else needs any of it.
 ci-deploy: $(STAMP) lint-workflows  ## lint all of deploy/: Dockerfile, compose, chart, manifests, unit
@@ -302,9 +301,8 @@ ci-fast: $(FAST_STAMP)  ## the compiled build: it behaves as the sources do, and
 	grep '^stories' $(VENV)/as-written > $(VENV)/stories && grep -Fxf $(VENV)/stories $(VENV)/as-compiled
 	$(TESTED_FAST) -n 3 --dist loadfile
 
-# As `test-again`.
-ci-fast-again: $(FAST_STAMP)  ## what failed in the last `ci-fast`, alone
-	$(TESTED_FAST) --last-failed --last-failed-no-failures none
+ci-fast-again: $(FAST_STAMP)  ## like `test-again`, after `ci-fast`
+	$(TESTED_FAST) $(RETRY)
 
 # Options for `python -m bench`, such as BENCH='--rows p32 --rounds 2'; BENCH=--help lists them.
 BENCH ?=

@@ -55,12 +55,14 @@ def pytest_collection(session: pytest.Session) -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before the markers choose
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests of real processes `slow`, except for the `smoke` tests.
+    """Mark the tests of real processes `retryable` and, except for the `smoke` tests, `slow`.
 
     On the compiled build (`make fast`), skip tests that patch the product: compiled modules call
     each other directly and ignore the patch.
     """
     for item in items:
+        if item.nodeid.startswith(REAL):
+            item.add_marker("retryable")
         if item.nodeid.startswith(REAL) and not item.get_closest_marker("smoke"):
             item.add_marker("slow")
     if str(raft.core.raft.__file__).endswith(".py"):

@@ -4,11 +4,13 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-RUN = Path(__file__).parents[1] / ".ci" / "run"
+ROOT = Path(__file__).parents[1]
+RUN = ROOT / ".ci" / "run"
 TOOL = """#!/bin/sh
 case " $FAILS " in *" $(basename "$0") "*) exit 1 ;; esac
 for word; do case " $FAILS " in *" $word "*) exit 1 ;; esac; done
@@ -80,3 +82,71 @@ def test_what_passes_alone_counts_and_is_told(tmp_path: Path) -> None:
     status, played = play(tmp_path, "all", fails="test")
 
     assert (status, played["test"]) == (0, "ok, the second time")
+
+
+FAILS_ONCE = """
+from pathlib import Path
+
+import pytest
+
+
+def fail_once(name):
+    first = not Path(name).exists()
+    Path(name).touch()
+    assert not first
+
+
+@pytest.mark.retryable
+def test_socket():
+    fail_once("socket")
+
+
+def test_logic():
+    fail_once("logic")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("failing", "status", "output"),
+    [
+        ("socket", 0, "1 passed"),
+        ("logic", 1, "are not:\ntest_once.py::test_logic"),
+        ("socket or logic", 1, "no tests ran"),
+    ],
+)
+def test_only_tests_of_real_processes_or_sockets_are_retried(
+    tmp_path: Path, failing: str, status: int, output: str
+) -> None:
+    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = retryable\n")
+    (tmp_path / "test_once.py").write_text(FAILS_ONCE)
+
+    def run(*options: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            [sys.executable, "-m", "pytest", "-q", *options],
+            cwd=tmp_path,
+            env=os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+            capture_output=True,
+            text=True,
+            timeout=60,
+        )
+
+    assert run("-k", failing).returncode == 1
+
+    again = run(*retry_options().split())
+
+    assert again.returncode == status
+    assert output in again.stdout
+
+
+def retry_options() -> str:
+    """Return the pytest options that the Makefile uses for a second attempt."""
+    (options,) = re.findall(r"(?m)^RETRY := (.+)$", (ROOT / "Makefile").read_text())
+    return str(options)
+
+
+def test_every_retry_target_refuses_other_failures() -> None:
+    recipes = re.findall(r"(?m)^([\w-]+-again):.*\n((?:\t.*\n)+)", (ROOT / "Makefile").read_text())
+
+    assert {target for target, _ in recipes} >= set(re.findall(r"[\w-]+-again", RUN.read_text()))
+    assert [target for target, recipe in recipes if "$(RETRY)" not in recipe] == []

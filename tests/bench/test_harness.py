@@ -17,6 +17,8 @@ from bench.generators.wrk import http
 from bench.stores import Etcd, Shardkv, make_certificates
 from tests.support.ports import free_base_port
 
+pytestmark = pytest.mark.retryable
+
 BUILD_VENV: Final = Path(sys.prefix)
 
 

@@ -18,6 +18,8 @@ from labrpc.transport import CallHandler
 from tests.support.certs import Authority, tls
 from tests.support.wire import CLUSTER, LOOPBACK, SOON, echo, run, until
 
+pytestmark = pytest.mark.retryable
+
 
 class Reader:
     """May not write, and sees no answer that was asked for when it might do more."""

@@ -32,6 +32,8 @@ from tests.support.wire import (
     until,
 )
 
+pytestmark = pytest.mark.retryable
+
 Run = Callable[[Coroutine[Any, Any, None]], None]
 
 

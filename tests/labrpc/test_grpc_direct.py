@@ -31,6 +31,8 @@ from tests.support.wire import (
     until,
 )
 
+pytestmark = pytest.mark.retryable
+
 Run = Callable[[Coroutine[Any, Any, None]], None]
 HOST = "127.0.0.1"
 PATIENCE = (SOON, SOON)

@@ -28,6 +28,8 @@ from tests.support.wire import (
     until,
 )
 
+pytestmark = pytest.mark.retryable
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize(

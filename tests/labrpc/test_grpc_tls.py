@@ -26,6 +26,8 @@ from shardkv.settings.tls import TlsFiles
 from tests.support.certs import Authority, tls
 from tests.support.wire import CLUSTER, LOOPBACK, SOON, LoopFactory, echo, run, until
 
+pytestmark = pytest.mark.retryable
+
 HERE = ("localhost", "IP:127.0.0.1")
 
 

@@ -13,6 +13,8 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from tests.support import certs, wire
 
+pytestmark = pytest.mark.retryable
+
 
 @pytest.fixture(scope="module", params=["plain", "tls"])
 def tls(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Tls | None:

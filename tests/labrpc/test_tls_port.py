@@ -12,6 +12,8 @@ from labrpc.grpc import tls_port
 from labrpc.grpc.tls_port import TlsPort
 from tests.support.certs import Authority
 
+pytestmark = pytest.mark.retryable
+
 
 class Echo(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

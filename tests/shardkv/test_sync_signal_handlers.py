@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.retryable
+
 SCRIPT = """
 import signal, sys, time
 import shardkv

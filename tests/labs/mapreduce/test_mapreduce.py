@@ -22,7 +22,7 @@ from labs.mapreduce.apps import APPS
 from labs.mapreduce.sequential import run_sequentially
 from tests.support.mapreduce import LIMIT_SECONDS, Job, sorted_lines, until
 
-pytestmark = pytest.mark.xdist_group("processes")
+pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.retryable]
 
 CRASH_LIMIT_SECONDS: Final = 120.0
 CRASH_SEED: Final = "285"

@@ -5,11 +5,15 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from raft.disk.leveldb import LOG_OPTIONS, LevelDB
 from raft.disk.log_store import LogStore
 from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
 from tests.support.storage import G1, IDENTITY, entry, vote
+
+pytestmark = pytest.mark.retryable
 
 REPOSITORY = Path(__file__).parents[3]
 

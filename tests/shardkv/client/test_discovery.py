@@ -24,6 +24,8 @@ from shardkv.client.discovery import ClusterMismatch, find_cluster
 from shardkv.errors import InvalidArgument, ShardKVError, Unavailable
 from shardkv.settings.tls import TlsFiles
 
+pytestmark = pytest.mark.retryable
+
 ONE, OTHER = b"1" * 16, b"2" * 16
 DEAD = "127.0.0.1:1"
 

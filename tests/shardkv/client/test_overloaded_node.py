@@ -12,6 +12,8 @@ from shardkv.client.clerk import Clerk
 from shardkv.errors import Unavailable
 from tests.support.wire import CLUSTER, SOON, echo, run, server
 
+pytestmark = pytest.mark.retryable
+
 
 @pytest.mark.slow
 def test_a_client_too_many_reads_which_limit_it_met() -> None:

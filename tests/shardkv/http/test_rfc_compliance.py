@@ -9,6 +9,8 @@ from shardkv.http import server
 from shardkv.http.message import Request
 from shardkv.http.server import HttpServer
 
+pytestmark = pytest.mark.retryable
+
 SECONDS = 5.0
 H = b"Host: a:7402\r\n"
 

@@ -24,6 +24,8 @@ from shardkv.http.limits import PIPELINE_MAX, URL_BYTES_MAX
 from shardkv.http.message import BUFFER_BYTES_MAX, CLOSE, ClientGone, Headers, Request
 from shardkv.http.server import HttpServer, LingeringTransport, _State
 
+pytestmark = pytest.mark.retryable
+
 SECONDS = 5.0
 LARGE_BYTES = 16 * 1024 * 1024
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.retryable]
 
 ROOT = Path(__file__).parents[3]
 SOON = 20.0

@@ -24,6 +24,8 @@ from shardkv.redis.gateway import serving
 from shardkv.redis.server_commands import SERVED
 from tests.support.redis_wire import Marked, Wire, is_error, real_server, wired
 
+pytestmark = pytest.mark.retryable
+
 GROUPS: Final = {
     "string": "s", "bitmap": "s", "hash": "h", "list": "l", "set": "e", "sorted-set": "z",
     "geo": "g", "hyperloglog": "p", "stream": "x", "generic": "shlezx",

@@ -17,6 +17,8 @@ from shardkv.redis.gateway import Gateway, serving
 from shardkv.redis.server_commands import SERVED
 from tests.support.redis_wire import Marked, is_error, wired
 
+pytestmark = pytest.mark.retryable
+
 
 @asynccontextmanager
 async def served(path: Path) -> AsyncIterator[tuple[Gateway, Any]]:

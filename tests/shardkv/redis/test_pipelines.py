@@ -12,6 +12,8 @@ from shardkv.redis.gateway import Gateway, serving
 from tests.support.redis_cluster import Client, World, played, story
 from tests.support.redis_wire import Marked, wired
 
+pytestmark = pytest.mark.retryable
+
 MANY = ["PING"] * (connection.WAITING_MAX + 1)
 
 

@@ -120,6 +120,7 @@ def test_a_process_whose_client_goes_while_it_starts_is_ended(
     assert started[0].returncode is not None
 
 
+@pytest.mark.retryable
 @pytest.mark.release
 def test_a_script_ends_whatever_keys_it_makes_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -145,6 +146,7 @@ def test_a_script_ends_whatever_keys_it_makes_up(
     asyncio.run(use())
 
 
+@pytest.mark.retryable
 @pytest.mark.release
 def test_scripts_list_keys(tmp_path: Path) -> None:
     scanning = """
@@ -243,6 +245,7 @@ def processes(monkeypatch: pytest.MonkeyPatch) -> list[asyncio.subprocess.Proces
     return started
 
 
+@pytest.mark.retryable
 def test_a_process_serves_one_user_and_idle_processes_are_bounded(
     processes: list[asyncio.subprocess.Process], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -273,6 +276,7 @@ def test_a_process_serves_one_user_and_idle_processes_are_bounded(
     asyncio.run(use())
 
 
+@pytest.mark.retryable
 def test_a_gateway_without_scripts_refuses_them_and_serves_the_rest(
     tmp_path: Path, processes: list[asyncio.subprocess.Process]
 ) -> None:
@@ -326,6 +330,7 @@ def test_the_flag_turns_scripts_off_and_the_log_says_so(tmp_path: Path) -> None:
     assert is_error(answer, "ERR scripts are disabled")
 
 
+@pytest.mark.retryable
 @pytest.mark.release
 def test_clients_use_scripts_and_one_that_never_ends_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

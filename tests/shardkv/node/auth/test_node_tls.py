@@ -14,6 +14,8 @@ from shardkv.settings.tls import LOOK_SECONDS, CertificateReloader, TlsFiles, of
 from tests.support.certs import Authority
 from tests.support.wire import SOON, run
 
+pytestmark = pytest.mark.retryable
+
 
 def test_a_node_looks_again_at_its_files_and_keeps_what_fits(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
