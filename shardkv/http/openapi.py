@@ -110,14 +110,14 @@ CONSISTENCY: Final = parameter(
     "consistency",
     "`linearizable`: all that was acknowledged before; `spread`: the same, from any replica; "
     "`stale`: from any replica by itself, at most `max_age` old; `one`: stale, but of keys that "
-    "the setting `keep_writes` names what this node has, however old",
+    "the setting `hinted_handoff_prefixes` names what this node has, however old",
     {"type": "string", "enum": [*(one.value for one in Consistency), *REPLICAS]},
 )
 KEEPING: Final = parameter(
     "query",
     "consistency",
-    "`one`: while a majority is away this node keeps the write, if the setting `keep_writes` names "
-    "the key and no header asks for more; then 202",
+    "`one`: while a majority is away this node keeps the write, if the setting "
+    "`hinted_handoff_prefixes` names the key and no header asks for more; then 202",
     {"type": "string", "enum": ["linearizable", *REPLICAS]},
 )
 MAX_AGE: Final = parameter(
