@@ -30,7 +30,7 @@ from shardkv.node import open_files
 from shardkv.node.auth.node_tls import following
 from shardkv.process.run import loop_factory, watch_lifeline
 from shardkv.protocol.access import GATEWAY, GATEWAY_ITSELF, Identity
-from shardkv.redis.accounts import Access
+from shardkv.redis.accounts import StoreSession
 from shardkv.redis.gateway import Gateway, cannot_listen, serving
 from shardkv.redis.scripts import DISABLED, NO_LUA, has_lua
 from shardkv.settings.tls import CertificateReloader, TlsFiles
@@ -113,7 +113,7 @@ class ClusterStore:
         return (await self._find()).salt
 
     @asynccontextmanager
-    async def opened(self, credential: Credential) -> AsyncIterator[tuple[Access, Identity]]:
+    async def opened(self, credential: Credential) -> AsyncIterator[tuple[StoreSession, Identity]]:
         config = self._config
         login = Login(credential, may_be_seen=config.clear_login or credential == NOBODY)
         login.check(config.endpoints, self._tls)
@@ -150,7 +150,7 @@ class ClusterStore:
                 login=login,
                 sender=sender,
             ) as kv:
-                yield Access(kv, ask), who
+                yield StoreSession(kv, ask), who
         finally:
             await transport.close()
 

@@ -36,11 +36,11 @@ from shardkv.errors import (
 from shardkv.node.auth.authenticator import REMEMBERED_SECONDS
 from shardkv.node.auth.passwords import Aside, PasswordChecker, is_possible
 from shardkv.protocol.access import Identity
-from shardkv.redis.batching import Rounds
-from shardkv.redis.executor import Runner
-from shardkv.redis.keyspace_commands import Listing
-from shardkv.redis.pubsub import Audience, Channels
-from shardkv.redis.scripts import Helpers, Scripts
+from shardkv.redis.batching import CommandBatcher
+from shardkv.redis.executor import CommandExecutor
+from shardkv.redis.keyspace_commands import KeyspaceScanner
+from shardkv.redis.pubsub import Channels, SubscriberCounts
+from shardkv.redis.scripts import Scripts, ScriptWorkerPool
 from shardkv.redis.segment_gc import keep_sweeping
 from shardkv.redis.value_cache import REMEMBERED_BYTES_MAX
 from shardkv.redis.waiters import Waiters
@@ -61,7 +61,7 @@ DEFAULT_USER: Final = "default"
 """Whom `AUTH PASSWORD` means."""
 
 
-class Access(NamedTuple):
+class StoreSession(NamedTuple):
     """The store, as somebody has opened it."""
 
     kv: Clerk
@@ -75,7 +75,7 @@ class Store(Protocol):
 
     def opened(
         self, credential: Credential
-    ) -> AbstractAsyncContextManager[tuple[Access, Identity]]:
+    ) -> AbstractAsyncContextManager[tuple[StoreSession, Identity]]:
         """Raises NotLoggedIn, or another ShardKVError where the cluster cannot be asked."""
 
     async def salt(self) -> bytes:
@@ -93,17 +93,22 @@ class Account:
     """
 
     def __init__(
-        self, access: Access, who: Identity, runner: Runner, rng: Random, audience: Audience
+        self,
+        access: StoreSession,
+        who: Identity,
+        runner: CommandExecutor,
+        rng: Random,
+        audience: SubscriberCounts,
     ) -> None:
         self.kv, self.ask_who = access
         self.who = who
-        self.runner = Rounds(runner)
+        self.runner = CommandBatcher(runner)
         self.waiters = Waiters(self.kv, self.runner)
         self.channels = Channels(self.kv, audience)
         self._sweeping = start_background_task(
             keep_sweeping(self.kv), "pieces of lists are swept no more"
         )
-        self.listing = Listing(self.kv, rng)
+        self.listing = KeyspaceScanner(self.kv, rng)
         runner.listed = self.listing.row
         self.connections: dict[Connection, None] = {}
         self.was_used = False
@@ -145,8 +150,8 @@ class Accounts:
         self._open: dict[Credential, Account] = {}
         self._opening: dict[Credential, asyncio.Future[Account | None]] = {}
         self._keepers: dict[asyncio.Task[None], None] = {}
-        self._helpers = Helpers(enabled=scripts)
-        self._audience = Audience()
+        self._helpers = ScriptWorkerPool(enabled=scripts)
+        self._audience = SubscriberCounts()
         self._passwords = PasswordChecker(aside, _now, rng.randbytes(32))
 
     def __len__(self) -> int:
@@ -245,7 +250,9 @@ class Accounts:
                 raise
             finally:
                 del self._opening[credential]
-            runner = Runner(access.kv, self._clock, Scripts(self._helpers), self._audience.of)
+            runner = CommandExecutor(
+                access.kv, self._clock, Scripts(self._helpers), self._audience.of
+            )
             account = Account(access, who, runner, self._rng, self._audience)
             stack.push_async_callback(account.close)
             self._note(credential, account)

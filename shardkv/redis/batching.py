@@ -19,9 +19,9 @@ from shardkv.errors import InvalidArgument, NotAllowed
 from shardkv.limits import KIB
 from shardkv.redis.commands.blocking import keys_of
 from shardkv.redis.commands.table import Call
-from shardkv.redis.data.replies import Refused, Reply
+from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import name_of
-from shardkv.redis.executor import Runner
+from shardkv.redis.executor import CommandExecutor
 from shardkv.redis.scripts import SCRIPTS
 
 ROUND_COMMANDS_MAX: Final = 512
@@ -64,10 +64,10 @@ class Request:
             self.answers.set_result(outcome)
 
 
-class Rounds:
-    """Runs commands as `Runner` does."""
+class CommandBatcher:
+    """Runs commands as `CommandExecutor` does."""
 
-    def __init__(self, runner: Runner) -> None:
+    def __init__(self, runner: CommandExecutor) -> None:
         self.runner = runner
         self.remembered = runner.remembered
         self._lanes: dict[bytes, deque[Request]] = {}  # of keys with a request that has not ended
@@ -81,7 +81,7 @@ class Rounds:
     async def run(
         self, calls: Sequence[Call], watched: Mapping[bytes, int] | None = None
     ) -> list[Reply] | None:
-        """See `Runner.run`."""
+        """See `CommandExecutor.run`."""
         if watched or any(call.name in SCRIPTS for call in calls):  # they would spoil a round
             return await self.runner.run(calls, watched)
         request = Request(calls, is_whole=watched is not None)
@@ -142,7 +142,7 @@ class Rounds:
 
         try:
             answers = await self.runner.run(calls(), {} if is_whole else None, calls)
-        except (Refused, InvalidArgument, NotAllowed) as error:  # nothing was done
+        except (ErrorReply, InvalidArgument, NotAllowed) as error:  # nothing was done
             if len(some) <= 1:
                 for each in some:
                     each.end(error)
@@ -201,6 +201,6 @@ def names_of(calls: Sequence[Call]) -> list[bytes]:
         try:
             for key in keys_of(call.name, call.args) or call.named():
                 names[name_of(key, call.db)] = None
-        except Refused:  # the command will say so
+        except ErrorReply:  # the command will say so
             continue
     return list(names)

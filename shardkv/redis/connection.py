@@ -38,14 +38,14 @@ from shardkv.redis.data.replies import (
     OK,
     QUEUED,
     REPLY_BYTES_MAX,
-    Refused,
+    ErrorReply,
     Reply,
     encode,
 )
 from shardkv.redis.data.rows import name_of
 from shardkv.redis.errors import NO_AUTH, loading, refusal
 from shardkv.redis.keyspace_commands import WHOLE, check_rights
-from shardkv.redis.parsing import Malformed, Parser
+from shardkv.redis.parsing import MalformedRequest, Parser
 from shardkv.redis.pubsub import SUBSCRIPTIONS, UNSENT_BYTES_MAX, Subscriber, check_subscribed
 from shardkv.redis.server_commands import (
     ABOUT,
@@ -88,7 +88,7 @@ NAME_BYTES_MAX: Final = 64
 PLAIN: Final = {(b"GET", 2): "get", (b"get", 2): "get", (b"SET", 3): "set", (b"set", 3): "set"}
 FROM_BROWSERS: Final = frozenset({"post", "host:"})
 """A web page can make its reader's browser send these, and commands behind them."""
-SLOW_PATH_ERRORS: Final = (fast_path.Unsure, VersionMismatch, NotANumber, IsAFile)
+SLOW_PATH_ERRORS: Final = (fast_path.NeedsSlowPath, VersionMismatch, NotANumber, IsAFile)
 """What a quick way ends in where the general one knows more."""
 
 
@@ -149,7 +149,7 @@ class Connection(asyncio.Protocol):
         self._is_blocked = False  # its work is to wait for a key
         self._is_flush_scheduled = False
         self._transaction = TransactionState(gateway)
-        self._protocol_error = Refused("ERR Protocol error")  # The final reply after bad input.
+        self._protocol_error = ErrorReply("ERR Protocol error")  # The final reply after bad input.
 
     # What the transport calls
 
@@ -162,7 +162,7 @@ class Connection(asyncio.Protocol):
         self.set_user(self._default_user)
         if not self.id:
             # Wire format: redis-py compares the whole text.
-            self._reply_and_close(Refused("ERR max number of clients reached"))
+            self._reply_and_close(ErrorReply("ERR max number of clients reached"))
 
     def connection_lost(self, error: Exception | None) -> None:
         """What has come is carried out, as in `eof_received`. Until then it counts as connected,
@@ -230,15 +230,15 @@ class Connection(asyncio.Protocol):
         requests: list[list[bytes]] = []
         try:
             if self.gateway.is_overfull:
-                raise Malformed("the gateway holds too many requests")
+                raise MalformedRequest("the gateway holds too many requests")
             if self._parser.stalled and self.needs_auth and not data:
-                raise Malformed(self._parser.stalled)
+                raise MalformedRequest(self._parser.stalled)
             self._parser.is_strange = self.needs_auth
             self._parser.feed(data, requests)
-        except Malformed as error:
+        except MalformedRequest as error:
             self._requests.extend(requests)
             self._requests.append([])  # the end
-            self._protocol_error = Refused(f"ERR Protocol error: {error}")
+            self._protocol_error = ErrorReply(f"ERR Protocol error: {error}")
         else:
             self._requests.extend(requests)
 
@@ -344,9 +344,9 @@ class Connection(asyncio.Protocol):
             user.connections[self] = None
 
     async def log_in(self, name: bytes | None, secret: bytes) -> None:
-        """Act as this user from now on. Raises Refused or ShardKVError, and nothing changes."""
+        """Act as this user from now on. Raises ErrorReply or ShardKVError, and nothing changes."""
         if self.is_subscribed:  # it would go on hearing as the former user
-            raise Refused("ERR a connection that has subscribed cannot log in")
+            raise ErrorReply("ERR a connection that has subscribed cannot log in")
         host = self.address.rpartition(b":")[0].decode()
         named = None if name is None else name[:NAME_BYTES_MAX].decode("utf-8", "replace")
         accounts = self.gateway.accounts
@@ -361,13 +361,13 @@ class Connection(asyncio.Protocol):
         self.set_user(user or self._default_user)
 
     def check_authenticated(self, name: str) -> None:
-        """Raises Refused where a connection that is no user's may not send this command."""
+        """Raises ErrorReply where a connection that is no user's may not send this command."""
         self.set_user(self.user or self._default_user)
         if self.user is not None or name in FOR_STRANGERS or name not in SERVED:
             return
         trouble = self.gateway.accounts.trouble
         if trouble is None or not self.passed_cert_check:
-            raise Refused(NO_AUTH)
+            raise ErrorReply(NO_AUTH)
         if name not in WHILE_LOADING:
             raise loading(trouble)
 
@@ -497,7 +497,7 @@ class Connection(asyncio.Protocol):
             if name in self._keys_in_flight or user.runner.is_busy(name):
                 return False
             begun = fast_path.begin_plain(user.kv, name, value, user.runner.remembered)
-        except (Refused, ShardKVError):  # nothing was sent; the usual way says why
+        except (ErrorReply, ShardKVError):  # nothing was sent; the usual way says why
             return False
         if begun is None:
             return False
@@ -537,7 +537,7 @@ class Connection(asyncio.Protocol):
                 self.close_after_replies()
                 return True
             raise _unknown_command_error(words)
-        except Refused as refused:
+        except ErrorReply as refused:
             if name not in ("multi", "watch"):
                 self._transaction.abort()
             self._reply(refused)
@@ -553,7 +553,7 @@ class Connection(asyncio.Protocol):
             check_rights(name, self.db, self.account.who)
             return self._start_task(lambda: _single_reply(work()), 1)
         if name in ("flushall", "flushdb"):
-            raise Refused(f"ERR {name.upper()} is not served after MULTI")
+            raise ErrorReply(f"ERR {name.upper()} is not served after MULTI")
         self._transaction.queue.append(KeyspaceQuery(work))
         self._reply(QUEUED)
         return True
@@ -563,7 +563,7 @@ class Connection(asyncio.Protocol):
         act, arity = LOGINS[name]
         check_arity(name, arity, len(words))
         if self._transaction.queue is not None:
-            raise Refused(f"ERR {name.upper()} is not served after MULTI")
+            raise ErrorReply(f"ERR {name.upper()} is not served after MULTI")
 
         async def work() -> Sequence[Reply]:
             reply = await act(self, words[1:])
@@ -575,7 +575,7 @@ class Connection(asyncio.Protocol):
     def _start_subscription(self, name: str, words: Sequence[bytes]) -> bool:
         check_arity(name, SUBSCRIPTIONS[name], len(words))
         if self._transaction.queue is not None:
-            raise Refused(f"ERR {name.upper()} is not served after MULTI")
+            raise ErrorReply(f"ERR {name.upper()} is not served after MULTI")
         work = partial(self._subscriber.answer, self.account.channels, name, words[1:])
         return self._start_task(lambda: _single_reply(work()), 1)
 
@@ -643,7 +643,7 @@ class Connection(asyncio.Protocol):
             self._replies[-1].began = 0.0
         return self._is_blocked
 
-    def _try_fast_path(self, call: Call, name: bytes) -> fast_path.Begun | None:
+    def _try_fast_path(self, call: Call, name: bytes) -> fast_path.PendingCall | None:
         account = self.account
         runner = account.runner
         if runner.is_busy(name):  # the next round costs it nothing
@@ -702,7 +702,7 @@ class Connection(asyncio.Protocol):
                 break
             try:
                 check_arity(name, COMMANDS[name].arity, len(words))
-            except Refused:
+            except ErrorReply:
                 break
             self._requests.popleft()
             self.gateway.commands[name] += 1
@@ -761,7 +761,7 @@ class Connection(asyncio.Protocol):
             if deletes and len(first.args) > TRANSACTION_OPERATIONS_MAX:
                 return [await self._delete_in_chunks(first, TRANSACTION_OPERATIONS_MAX)]
             replies = await self.account.runner.run(calls)
-        except (Refused, InvalidArgument, NotAllowed) as error:  # nothing was done
+        except (ErrorReply, InvalidArgument, NotAllowed) as error:  # nothing was done
             if len(calls) > 1:
                 return []
             if deletes and not isinstance(error, NotAllowed):
@@ -777,8 +777,10 @@ class Connection(asyncio.Protocol):
         total = 0
         for at in range(0, len(call.args), step):
             (count,) = await self._execute_calls([call._replace(args=call.args[at : at + step])])
-            if isinstance(count, Refused):  # its first word might say that nothing was done
-                return Refused(f"ERR {total} keys were deleted, then: {count}") if total else count
+            if isinstance(count, ErrorReply):  # its first word might say that nothing was done
+                return (
+                    ErrorReply(f"ERR {total} keys were deleted, then: {count}") if total else count
+                )
             total += count
         return total
 
@@ -792,7 +794,7 @@ class Connection(asyncio.Protocol):
             self._reply(OK)
         elif name == "watch":
             if queued is not None:
-                raise Refused("ERR WATCH inside MULTI is not allowed")
+                raise ErrorReply("ERR WATCH inside MULTI is not allowed")
             names = [name_of(key, self.db) for key in args]
             transaction.check_watch_limit(names)
             return self._start_task(lambda: self._watch(names), 1)
@@ -806,7 +808,7 @@ class Connection(asyncio.Protocol):
                 queued.append(lambda: OK)
                 self._reply(QUEUED)
         elif queued is None:
-            raise Refused(f"ERR {name.upper()} without MULTI")
+            raise ErrorReply(f"ERR {name.upper()} without MULTI")
         elif name == "discard":
             transaction.clear()
             self.db = transaction.original_db
@@ -819,7 +821,7 @@ class Connection(asyncio.Protocol):
             if transaction.is_aborted:
                 self.db = transaction.original_db
                 # Wire format: Redis clients match the first word.
-                raise Refused("EXECABORT Transaction discarded because of previous errors.")
+                raise ErrorReply("EXECABORT Transaction discarded because of previous errors.")
             return self._start_task(lambda: self._execute_transaction(queued, watched), 1)
         return True
 
@@ -875,7 +877,7 @@ class Connection(asyncio.Protocol):
             return
         try:
             answer.data = data = encode(reply, answer.protocol)
-        except Refused as too_long:
+        except ErrorReply as too_long:
             answer.data = data = encode(too_long)
         if data[0] == 45:  # -
             self.gateway.count_error(data)
@@ -916,14 +918,14 @@ class Connection(asyncio.Protocol):
             transport.close()
 
 
-def error_reply(error: Exception) -> Refused:
+def error_reply(error: Exception) -> ErrorReply:
     """The answer that stands for an error."""
-    if isinstance(error, Refused):
+    if isinstance(error, ErrorReply):
         return error
     if isinstance(error, ShardKVError):
         return refusal(error)
     log.error("a command failed", exc_info=error)
-    return Refused("ERR internal error")
+    return ErrorReply("ERR internal error")
 
 
 async def _single_reply(work: Awaitable[Reply]) -> Sequence[Reply]:
@@ -931,30 +933,30 @@ async def _single_reply(work: Awaitable[Reply]) -> Sequence[Reply]:
 
 
 async def _run_keyspace_queries(questions: Sequence[KeyspaceQuery]) -> list[Reply]:
-    """Raises Refused where the answers are too long."""
+    """Raises ErrorReply where the answers are too long."""
     answers: list[Reply] = []
     size = 0
     for each in questions:
         try:
             answer = await each.run()
             size += len(encode(answer))
-        except Refused as refused:
+        except ErrorReply as refused:
             answer = refused
         answers.append(answer)
         if size > REPLY_BYTES_MAX:
-            raise Refused("ERR too much for one transaction: its answers are too long")
+            raise ErrorReply("ERR too much for one transaction: its answers are too long")
     return answers
 
 
 def _run_local_command(act: Callable[[], Reply]) -> Reply:
     try:
         return act()
-    except Refused as refused:
+    except ErrorReply as refused:
         return refused
 
 
-def _unknown_command_error(words: Sequence[bytes]) -> Refused:
+def _unknown_command_error(words: Sequence[bytes]) -> ErrorReply:
     shown = [word[:128].decode("utf-8", "replace") for word in words[:20]]
     following = "".join([f"'{word}' " for word in shown[1:]])
     # Wire format: Redis clients match "ERR unknown command" to detect a missing command.
-    return Refused(f"ERR unknown command '{shown[0]}', with args beginning with: {following}")
+    return ErrorReply(f"ERR unknown command '{shown[0]}', with args beginning with: {following}")

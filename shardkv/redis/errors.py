@@ -21,38 +21,38 @@ from shardkv.errors import (
     ValueTooLong,
     WrongLogin,
 )
-from shardkv.redis.data.replies import Refused
+from shardkv.redis.data.replies import ErrorReply
 from shardkv.util.text import one_line
 
 # Wire format: Redis clients choose an exception by the first word of each error in this module.
 NO_AUTH: Final = "NOAUTH Authentication required."
 
 
-def loading(why: ShardKVError) -> Refused:
+def loading(why: ShardKVError) -> ErrorReply:
     """The answer while the cluster cannot be reached: clients wait, and try again."""
-    return Refused(f"LOADING the gateway has not reached the cluster: {one_line(str(why), 500)}")
+    return ErrorReply(f"LOADING the gateway has not reached the cluster: {one_line(str(why), 500)}")
 
 
-def refusal(error: ShardKVError) -> Refused:
+def refusal(error: ShardKVError) -> ErrorReply:
     """The answer that stands for an error of the store."""
     text = one_line(str(error), 500)
     match error:
         case OutcomeUnknown():
-            return Refused(f"OUTCOMEUNKNOWN {text}")
+            return ErrorReply(f"OUTCOMEUNKNOWN {text}")
         case DiskFull():
-            return Refused(f"OOM command not allowed when the disk is full: {text}")
+            return ErrorReply(f"OOM command not allowed when the disk is full: {text}")
         case TooManyLogins():
-            return Refused(f"ERR {text}")
+            return ErrorReply(f"ERR {text}")
         case WrongLogin():
-            return Refused(f"WRONGPASS invalid username-password pair: {text}")
+            return ErrorReply(f"WRONGPASS invalid username-password pair: {text}")
         case Unavailable() | Overloaded() | CheckFailed():
-            return Refused(f"TRYAGAIN {text}")
+            return ErrorReply(f"TRYAGAIN {text}")
         case NotLoggedIn():
-            return Refused(NO_AUTH)
+            return ErrorReply(NO_AUTH)
         case NotAllowed():
-            return Refused(f"NOPERM {text}")
+            return ErrorReply(f"NOPERM {text}")
         case TransactionCount() | TransactionTooLong():
-            return Refused(f"ERR too much for one transaction: {text}")
+            return ErrorReply(f"ERR too much for one transaction: {text}")
         case ValueTooLong():
-            return Refused(f"ERR value too long: {text}")
-    return Refused(f"ERR {text}")
+            return ErrorReply(f"ERR value too long: {text}")
+    return ErrorReply(f"ERR {text}")

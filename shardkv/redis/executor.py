@@ -26,25 +26,25 @@ from shardkv.errors import CheckFailed, ShardKVError, VersionMismatch
 from shardkv.file_errors import IsAFile
 from shardkv.limits import MIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.redis import segment_gc
-from shardkv.redis.commands.blocking import Wait
+from shardkv.redis.commands.blocking import WouldBlock
 from shardkv.redis.commands.table import Call
-from shardkv.redis.contention_backoff import Pace
+from shardkv.redis.contention_backoff import ContentionBackoff
 from shardkv.redis.data.list_segments import is_piece
-from shardkv.redis.data.pubsub_messages import MESSAGES, Stamps, channel_of, prefix_of
-from shardkv.redis.data.replies import REPLY_BYTES_MAX, Refused, Reply, weight
+from shardkv.redis.data.pubsub_messages import MESSAGES, MessageIdGenerator, channel_of, prefix_of
+from shardkv.redis.data.replies import REPLY_BYTES_MAX, ErrorReply, Reply, weight
 from shardkv.redis.data.rows import (
     A_FILE,
     LISTINGS,
     UNREAD,
-    Look,
-    Missing,
-    Ran,
+    BlockingAttempt,
+    ReadRow,
+    RowNotLoaded,
     Rows,
-    Seen,
+    RunResult,
     name_of,
 )
 from shardkv.redis.scripts import SCRIPTS, Scripts
-from shardkv.redis.value_cache import FRESH_SECONDS, Remembered
+from shardkv.redis.value_cache import FRESH_SECONDS, ValueCache
 from shardkv.transactions import Done, Version, Written
 from shardkv.types import KEEP, Append, Delete, Put
 
@@ -67,7 +67,7 @@ DROPPED_MAX: Final = 64
 _ENDS: Final = (b"EX", b"PX", b"EXAT", b"PXAT")
 
 
-class Runner:
+class CommandExecutor:
     """
     Args:
         clock: Seconds since 1970.
@@ -89,13 +89,13 @@ class Runner:
         self._clock = clock
         self._scripts = scripts or Scripts()
         self._audience = audience
-        self._stamps = Stamps(kv.rng)
+        self._stamps = MessageIdGenerator(kv.rng)
         self._time = asyncio.get_running_loop().time
         self._chores: set[asyncio.Task[None]] = set()
-        self.remembered = Remembered()
-        self.pace = Pace(self._time)
+        self.remembered = ValueCache()
+        self.pace = ContentionBackoff(self._time)
         self.on_commit: Callable[[Sequence[bytes]], None] = lambda names: None
-        self.listed: Callable[[bytes], Awaitable[Seen]] = _not_listed
+        self.listed: Callable[[bytes], Awaitable[ReadRow]] = _not_listed
 
     async def run(
         self,
@@ -103,7 +103,8 @@ class Runner:
         watched: Mapping[bytes, int] | None = None,
         anew: Callable[[], Sequence[Call]] | None = None,
     ) -> list[Reply] | None:
-        """Run the commands in their order; returns their answers, of which each may be `Refused`.
+        """Run the commands in their order; returns their answers, of which each may be
+        `ErrorReply`.
 
         Args:
             watched: The names of keys in the store, and the versions that they must still have.
@@ -112,10 +113,10 @@ class Runner:
             anew: Is asked after each lost race, before anything is read, which commands to run now.
 
         Raises:
-            Refused: They cannot be run; nothing was done.
+            ErrorReply: They cannot be run; nothing was done.
             ShardKVError: What the store says.
         """
-        seen: dict[bytes, Seen] = {}
+        seen: dict[bytes, ReadRow] = {}
         trials, knocked = self._kv.trials(None), self._time()
         unsure = self._at_hand(calls) if not watched else {}
         now: float | None = None  # of a script that lacked a row
@@ -135,7 +136,7 @@ class Runner:
                     lists = any(name.startswith(LISTINGS) for name in ran.missing)
                     if lists and watched is None and len(calls) > 1:
                         # They only came at once. The list must show what those before it wrote.
-                        raise Refused("ERR a script that lists keys goes by itself")
+                        raise ErrorReply("ERR a script that lists keys goes by itself")
                     await self._read(ran.missing, seen, trials)
                     continue
                 now = None
@@ -223,25 +224,25 @@ class Runner:
         trials.pause()
         await asyncio.sleep(self._kv.rng.uniform(0, min(took / 2, AGAIN_SECONDS_MAX)))
 
-    def _count_audiences(self, calls: Sequence[Call], seen: dict[bytes, Seen]) -> None:
+    def _count_audiences(self, calls: Sequence[Call], seen: dict[bytes, ReadRow]) -> None:
         """Spare the run that would ask for them."""
         for call in calls:
             if call.name == "publish":
-                with suppress(Refused):  # the command will say so
+                with suppress(ErrorReply):  # the command will say so
                     prefix = prefix_of(call.args[0])
                     seen[prefix] = self._audience_of(prefix)
 
-    def _audience_of(self, prefix: bytes) -> Seen:
+    def _audience_of(self, prefix: bytes) -> ReadRow:
         """See `Rows.publish`."""
-        return Seen(b"%d" % self._audience(channel_of(prefix)), None, None)
+        return ReadRow(b"%d" % self._audience(channel_of(prefix)), None, None)
 
     async def _ran(
         self,
         calls: Sequence[Call],
-        seen: Mapping[bytes, Seen],
+        seen: Mapping[bytes, ReadRow],
         watched: Mapping[bytes, int] | None,
         of_scripts: float | None,
-    ) -> Ran:
+    ) -> RunResult:
         """Run the commands on these rows: here, or with a time for scripts in another process."""
         if of_scripts is not None:
             return await self._scripts.run(calls, seen, of_scripts, watched or {})
@@ -252,13 +253,13 @@ class Runner:
         await cancel_and_wait(*self._chores)
         await self._scripts.close()
 
-    def _at_hand(self, calls: Sequence[Call]) -> dict[bytes, Seen]:
+    def _at_hand(self, calls: Sequence[Call]) -> dict[bytes, ReadRow]:
         """Rows that need not be read, since commands will most likely write them. What goes by a
         key's end needs the leader's word."""
         writes = any(call.command.flags == "write" for call in calls)
         if not writes or any(call.name in OF_ENDS | SCRIPTS for call in calls):
             return {}
-        found: dict[bytes, Seen] = {}
+        found: dict[bytes, ReadRow] = {}
         now = self._clock()
         for name in to_read(calls, {}):
             known = self.remembered.look(name)
@@ -303,7 +304,7 @@ class Runner:
                 await asyncio.gather(*[self._kv.get_living(name) for name in last.values()])
 
     async def _read(
-        self, names: Iterable[bytes], seen: dict[bytes, Seen], trials: RetryPolicy
+        self, names: Iterable[bytes], seen: dict[bytes, ReadRow], trials: RetryPolicy
     ) -> None:
         """Add these rows to those that were read, some side by side."""
         todo = list(names)
@@ -319,9 +320,9 @@ class Runner:
                 seen[name] = row
                 size += len(row.data or b"")
             if size > ROWS_BYTES_MAX:
-                raise Refused(f"ERR too much for one transaction: values of {size} bytes")
+                raise ErrorReply(f"ERR too much for one transaction: values of {size} bytes")
 
-    async def _row(self, name: bytes, trials: RetryPolicy) -> Seen:
+    async def _row(self, name: bytes, trials: RetryPolicy) -> ReadRow:
         """The row as it is now."""
         if name.startswith(MESSAGES):
             return self._audience_of(name)
@@ -339,7 +340,7 @@ class Runner:
         except IsAFile:
             return A_FILE
         ends = None if row.remaining is None else self._clock() + row.remaining
-        return Seen(row.value, row.version, ends)
+        return ReadRow(row.value, row.version, ends)
 
 
 def ends_at(left_ms: int | None, now: float) -> float | None:
@@ -351,7 +352,7 @@ def carried_out(calls: Sequence[Call], rows: Rows) -> list[Reply]:
     """Run the commands on the rows; see `Rows.missing` before anything is made of the answers.
 
     Raises:
-        Refused: one of them has a defect.
+        ErrorReply: one of them has a defect.
     """
     answers: list[Reply] = []
     size = 0  # of the answers, roughly
@@ -360,29 +361,31 @@ def carried_out(calls: Sequence[Call], rows: Rows) -> list[Reply]:
         was_whole = rows.is_whole
         try:
             answers.append(call.command.run(rows, call.args))
-        except Refused as refused:
+        except ErrorReply as refused:
             answers.append(refused)
-        except Wait as wait:
-            if call.look is not Look.ONLY:
+        except WouldBlock as wait:
+            if call.look is not BlockingAttempt.ONLY:
                 rows.is_whole = was_whole  # if a key changed meanwhile it looks again anyway
-            answers.append(wait.empty if call.look is Look.ONLY else wait.with_traceback(None))
-        except Missing:
+            answers.append(
+                wait.empty if call.look is BlockingAttempt.ONLY else wait.with_traceback(None)
+            )
+        except RowNotLoaded:
             break
         except Exception:
             if rows.missing:  # a consequence
                 break
             log.exception("the command %s failed", call.name)
-            raise Refused("ERR internal error: nothing was done") from None
+            raise ErrorReply("ERR internal error: nothing was done") from None
         if rows.missing:
             break
         if len(calls) > 1:  # one alone is bounded as it is encoded
             size += weight(answers[-1], REPLY_BYTES_MAX - size)
             if size > REPLY_BYTES_MAX:
-                raise Refused("ERR too much for one transaction: its answers are too long")
+                raise ErrorReply("ERR too much for one transaction: its answers are too long")
     return answers
 
 
-def to_read(calls: Sequence[Call], seen: dict[bytes, Seen]) -> Iterable[bytes]:
+def to_read(calls: Sequence[Call], seen: dict[bytes, ReadRow]) -> Iterable[bytes]:
     """Names of the keys that the commands need, as far as that is known before they run. What is
     overwritten first is not read."""
     wanted: dict[bytes, None] = {}
@@ -390,7 +393,7 @@ def to_read(calls: Sequence[Call], seen: dict[bytes, Seen]) -> Iterable[bytes]:
         for key in call.named():
             try:
                 name = name_of(key, call.db)
-            except Refused:  # the command will say so
+            except ErrorReply:  # the command will say so
                 continue
             if name not in seen and name not in wanted:
                 if overwrites(call):
@@ -407,20 +410,20 @@ def overwrites(call: Call) -> bool:
     return call.name in ("mset", "setex", "psetex")
 
 
-async def _not_listed(name: bytes) -> Seen:
-    raise Refused("ERR keys cannot be listed here")
+async def _not_listed(name: bytes) -> ReadRow:
+    raise ErrorReply("ERR keys cannot be listed here")
 
 
-def _was_made(watched: Mapping[bytes, int], seen: Mapping[bytes, Seen]) -> bool:
+def _was_made(watched: Mapping[bytes, int], seen: Mapping[bytes, ReadRow]) -> bool:
     """Whether a key was read that was absent when it was watched. It may be gone again by the
     commit, which would then take what was made of its value."""
     return any(not version and seen.get(name, UNREAD).version for name, version in watched.items())
 
 
-def _check_count(seen: Mapping[bytes, Seen]) -> None:
-    """Raises Refused where a script asks for more and more keys: no commit could check them."""
+def _check_count(seen: Mapping[bytes, ReadRow]) -> None:
+    """Raises ErrorReply where a script asks for more and more keys: no commit could check them."""
     if sum([not is_piece(name) for name in seen]) > TRANSACTION_OPERATIONS_MAX:
-        raise Refused(
+        raise ErrorReply(
             f"ERR too much for one transaction: {TRANSACTION_OPERATIONS_MAX} keys at most"
         )
 

@@ -17,10 +17,10 @@ from shardkv.redis.commands.strings import end_of, integer, sized
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.list_segments import is_long
 from shardkv.redis.data.replies import OK, Reply
-from shardkv.redis.data.rows import A_FILE, Rows, Seen, name_of
+from shardkv.redis.data.rows import A_FILE, ReadRow, Rows, name_of
 from shardkv.redis.data.values import MARK
 from shardkv.redis.executor import carried_out, ends_at, overwrites
-from shardkv.redis.value_cache import Remembered
+from shardkv.redis.value_cache import ValueCache
 from shardkv.transactions import Version
 from shardkv.types import KEEP, Delete
 
@@ -31,11 +31,11 @@ NO_TEXTS: Final = (MARK, HEAD)
 ADDITIONS: Final = {"incr": 1, "decr": -1, "incrby": 1, "decrby": -1}
 
 
-class Unsure(Exception):
+class NeedsSlowPath(Exception):
     """The general way has to be asked."""
 
 
-class Begun(NamedTuple):
+class PendingCall(NamedTuple):
     """A question to the store, and what makes an answer of what it says."""
 
     future: "asyncio.Future[Any]"
@@ -43,12 +43,12 @@ class Begun(NamedTuple):
 
 
 def begin(
-    kv: Clerk, call: Call, clock: Callable[[], float], remembered: Remembered
-) -> Begun | None:
+    kv: Clerk, call: Call, clock: Callable[[], float], remembered: ValueCache
+) -> PendingCall | None:
     """Begin to carry out a command; None: it has no quick way.
 
     Raises:
-        Refused, ShardKVError: as its answer.
+        ErrorReply, ShardKVError: as its answer.
     """
     keys = call.named()
     if len(keys) != 1 or not call.command.first:
@@ -57,20 +57,20 @@ def begin(
     if call.command.flags == "readonly":
         if call.name in OF_LIFE:
             life = kv.asked_life(name)
-            return Begun(
+            return PendingCall(
                 life, lambda row: _shown(call, name, b"" if row.version else None, row, clock)
             )
         if remembered.look(name) is not None:
-            return Begun(
+            return PendingCall(
                 kv.asked_life(name), lambda life: _known(call, name, life, clock, remembered)
             )
-        return Begun(
+        return PendingCall(
             kv.asked(name), lambda row: _shown(call, name, row.value, row, clock, remembered)
         )
     if (known := remembered.look(name)) is not None and is_long(known.row.data):
         return None  # the general way sees to its pieces
     if call.name == "set" and len(call.args) == 2:
-        begun: Begun | None = Begun(kv.asked_put(name, sized(call.args[1])), _ok)
+        begun: PendingCall | None = PendingCall(kv.asked_put(name, sized(call.args[1])), _ok)
     else:
         begun = _written(kv, call, name, clock)
     if begun is not None:
@@ -79,20 +79,20 @@ def begin(
 
 
 def begin_plain(
-    kv: Clerk, name: bytes, value: bytes | None, remembered: Remembered
-) -> Begun | None:
+    kv: Clerk, name: bytes, value: bytes | None, remembered: ValueCache
+) -> PendingCall | None:
     """`GET`, or with a value `SET` without options, as `begin` would do them, and with less ado.
     None: `begin` has to."""
     if remembered.look(name) is not None:
         return None
     if value is None:
-        return Begun(kv.asked(name), _text)
-    return Begun(kv.asked_put(name, sized(value)), _ok)
+        return PendingCall(kv.asked(name), _text)
+    return PendingCall(kv.asked_put(name, sized(value)), _ok)
 
 
 def _text(row: RowWithTtl) -> Reply:
     if row.value is not None and (row.left_ms == 0 or row.value.startswith(NO_TEXTS)):
-        raise Unsure
+        raise NeedsSlowPath
     return row.value
 
 
@@ -106,37 +106,39 @@ def _shown(
     data: bytes | None,
     row: Any,
     clock: Callable[[], float],
-    remembered: Remembered | None = None,
+    remembered: ValueCache | None = None,
 ) -> Reply:
     """What the command makes of this row."""
     now = clock()
-    seen = A_FILE if is_head(data) else Seen(data, row.version, ends_at(row.left_ms, now))
+    seen = A_FILE if is_head(data) else ReadRow(data, row.version, ends_at(row.left_ms, now))
     return _made(call, name, seen, now, remembered)
 
 
 def _known(
-    call: Call, name: bytes, life: TtlResult, clock: Callable[[], float], remembered: Remembered
+    call: Call, name: bytes, life: TtlResult, clock: Callable[[], float], remembered: ValueCache
 ) -> Reply:
     """What it makes of a row at hand, if that has this version."""
     known = remembered.look(name)
     if known is None or known.row.version != life.version:
-        raise Unsure
+        raise NeedsSlowPath
     now = clock()
     row = known.row._replace(ends=ends_at(life.left_ms, now))
     return _made(call, name, row, now, remembered)
 
 
-def _made(call: Call, name: bytes, seen: Seen, now: float, remembered: Remembered | None) -> Reply:
+def _made(
+    call: Call, name: bytes, seen: ReadRow, now: float, remembered: ValueCache | None
+) -> Reply:
     rows = Rows({name: seen}, now, remembered.piece if remembered else lambda name: None)
     (answer,) = carried_out((call,), rows) or (None,)
     if rows.missing or rows.is_whole:
-        raise Unsure
+        raise NeedsSlowPath
     if remembered is not None:
         remembered.keep_all(rows.read, now)
     return answer
 
 
-def _written(kv: Clerk, call: Call, name: bytes, clock: Callable[[], float]) -> Begun | None:
+def _written(kv: Clerk, call: Call, name: bytes, clock: Callable[[], float]) -> PendingCall | None:
     """Writes that take a task."""
     args = call.args
     if call.name in ADDITIONS:
@@ -173,5 +175,5 @@ async def _deleted(kv: Clerk, name: bytes) -> int:
     return 1
 
 
-def _task(work: Any, answer: Callable[[Any], Reply]) -> Begun:
-    return Begun(asyncio.ensure_future(work), answer)
+def _task(work: Any, answer: Callable[[Any], Reply]) -> PendingCall:
+    return PendingCall(asyncio.ensure_future(work), answer)

@@ -23,7 +23,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.errors import Unavailable
 from shardkv.limits import MIB
 from shardkv.protocol.access import Identity
-from shardkv.redis.accounts import Access, Accounts, Store
+from shardkv.redis.accounts import Accounts, Store, StoreSession
 from shardkv.redis.connection import Connection
 
 log = logging.getLogger("shardkv.redis")
@@ -114,15 +114,15 @@ class Gateway:
         self.connections.pop(connection.id, None)
 
 
-class Unguarded:
+class NoAuthStore:
     """A store without users, such as an embedded one. It stays its owner's to close."""
 
     def __init__(self, kv: Clerk) -> None:
         self._kv = kv
 
     @asynccontextmanager
-    async def opened(self, credential: Credential) -> AsyncIterator[tuple[Access, Identity]]:
-        yield Access(self._kv, self._who), await self._who(False)
+    async def opened(self, credential: Credential) -> AsyncIterator[tuple[StoreSession, Identity]]:
+        yield StoreSession(self._kv, self._who), await self._who(False)
 
     async def _who(self, is_used: bool) -> Identity:
         return Identity(ANYBODY, 1, (), ())
@@ -151,7 +151,7 @@ async def serving(
         AddressInUse: somebody else listens there.
         ShardKVError: the cluster is there, and cannot be used.
     """
-    store = Unguarded(store) if isinstance(store, Clerk) else store
+    store = NoAuthStore(store) if isinstance(store, Clerk) else store
     gateway = Gateway(store, time.time, Random(secrets.randbits(256)), scripts=scripts)
     server = await _listening(gateway, host, port, tls)
     accounts = gateway.accounts

@@ -22,8 +22,8 @@ from shardkv.redis.commands.strings import SYNTAX, integer
 from shardkv.redis.commands.table import check_arity
 from shardkv.redis.data.list_segments import is_piece
 from shardkv.redis.data.matching import matcher
-from shardkv.redis.data.replies import OK, REPLY_BYTES_MAX, Refused, Reply
-from shardkv.redis.data.rows import DATABASES, LISTINGS, Seen, name_of
+from shardkv.redis.data.replies import OK, REPLY_BYTES_MAX, ErrorReply, Reply
+from shardkv.redis.data.rows import DATABASES, LISTINGS, ReadRow, name_of
 from shardkv.redis.data.values import type_of_data
 from shardkv.redis.segment_gc import sweep
 
@@ -40,7 +40,7 @@ HIDDEN: Final = b"\0\xff"
 HIDDEN_END: Final = HIDDEN + b"\xff" * (KEY_BYTES_MAX - 2)
 
 
-class Listing:
+class KeyspaceScanner:
     """What a gateway knows of lists that go on."""
 
     def __init__(self, kv: Clerk, rng: Random) -> None:
@@ -83,13 +83,13 @@ class Listing:
         while at < len(args):
             word = args[at].upper()
             if word not in (b"MATCH", b"COUNT", b"TYPE") or at + 1 == len(args):
-                raise Refused(SYNTAX)
+                raise ErrorReply(SYNTAX)
             if word == b"MATCH":
                 pattern = args[at + 1]
             elif word == b"TYPE":
                 kind = args[at + 1].lower()
             elif (count := integer(args[at + 1])) < 1:
-                raise Refused(SYNTAX)
+                raise ErrorReply(SYNTAX)
             at += 2
         prefix, matches = literal(pattern), matcher(pattern).fullmatch
         limit = min(max(count, SCANNED_MIN), PAGE_ROWS_MAX)
@@ -123,7 +123,9 @@ class Listing:
             found += more
             size += sum(map(len, more))
             if len(found) > KEYS_MAX or size > REPLY_BYTES_MAX:
-                raise Refused(f"ERR more than {KEYS_MAX} keys or {REPLY_BYTES_MAX} bytes: use SCAN")
+                raise ErrorReply(
+                    f"ERR more than {KEYS_MAX} keys or {REPLY_BYTES_MAX} bytes: use SCAN"
+                )
         return found
 
     async def dbsize(self, db: int, args: Sequence[bytes]) -> Reply:
@@ -140,16 +142,16 @@ class Listing:
                 return self._rng.choice(rows).key[cut:]
         return None
 
-    async def row(self, name: bytes) -> Seen:
+    async def row(self, name: bytes) -> ReadRow:
         """What a script has asked for by `Rows.listed`."""
         command, db, args = msgpack.unpackb(name[len(LISTINGS) :])
         act, arity = WHOLE[command]
         try:
             check_arity(command, arity, 1 + len(args))
             answer = await act(self, db, args)
-        except Refused as refused:
+        except ErrorReply as refused:
             answer = refused.text
-        return Seen(msgpack.packb(answer), None, None)
+        return ReadRow(msgpack.packb(answer), None, None)
 
     async def keyspace(self) -> bytes:
         """The lines of this section of `INFO`. A list does not say which keys end."""
@@ -191,7 +193,7 @@ def check_rights(command: str, db: int, who: Identity) -> None:
 
 def _check_flush(args: Sequence[bytes]) -> None:
     if len(args) > 1 or (args and args[0].upper() not in (b"ASYNC", b"SYNC")):
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
 
 
 def literal(pattern: bytes) -> bytes:
@@ -201,13 +203,13 @@ def literal(pattern: bytes) -> bytes:
     return found[0]
 
 
-Act = Callable[[Listing, int, Sequence[bytes]], Awaitable[Reply]]
+Act = Callable[[KeyspaceScanner, int, Sequence[bytes]], Awaitable[Reply]]
 WHOLE: Final[Mapping[str, tuple[Act, int]]] = {
-    "dbsize": (Listing.dbsize, 1),
-    "flushall": (Listing.flushall, -1),
-    "flushdb": (Listing.flushdb, -1),
-    "keys": (Listing.keys, 2),
-    "randomkey": (Listing.randomkey, 1),
-    "scan": (Listing.scan, -2),
+    "dbsize": (KeyspaceScanner.dbsize, 1),
+    "flushall": (KeyspaceScanner.flushall, -1),
+    "flushdb": (KeyspaceScanner.flushdb, -1),
+    "keys": (KeyspaceScanner.keys, 2),
+    "randomkey": (KeyspaceScanner.randomkey, 1),
+    "scan": (KeyspaceScanner.scan, -2),
 }
 """Each with how many words it has, as in `table.py`."""

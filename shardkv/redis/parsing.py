@@ -21,7 +21,7 @@ _ESCAPES: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\
 _HEX: Final = b"0123456789abcdefABCDEF"
 
 
-class Malformed(Exception):
+class MalformedRequest(Exception):
     """These bytes are no request; nothing behind them can be read."""
 
 
@@ -58,7 +58,7 @@ class Parser:
         """Add the requests that are whole now.
 
         Raises:
-            Malformed: after those before it have been added.
+            MalformedRequest: after those before it have been added.
         """
         if self._missing > len(data):
             self._parts.append(data)
@@ -95,7 +95,7 @@ class Parser:
         if data[at] != 42:  # *
             end = data.find(b"\n", at)
             if (len(data) if end < 0 else end) - at > LINE_BYTES_MAX:
-                raise Malformed("too big inline request")
+                raise MalformedRequest("too big inline request")
             if end < 0:
                 return -1
             if words := split(data[at:end]):
@@ -104,11 +104,11 @@ class Parser:
         end = data.find(b"\r\n", at, at + NUMBER_BYTES_MAX)
         if end < 0:
             if len(data) - at >= NUMBER_BYTES_MAX:
-                raise Malformed("invalid multibulk length")
+                raise MalformedRequest("invalid multibulk length")
             return -1
         count = _count(data[at + 1 : end])
         if count is None or count > WORDS_MAX:
-            raise Malformed("invalid multibulk length")
+            raise MalformedRequest("invalid multibulk length")
         if self.is_strange and count > STRANGER_WORDS_MAX:
             self.stalled = "unauthenticated multibulk length"
             return -1
@@ -118,20 +118,20 @@ class Parser:
     def _text(self, data: bytes, at: int) -> int:
         """The request's next word begins here. Returns as `_begin`."""
         if data[at] != 36:  # $
-            raise Malformed(f"expected '$', got '{chr(data[at])}'")
+            raise MalformedRequest(f"expected '$', got '{chr(data[at])}'")
         end = data.find(b"\r\n", at, at + NUMBER_BYTES_MAX)
         if end < 0:
             if len(data) - at >= NUMBER_BYTES_MAX:
-                raise Malformed("invalid bulk length")
+                raise MalformedRequest("invalid bulk length")
             return -1
         length = _count(data[at + 1 : end])
         if length is None or length < 0:
-            raise Malformed("invalid bulk length")
+            raise MalformedRequest("invalid bulk length")
         if self.is_strange and length > STRANGER_BYTES_MAX:
             self.stalled = "unauthenticated bulk length"
             return -1
         if self._size + length > REQUEST_BYTES_MAX:
-            raise Malformed(f"a request is longer than {REQUEST_BYTES_MAX} bytes")
+            raise MalformedRequest(f"a request is longer than {REQUEST_BYTES_MAX} bytes")
         after = end + 2 + length + 2
         if after > len(data):
             self._missing = after - len(data)
@@ -168,7 +168,7 @@ def split(line: bytes) -> list[bytes]:
     """The words of a line as `redis-cli` has them: with quotes, and escapes in double ones.
 
     Raises:
-        Malformed: a quote is not closed, or a word begins right behind one.
+        MalformedRequest: a quote is not closed, or a word begins right behind one.
     """
     if b'"' not in line and b"'" not in line:
         return line.split()
@@ -213,4 +213,4 @@ def _quoted(line: bytes, at: int, mark: bytes, word: bytearray) -> int:
         else:
             word += one
             at += 1
-    raise Malformed("unbalanced quotes in request")
+    raise MalformedRequest("unbalanced quotes in request")

@@ -21,7 +21,7 @@ from shardkv.errors import Closed, NotAllowed, ShardKVError
 from shardkv.limits import MIB
 from shardkv.redis.data.matching import matcher
 from shardkv.redis.data.pubsub_messages import beginning, channel_of, prefix_of, text_of
-from shardkv.redis.data.replies import Encoded, Push, Refused, Reply, encode
+from shardkv.redis.data.replies import Encoded, ErrorReply, Push, Reply, encode
 from shardkv.redis.errors import refusal
 from shardkv.redis.keyspace_commands import literal
 
@@ -48,9 +48,9 @@ SUBSCRIPTIONS: Final[Mapping[str, int]] = {
 
 
 def check_subscribed(name: str) -> None:
-    """Raises Refused for commands whose answers version 2 could not tell from messages."""
+    """Raises ErrorReply for commands whose answers version 2 could not tell from messages."""
     if name == "pubsub" or name not in (*SUBSCRIPTIONS, "ping", "quit", "reset"):
-        raise Refused(
+        raise ErrorReply(
             f"ERR Can't execute '{name[:128]}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT /"
             " RESET are allowed in this context"
         )
@@ -66,7 +66,7 @@ class Topic(NamedTuple):
         return beginning(literal(self.name)) if self.is_pattern else prefix_of(self.name)
 
 
-class Audience:
+class SubscriberCounts:
     """How many clients of a gateway, of whatever user, have each topic."""
 
     def __init__(self) -> None:
@@ -149,7 +149,7 @@ class _Source:
     def of(self, topic: Topic) -> dict[bytes, dict[Subscriber, None]]:
         return self.patterns if topic.is_pattern else self.channels
 
-    def tell(self, channel: bytes, text: bytes, audience: Audience) -> None:
+    def tell(self, channel: bytes, text: bytes, audience: SubscriberCounts) -> None:
         told = [(Push([b"message", channel, text]), [*self.channels.get(channel, ())])]
         told += [
             (Push([b"pmessage", pattern, channel, text]), [*subscribers])
@@ -165,7 +165,7 @@ class _Source:
 class Channels:
     """The subscriptions of one user's clients."""
 
-    def __init__(self, kv: Clerk, audience: Audience) -> None:
+    def __init__(self, kv: Clerk, audience: SubscriberCounts) -> None:
         self._kv, self._audience = kv, audience
         self._sources: dict[bytes, _Source] = {}
         self._topics: dict[Topic, _Source] = {}
@@ -176,7 +176,7 @@ class Channels:
         """For each topic a watch that has begun. Its caller subscribes at once, without waiting.
 
         Raises:
-            Refused, ShardKVError: not all can be had.
+            ErrorReply, ShardKVError: not all can be had.
         """
         self._check_room(topics)
         sources: dict[Topic, _Source] = {}
@@ -233,7 +233,7 @@ class Channels:
             return [each for name in rest for each in (name, self._count(Topic(name, False)))]
         if word == b"NUMPAT" and not rest:
             return self._patterns
-        raise Refused("ERR PUBSUB serves CHANNELS [pattern], NUMSUB [channel ...] and NUMPAT")
+        raise ErrorReply("ERR PUBSUB serves CHANNELS [pattern], NUMSUB [channel ...] and NUMPAT")
 
     async def close(self) -> None:
         await cancel_and_wait(*self._tasks)
@@ -249,7 +249,7 @@ class Channels:
             or self._patterns + sum([topic.is_pattern for topic in new]) > PATTERNS_MAX
             or self._bytes + sum([len(topic.name) for topic in new]) > TOPICS_BYTES_MAX
         ):
-            raise Refused(
+            raise ErrorReply(
                 f"ERR too many subscriptions: a user has at most {TOPICS_MAX} at one gateway, with"
                 f" {PATTERNS_MAX} patterns and {TOPICS_BYTES_MAX} bytes of names"
             )
@@ -268,7 +268,7 @@ class Channels:
             if is_sure and prefix.startswith(source.prefix):
                 return source
         if len(self._sources) >= SOURCES_MAX:
-            raise Refused(
+            raise ErrorReply(
                 f"ERR too many subscriptions: a user has at most {SOURCES_MAX} at one gateway that"
                 " begin differently"
             )

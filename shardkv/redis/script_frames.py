@@ -7,8 +7,8 @@ from typing import Any, Final
 import msgpack
 
 from shardkv.redis.commands.table import Call
-from shardkv.redis.data.replies import Encoded, Refused, encode
-from shardkv.redis.data.rows import A_FILE, Ran, Seen
+from shardkv.redis.data.replies import Encoded, ErrorReply, encode
+from shardkv.redis.data.rows import A_FILE, ReadRow, RunResult
 from shardkv.transactions import Version
 from shardkv.types import KEEP, Append, Delete, Keep, Put
 
@@ -20,7 +20,7 @@ _KEEP: Final = "keep"
 
 def encode_calls(
     calls: Sequence[Call],
-    seen: Mapping[bytes, Seen],
+    seen: Mapping[bytes, ReadRow],
     now: float,
     watched: Mapping[bytes, int],
 ) -> bytes:
@@ -34,13 +34,13 @@ def encode_calls(
 
 def decode_calls(
     data: bytes,
-) -> tuple[list[Call], dict[bytes, Seen], float, dict[bytes, int]]:
+) -> tuple[list[Call], dict[bytes, ReadRow], float, dict[bytes, int]]:
     asked, rows, now, watched = msgpack.unpackb(data, strict_map_key=False)
-    seen = {name: A_FILE if row is None else Seen(*row) for name, row in rows.items()}
+    seen = {name: A_FILE if row is None else ReadRow(*row) for name, row in rows.items()}
     return [Call(*call) for call in asked], seen, now, watched
 
 
-def encode_ran(ran: Ran) -> bytes:
+def encode_ran(ran: RunResult) -> bytes:
     answers = [(encode(answer, 2), encode(answer, 3)) for answer in ran.answers]
     writes = [(_WRITES[type(write)], *map(_plain, write)) for write in ran.writes]
     return msgpack.packb((answers, ran.missing, ran.is_whole, [*map(tuple, ran.checks)], writes))
@@ -50,19 +50,19 @@ def _plain(field: Any) -> Any:
     return _KEEP if isinstance(field, Keep) else field
 
 
-def encode_refusal(refused: Refused) -> bytes:
+def encode_refusal(refused: ErrorReply) -> bytes:
     """Instead of what came of a run: it cannot be."""
     return msgpack.packb(refused.text.encode("utf-8", "surrogateescape"))
 
 
-def decode_ran(data: bytes) -> Ran:
-    """Raises Refused where the process said so."""
+def decode_ran(data: bytes) -> RunResult:
+    """Raises ErrorReply where the process said so."""
     found = msgpack.unpackb(data, strict_map_key=False)
     if isinstance(found, bytes):
-        raise Refused(found.decode("utf-8", "surrogateescape"))
+        raise ErrorReply(found.decode("utf-8", "surrogateescape"))
     answers, missing, is_whole, checks, writes = found
     kinds: tuple[Any, ...] = (Put, Append, Delete)
-    return Ran(
+    return RunResult(
         [Encoded(*answer) for answer in answers],
         tuple(missing),
         is_whole,

@@ -7,7 +7,7 @@ from typing import Final
 
 from shardkv.limits import MIB
 from shardkv.redis.commands import lua  # or it is told at once that there is no Lua
-from shardkv.redis.data.replies import Refused
+from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.executor import carried_out
 from shardkv.redis.script_frames import HEAD, decode_calls, encode_ran, encode_refusal
@@ -37,7 +37,7 @@ def ran(request: bytes) -> bytes:
     rows = Rows(seen, now)
     try:
         return encode_ran(rows.ran(carried_out(calls, rows), watched))
-    except Refused as refused:
+    except ErrorReply as refused:
         return encode_refusal(refused)
 
 

@@ -19,8 +19,8 @@ from typing import Final
 
 from shardkv.limits import MIB
 from shardkv.redis.commands.table import Call
-from shardkv.redis.data.replies import Refused
-from shardkv.redis.data.rows import Ran, Seen
+from shardkv.redis.data.replies import ErrorReply
+from shardkv.redis.data.rows import ReadRow, RunResult
 from shardkv.redis.script_frames import HEAD, decode_ran, encode_calls
 from shardkv.settings import sources
 
@@ -53,23 +53,23 @@ class Scripts:
         helpers: The gateway's process pool, which the caller closes; None creates a private one.
     """
 
-    def __init__(self, helpers: "Helpers | None" = None) -> None:
+    def __init__(self, helpers: "ScriptWorkerPool | None" = None) -> None:
         self._texts: OrderedDict[bytes, bytes] = OrderedDict()
         self._bytes = 0
-        self._helpers = helpers or Helpers()
+        self._helpers = helpers or ScriptWorkerPool()
         self._user = _User()
 
     async def run(
         self,
         calls: Sequence[Call],
-        seen: Mapping[bytes, Seen],
+        seen: Mapping[bytes, ReadRow],
         now: float,
         watched: Mapping[bytes, int],
-    ) -> Ran:
+    ) -> RunResult:
         """Carry out commands on these rows.
 
         Raises:
-            Refused: they took too long, or are no commands of one transaction.
+            ErrorReply: they took too long, or are no commands of one transaction.
         """
         request = encode_calls([self._spelled(call) for call in calls], seen, now, watched)
         return decode_ran(await self._helpers.ask(self._user, request))
@@ -126,7 +126,7 @@ class _User:
     is_gone = False
 
 
-class Helpers:
+class ScriptWorkerPool:
     """The pool of script processes. It bounds their number and never shares one between users.
 
     Args:
@@ -135,41 +135,41 @@ class Helpers:
 
     def __init__(self, *, enabled: bool = True) -> None:
         self._enabled = enabled
-        self._idle: list[_Helper] = []  # the least recently used comes first
+        self._idle: list[_ScriptWorker] = []  # the least recently used comes first
         self._places = asyncio.Semaphore(AT_ONCE_MAX)
 
     async def ask(self, user: _User, request: bytes) -> bytes:
         """Send a request to one of the user's processes and return its answer.
 
         Raises:
-            Refused: Scripts are unavailable, or this one exceeded a limit.
+            ErrorReply: Scripts are unavailable, or this one exceeded a limit.
         """
         if not self._enabled:
-            raise Refused(f"ERR {DISABLED}")
+            raise ErrorReply(f"ERR {DISABLED}")
         async with self._places:
-            helper = self._take_idle(user) or await _Helper.started(user)
+            helper = self._take_idle(user) or await _ScriptWorker.started(user)
             try:
                 async with asyncio.timeout(SECONDS_MAX):
                     answer = await helper.ask(request)
             except TimeoutError:
-                raise Refused(
+                raise ErrorReply(
                     f"ERR script took too long: more than {SECONDS_MAX:.0f} seconds; nothing was"
                     " done"
                 ) from None
             except (asyncio.IncompleteReadError, ConnectionError):
-                raise Refused("ERR script took too much memory; nothing was done") from None
+                raise ErrorReply("ERR script took too much memory; nothing was done") from None
             finally:
                 await self._put_back(helper)
         return answer
 
-    def _take_idle(self, user: _User) -> "_Helper | None":
+    def _take_idle(self, user: _User) -> "_ScriptWorker | None":
         for helper in reversed(self._idle):
             if helper.user is user:
                 self._idle.remove(helper)
                 return helper
         return None
 
-    async def _put_back(self, helper: "_Helper") -> None:
+    async def _put_back(self, helper: "_ScriptWorker") -> None:
         if not helper.is_idle or helper.runs >= RUNS_MAX or helper.user.is_gone:
             await helper.kill()
             return
@@ -188,7 +188,7 @@ class Helpers:
             await self._idle.pop().kill()
 
 
-class _Helper:
+class _ScriptWorker:
     """One process."""
 
     def __init__(self, process: asyncio.subprocess.Process, user: _User) -> None:
@@ -200,9 +200,9 @@ class _Helper:
         self.runs = 0
 
     @classmethod
-    async def started(cls, user: _User) -> "_Helper":
+    async def started(cls, user: _User) -> "_ScriptWorker":
         if not has_lua():
-            raise Refused(f"ERR {NO_LUA}")
+            raise ErrorReply(f"ERR {NO_LUA}")
         # The gateway's environment may hold secrets, so only pass what Python needs to start.
         needed = {name: text for name, text in sources.environment().items() if name in _INHERITED}
         process = await asyncio.create_subprocess_exec(
@@ -219,7 +219,7 @@ class _Helper:
             await helper._from.readexactly(1)  # it has begun
         except asyncio.IncompleteReadError:
             await helper.kill()
-            raise Refused("ERR the process for scripts did not start; see the log") from None
+            raise ErrorReply("ERR the process for scripts did not start; see the log") from None
         except asyncio.CancelledError:  # its client has gone, and nobody else knows of it
             await helper.kill()
             raise

@@ -19,7 +19,7 @@ from shardkv.errors import NotAllowed, ShardKVError, VersionMismatch
 from shardkv.file_errors import IsAFile
 from shardkv.redis.data.list_segments import parsed, piece_name
 from shardkv.redis.data.long_list import List
-from shardkv.redis.data.values import Broken, loaded
+from shardkv.redis.data.values import CorruptValue, loaded
 
 log = logging.getLogger("shardkv.redis")
 SWEEP_SECONDS: Final = 3600.0
@@ -75,7 +75,7 @@ async def _left_at(kv: Clerk, home: bytes, numbers: Sequence[int]) -> list[bytes
     if said.value:
         with suppress(IsAFile):
             value = loaded((await kv.get_living(said.value)).value or b"")
-    if isinstance(value, Broken):  # a newer gateway may know it
+    if isinstance(value, CorruptValue):  # a newer gateway may know it
         return []
     if isinstance(value, List) and value.home == home:
         needed = set(value.pieces)

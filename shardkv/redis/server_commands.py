@@ -10,7 +10,7 @@ from shardkv.redis.commands.keys import database
 from shardkv.redis.commands.strings import SYNTAX, integer
 from shardkv.redis.commands.table import COMMANDS, Call, check_arity
 from shardkv.redis.data.matching import matcher
-from shardkv.redis.data.replies import OK, Refused, Reply, Simple
+from shardkv.redis.data.replies import OK, ErrorReply, Reply, SimpleString
 from shardkv.redis.errors import NO_AUTH
 from shardkv.redis.keyspace_commands import WHOLE
 from shardkv.redis.pubsub import SUBSCRIPTIONS
@@ -29,10 +29,10 @@ Args = Sequence[bytes]
 
 def ping(here: "Connection", args: Args) -> Reply:
     if len(args) > 1:
-        raise Refused("ERR wrong number of arguments for 'ping' command")
+        raise ErrorReply("ERR wrong number of arguments for 'ping' command")
     if here.is_subscribed and here.protocol == 2:
         return [b"pong", args[0] if args else b""]
-    return args[0] if args else Simple(b"PONG")
+    return args[0] if args else SimpleString(b"PONG")
 
 
 def echo(here: "Connection", args: Args) -> Reply:
@@ -51,7 +51,7 @@ def quit_(here: "Connection", args: Args) -> Reply:
 
 def reset(here: "Connection", args: Args) -> Reply:
     here.reset()
-    return Simple(b"RESET")
+    return SimpleString(b"RESET")
 
 
 async def hello(here: "Connection", args: Args) -> Reply:
@@ -63,7 +63,7 @@ async def hello(here: "Connection", args: Args) -> Reply:
         )
         if protocol not in (2, 3):
             # Wire format: Redis clients match the first word and then fall back to RESP2.
-            raise Refused("NOPROTO unsupported protocol version")
+            raise ErrorReply("NOPROTO unsupported protocol version")
     while words:
         word = words.popleft()
         if word.upper() == b"SETNAME" and words:
@@ -72,11 +72,11 @@ async def hello(here: "Connection", args: Args) -> Reply:
             login = words.popleft(), words.popleft()
         else:
             shown = word.decode("utf-8", "replace")
-            raise Refused(f"ERR Syntax error in HELLO option '{shown}'")
+            raise ErrorReply(f"ERR Syntax error in HELLO option '{shown}'")
     if login is not None:
         await here.log_in(*login)
     elif here.needs_auth:
-        raise Refused(f"{NO_AUTH[:-1]}: HELLO <proto> AUTH <user> <pass>")
+        raise ErrorReply(f"{NO_AUTH[:-1]}: HELLO <proto> AUTH <user> <pass>")
     here.protocol, here.name = protocol, name
     return {
         b"server": b"redis",
@@ -91,14 +91,14 @@ async def hello(here: "Connection", args: Args) -> Reply:
 
 async def auth(here: "Connection", args: Args) -> Reply:
     if len(args) > 2:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     await here.log_in(args[0] if len(args) == 2 else None, args[-1])
     return OK
 
 
 def acl(here: "Connection", args: Args) -> Reply:
     if args[0].upper() != b"WHOAMI" or len(args) != 1:
-        raise Refused("ERR ACL serves WHOAMI; users are the cluster's: see `shardkv user`")
+        raise ErrorReply("ERR ACL serves WHOAMI; users are the cluster's: see `shardkv user`")
     return user_name(here)
 
 
@@ -109,9 +109,9 @@ def _peers(here: "Connection") -> list["Connection"]:
 
 def _name(text: bytes) -> bytes:
     if len(text) > NAME_BYTES_MAX:
-        raise Refused(f"ERR Client names have {NAME_BYTES_MAX} bytes at most.")
+        raise ErrorReply(f"ERR Client names have {NAME_BYTES_MAX} bytes at most.")
     if any(not 33 <= byte <= 126 for byte in text):
-        raise Refused("ERR Client names cannot contain spaces, newlines or special characters.")
+        raise ErrorReply("ERR Client names cannot contain spaces, newlines or special characters.")
     return text
 
 
@@ -121,8 +121,8 @@ def user_name(here: "Connection") -> bytes:
     return b"default" if name == ANYBODY else name.encode()
 
 
-def _no_such(command: str, word: bytes, served: str) -> Refused:
-    return Refused(
+def _no_such(command: str, word: bytes, served: str) -> ErrorReply:
+    return ErrorReply(
         "ERR unknown subcommand or wrong number of arguments for "
         f"'{word[:128].decode('utf-8', 'replace')}'. {command} serves {served}."
     )
@@ -149,7 +149,7 @@ def client(here: "Connection", args: Args) -> Reply:
             return _listed(_chosen(here, words, skips_itself=False))
         case [b"KILL", address]:
             if not _kill(here, _chosen(here, (b"ADDR", address), skips_itself=False)):
-                raise Refused("ERR No such client")
+                raise ErrorReply("ERR No such client")
             return OK
         case [b"KILL", *words] if words:
             return _kill(here, _chosen(here, words, skips_itself=True))
@@ -180,7 +180,7 @@ def _kill(here: "Connection", connections: Sequence["Connection"]) -> int:
 def _chosen(here: "Connection", words: Args, *, skips_itself: bool) -> list["Connection"]:
     """The connections of which all is true that these words say."""
     if len(words) % 2:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     found = _peers(here)
     for word, text in dict(zip(map(bytes.upper, words[::2]), words[1::2], strict=True)).items():
         if word == b"ID":
@@ -192,13 +192,15 @@ def _chosen(here: "Connection", words: Args, *, skips_itself: bool) -> list["Con
             found = [each for each in found if user_name(each) == text]
         elif word == b"TYPE":
             if text.lower() not in (b"normal", b"pubsub", b"master", b"replica", b"slave"):
-                raise Refused(f"ERR Unknown client type '{text[:128].decode('utf-8', 'replace')}'")
+                raise ErrorReply(
+                    f"ERR Unknown client type '{text[:128].decode('utf-8', 'replace')}'"
+                )
             kinds = {b"normal": False, b"pubsub": True}
             found = [each for each in found if each.is_subscribed is kinds.get(text.lower())]
         elif word == b"SKIPME" and text.lower() in (b"yes", b"no"):
             skips_itself = text.lower() == b"yes"
         else:
-            raise Refused(SYNTAX)
+            raise ErrorReply(SYNTAX)
     return [each for each in found if not (skips_itself and each is here)]
 
 
@@ -307,7 +309,7 @@ def config(here: "Connection", args: Args) -> Reply:
             given = dict(zip(map(bytes.lower, words[::2]), words[1::2], strict=True))
             for key, value in given.items():
                 if SETTINGS.get(key) != value.lower() and not (key in HINTS and len(value) < 32):
-                    raise Refused(
+                    raise ErrorReply(
                         "ERR CONFIG SET failed (possibly related to argument "
                         f"'{key[:128].decode('utf-8', 'replace')}') - it cannot be changed here"
                     )
@@ -331,26 +333,37 @@ def command(here: "Connection", args: Args) -> Reply:
         return [_described(name) for name in asked]
     if word == b"GETKEYS" and len(args) > 1:
         return _keys(args[1:])
-    raise Refused("ERR COMMAND serves COUNT, DOCS, GETKEYS, INFO and LIST")
+    raise ErrorReply("ERR COMMAND serves COUNT, DOCS, GETKEYS, INFO and LIST")
 
 
 def _described(name: str) -> Reply:
     if name in COMMANDS:
         _, arity, flags, first, last, step, _ = COMMANDS[name]
-        return [name.encode(), arity, [Simple(flags.encode())], first, last, step, [], [], [], []]
+        return [
+            name.encode(),
+            arity,
+            [SimpleString(flags.encode())],
+            first,
+            last,
+            step,
+            [],
+            [],
+            [],
+            [],
+        ]
     if name not in SERVED:
         return None
-    return [name.encode(), SERVED[name], [Simple(b"fast")], 0, 0, 0, [], [], [], []]
+    return [name.encode(), SERVED[name], [SimpleString(b"fast")], 0, 0, 0, [], [], [], []]
 
 
 def _keys(words: Args) -> Reply:
     name = words[0].decode("utf-8", "replace").lower()
     if name not in COMMANDS:
-        raise Refused("ERR Invalid command specified")
+        raise ErrorReply("ERR Invalid command specified")
     check_arity(name, COMMANDS[name].arity, len(words))
     if found := list(Call(name, words[1:]).named()):
         return found
-    raise Refused("ERR The command has no key arguments")
+    raise ErrorReply("ERR The command has no key arguments")
 
 
 def time(here: "Connection", args: Args) -> Reply:
@@ -368,7 +381,7 @@ def wait(here: "Connection", args: Args) -> Reply:
     That is what programs wait for, so they are told the number that they asked for."""
     count = integer(args[0])
     if integer(args[1], "ERR timeout is not an integer or out of range") < 0:
-        raise Refused("ERR timeout is negative")
+        raise ErrorReply("ERR timeout is negative")
     return max(count, 0)
 
 
@@ -378,7 +391,7 @@ def role(here: "Connection", args: Args) -> Reply:
 
 def cluster(here: "Connection", args: Args) -> Reply:
     """Clients that look for a cluster go by these words."""
-    raise Refused("ERR This instance has cluster support disabled")
+    raise ErrorReply("ERR This instance has cluster support disabled")
 
 
 def slowlog(here: "Connection", args: Args) -> Reply:
@@ -391,13 +404,13 @@ def slowlog(here: "Connection", args: Args) -> Reply:
 
 def bgsave(here: "Connection", args: Args) -> Reply:
     """As for `lastsave`."""
-    return Simple(b"Background saving started")
+    return SimpleString(b"Background saving started")
 
 
 def function(here: "Connection", args: Args) -> Reply:
     """There are none to flush."""
     if args[0].upper() != b"FLUSH":
-        raise Refused("ERR functions are not served")
+        raise ErrorReply("ERR functions are not served")
     return OK
 
 

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from shardkv.limits import KIB, MIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.commands.table import Call
-from shardkv.redis.data.replies import Refused, Reply
+from shardkv.redis.data.replies import ErrorReply, Reply
 
 QUEUED_MAX: Final = 65_536
 """Maximum number of commands in one transaction."""
@@ -66,24 +66,25 @@ class TransactionState:
         self._queued_bytes = 0
 
     def begin(self, db: int) -> None:
-        """Start queueing commands. Raises `Refused` if the connection is already inside MULTI."""
+        """Start queueing commands. Raises `ErrorReply` if the connection is already inside
+        MULTI."""
         if self.queue is not None:
-            raise Refused("ERR MULTI calls can not be nested")
+            raise ErrorReply("ERR MULTI calls can not be nested")
         self.queue, self.is_aborted, self.original_db = [], False, db
 
     def reserve(self, words: Sequence[bytes]) -> None:
-        """Count one more command against the limits. Raises `Refused` if it does not fit."""
+        """Count one more command against the limits. Raises `ErrorReply` if it does not fit."""
         assert self.queue is not None
         size = sum(map(len, words)) + 8 * len(words)
         total = self._queued_bytes + size
         if total > QUEUED_BYTES_MAX or len(self.queue) >= QUEUED_MAX:
-            raise Refused(
+            raise ErrorReply(
                 f"ERR too much for one transaction: {QUEUED_MAX} commands and {QUEUED_BYTES_MAX} "
                 "bytes at most"
             )
         usage = self._usage
         if total > SMALL_TRANSACTION_BYTES and usage.queued_bytes + size > ALL_QUEUED_BYTES_MAX:
-            raise Refused("TRYAGAIN the gateway holds too many long transactions")
+            raise ErrorReply("TRYAGAIN the gateway holds too many long transactions")
         self._queued_bytes = total
         usage.queued_bytes += size
 
@@ -100,9 +101,9 @@ class TransactionState:
         self.queue, self._queued_bytes, self.watched = None, 0, {}
 
     def check_watch_limit(self, keys: Sequence[bytes]) -> None:
-        """Raise `Refused` if watching these keys as well would exceed `WATCHED_MAX`."""
+        """Raise `ErrorReply` if watching these keys as well would exceed `WATCHED_MAX`."""
         if len({*keys, *self.watched}) > WATCHED_MAX:
-            raise Refused(f"ERR too much for one transaction: {WATCHED_MAX} keys at most")
+            raise ErrorReply(f"ERR too much for one transaction: {WATCHED_MAX} keys at most")
 
     def watch(self, versions: Mapping[bytes, int]) -> None:
         """Record the current versions of newly watched keys."""

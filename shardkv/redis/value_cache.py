@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from shardkv.limits import MIB
-from shardkv.redis.data.rows import Seen
+from shardkv.redis.data.rows import ReadRow
 
 REMEMBERED_BYTES_MAX: Final = 64 * MIB
 OBJECT_BYTES: Final = 500
@@ -21,60 +21,60 @@ FRESH_SECONDS: Final = 0.1
 meantime, which is no new version: a write might then be to a key that is over, and end with it."""
 
 
-class Known(NamedTuple):
+class CacheEntry(NamedTuple):
     """A row, and when the store said last how long it lives, in seconds since 1970."""
 
-    row: Seen
+    row: ReadRow
     asked: float
 
 
-class Remembered:
+class ValueCache:
     """The values used last, by their names in the store."""
 
     def __init__(self, bytes_max: int = REMEMBERED_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
         self._bytes = 0
-        self._known: OrderedDict[bytes, Known] = OrderedDict()
+        self._known: OrderedDict[bytes, CacheEntry] = OrderedDict()
 
     def resize(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         while self._bytes > bytes_max:
             self.take(next(iter(self._known)))
 
-    def look(self, name: bytes) -> Known | None:
+    def look(self, name: bytes) -> CacheEntry | None:
         """What is known of a key. Its value must not be changed."""
         known = self._known.get(name)
         if known is not None:
             self._known.move_to_end(name)
         return known
 
-    def piece(self, name: bytes) -> Seen | None:
+    def piece(self, name: bytes) -> ReadRow | None:
         """A piece of a list. Those never change, so nobody need be asked."""
         known = self.look(name)
         return None if known is None else known.row
 
-    def take(self, name: bytes) -> Known | None:
+    def take(self, name: bytes) -> CacheEntry | None:
         """The same for somebody who may change the value: it is forgotten here."""
         known = self._known.pop(name, None)
         if known is not None:
             self._bytes -= _weight(known)
         return known
 
-    def keep(self, name: bytes, row: Seen, asked: float) -> None:
+    def keep(self, name: bytes, row: ReadRow, asked: float) -> None:
         """Remember a row whose value is as it lies in the store."""
         assert row.value is not None and row.value.data is row.data and not row.value.effects
         self.take(name)
-        known = self._known[name] = Known(row, asked)
+        known = self._known[name] = CacheEntry(row, asked)
         self._bytes += _weight(known)
         while self._bytes > self._bytes_max:
             self.take(next(iter(self._known)))
 
-    def keep_all(self, rows: Mapping[bytes, Seen], asked: float) -> None:
+    def keep_all(self, rows: Mapping[bytes, ReadRow], asked: float) -> None:
         """The same for all rows that have such a value."""
         for name, row in rows.items():
             if row.value is not None and not row.value.effects:
                 self.keep(name, row, asked)
 
 
-def _weight(known: Known) -> int:
+def _weight(known: CacheEntry) -> int:
     return OBJECT_BYTES + WEIGHT * len(known.row.data or b"")

@@ -25,12 +25,12 @@ from typing import Any, Final
 from raft.host.background import cancel_and_wait
 from shardkv.client.clerk import Clerk
 from shardkv.errors import Closed, Overloaded, ShardKVError, Unavailable
-from shardkv.redis.batching import Request, Rounds, names_of
+from shardkv.redis.batching import CommandBatcher, Request, names_of
 from shardkv.redis.commands.arguments import Args, integer
-from shardkv.redis.commands.blocking import KINDS, Wait, undoing
+from shardkv.redis.commands.blocking import KINDS, WouldBlock, undoing
 from shardkv.redis.commands.table import Call
-from shardkv.redis.data.replies import Refused, Reply
-from shardkv.redis.data.rows import Look, name_of
+from shardkv.redis.data.replies import ErrorReply, Reply
+from shardkv.redis.data.rows import BlockingAttempt, name_of
 from shardkv.redis.data.stream import Stream
 from shardkv.redis.errors import refusal
 
@@ -49,9 +49,9 @@ class _Waiter:
     """One command of one client."""
 
     def __init__(self, call: Call, ticket: int) -> None:
-        self.call, self.ticket = call._replace(look=Look.FIRST), ticket
+        self.call, self.ticket = call._replace(look=BlockingAttempt.FIRST), ticket
         self.kind = KINDS[call.name]
-        self.lines: list[_Line] = []
+        self.lines: list[_WaitQueue] = []
         self.empty: Reply = None  # its answer if nothing comes
         self.is_due = False  # a key has changed since its last look began
         self.is_over = False
@@ -72,7 +72,7 @@ class _Waiter:
             bell.set_result(None)
 
 
-class _Line:
+class _WaitQueue:
     """Those who wait for one key, by what they want it to be, the longest first."""
 
     def __init__(self, name: bytes) -> None:
@@ -91,10 +91,10 @@ class _Line:
 class Waiters:
     """The clients of one user that wait for keys."""
 
-    def __init__(self, kv: Clerk, rounds: Rounds) -> None:
+    def __init__(self, kv: Clerk, rounds: CommandBatcher) -> None:
         self._kv, self._rounds = kv, rounds
         self._loop = asyncio.get_running_loop()
-        self._lines: dict[bytes, _Line] = {}
+        self._lines: dict[bytes, _WaitQueue] = {}
         self._waiting: dict[int, _Waiter] = {}  # by the numbers of their connections
         self._count = count(1)
         self._watches = 0
@@ -108,7 +108,7 @@ class Waiters:
         """The command's answer, when there is one. Whoever cancels this has gone.
 
         Raises:
-            Refused, ShardKVError: as `Runner.run` does.
+            ErrorReply, ShardKVError: as `CommandExecutor.run` does.
         """
         waiter = _Waiter(call, next(self._count))
         serving = self._begin(self._serve(client, waiter))
@@ -123,12 +123,12 @@ class Waiters:
         """`CLIENT UNBLOCK id [TIMEOUT | ERROR]`: returns whether this client was waiting."""
         how = [word.upper() for word in args[1:]]
         if how not in ([], [b"TIMEOUT"], [b"ERROR"]):
-            raise Refused("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
+            raise ErrorReply("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
         waiter = self._waiting.get(integer(args[0]))
         if waiter is None:
             return 0
         if how == [b"ERROR"]:
-            waiter.empty = Refused(UNBLOCKED)
+            waiter.empty = ErrorReply(UNBLOCKED)
         waiter.end()
         return 1
 
@@ -153,9 +153,9 @@ class Waiters:
             await asyncio.sleep(0)
         before = next(self._count)
         found = await self._look(waiter)
-        if not isinstance(found, Wait):
+        if not isinstance(found, WouldBlock):
             return found
-        waiter.call = waiter.call._replace(args=found.again, look=Look.AGAIN)
+        waiter.call = waiter.call._replace(args=found.again, look=BlockingAttempt.AGAIN)
         waiter.empty = found.empty
         self._enter(waiter, [name_of(key, waiter.call.db) for key in found.keys], before)
         self._waiting[client] = waiter
@@ -186,14 +186,14 @@ class Waiters:
             except BaseException:
                 waiter.is_due = True
                 raise
-            if not isinstance(found, Wait):
+            if not isinstance(found, WouldBlock):
                 waiter.is_due = True  # as far as the others know
                 if found is not None:
                     return found
         return waiter.empty
 
     async def _look(self, waiter: _Waiter) -> Reply:
-        """An answer, or `Wait`; None if it was over before its turn came."""
+        """An answer, or `WouldBlock`; None if it was over before its turn came."""
         request = Request([waiter.call], False, waiter.ticket, lambda: not waiter.is_over)
         answers = await self._rounds.join(request)
         return None if answers is None else answers[0]
@@ -212,9 +212,9 @@ class Waiters:
         try:
             if words := undoing(call.name, call.args, await serving):
                 answers = await self._rounds.run([Call(words[0].decode(), words[1:], call.db)])
-                if answers and isinstance(answers[0], Refused):
+                if answers and isinstance(answers[0], ErrorReply):
                     raise answers[0]
-        except (Refused, ShardKVError) as error:
+        except (ErrorReply, ShardKVError) as error:
             log.warning("the %s of a client that left may have lost a member: %s", call.name, error)
 
     # The waiters of a key
@@ -223,7 +223,7 @@ class Waiters:
         for name in dict.fromkeys(names):
             line = self._lines.get(name)
             if line is None:
-                line = self._lines[name] = _Line(name)
+                line = self._lines[name] = _WaitQueue(name)
                 line.task = self._begin(self._follow(line))
             if line.lingers is not None:
                 line.lingers.cancel()
@@ -246,7 +246,7 @@ class Waiters:
                 seconds = LINGER_SECONDS if len(self._lines) < WATCHES_MAX // 2 else 0
                 line.lingers = self._loop.call_later(seconds, self._forget, line)
 
-    def _forget(self, line: _Line) -> None:
+    def _forget(self, line: _WaitQueue) -> None:
         if self._lines.get(line.name) is line:
             del self._lines[line.name]
         assert line.task is not None, "it has one from its beginning"
@@ -259,7 +259,7 @@ class Waiters:
                 line.changed = next(self._count)
                 line.wake()
 
-    async def _follow(self, line: _Line) -> None:
+    async def _follow(self, line: _WaitQueue) -> None:
         """Tell the waiters of a key when to look, until it is forgotten."""
         try:
             while True:

@@ -573,7 +573,7 @@ def _on_disk() -> dict[str, Sample]:
             (b"{q}/list/00000000000000ff", 7),
         ),
         "key of a published message": (
-            published.prefix_of(b"news") + published.Stamps(Random(1)).next(1.5),
+            published.prefix_of(b"news") + published.MessageIdGenerator(Random(1)).next(1.5),
             published.channel_of, b"news",
         ),
         "value of a published message": (published.stored(b"hi"), published.text_of, b"hi"),

@@ -11,7 +11,7 @@ from labrpc.sim.loop import run
 from shardkv.client.clerk import Clerk
 from shardkv.redis.accounts import Account
 from shardkv.redis.connection import Connection
-from shardkv.redis.gateway import Gateway, Unguarded
+from shardkv.redis.gateway import Gateway, NoAuthStore
 from shardkv.types import Put
 from simulator.cluster import SimCluster
 
@@ -114,7 +114,7 @@ class World:
         self.opened += [clerk, controller]
         time = asyncio.get_running_loop().time
         rng = Random(len(self.gateways))
-        gateway = Gateway(Unguarded(clerk), lambda: 1_700_000_000 + time(), rng)
+        gateway = Gateway(NoAuthStore(clerk), lambda: 1_700_000_000 + time(), rng)
         await gateway.accounts.look()
         self.gateways.append(gateway)
 

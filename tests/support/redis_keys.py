@@ -7,9 +7,9 @@ from shardkv.redis.commands.table import Call, call
 from shardkv.redis.data.list_segments import is_piece
 from shardkv.redis.data.pubsub_messages import MESSAGES
 from shardkv.redis.data.replies import encode
-from shardkv.redis.data.rows import Rows, Seen
+from shardkv.redis.data.rows import ReadRow, Rows
 from shardkv.redis.data.structures import Value
-from shardkv.redis.data.values import Broken, loaded
+from shardkv.redis.data.values import CorruptValue, loaded
 from shardkv.redis.executor import carried_out, to_read
 from shardkv.types import Append, Delete, Put
 
@@ -36,12 +36,12 @@ class Keys:
 
     def run(self, *calls: Call) -> list[Any]:
         """Run commands as one transaction."""
-        seen: dict[bytes, Seen] = {}
+        seen: dict[bytes, ReadRow] = {}
         wanted = to_read(calls, {})
         while True:
             for name in wanted:
                 data = self.stored.get(name)
-                seen[name] = Seen(data, 0 if data is None else 1, None)
+                seen[name] = ReadRow(data, 0 if data is None else 1, None)
             rows = Rows(seen, self.now)
             answers = carried_out(calls, rows)
             if not (wanted := rows.missing):
@@ -67,7 +67,7 @@ class Keys:
 
 def parts(value: Any) -> list[Any]:
     """What makes a value, whatever was done to it."""
-    if isinstance(value, Broken):
+    if isinstance(value, CorruptValue):
         return [value.data]
     return [*value.anew()] if isinstance(value, Value) else [value]
 

@@ -8,7 +8,7 @@ from typing import Final
 from shardkv.limits import INTEGER_MAX, MIB
 from shardkv.redis.commands.strings import SYNTAX, Args, integer
 from shardkv.redis.data.matching import matcher
-from shardkv.redis.data.replies import Refused
+from shardkv.redis.data.replies import ErrorReply
 
 NOT_A_FLOAT: Final = "ERR value is not a valid float"
 PICKED_MAX: Final = 100_000
@@ -36,29 +36,29 @@ def number(text: bytes, error: str = NOT_A_FLOAT) -> float:
     """A score or a coordinate.
 
     Raises:
-        Refused: with `error`.
+        ErrorReply: with `error`.
     """
     try:
         value = float(text)
     except ValueError:
-        raise Refused(error) from None
+        raise ErrorReply(error) from None
     if math.isnan(value) or b"_" in text or text != text.strip():
-        raise Refused(error)
+        raise ErrorReply(error)
     if math.isinf(value) and b"i" not in text.lower():  # too large, unlike `inf`
-        raise Refused(error)
+        raise ErrorReply(error)
     return value
 
 
 def check_steps(count: int) -> None:
-    """Raises Refused where a command would take too long."""
+    """Raises ErrorReply where a command would take too long."""
     if count > STEPS_MAX:
-        raise Refused(f"ERR too much for one command: {count} steps, more than {STEPS_MAX}")
+        raise ErrorReply(f"ERR too much for one command: {count} steps, more than {STEPS_MAX}")
 
 
 def cursor_of(text: bytes) -> int:
-    """Raises Refused for what is no cursor."""
+    """Raises ErrorReply for what is no cursor."""
     if not (text.removeprefix(b"-").isdigit() and len(text) <= 21 and abs(int(text)) < 2**64):
-        raise Refused("ERR invalid cursor")
+        raise ErrorReply("ERR invalid cursor")
     return int(text)
 
 
@@ -74,9 +74,9 @@ def number_of_keys(args: Args) -> tuple[Args, Args]:
     """Arguments that begin with how many keys there are: the keys, and what follows."""
     count = integer(args[0], "ERR numkeys should be greater than 0")
     if count <= 0:
-        raise Refused("ERR numkeys should be greater than 0")
+        raise ErrorReply("ERR numkeys should be greater than 0")
     if count > len(args) - 1:
-        raise Refused("ERR Number of keys can't be greater than number of args")
+        raise ErrorReply("ERR Number of keys can't be greater than number of args")
     return args[1 : count + 1], args[count + 1 :]
 
 
@@ -85,10 +85,10 @@ def some_of(rng: Random, members: Sequence[bytes], count: int | None) -> list[by
     negative the same may come again.
 
     Raises:
-        Refused: the answer would be too long.
+        ErrorReply: the answer would be too long.
     """
     if count is not None and count < -INTEGER_MAX // 2:
-        raise Refused("ERR value is out of range")
+        raise ErrorReply("ERR value is out of range")
     if not members:
         return []
     if count is None:
@@ -99,7 +99,7 @@ def some_of(rng: Random, members: Sequence[bytes], count: int | None) -> list[by
         picked = rng.choices(members, k=-count)
         if sum(map(len, picked)) <= PICKED_BYTES_MAX:
             return picked
-    raise Refused(f"ERR value is out of range: the answer to {count} would be too long")
+    raise ErrorReply(f"ERR value is out of range: the answer to {count} would be too long")
 
 
 def scanned(members: Collection[bytes], args: Args) -> list[bytes]:
@@ -113,13 +113,13 @@ def scanned(members: Collection[bytes], args: Args) -> list[bytes]:
     if not members:
         return []
     if len(words) % 2:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     pattern = b"*"
     for word, text in zip(words[::2], words[1::2], strict=True):
         if word.upper() == b"MATCH":
             pattern = text
         elif word.upper() != b"COUNT" or integer(text) < 1:
-            raise Refused(SYNTAX)
+            raise ErrorReply(SYNTAX)
     if pattern == b"*":
         return list(members)
     matches = matcher(pattern).fullmatch

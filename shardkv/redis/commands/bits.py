@@ -7,7 +7,7 @@ from typing import Final
 
 from shardkv.redis.commands.arguments import check_steps
 from shardkv.redis.commands.strings import SYNTAX, Args, check_size, integer
-from shardkv.redis.data.replies import Refused, Reply
+from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
 from shardkv.types import KEEP
 
@@ -28,7 +28,7 @@ def offset_of(text: bytes, width: int = 1, *, may_count: bool = False) -> int:
     else:
         offset = integer(text, BAD_OFFSET)
     if not 0 <= offset < REDIS_BITS_MAX:
-        raise Refused(BAD_OFFSET)
+        raise ErrorReply(BAD_OFFSET)
     return offset
 
 
@@ -41,7 +41,7 @@ def getbit(rows: Rows, args: Args) -> Reply:
 def setbit(rows: Rows, args: Args) -> Reply:
     offset = offset_of(args[1])
     if args[2] not in (b"0", b"1"):
-        raise Refused("ERR bit is not an integer or out of range")
+        raise ErrorReply("ERR bit is not an integer or out of range")
     bits = _Bits(rows.text(args[0]) or b"")
     old = bits.set(offset, 1, int(args[2]))
     rows.put(args[0], bits.value, KEEP)
@@ -53,7 +53,7 @@ def bitcount(rows: Rows, args: Args) -> Reply:
     if value is None or len(args) == 1:
         return int.from_bytes(value or b"").bit_count()
     if len(args) not in (3, 4):
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     first, last = integer(args[1]), integer(args[2])
     by_bit = _by_bit(args[3:])
     first, end = _range(first, last, len(value) * (8 if by_bit else 1))
@@ -63,13 +63,13 @@ def bitcount(rows: Rows, args: Args) -> Reply:
 def bitpos(rows: Rows, args: Args) -> Reply:
     if args[1] not in (b"0", b"1"):
         integer(args[1])
-        raise Refused("ERR The bit argument must be 1 or 0.")
+        raise ErrorReply("ERR The bit argument must be 1 or 0.")
     wanted = int(args[1])
     value = rows.text(args[0])
     if value is None:
         return -1 if wanted else 0
     if len(args) > 5:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     bounds = [integer(text) for text in args[2:4]]
     by_bit = _by_bit(args[4:])
     unit = 1 if by_bit else 8
@@ -91,7 +91,7 @@ def _by_bit(words: Args) -> bool:
     if not words:
         return False
     if words[0].upper() not in (b"BIT", b"BYTE"):
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     return words[0].upper() == b"BIT"
 
 
@@ -119,9 +119,9 @@ def bitop(rows: Rows, args: Args) -> Reply:
     operations: dict[bytes, Callable[[int, int], int]] = {b"AND": and_, b"OR": or_, b"XOR": xor}
     is_not = word.upper() == b"NOT"
     if not is_not and word.upper() not in operations:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     if is_not and len(keys) != 1:
-        raise Refused("ERR BITOP NOT must be called with a single source key.")
+        raise ErrorReply("ERR BITOP NOT must be called with a single source key.")
     values = [rows.text(key) or b"" for key in keys]
     size = max(map(len, values))
     check_steps(size * len(values) // 64)
@@ -152,7 +152,7 @@ def bitfield(rows: Rows, args: Args) -> Reply:
 
 def bitfield_ro(rows: Rows, args: Args) -> Reply:
     if any(word != b"GET" for word, *_ in _fields(args[1:])):
-        raise Refused("ERR BITFIELD_RO only supports the GET subcommand")
+        raise ErrorReply("ERR BITFIELD_RO only supports the GET subcommand")
     return bitfield(rows, args)
 
 
@@ -165,19 +165,19 @@ def _fields(words: Args) -> list[tuple[bytes, bool, int, int, int, bytes]]:
         if word == b"OVERFLOW" and at + 1 < len(words):
             overflow = words[at + 1].upper()
             if overflow not in (b"WRAP", b"SAT", b"FAIL"):
-                raise Refused("ERR Invalid OVERFLOW type specified")
+                raise ErrorReply("ERR Invalid OVERFLOW type specified")
             at += 2
             continue
         count = {b"GET": 3, b"SET": 4, b"INCRBY": 4}.get(word, 0)
         if not count or at + count > len(words):
-            raise Refused(SYNTAX)
+            raise ErrorReply(SYNTAX)
         signed, width = _type(words[at + 1])
         offset = offset_of(words[at + 2], width, may_count=True)
         number = integer(words[at + 3]) if count == 4 else 0
         steps.append((word, signed, width, offset, number, overflow))
         at += count
     if len(steps) > FIELDS_MAX:
-        raise Refused(f"ERR BITFIELD takes {FIELDS_MAX} fields at most, not {len(steps)}")
+        raise ErrorReply(f"ERR BITFIELD takes {FIELDS_MAX} fields at most, not {len(steps)}")
     return steps
 
 
@@ -185,7 +185,7 @@ def _type(text: bytes) -> tuple[bool, int]:
     sign, digits = text[:1], text[1:]
     width = int(digits) if digits.isdigit() and len(digits) < 3 else 0
     if sign not in (b"i", b"u") or not 1 <= width <= (64 if sign == b"i" else 63):
-        raise Refused(BAD_TYPE)
+        raise ErrorReply(BAD_TYPE)
     return sign == b"i", width
 
 

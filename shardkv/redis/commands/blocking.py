@@ -10,8 +10,8 @@ from typing import Final
 from shardkv.redis.commands import lists, sorted_sets, streams
 from shardkv.redis.commands.arguments import Args, number, number_of_keys
 from shardkv.redis.data.long_list import List
-from shardkv.redis.data.replies import NULL_ARRAY, NullArray, Refused, Reply
-from shardkv.redis.data.rows import Look, Rows
+from shardkv.redis.data.replies import NULL_ARRAY, ErrorReply, NullArray, Reply
+from shardkv.redis.data.rows import BlockingAttempt, Rows
 from shardkv.redis.data.stream import Stream
 from shardkv.redis.data.structures import SortedSet, Value
 
@@ -23,7 +23,7 @@ KINDS: Final[Mapping[str, type[Value]]] = {
 """The commands that may wait, and for what."""
 
 
-class Wait(Exception):
+class WouldBlock(Exception):
     """There is nothing yet.
 
     Attributes:
@@ -67,16 +67,16 @@ def undoing(name: str, args: Args, reply: Reply) -> list[bytes]:
 def _seconds(text: bytes) -> float | None:
     seconds = number(text, "ERR timeout is not a float or out of range")
     if seconds < 0:
-        raise Refused("ERR timeout is negative")
+        raise ErrorReply("ERR timeout is negative")
     if seconds > 1e15 or math.isinf(seconds):
-        raise Refused("ERR timeout is out of range")
+        raise ErrorReply("ERR timeout is out of range")
     return seconds or None
 
 
 def _usable(rows: Rows, keys: Args, kind: type[Value]) -> Args:
     """Only a first look is refused for a key of another type. Whoever waits already goes on."""
     rows.expect(keys)
-    if rows.look is not Look.AGAIN:
+    if rows.look is not BlockingAttempt.AGAIN:
         return keys
     return [key for key in keys if rows.holds(key, kind)]
 
@@ -90,7 +90,7 @@ def _first(
     for key in _usable(rows, keys, kind):
         if found := take(key):
             return [key, *found]
-    raise Wait(keys, seconds, NULL_ARRAY, args)
+    raise WouldBlock(keys, seconds, NULL_ARRAY, args)
 
 
 def blpop(rows: Rows, args: Args) -> Reply:
@@ -127,7 +127,9 @@ def _moved(rows: Rows, args: Args, move: Callable[[Rows, Args], Reply]) -> Reply
     seconds = _seconds(text)
     found = move(rows, words) if _usable(rows, words[:1], List) else None
     if found is None:
-        raise Wait(words[:1], seconds, None if rows.look is Look.ONLY else NULL_ARRAY, args)
+        raise WouldBlock(
+            words[:1], seconds, None if rows.look is BlockingAttempt.ONLY else NULL_ARRAY, args
+        )
     return found
 
 
@@ -148,7 +150,7 @@ def _several(
     usable = _usable(rows, keys, kind)
     found = pop(rows, [b"%d" % len(usable), *usable, *options]) if usable else NULL_ARRAY
     if isinstance(found, NullArray):
-        raise Wait(keys, seconds, found, args)
+        raise WouldBlock(keys, seconds, found, args)
     return found
 
 
@@ -162,14 +164,14 @@ def xread(rows: Rows, args: Args) -> Reply:
     found = streams.xread(rows, asked) if usable else NULL_ARRAY
     if wanted.block is None or not isinstance(found, NullArray):
         return found
-    raise Wait(wanted.keys, wanted.block / 1000 or None, found, streams.settled(rows, args))
+    raise WouldBlock(wanted.keys, wanted.block / 1000 or None, found, streams.settled(rows, args))
 
 
 def xreadgroup(rows: Rows, args: Args) -> Reply:
     wanted = streams.reading(args, "XREADGROUP")
     if len(_usable(rows, wanted.keys, Stream)) < len(wanted.keys):
-        raise Refused("UNBLOCKED the stream key no longer exists")
+        raise ErrorReply("UNBLOCKED the stream key no longer exists")
     found = streams.xreadgroup(rows, args)
     if wanted.block is None or not isinstance(found, NullArray):
         return found
-    raise Wait(wanted.keys, wanted.block / 1000 or None, found, args)
+    raise WouldBlock(wanted.keys, wanted.block / 1000 or None, found, args)

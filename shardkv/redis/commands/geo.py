@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from shardkv.redis.commands.arguments import SYNTAX, Args, integer, number
 from shardkv.redis.commands.sorted_sets import leading, zadd
-from shardkv.redis.data.replies import NULL_ARRAY, Refused, Reply
+from shardkv.redis.data.replies import NULL_ARRAY, ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.structures import SortedSet
 
@@ -24,7 +24,7 @@ LETTERS: Final = "0123456789bcdefghjkmnpqrstuvwxyz"
 """Of a geohash, five bits each."""
 
 
-class Place(NamedTuple):
+class Coordinates(NamedTuple):
     longitude: float
     latitude: float
 
@@ -32,18 +32,18 @@ class Place(NamedTuple):
 # Scores
 
 
-def score_of(place: Place, latitude_max: float = LATITUDE_MAX) -> int:
+def score_of(place: Coordinates, latitude_max: float = LATITUDE_MAX) -> int:
     """The bits of both coordinates in turn, from the highest on."""
     x = int((place.longitude + LONGITUDE_MAX) / (2 * LONGITUDE_MAX) * (1 << BITS))
     y = int((place.latitude + latitude_max) / (2 * latitude_max) * (1 << BITS))
     return _spread(x) << 1 | _spread(y)
 
 
-def place_of(score: float) -> Place:
+def place_of(score: float) -> Coordinates:
     """The middle of the field that a score names."""
     bits = int(score) if 0 <= score < 1 << (2 * BITS) else 0
     x, y = _gathered(bits >> 1), _gathered(bits)
-    return Place(
+    return Coordinates(
         (x + 0.5) / (1 << BITS) * 2 * LONGITUDE_MAX - LONGITUDE_MAX,
         (y + 0.5) / (1 << BITS) * 2 * LATITUDE_MAX - LATITUDE_MAX,
     )
@@ -73,7 +73,7 @@ def _gathered(bits: int) -> int:
     return (bits | bits >> 16) & 0xFFFFFFFF
 
 
-def distance(one: Place, other: Place) -> float:
+def distance(one: Coordinates, other: Coordinates) -> float:
     """Meters, by the haversine formula."""
     low, high = math.radians(one.latitude), math.radians(other.latitude)
     u = math.sin((high - low) / 2)
@@ -89,7 +89,7 @@ NEAR: Final = ((0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1
 """A field and those around it, in the order in which Redis searches them."""
 
 
-def fields(middle: Place, width: float, height: float, reach: float) -> list[tuple[int, int]]:
+def fields(middle: Coordinates, width: float, height: float, reach: float) -> list[tuple[int, int]]:
     """The ranges of scores in which all places of an area lie.
 
     The map is cut into fields so large that the one in the middle and its neighbours cover it.
@@ -151,10 +151,10 @@ class _Axis:
 # Members
 
 
-def _place(longitude: bytes, latitude: bytes) -> Place:
-    place = Place(number(longitude), number(latitude))
+def _place(longitude: bytes, latitude: bytes) -> Coordinates:
+    place = Coordinates(number(longitude), number(latitude))
     if abs(place.longitude) > LONGITUDE_MAX or abs(place.latitude) > LATITUDE_MAX:
-        raise Refused(
+        raise ErrorReply(
             f"ERR invalid longitude,latitude pair {place.longitude:.6f},{place.latitude:.6f}"
         )
     return place
@@ -162,7 +162,7 @@ def _place(longitude: bytes, latitude: bytes) -> Place:
 
 def _unit(text: bytes) -> float:
     if text.upper() not in UNITS:
-        raise Refused("ERR unsupported unit provided. please use M, KM, FT, MI")
+        raise ErrorReply("ERR unsupported unit provided. please use M, KM, FT, MI")
     return UNITS[text.upper()]
 
 
@@ -175,7 +175,7 @@ def geoadd(rows: Rows, args: Args) -> Reply:
     key, *words = args
     options, words = leading(words, (b"NX", b"XX", b"CH"))
     if not words or len(words) % 3 or {b"NX", b"XX"} <= options:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     given: list[bytes] = []
     for at in range(0, len(words), 3):
         given += [b"%d" % score_of(_place(words[at], words[at + 1])), words[at + 2]]
@@ -204,7 +204,7 @@ def _hash(score: float) -> bytes:
 def geodist(rows: Rows, args: Args) -> Reply:
     key, one, other, *words = args
     if len(words) > 1:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     unit = _unit(words[0]) if words else 1.0
     scores = _scores(rows, key)
     if one not in scores or other not in scores:
@@ -215,21 +215,21 @@ def geodist(rows: Rows, args: Args) -> Reply:
 # Searches
 
 
-class Found(NamedTuple):
+class GeoMatch(NamedTuple):
     meters: float
     member: bytes
     score: float
 
 
 @dataclass(frozen=True, slots=True)
-class Search:
+class GeoSearchOptions:
     """What a search is told.
 
     Attributes:
         sides: Width and height of a box, in meters; None: a circle.
     """
 
-    middle: Place | None = None
+    middle: Coordinates | None = None
     radius: float | None = None
     sides: tuple[float, float] | None = None
     unit: float = 1.0
@@ -240,40 +240,40 @@ class Search:
     target: bytes | None = None
     stores_distance: bool = False
 
-    def meters(self, place: Place) -> float | None:
+    def meters(self, place: Coordinates) -> float | None:
         """How far away the place is; None: outside."""
         assert self.middle is not None, "checked before"
         meters = distance(self.middle, place)
         if self.sides is None:
             return meters if self.radius is not None and meters <= self.radius else None
         width, height = self.sides
-        if distance(self.middle, Place(self.middle.longitude, place.latitude)) > height / 2:
+        if distance(self.middle, Coordinates(self.middle.longitude, place.latitude)) > height / 2:
             return None
-        across = distance(place, Place(self.middle.longitude, place.latitude))
+        across = distance(place, Coordinates(self.middle.longitude, place.latitude))
         return meters if across <= width / 2 else None
 
-    def of(self, value: SortedSet) -> list[Found]:
+    def of(self, value: SortedSet) -> list[GeoMatch]:
         assert self.middle is not None, "checked before"
         width, height = self.sides or (2 * (self.radius or 0.0),) * 2
         reach = math.hypot(width, height) / 2 if self.sides else width / 2
-        found: list[Found] = []
+        found: list[GeoMatch] = []
         for low, high in fields(self.middle, width / 2, height / 2, reach):
             for score, member in value.order[value.before(low, False) : value.before(high, False)]:
                 if self.takes_any and len(found) == self.count:
                     break
                 meters = self.meters(place_of(score))
                 if meters is not None:
-                    found.append(Found(meters, member, score))
+                    found.append(GeoMatch(meters, member, score))
         if self.order or (self.count and not self.takes_any):
             found.sort(reverse=self.order == b"DESC")
         return found[: self.count or None]
 
-    def told(self, found: Sequence[Found]) -> Reply:
+    def told(self, found: Sequence[GeoMatch]) -> Reply:
         if not self.tells:
             return [each.member for each in found]
         return [self._about(each) for each in found]
 
-    def _about(self, found: Found) -> list[Reply]:
+    def _about(self, found: GeoMatch) -> list[Reply]:
         told: list[Reply] = [found.member]
         if b"WITHDIST" in self.tells:
             told.append(b"%.4f" % (found.meters / self.unit))
@@ -287,17 +287,21 @@ class Search:
 def _size(text: bytes, name: str) -> float:
     size = number(text, f"ERR need numeric {name}")
     if size < 0:
-        raise Refused(f"ERR {name if name == 'radius' else 'height or width'} cannot be negative")
+        raise ErrorReply(
+            f"ERR {name if name == 'radius' else 'height or width'} cannot be negative"
+        )
     return size
 
 
-def _member(scores: dict[bytes, float], member: bytes) -> Place:
+def _member(scores: dict[bytes, float], member: bytes) -> Coordinates:
     if member not in scores:
-        raise Refused("ERR could not decode requested zset member")
+        raise ErrorReply("ERR could not decode requested zset member")
     return place_of(scores[member])
 
 
-def _options(search: Search, words: Sequence[bytes], scores: dict[bytes, float]) -> Search:
+def _options(
+    search: GeoSearchOptions, words: Sequence[bytes], scores: dict[bytes, float]
+) -> GeoSearchOptions:
     """The search with what its options say; some commands know only a part of them."""
     is_new = search.middle is None  # GEOSEARCH says all by options
     at = 0
@@ -313,7 +317,7 @@ def _options(search: Search, words: Sequence[bytes], scores: dict[bytes, float])
             at += 1
             count = integer(words[at])
             if count <= 0:
-                raise Refused("ERR COUNT must be > 0")
+                raise ErrorReply("ERR COUNT must be > 0")
             search = replace(search, count=count)
         elif not is_new and word in (b"STORE", b"STOREDIST") and more:
             at += 1
@@ -323,7 +327,7 @@ def _options(search: Search, words: Sequence[bytes], scores: dict[bytes, float])
         elif is_new and word == b"FROMMEMBER" and more and search.middle is None:
             at += 1
             # In an empty set nothing is found, wherever one looks.
-            middle = _member(scores, words[at]) if scores else Place(0.0, 0.0)
+            middle = _member(scores, words[at]) if scores else Coordinates(0.0, 0.0)
             search = replace(search, middle=middle)
         elif is_new and word == b"FROMLONLAT" and more >= 2 and search.middle is None:
             search = replace(search, middle=_place(words[at + 1], words[at + 2]))
@@ -338,23 +342,23 @@ def _options(search: Search, words: Sequence[bytes], scores: dict[bytes, float])
             search = replace(search, sides=(width * unit, height * unit), unit=unit)
             at += 3
         else:
-            raise Refused(SYNTAX)
+            raise ErrorReply(SYNTAX)
         at += 1
     return search
 
 
-def _has_shape(search: Search) -> bool:
+def _has_shape(search: GeoSearchOptions) -> bool:
     return search.radius is not None or search.sides is not None
 
 
-def _answer(rows: Rows, search: Search, key: bytes, command: str) -> Reply:
+def _answer(rows: Rows, search: GeoSearchOptions, key: bytes, command: str) -> Reply:
     if search.takes_any and not search.count:
-        raise Refused("ERR the ANY argument requires COUNT argument")
+        raise ErrorReply("ERR the ANY argument requires COUNT argument")
     value = rows.of(key, SortedSet) or SortedSet()
     if search.target is None:
         return search.told(search.of(value))
     if search.tells:
-        raise Refused(
+        raise ErrorReply(
             f"ERR {command} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
         )
     found = search.of(value)
@@ -382,12 +386,12 @@ def geosearchstore(rows: Rows, args: Args) -> Reply:
 
 def _search(rows: Rows, key: bytes, words: Args, target: bytes | None, command: str) -> Reply:
     scores = _scores(rows, key)
-    search = _options(Search(target=target), words, scores)
+    search = _options(GeoSearchOptions(target=target), words, scores)
     name = command.lower()
     if search.middle is None:
-        raise Refused(f"ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}")
+        raise ErrorReply(f"ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}")
     if not _has_shape(search):
-        raise Refused(f"ERR exactly one of BYRADIUS and BYBOX can be specified for {name}")
+        raise ErrorReply(f"ERR exactly one of BYRADIUS and BYBOX can be specified for {name}")
     return _answer(rows, search, key, command)
 
 
@@ -405,7 +409,7 @@ def georadiusbymember(rows: Rows, args: Args) -> Reply:
     key, member, radius, unit, *words = args
     scores = _scores(rows, key)
     if not scores:  # nothing is found, wherever one looks
-        return _around(rows, key, Place(0.0, 0.0), b"0", b"m", words)
+        return _around(rows, key, Coordinates(0.0, 0.0), b"0", b"m", words)
     return _around(rows, key, _member(scores, member), radius, unit, words)
 
 
@@ -416,13 +420,13 @@ def georadiusbymember_ro(rows: Rows, args: Args) -> Reply:
 
 def _only_read(words: Args) -> None:
     if {word.upper() for word in words} & {b"STORE", b"STOREDIST"}:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
 
 
 def _around(
-    rows: Rows, key: bytes, middle: Place, radius: bytes, unit: bytes, words: Sequence[bytes]
+    rows: Rows, key: bytes, middle: Coordinates, radius: bytes, unit: bytes, words: Sequence[bytes]
 ) -> Reply:
     scores = _scores(rows, key)
     size, meters = _size(radius, "radius"), _unit(unit)
-    search = Search(middle=middle, radius=size * meters, unit=meters)
+    search = GeoSearchOptions(middle=middle, radius=size * meters, unit=meters)
     return _answer(rows, _options(search, words, scores), key, "STORE option in GEORADIUS")

@@ -5,7 +5,7 @@ from decimal import Decimal
 from shardkv.limits import INTEGER_MAX
 from shardkv.redis.commands.arguments import Args, integer, scanned, some_of
 from shardkv.redis.commands.strings import added, decimal
-from shardkv.redis.data.replies import OK, Pairs, Refused, Reply
+from shardkv.redis.data.replies import OK, ErrorReply, Pairs, Reply
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.structures import Hash
 
@@ -13,7 +13,7 @@ from shardkv.redis.data.structures import Hash
 def hset(rows: Rows, args: Args) -> Reply:
     key, *words = args
     if len(words) % 2:
-        raise Refused("ERR wrong number of arguments for 'hset' command")
+        raise ErrorReply("ERR wrong number of arguments for 'hset' command")
     value = rows.of(key, Hash) or Hash()
     before = len(value)
     value.do("HSET", *words)
@@ -23,7 +23,7 @@ def hset(rows: Rows, args: Args) -> Reply:
 
 def hmset(rows: Rows, args: Args) -> Reply:
     if len(args) % 2 == 0:
-        raise Refused("ERR wrong number of arguments for 'hmset' command")
+        raise ErrorReply("ERR wrong number of arguments for 'hmset' command")
     hset(rows, args)
     return OK
 
@@ -90,7 +90,7 @@ def hincrby(rows: Rows, args: Args) -> Reply:
     old = hget(rows, (key, field))
     total = (0 if old is None else integer(old, "ERR hash value is not an integer")) + more
     if not -INTEGER_MAX - 1 <= total <= INTEGER_MAX:
-        raise Refused("ERR increment or decrement would overflow")
+        raise ErrorReply("ERR increment or decrement would overflow")
     hset(rows, (key, field, b"%d" % total))
     return total
 
@@ -99,7 +99,7 @@ def hincrbyfloat(rows: Rows, args: Args) -> Reply:
     key, field, text = args
     more = decimal(text)
     if not more.is_finite():
-        raise Refused("ERR value is NaN or Infinity")
+        raise ErrorReply("ERR value is NaN or Infinity")
     old = hget(rows, (key, field))
     total = added(
         Decimal(0) if old is None else decimal(old, "ERR hash value is not a float"), more
@@ -113,7 +113,7 @@ def hrandfield(rows: Rows, args: Args) -> Reply:
     with_values = len(words) == 2 and words[1].upper() == b"WITHVALUES"
     count = integer(words[0]) if words else None
     if len(words) > 1 and not with_values:
-        raise Refused("ERR syntax error")
+        raise ErrorReply("ERR syntax error")
     fields: dict[bytes, bytes] = hgetall(rows, args)
     picked = some_of(rows.rng, list(fields), count)
     if count is None:

@@ -10,7 +10,7 @@ from itertools import groupby
 from typing import Final
 
 from shardkv.redis.commands.arguments import Args, check_steps
-from shardkv.redis.data.replies import OK, Refused, Reply
+from shardkv.redis.data.replies import OK, ErrorReply, Reply
 from shardkv.redis.data.rows import WRONG_TYPE, Rows
 from shardkv.types import KEEP
 
@@ -74,14 +74,14 @@ def _value(rows: Rows, key: bytes) -> bytes | None:
         return None
     value = kept.value
     if type(value) is not bytes:
-        raise Refused(WRONG_TYPE)
+        raise ErrorReply(WRONG_TYPE)
     if (
         value[:4] != b"HYLL"
         or len(value) < HEAD_BYTES
         or value[4] > 1
         or (_is_dense(value) and len(value) != DENSE_BYTES)
     ):
-        raise Refused(NOT_ONE)
+        raise ErrorReply(NOT_ONE)
     return value
 
 
@@ -112,7 +112,7 @@ def _decoded(value: bytes) -> bytearray:
             registers += bytes(byte + 1)
         at += 1
     if len(registers) != REGISTERS or at < len(body):
-        raise Refused(CORRUPT)
+        raise ErrorReply(CORRUPT)
     return registers
 
 

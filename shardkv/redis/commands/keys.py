@@ -3,8 +3,8 @@
 from copy import deepcopy
 
 from shardkv.redis.commands.strings import SYNTAX, Args, integer, moment
-from shardkv.redis.data.replies import OK, Refused, Reply, Simple
-from shardkv.redis.data.rows import DATABASES, Kept, Rows
+from shardkv.redis.data.replies import OK, ErrorReply, Reply, SimpleString
+from shardkv.redis.data.rows import DATABASES, CachedRow, Rows
 from shardkv.redis.data.structures import Hash, Set, SortedSet, Value
 from shardkv.redis.data.values import packed, type_of
 
@@ -23,7 +23,7 @@ def exists(rows: Rows, args: Args) -> Reply:
 
 def type_(rows: Rows, args: Args) -> Reply:
     kept = rows.get(args[0])
-    return Simple(b"none" if kept is None else type_of(kept.value))
+    return SimpleString(b"none" if kept is None else type_of(kept.value))
 
 
 def rename(rows: Rows, args: Args) -> Reply:
@@ -43,7 +43,7 @@ def _rename(rows: Rows, args: Args) -> None:
     kept = rows.get(args[0])
     if kept is None:
         # Wire format: Redis clients match this text.
-        raise Refused("ERR no such key")
+        raise ErrorReply("ERR no such key")
     if args[0] != args[1]:
         rows.put(args[1], rows.moved(kept.value, args[1]), kept.ends)
         rows.delete(args[0])
@@ -60,10 +60,10 @@ def copy(rows: Rows, args: Args) -> Reply:
             at += 1
             db = database(words[at])
         else:
-            raise Refused(SYNTAX)
+            raise ErrorReply(SYNTAX)
         at += 1
     if source == target and db == rows.db:
-        raise Refused(SAME)
+        raise ErrorReply(SAME)
     kept, there = rows.get(source), rows.get(target, db)
     if kept is None or (there is not None and not replaces):
         return 0
@@ -74,7 +74,7 @@ def copy(rows: Rows, args: Args) -> Reply:
 def move(rows: Rows, args: Args) -> Reply:
     db = database(args[1])
     if db == rows.db:
-        raise Refused(SAME)
+        raise ErrorReply(SAME)
     kept, there = rows.get(args[0]), rows.get(args[0], db)
     if kept is None or there is not None:
         return 0
@@ -87,11 +87,11 @@ def database(text: bytes) -> int:
     """The number of a database.
 
     Raises:
-        Refused: there is none.
+        ErrorReply: there is none.
     """
     number = integer(text)
     if not 0 <= number < DATABASES:
-        raise Refused(BAD_DATABASE)
+        raise ErrorReply(BAD_DATABASE)
     return number
 
 
@@ -115,11 +115,11 @@ def _expire(rows: Rows, args: Args, unit: bytes, command: str) -> int:
     key, text, *words = args
     options = {word.upper() for word in words}
     if unknown := [word for word in words if word.upper() not in (b"NX", b"XX", b"GT", b"LT")]:
-        raise Refused(f"ERR Unsupported option {unknown[0].decode('utf-8', 'replace')}")
+        raise ErrorReply(f"ERR Unsupported option {unknown[0].decode('utf-8', 'replace')}")
     if b"NX" in options and len(options) > 1:
-        raise Refused("ERR NX and XX, GT or LT options at the same time are not compatible")
+        raise ErrorReply("ERR NX and XX, GT or LT options at the same time are not compatible")
     if {b"GT", b"LT"} <= options:
-        raise Refused("ERR GT and LT options at the same time are not compatible")
+        raise ErrorReply("ERR GT and LT options at the same time are not compatible")
     ends = moment(unit, integer(text), rows.now, command)
     kept = rows.get(key)
     if kept is None or not _lets(options, kept, ends):
@@ -128,7 +128,7 @@ def _expire(rows: Rows, args: Args, unit: bytes, command: str) -> int:
     return 1
 
 
-def _lets(options: set[bytes], kept: Kept, ends: float) -> bool:
+def _lets(options: set[bytes], kept: CachedRow, ends: float) -> bool:
     """Whether a key with this end may get that one. Without an end it lives for ever."""
     if kept.ends is None:
         return not options & {b"XX", b"GT"}
@@ -175,17 +175,19 @@ def object_(rows: Rows, args: Args) -> Reply:
     """`OBJECT ENCODING k` and its like: tools ask, and there is little to tell."""
     word = args[0].upper()
     if word == b"HELP":
-        return [Simple(b"OBJECT (ENCODING | FREQ | IDLETIME | REFCOUNT) <key>")]
+        return [SimpleString(b"OBJECT (ENCODING | FREQ | IDLETIME | REFCOUNT) <key>")]
     if word not in (b"ENCODING", b"FREQ", b"IDLETIME", b"REFCOUNT") or len(args) != 2:
         shown = args[0].decode("utf-8", "replace")
-        raise Refused(
+        raise ErrorReply(
             f"ERR unknown subcommand or wrong number of arguments for '{shown}'. Try OBJECT HELP."
         )
     kept = rows.get(args[1])
     if kept is None:
         return None
     if word == b"FREQ":
-        raise Refused("ERR An LFU maxmemory policy is not selected, access frequency not tracked.")
+        raise ErrorReply(
+            "ERR An LFU maxmemory policy is not selected, access frequency not tracked."
+        )
     if word == b"ENCODING":
         return encoding_of(kept.value)
     return 1 if word == b"REFCOUNT" else 0
@@ -194,7 +196,9 @@ def object_(rows: Rows, args: Args) -> Reply:
 def memory(rows: Rows, args: Args) -> Reply:
     """`MEMORY USAGE k`: the bytes of the key and its value in the store."""
     if args[0].upper() != b"USAGE" or len(args) not in (2, 4):
-        raise Refused("ERR unknown subcommand or wrong number of arguments. MEMORY serves USAGE.")
+        raise ErrorReply(
+            "ERR unknown subcommand or wrong number of arguments. MEMORY serves USAGE."
+        )
     kept = rows.get(args[1])
     if kept is None:
         return None
@@ -226,6 +230,6 @@ def _structure(value: Value) -> bytes:
 def _is_integer(text: bytes) -> bool:
     try:
         integer(text)
-    except Refused:
+    except ErrorReply:
         return False
     return True

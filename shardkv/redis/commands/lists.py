@@ -5,7 +5,7 @@ from itertools import islice
 
 from shardkv.redis.commands.arguments import SYNTAX, Args, integer, number_of_keys, span
 from shardkv.redis.data.long_list import List
-from shardkv.redis.data.replies import NULL_ARRAY, OK, Refused, Reply
+from shardkv.redis.data.replies import NULL_ARRAY, OK, ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
 
 POSITIVE = "ERR value is out of range, must be positive"
@@ -50,10 +50,10 @@ def _pop(rows: Rows, args: Args, is_first: bool) -> Reply:
     key, *words = args
     if len(words) > 1:
         command = "lpop" if is_first else "rpop"
-        raise Refused(f"ERR wrong number of arguments for '{command}' command")
+        raise ErrorReply(f"ERR wrong number of arguments for '{command}' command")
     count = integer(words[0], POSITIVE) if words else 1
     if count < 0:
-        raise Refused(POSITIVE)
+        raise ErrorReply(POSITIVE)
     found = popped(rows, key, is_first, count)
     if words:
         return NULL_ARRAY if found is None else found
@@ -97,11 +97,11 @@ def lset(rows: Rows, args: Args) -> Reply:
     value = rows.of(key, List)
     if value is None:
         # Wire format: Redis clients match this text.
-        raise Refused("ERR no such key")
+        raise ErrorReply("ERR no such key")
     at = integer(text)
     at = at + len(value) if at < 0 else at
     if not 0 <= at < len(value):
-        raise Refused("ERR index out of range")
+        raise ErrorReply("ERR index out of range")
     value.splice(at, 1, [item])
     rows.keep(key, value)
     return OK
@@ -110,7 +110,7 @@ def lset(rows: Rows, args: Args) -> Reply:
 def linsert(rows: Rows, args: Args) -> Reply:
     key, where, pivot, item = args
     if where.upper() not in (b"BEFORE", b"AFTER"):
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     value = rows.of(key, List)
     if value is None:
         return 0
@@ -160,25 +160,25 @@ def lpos(rows: Rows, args: Args) -> Reply:
     key, item, *words = args
     rank, count, longest = 1, None, 0
     if len(words) % 2:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     for word, text in zip(words[::2], words[1::2], strict=True):
         if word.upper() == b"RANK":
             rank = integer(text)
             if rank == 0:
-                raise Refused(
+                raise ErrorReply(
                     "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second"
                     " ... or use negative to start from the end of the list"
                 )
         elif word.upper() == b"COUNT":
             count = integer(text)
             if count < 0:
-                raise Refused("ERR COUNT can't be negative")
+                raise ErrorReply("ERR COUNT can't be negative")
         elif word.upper() == b"MAXLEN":
             longest = integer(text)
             if longest < 0:
-                raise Refused("ERR MAXLEN can't be negative")
+                raise ErrorReply("ERR MAXLEN can't be negative")
         else:
-            raise Refused(SYNTAX)
+            raise ErrorReply(SYNTAX)
     value = rows.of(key, List)
     if value is None:
         return None if count is None else []
@@ -191,7 +191,7 @@ def lpos(rows: Rows, args: Args) -> Reply:
 def lmove(rows: Rows, args: Args) -> Reply:
     source, target, *ends = args
     if not {end.upper() for end in ends} <= {b"LEFT", b"RIGHT"}:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     return moved(rows, source, target, ends[0].upper() == b"LEFT", ends[1].upper() == b"LEFT")
 
 
@@ -226,12 +226,12 @@ def several(args: Args, ends: tuple[bytes, bytes]) -> tuple[Args, bool, int]:
     """What `LMPOP` and `ZMPOP` are told: keys, whether to take from the first end, how many."""
     keys, words = number_of_keys(args)
     if not words or words[0].upper() not in ends:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     count = 1
     if len(words) > 1:
         if len(words) != 3 or words[1].upper() != b"COUNT":
-            raise Refused(SYNTAX)
+            raise ErrorReply(SYNTAX)
         count = integer(words[2], "ERR count should be greater than 0")
         if count <= 0:
-            raise Refused("ERR count should be greater than 0")
+            raise ErrorReply("ERR count should be greater than 0")
     return keys, words[0].upper() == ends[0], count

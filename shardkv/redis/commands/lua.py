@@ -14,24 +14,24 @@ from msgpack import UnpackException
 
 from shardkv.limits import MIB
 from shardkv.redis.commands.arguments import Args, integer
-from shardkv.redis.commands.blocking import Wait
+from shardkv.redis.commands.blocking import WouldBlock
 from shardkv.redis.commands.keys import database
 from shardkv.redis.commands.lua_libraries import LIBRARIES, NULL
 from shardkv.redis.data.replies import (
     OK,
     Encoded,
+    ErrorReply,
     Map,
-    Members,
-    Named,
+    NamedPairs,
     NullArray,
     Pairs,
-    Refused,
     Reply,
-    Simple,
+    SetReply,
+    SimpleString,
     encode,
     number,
 )
-from shardkv.redis.data.rows import Missing, Rows
+from shardkv.redis.data.rows import RowNotLoaded, Rows
 
 MEMORY_BYTES_MAX: Final = 64 * MIB
 DEPTH_MAX: Final = 100
@@ -199,7 +199,7 @@ end
 
 Find: TypeAlias = Callable[[str, int], tuple[Callable[[Rows, Args], Reply], bool]]
 """Says for a command's name and how many words it has what carries it out, and whether it writes.
-Raises Refused if there is none."""
+Raises ErrorReply if there is none."""
 
 
 def evaluated(rows: Rows, args: Args, find: Find, *, may_write: bool) -> Reply:
@@ -265,45 +265,45 @@ class Interpreter:
         text, *words = args
         count = integer(words[0])
         if count < 0:
-            raise Refused("ERR Number of keys can't be negative")
+            raise ErrorReply("ERR Number of keys can't be negative")
         if count > len(words) - 1:
-            raise Refused("ERR Number of keys can't be greater than number of args")
+            raise ErrorReply("ERR Number of keys can't be greater than number of args")
         keys, rest = words[1 : count + 1], words[count + 1 :]
         rows.expect(keys)
         self._rows, self._find, self._may_write = rows, find, may_write
         tables = self._lua.table_from(keys), self._lua.table_from(rest)
         is_done, found = self._run(self.compiled(text), *tables, rows.rng.getrandbits(31))
         if rows.missing:  # the script may have caught that
-            raise Missing
+            raise RowNotLoaded
         if is_done:
             return self._reply(found)
         raise self._failure(found, text)
 
     def compiled(self, text: bytes) -> Any:
-        """Raises Refused for what is no script."""
+        """Raises ErrorReply for what is no script."""
         if text[:2] == b"#!":
             head, _, rest = text.partition(b"\n")
             engine, *flags = head[2:].split() or [b""]
             if engine != b"lua":
-                raise Refused(f"ERR Could not find scripting engine '{_shown(engine)}'")
+                raise ErrorReply(f"ERR Could not find scripting engine '{_shown(engine)}'")
             for flag in flags:
                 self._flag(flag)
             text = b"\n" + rest
         if text[:1] == PRECOMPILED:
-            raise Refused("ERR Error compiling script: text expected")
+            raise ErrorReply("ERR Error compiling script: text expected")
         try:
             return self._lua.compile(text, name=b"@user_script")
         except LuaError as error:
             said = error.args[0] if error.args else b""
             shown = _shown(said) if isinstance(said, bytes) else str(said)
-            raise Refused(f"ERR Error compiling script (new function): {shown}") from None
+            raise ErrorReply(f"ERR Error compiling script (new function): {shown}") from None
 
     def _flag(self, flag: bytes) -> None:
         name, _, flags = flag.partition(b"=")
         if name != b"flags":
-            raise Refused(f"ERR Unknown lua shebang option: {_shown(flag)}")
+            raise ErrorReply(f"ERR Unknown lua shebang option: {_shown(flag)}")
         if unknown := set(flags.split(b",")) - FLAGS:
-            raise Refused(f"ERR Unexpected flag in script shebang: {_shown(min(unknown))}")
+            raise ErrorReply(f"ERR Unexpected flag in script shebang: {_shown(min(unknown))}")
         if b"no-writes" in flags.split(b","):
             self._may_write = False
 
@@ -316,9 +316,9 @@ class Interpreter:
         def act(*args: Any) -> tuple[Any, ...]:
             try:
                 found = function(*args)
-            except Refused as refused:
+            except ErrorReply as refused:
                 return False, refused.text.encode("utf-8", "surrogateescape")
-            except Missing:
+            except RowNotLoaded:
                 return False, b"ERR a row is missing"
             except LIBRARY_ERRORS as error:
                 return False, str(error).encode("utf-8", "surrogateescape")
@@ -339,26 +339,26 @@ class Interpreter:
 
     def _call(self, *words: Any) -> Any:
         if not words:
-            raise Refused("ERR Please specify at least one argument for this redis.call()")
+            raise ErrorReply("ERR Please specify at least one argument for this redis.call()")
         rows, find = self._rows, self._find
         assert rows is not None and find is not None, "a script runs"
         if rows.missing:
-            raise Missing
+            raise RowNotLoaded
         name, *args = [_word(word) for word in words]
         known = _shown(name).lower()
         if known in OF_CONNECTIONS:
             return self._told(OF_CONNECTIONS[known](rows, args))
         act, writes = find(known, len(words))
         if writes and not self._may_write:
-            raise Refused("ERR Write commands are not allowed from read-only scripts.")
+            raise ErrorReply("ERR Write commands are not allowed from read-only scripts.")
         try:
             return self._told(act(rows, args))
-        except Wait as wait:
+        except WouldBlock as wait:
             return self._told(wait.empty)
 
     def _set_protocol(self, version: Any) -> None:
         if version not in (2, 3):
-            raise Refused("ERR RESP version must be 2 or 3.")
+            raise ErrorReply("ERR RESP version must be 2 or 3.")
         self._protocol = int(version)
 
     # Between Python and Lua
@@ -374,11 +374,11 @@ class Interpreter:
                 if self._protocol == 3:
                     return self._lua.table_from({b"double": reply})
                 return number(reply)
-            case Simple():
+            case SimpleString():
                 return self._lua.table_from({b"ok": reply.text})
-            case Refused():
+            case ErrorReply():
                 return self._lua.table_from({b"err": reply.text.encode("utf-8", "replace")})
-            case dict() | Named() | Pairs() | Members() if self._protocol == 3:
+            case dict() | NamedPairs() | Pairs() | SetReply() if self._protocol == 3:
                 return self._told_in_3(reply)
             case dict():
                 return self._list([each for pair in reply.items() for each in pair])
@@ -394,7 +394,7 @@ class Interpreter:
     def _told_in_3(self, reply: Any) -> Any:
         if isinstance(reply, Pairs):
             return self._list([list(pair) for pair in reply])
-        if isinstance(reply, Members):
+        if isinstance(reply, SetReply):
             name, found = b"set", dict.fromkeys(reply, True)
         else:
             name, found = b"map", {key: self._told(each) for key, each in dict(reply).items()}
@@ -433,12 +433,12 @@ class Interpreter:
         if lua_type(value) != "table":
             return None
         if depth == DEPTH_MAX:
-            raise Refused("ERR reached lua stack limit")
+            raise ErrorReply("ERR reached lua stack limit")
         found = dict(value.items())
         if isinstance(found.get(b"err"), bytes):
-            return Refused(_shown(found[b"err"]))
+            return ErrorReply(_shown(found[b"err"]))
         if isinstance(found.get(b"ok"), bytes):
-            return Simple(found[b"ok"].replace(b"\r", b" ").replace(b"\n", b" "))
+            return SimpleString(found[b"ok"].replace(b"\r", b" ").replace(b"\n", b" "))
         if isinstance(found.get(b"double"), int | float):
             return float(found[b"double"])
         if lua_type(found.get(b"map")) == "table":
@@ -452,13 +452,13 @@ class Interpreter:
             if isinstance(kind, bytes) and isinstance(text, bytes):
                 return Encoded(encode(text), b"=" + encode(b"%-3.3b:%b" % (kind, text))[1:])
         if lua_type(found.get(b"set")) == "table":
-            return Members([self._reply(key, depth + 1) for key in found[b"set"]])
+            return SetReply([self._reply(key, depth + 1) for key in found[b"set"]])
         items = []
         while (each := found.get(len(items) + 1)) is not None:  # up to the first gap
             items.append(self._reply(each, depth + 1))
         return items
 
-    def _failure(self, error: Any, script: bytes) -> Refused:
+    def _failure(self, error: Any, script: bytes) -> ErrorReply:
         """What is said of a script that ended in an error."""
         sha, place = _sha1(script).decode(), ""
         text: Any = error
@@ -469,7 +469,7 @@ class Interpreter:
                 place = f", on {_shown(found.get(b'source') or b'@user_script')}:{found[b'line']}"
         else:
             text = b"ERR " + (text if isinstance(text, bytes) else self._text_of(text))
-        return Refused(f"{_shown(text)} script: {sha}{place}.")
+        return ErrorReply(f"{_shown(text)} script: {sha}{place}.")
 
 
 def _time(rows: Rows, args: Args) -> Reply:
@@ -487,7 +487,7 @@ OF_CONNECTIONS: Final[Mapping[str, Callable[[Rows, Args], Reply]]] = {
     "dbsize": lambda rows, args: rows.listed("dbsize", args),
     "echo": lambda rows, args: args[0] if args else b"",
     "keys": lambda rows, args: rows.listed("keys", args),
-    "ping": lambda rows, args: args[0] if args else Simple(b"PONG"),
+    "ping": lambda rows, args: args[0] if args else SimpleString(b"PONG"),
     "randomkey": lambda rows, args: rows.listed("randomkey", args),
     "scan": lambda rows, args: rows.listed("scan", args),
     "select": _select,
@@ -507,7 +507,7 @@ def _word(value: Any) -> bytes:
         return value
     if isinstance(value, int | float) and not isinstance(value, bool):
         return number(value)
-    raise Refused("ERR Lua redis lib command arguments must be strings or integers")
+    raise ErrorReply("ERR Lua redis lib command arguments must be strings or integers")
 
 
 def _sha1(text: bytes) -> bytes:
@@ -530,10 +530,10 @@ def script(rows: Rows, args: Args) -> Reply:
         case b"FLUSH", 0 | 1 if not words or words[0].upper() in (b"SYNC", b"ASYNC"):
             return OK
         case b"KILL", 0:
-            raise Refused("NOTBUSY No scripts in execution right now.")
+            raise ErrorReply("NOTBUSY No scripts in execution right now.")
         case b"HELP", 0:
-            return [Simple(b"SCRIPT (EXISTS | FLUSH | KILL | LOAD) ...")]
-    raise Refused(
+            return [SimpleString(b"SCRIPT (EXISTS | FLUSH | KILL | LOAD) ...")]
+    raise ErrorReply(
         f"ERR unknown subcommand or wrong number of arguments for '{_shown(word)}'. "
         "Try SCRIPT HELP."
     )

@@ -169,7 +169,7 @@ INTEGER_BYTES_MAX: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
-class _Part:
+class _FormatItem:
     """A letter of a format, its number, and what holds there."""
 
     letter: str
@@ -178,7 +178,7 @@ class _Part:
     align: int
 
 
-def _parts(form: bytes) -> Iterator[_Part]:
+def _parts(form: bytes) -> Iterator[_FormatItem]:
     order: Order = "little"
     align, at = 1, 0
     while at < len(form):
@@ -193,7 +193,7 @@ def _parts(form: bytes) -> Iterator[_Part]:
         elif letter == "!":
             align = count or 8
         elif letter != " ":
-            yield _Part(letter, count, order, align)
+            yield _FormatItem(letter, count, order, align)
 
 
 def _size(letter: str, count: int | None) -> int:

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from shardkv.redis.commands.arguments import SYNTAX, Args, integer, number_of_keys, scanned, some_of
 from shardkv.redis.commands.lists import POSITIVE
-from shardkv.redis.data.replies import Members, Refused, Reply
+from shardkv.redis.data.replies import ErrorReply, Reply, SetReply
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.structures import Set
 
@@ -38,7 +38,7 @@ def members(rows: Rows, key: bytes) -> dict[bytes, None]:
 
 
 def smembers(rows: Rows, args: Args) -> Reply:
-    return Members(members(rows, args[0]))
+    return SetReply(members(rows, args[0]))
 
 
 def scard(rows: Rows, args: Args) -> Reply:
@@ -71,22 +71,22 @@ def smove(rows: Rows, args: Args) -> Reply:
 def spop(rows: Rows, args: Args) -> Reply:
     key, *words = args
     if len(words) > 1:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     count = integer(words[0], POSITIVE) if words else None
     if count is not None and count < 0:
-        raise Refused(POSITIVE)
+        raise ErrorReply(POSITIVE)
     picked = some_of(rows.rng, list(members(rows, key)), count)
     if picked:
         srem(rows, (key, *picked))
     if count is None:
         return picked[0] if picked else None
-    return Members(picked)
+    return SetReply(picked)
 
 
 def srandmember(rows: Rows, args: Args) -> Reply:
     key, *words = args
     if len(words) > 1:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     count = integer(words[0]) if words else None
     picked = some_of(rows.rng, list(members(rows, key)), count)
     if count is None:
@@ -118,15 +118,15 @@ def left(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
 
 
 def sinter(rows: Rows, args: Args) -> Reply:
-    return Members(common(rows, args))
+    return SetReply(common(rows, args))
 
 
 def sunion(rows: Rows, args: Args) -> Reply:
-    return Members(united(rows, args))
+    return SetReply(united(rows, args))
 
 
 def sdiff(rows: Rows, args: Args) -> Reply:
-    return Members(left(rows, args))
+    return SetReply(left(rows, args))
 
 
 def sinterstore(rows: Rows, args: Args) -> Reply:
@@ -155,10 +155,10 @@ def sintercard(rows: Rows, args: Args) -> Reply:
     limit = 0
     if words:
         if len(words) != 2 or words[0].upper() != b"LIMIT":
-            raise Refused(SYNTAX)
+            raise ErrorReply(SYNTAX)
         limit = integer(words[1], "ERR LIMIT can't be negative")
         if limit < 0:
-            raise Refused("ERR LIMIT can't be negative")
+            raise ErrorReply("ERR LIMIT can't be negative")
     count = len(common(rows, keys))
     return min(count, limit) if limit else count
 

@@ -19,7 +19,7 @@ from shardkv.redis.commands.arguments import (
     span,
 )
 from shardkv.redis.commands.lists import POSITIVE, several
-from shardkv.redis.data.replies import NULL_ARRAY, Pairs, Refused, Reply
+from shardkv.redis.data.replies import NULL_ARRAY, ErrorReply, Pairs, Reply
 from shardkv.redis.data.replies import number as shown
 from shardkv.redis.data.rows import WRONG_TYPE, Rows
 from shardkv.redis.data.structures import Set, SortedSet
@@ -38,13 +38,13 @@ def zadd(rows: Rows, args: Args) -> Reply:
     key, *words = args
     options, words = leading(words, (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
     if not words or len(words) % 2:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     if {b"NX", b"XX"} <= options:
-        raise Refused("ERR XX and NX options at the same time are not compatible")
+        raise ErrorReply("ERR XX and NX options at the same time are not compatible")
     if len(options & {b"GT", b"LT", b"NX"}) > 1:
-        raise Refused("ERR GT, LT, and/or NX options at the same time are not compatible")
+        raise ErrorReply("ERR GT, LT, and/or NX options at the same time are not compatible")
     if b"INCR" in options and len(words) > 2:
-        raise Refused("ERR INCR option supports a single increment-element pair")
+        raise ErrorReply("ERR INCR option supports a single increment-element pair")
     given = [(member, number(text)) for text, member in zip(words[::2], words[1::2], strict=True)]
     value = rows.of(key, SortedSet) or SortedSet()
     new: dict[bytes, float] = {}
@@ -82,10 +82,10 @@ def total(one: float, other: float) -> float:
     """The sum of two scores.
 
     Raises:
-        Refused: there is none.
+        ErrorReply: there is none.
     """
     if math.isnan(one + other):
-        raise Refused("ERR resulting score is not a number (NaN)")
+        raise ErrorReply("ERR resulting score is not a number (NaN)")
     return one + other
 
 
@@ -132,10 +132,10 @@ def zpopmax(rows: Rows, args: Args) -> Reply:
 def _pop(rows: Rows, args: Args, is_lowest: bool) -> Reply:
     key, *words = args
     if len(words) > 1:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     count = integer(words[0], POSITIVE) if words else 1
     if count < 0:
-        raise Refused(POSITIVE)
+        raise ErrorReply(POSITIVE)
     found = popped(rows, key, is_lowest, count) or []
     return Pairs(found) if words else [each for pair in found for each in pair]
 
@@ -201,7 +201,7 @@ def zrandmember(rows: Rows, args: Args) -> Reply:
     with_scores = len(words) == 2 and words[1].upper() == b"WITHSCORES"
     count = integer(words[0]) if words else None
     if len(words) > 1 and not with_scores:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     value = rows.of(key, SortedSet)
     scores = {} if value is None else value.scores
     picked = some_of(rows.rng, list(scores), count)
@@ -249,7 +249,7 @@ def _by_score(low: bytes, high: bytes) -> Between:
 def _by_text(low: bytes, high: bytes) -> Between:
     for text in (low, high):
         if text not in (b"-", b"+") and text[:1] not in (b"[", b"("):
-            raise Refused(NO_TEXT_RANGE)
+            raise ErrorReply(NO_TEXT_RANGE)
 
     def place(value: SortedSet, text: bytes, is_low: bool) -> int:
         if text in (b"-", b"+"):
@@ -264,7 +264,7 @@ def _by_text(low: bytes, high: bytes) -> Between:
 
 
 @dataclass(frozen=True, slots=True)
-class Range:
+class RangeOptions:
     """What a command of a range wants."""
 
     between: Between
@@ -290,7 +290,9 @@ class Range:
         return found[::-1] if self.is_reverse else found
 
 
-def _range(low: bytes, high: bytes, words: Sequence[bytes], by: bytes | None = None) -> Range:
+def _range(
+    low: bytes, high: bytes, words: Sequence[bytes], by: bytes | None = None
+) -> RangeOptions:
     """
     Args:
         by: BYSCORE or BYLEX for the commands that know no other range; None: `words` say it.
@@ -309,23 +311,23 @@ def _range(low: bytes, high: bytes, words: Sequence[bytes], by: bytes | None = N
         elif not kind and word in (b"BYSCORE", b"BYLEX"):
             kind = word
         else:
-            raise Refused(SYNTAX)
+            raise ErrorReply(SYNTAX)
         at += 1
     if count != -1 and not kind:
-        raise Refused(
+        raise ErrorReply(
             "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX"
         )
     if with_scores and kind == b"BYLEX":
-        raise Refused("ERR syntax error, WITHSCORES not supported in combination with BYLEX")
+        raise ErrorReply("ERR syntax error, WITHSCORES not supported in combination with BYLEX")
     if not kind:
-        return Range(_by_rank(low, high, is_reverse), is_reverse, with_scores=with_scores)
+        return RangeOptions(_by_rank(low, high, is_reverse), is_reverse, with_scores=with_scores)
     if is_reverse:
         low, high = high, low
     between = _by_score(low, high) if kind == b"BYSCORE" else _by_text(low, high)
-    return Range(between, is_reverse, offset, count, with_scores)
+    return RangeOptions(between, is_reverse, offset, count, with_scores)
 
 
-def _told(rows: Rows, key: bytes, wanted: Range) -> Reply:
+def _told(rows: Rows, key: bytes, wanted: RangeOptions) -> Reply:
     found = wanted.of(rows, key)
     return Pairs(found) if wanted.with_scores else [member for member, _ in found]
 
@@ -338,7 +340,7 @@ def zrange(rows: Rows, args: Args) -> Reply:
 def zrangestore(rows: Rows, args: Args) -> Reply:
     target, source, low, high, *words = args
     if b"WITHSCORES" in [word.upper() for word in words]:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     rows.expect((source, target))
     return _store(rows, target, dict(_range(low, high, words).of(rows, source)))
 
@@ -346,8 +348,8 @@ def zrangestore(rows: Rows, args: Args) -> Reply:
 def zrevrange(rows: Rows, args: Args) -> Reply:
     key, low, high, *words = args
     if [word.upper() for word in words] not in ([], [b"WITHSCORES"]):
-        raise Refused(SYNTAX)
-    return _told(rows, key, Range(_by_rank(low, high, True), True, with_scores=bool(words)))
+        raise ErrorReply(SYNTAX)
+    return _told(rows, key, RangeOptions(_by_rank(low, high, True), True, with_scores=bool(words)))
 
 
 def zrangebyscore(rows: Rows, args: Args) -> Reply:
@@ -371,11 +373,11 @@ def zrevrangebylex(rows: Rows, args: Args) -> Reply:
 
 
 def zcount(rows: Rows, args: Args) -> Reply:
-    return len(Range(_by_score(args[1], args[2])).of(rows, args[0]))
+    return len(RangeOptions(_by_score(args[1], args[2])).of(rows, args[0]))
 
 
 def zlexcount(rows: Rows, args: Args) -> Reply:
-    return len(Range(_by_text(args[1], args[2])).of(rows, args[0]))
+    return len(RangeOptions(_by_text(args[1], args[2])).of(rows, args[0]))
 
 
 def zremrangebyrank(rows: Rows, args: Args) -> Reply:
@@ -391,7 +393,7 @@ def zremrangebylex(rows: Rows, args: Args) -> Reply:
 
 
 def _remove_range(rows: Rows, key: bytes, between: Between) -> int:
-    found = Range(between).of(rows, key)
+    found = RangeOptions(between).of(rows, key)
     value = rows.of(key, SortedSet)
     return 0 if value is None else _remove(rows, key, value, [member for member, _ in found])
 
@@ -399,7 +401,7 @@ def _remove_range(rows: Rows, key: bytes, between: Between) -> int:
 # Several at once
 
 
-class Combined(NamedTuple):
+class CombineOptions(NamedTuple):
     """What the commands of several sorted sets are told."""
 
     keys: Args
@@ -422,12 +424,12 @@ AGGREGATES: Final[Mapping[bytes, Callable[[float, float], float]]] = {
 
 def _combined(
     rows: Rows, args: Args, name: str, is_store: bool, has_weights: bool = True
-) -> Combined:
+) -> CombineOptions:
     count = integer(args[0])
     if count <= 0:
-        raise Refused(f"ERR at least 1 input key is needed for '{name}' command")
+        raise ErrorReply(f"ERR at least 1 input key is needed for '{name}' command")
     if count > len(args) - 1:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     keys, words = args[1 : count + 1], args[count + 1 :]
     _check_all(rows, keys)  # refused before the weights are
     weights: Sequence[float] = [1.0] * count
@@ -443,18 +445,18 @@ def _combined(
         elif word == b"AGGREGATE" and has_weights and at + 1 < len(words):
             at += 1
             if words[at].upper() not in AGGREGATES:
-                raise Refused(SYNTAX)
+                raise ErrorReply(SYNTAX)
             aggregate = AGGREGATES[words[at].upper()]
         elif word == b"WITHSCORES" and not is_store:
             with_scores = True
         else:
-            raise Refused(SYNTAX)
+            raise ErrorReply(SYNTAX)
         at += 1
-    return Combined(keys, weights, aggregate, with_scores)
+    return CombineOptions(keys, weights, aggregate, with_scores)
 
 
 def _check_all(rows: Rows, keys: Args) -> None:
-    """Raises Refused where one is of another type, or all together are too much."""
+    """Raises ErrorReply where one is of another type, or all together are too much."""
     rows.expect(keys)
     sizes = {key: len(_scores(rows, key)) for key in dict.fromkeys(keys)}
     check_steps(sum([sizes[key] for key in keys]))
@@ -469,10 +471,10 @@ def _scores(rows: Rows, key: bytes) -> dict[bytes, float]:
         return kept.value.scores
     if isinstance(kept.value, Set):
         return dict.fromkeys(kept.value.members, 1.0)
-    raise Refused(WRONG_TYPE)
+    raise ErrorReply(WRONG_TYPE)
 
 
-def _union(rows: Rows, wanted: Combined) -> dict[bytes, float]:
+def _union(rows: Rows, wanted: CombineOptions) -> dict[bytes, float]:
     found: dict[bytes, float] = {}
     for key, weight in zip(wanted.keys, wanted.weights, strict=True):
         for member, score in _scores(rows, key).items():
@@ -481,7 +483,7 @@ def _union(rows: Rows, wanted: Combined) -> dict[bytes, float]:
     return found
 
 
-def _intersection(rows: Rows, wanted: Combined) -> dict[bytes, float]:
+def _intersection(rows: Rows, wanted: CombineOptions) -> dict[bytes, float]:
     given = [_scores(rows, key) for key in wanted.keys]
     found: dict[bytes, float] = {}
     for member in min(given, key=len):
@@ -494,7 +496,7 @@ def _intersection(rows: Rows, wanted: Combined) -> dict[bytes, float]:
     return found
 
 
-def _difference(rows: Rows, wanted: Combined) -> dict[bytes, float]:
+def _difference(rows: Rows, wanted: CombineOptions) -> dict[bytes, float]:
     first, *others = [_scores(rows, key) for key in wanted.keys]
     gone = set().union(*others)
     return {member: score for member, score in first.items() if member not in gone}
@@ -505,7 +507,7 @@ def _weighed(score: float, weight: float) -> float:
     return 0.0 if math.isnan(result) else result
 
 
-def _ordered(found: dict[bytes, float], wanted: Combined) -> Reply:
+def _ordered(found: dict[bytes, float], wanted: CombineOptions) -> Reply:
     order = sorted([(score, member) for member, score in found.items()])
     if wanted.with_scores:
         return Pairs([(member, score) for score, member in order])
@@ -551,17 +553,17 @@ def zdiffstore(rows: Rows, args: Args) -> Reply:
 
 def zintercard(rows: Rows, args: Args) -> Reply:
     if integer(args[0]) <= 0:
-        raise Refused("ERR at least 1 input key is needed for 'zintercard' command")
+        raise ErrorReply("ERR at least 1 input key is needed for 'zintercard' command")
     if integer(args[0]) > len(args) - 1:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     keys, words = number_of_keys(args)
     limit = 0
     if words:
         if len(words) != 2 or words[0].upper() != b"LIMIT":
-            raise Refused(SYNTAX)
+            raise ErrorReply(SYNTAX)
         limit = integer(words[1], "ERR LIMIT can't be negative")
         if limit < 0:
-            raise Refused("ERR LIMIT can't be negative")
+            raise ErrorReply("ERR LIMIT can't be negative")
     _check_all(rows, keys)
     first, *others = sorted([_scores(rows, key) for key in keys], key=len)
     count = sum([all(member in scores for scores in others) for member in first])

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from shardkv.redis.commands.arguments import SYNTAX, Args, check_steps, integer, number
 from shardkv.redis.data.long_list import List
-from shardkv.redis.data.replies import Refused, Reply
+from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import WRONG_TYPE, Rows
 from shardkv.redis.data.structures import Hash, Set, SortedSet
 
@@ -15,7 +15,7 @@ LOOKUPS_MAX: Final = 100_000
 
 
 @dataclass(frozen=True, slots=True)
-class Sorting:
+class SortOptions:
     """What the command is told."""
 
     by: bytes | None = None
@@ -35,8 +35,8 @@ def sort_ro(rows: Rows, args: Args) -> Reply:
     return _sort(rows, args[0], _sorting(args[1:], may_store=False))
 
 
-def _sorting(words: Sequence[bytes], may_store: bool) -> Sorting:
-    wanted, at = Sorting(), 0
+def _sorting(words: Sequence[bytes], may_store: bool) -> SortOptions:
+    wanted, at = SortOptions(), 0
     gets: list[bytes] = []
     while at < len(words):
         word, more = words[at].upper(), len(words) - at - 1
@@ -58,20 +58,20 @@ def _sorting(words: Sequence[bytes], may_store: bool) -> Sorting:
             at += 1
             wanted = replace(wanted, target=words[at])
         else:
-            raise Refused(SYNTAX)
+            raise ErrorReply(SYNTAX)
         at += 1
     return replace(wanted, gets=tuple(gets))
 
 
-def _sort(rows: Rows, key: bytes, wanted: Sorting) -> Reply:
+def _sort(rows: Rows, key: bytes, wanted: SortOptions) -> Reply:
     kept = rows.get(key)
     value = None if kept is None else kept.value
     if value is not None and not isinstance(value, List | Set | SortedSet):
-        raise Refused(WRONG_TYPE)
+        raise ErrorReply(WRONG_TYPE)
     items = _items(value)
     is_sorted = wanted.by is None or b"*" in wanted.by
     if len(items) * (len(wanted.gets) + is_sorted) > LOOKUPS_MAX:
-        raise Refused(f"ERR too much to look up: more than {LOOKUPS_MAX} values")
+        raise ErrorReply(f"ERR too much to look up: more than {LOOKUPS_MAX} values")
     if is_sorted:
         items = _ordered(rows, items, wanted)
     elif isinstance(value, Set) and wanted.target is not None:
@@ -106,7 +106,7 @@ def _items(value: List | Set | SortedSet | None) -> list[bytes]:
     return []
 
 
-def _ordered(rows: Rows, items: list[bytes], wanted: Sorting) -> list[bytes]:
+def _ordered(rows: Rows, items: list[bytes], wanted: SortOptions) -> list[bytes]:
     weights = items if wanted.by is None else _looked_up(rows, wanted.by, items)
     weight: Callable[[bytes | None], Any] = _text if wanted.by_text else _score
     order = sorted([(weight(text), item) for text, item in zip(weights, items, strict=True)])

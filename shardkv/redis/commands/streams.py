@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from shardkv.redis.commands.arguments import SYNTAX, Args, check_steps, integer
-from shardkv.redis.data.replies import NULL_ARRAY, OK, Named, Refused, Reply, Simple
+from shardkv.redis.data.replies import NULL_ARRAY, OK, ErrorReply, NamedPairs, Reply, SimpleString
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.stream import (
     FIRST,
@@ -44,7 +44,7 @@ def parsed(text: bytes, missing: int = 0) -> Id:
         missing: The number within them, if it says none.
 
     Raises:
-        Refused: it is none.
+        ErrorReply: it is none.
     """
     ms, dash, number = text.partition(b"-")
     return _part(ms), _part(number) if dash else missing
@@ -53,7 +53,7 @@ def parsed(text: bytes, missing: int = 0) -> Id:
 def _part(text: bytes) -> int:
     if text.isdigit() and len(text) <= 20 and int(text) <= PART_MAX:
         return int(text)
-    raise Refused(BAD_ID)
+    raise ErrorReply(BAD_ID)
 
 
 def bound(text: bytes, is_low: bool) -> Id:
@@ -65,7 +65,7 @@ def bound(text: bytes, is_low: bool) -> Id:
     if not is_open:
         return id
     if id == (LAST if is_low else FIRST):
-        raise Refused(f"ERR invalid {'start' if is_low else 'end'} ID for the interval")
+        raise ErrorReply(f"ERR invalid {'start' if is_low else 'end'} ID for the interval")
     return following(id) if is_low else _preceding(id)
 
 
@@ -88,7 +88,7 @@ def _told(stream: Stream, ids: Sequence[Id]) -> list[Reply]:
 # Entries
 
 
-class Trimming(NamedTuple):
+class TrimOptions(NamedTuple):
     """To how much a stream is to be cut down, from its beginning on."""
 
     length: int | None
@@ -109,7 +109,7 @@ class Trimming(NamedTuple):
         return count
 
 
-def _trimming(words: Sequence[bytes]) -> tuple[Trimming | None, int]:
+def _trimming(words: Sequence[bytes]) -> tuple[TrimOptions | None, int]:
     """What options say of cutting a stream down, and how many words these are."""
     length: int | None = None
     least = FIRST
@@ -122,10 +122,10 @@ def _trimming(words: Sequence[bytes]) -> tuple[Trimming | None, int]:
         if word == b"LIMIT":
             limit = integer(words[at])
             if limit < 0:
-                raise Refused("ERR The LIMIT argument must be >= 0.")
+                raise ErrorReply("ERR The LIMIT argument must be >= 0.")
         else:
             if kind:
-                raise Refused(
+                raise ErrorReply(
                     "ERR syntax error, MAXLEN and MINID options at the same time are not compatible"
                 )
             kind = word
@@ -137,20 +137,20 @@ def _trimming(words: Sequence[bytes]) -> tuple[Trimming | None, int]:
             else:
                 length = integer(words[at])
                 if length < 0:
-                    raise Refused("ERR The MAXLEN argument must be >= 0.")
+                    raise ErrorReply("ERR The MAXLEN argument must be >= 0.")
         at += 1
     if limit and not kind:
-        raise Refused(
+        raise ErrorReply(
             "ERR syntax error, LIMIT cannot be used without specifying a trimming strategy"
         )
     if limit is not None and kind and not is_rough:
-        raise Refused("ERR syntax error, LIMIT cannot be used without the special ~ option")
+        raise ErrorReply("ERR syntax error, LIMIT cannot be used without the special ~ option")
     if not kind:
         return None, at
-    return Trimming(length, least, is_rough, TRIMMED_MAX if limit is None else limit), at
+    return TrimOptions(length, least, is_rough, TRIMMED_MAX if limit is None else limit), at
 
 
-def _trim(stream: Stream, trimming: Trimming) -> int:
+def _trim(stream: Stream, trimming: TrimOptions) -> int:
     count = trimming.of(stream)
     if count:
         stream.do("XTRIM", count)
@@ -160,7 +160,7 @@ def _trim(stream: Stream, trimming: Trimming) -> int:
 def xadd(rows: Rows, args: Args) -> Reply:
     key, *words = args
     makes = True
-    trimming: Trimming | None = None
+    trimming: TrimOptions | None = None
     for _ in range(OPTIONS_MAX):
         if not words or words[0] == b"*":
             break
@@ -172,7 +172,7 @@ def xadd(rows: Rows, args: Args) -> Reply:
         if not count:
             break
         if found and trimming:
-            raise Refused(
+            raise ErrorReply(
                 "ERR syntax error, MAXLEN and MINID options at the same time are not compatible"
             )
         trimming = found or trimming
@@ -182,9 +182,9 @@ def xadd(rows: Rows, args: Args) -> Reply:
     wanted = None if text == b"*" else (_part(ms), 0) if number == b"*" else parsed(text)
     fields = words[1:]
     if not fields or len(fields) % 2:
-        raise Refused("ERR wrong number of arguments for 'xadd' command")
+        raise ErrorReply("ERR wrong number of arguments for 'xadd' command")
     if wanted == FIRST and number != b"*":
-        raise Refused("ERR The ID specified in XADD must be greater than 0-0")
+        raise ErrorReply("ERR The ID specified in XADD must be greater than 0-0")
     stream = rows.of(key, Stream)
     if stream is None:
         if not makes:
@@ -206,13 +206,15 @@ def _next_id(stream: Stream, wanted: Id | None, is_open: bool, now: int) -> Id:
     """
     last = stream.last
     if last == LAST:
-        raise Refused("ERR The stream has exhausted the last possible ID, unable to add more items")
+        raise ErrorReply(
+            "ERR The stream has exhausted the last possible ID, unable to add more items"
+        )
     if wanted is None:
         return (now, 0) if now > last[0] else following(last)
     if is_open and wanted[0] == last[0] and last[1] < PART_MAX:
         wanted = following(last)
     if wanted <= last and (last != FIRST or stream.added or not is_open):
-        raise Refused(
+        raise ErrorReply(
             "ERR The ID specified in XADD is equal or smaller than the target stream top item"
         )
     return wanted
@@ -222,9 +224,9 @@ def xtrim(rows: Rows, args: Args) -> Reply:
     key, *words = args
     trimming, count = _trimming(words)
     if count < len(words):
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     if trimming is None:
-        raise Refused("ERR syntax error, XTRIM must be called with a trimming strategy")
+        raise ErrorReply("ERR syntax error, XTRIM must be called with a trimming strategy")
     stream = rows.of(key, Stream)
     if stream is None:
         return 0
@@ -263,7 +265,7 @@ def _range(rows: Rows, key: bytes, low: bytes, high: bytes, words: Args, is_reve
     first, last = bound(low, True), bound(high, False)
     count: int | None = None
     if len(words) % 2 or any(word.upper() != b"COUNT" for word in words[::2]):
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     for text in words[1::2]:
         count = max(integer(text), 0)
     stream = rows.of(key, Stream)
@@ -282,28 +284,30 @@ def xsetid(rows: Rows, args: Args) -> Reply:
     added: int | None = None
     deleted: Id | None = None
     if len(words) % 2:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     for word, option in zip(words[::2], words[1::2], strict=True):
         if word.upper() == b"ENTRIESADDED":
             added = integer(option)
             if added < 0:
-                raise Refused("ERR entries_added must be positive")
+                raise ErrorReply("ERR entries_added must be positive")
         elif word.upper() == b"MAXDELETEDID":
             deleted = parsed(option)
             if last < deleted:
-                raise Refused(
+                raise ErrorReply(
                     "ERR The ID specified in XSETID is smaller than the provided"
                     " max_deleted_entry_id"
                 )
         else:
-            raise Refused(SYNTAX)
+            raise ErrorReply(SYNTAX)
     stream = rows.of(key, Stream)
     if stream is None:
-        raise Refused(NO_KEY)
+        raise ErrorReply(NO_KEY)
     if stream.order and last < stream.order[-1]:
-        raise Refused("ERR The ID specified in XSETID is smaller than the target stream top item")
+        raise ErrorReply(
+            "ERR The ID specified in XSETID is smaller than the target stream top item"
+        )
     if stream.order and added is not None and added < len(stream):
-        raise Refused(
+        raise ErrorReply(
             "ERR The entries_added specified in XSETID is smaller than the target stream length"
         )
     added = stream.added if added is None else added
@@ -316,7 +320,7 @@ def xsetid(rows: Rows, args: Args) -> Reply:
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class ReadOptions:
     """What `XREAD` and `XREADGROUP` are told."""
 
     keys: Args
@@ -330,7 +334,7 @@ class Reading:
     """Whether what was read counts as done at once."""
 
 
-def reading(args: Args, command: str) -> Reading:
+def reading(args: Args, command: str) -> ReadOptions:
     """
     Args:
         command: XREAD or XREADGROUP.
@@ -346,7 +350,7 @@ def reading(args: Args, command: str) -> Reading:
             at += 1
             block = integer(args[at], "ERR timeout is not an integer or out of range")
             if block < 0:
-                raise Refused("ERR timeout is negative")
+                raise ErrorReply("ERR timeout is negative")
         elif word == b"COUNT" and more:
             at += 1
             count = integer(args[at])
@@ -360,27 +364,27 @@ def reading(args: Args, command: str) -> Reading:
         elif word == b"STREAMS" and more:
             break
         else:
-            raise Refused(SYNTAX)
+            raise ErrorReply(SYNTAX)
         at += 1
     else:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     named = args[at + 1 :]
     if len(named) % 2:
-        raise Refused(
+        raise ErrorReply(
             "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be"
             " specified."
         )
     if command == "XREADGROUP" and not names:
-        raise Refused("ERR Missing GROUP option for XREADGROUP")
+        raise ErrorReply("ERR Missing GROUP option for XREADGROUP")
     half = len(named) // 2
     count = count if count is not None and count > 0 else None
     group, consumer = names or (b"", b"")
-    return Reading(named[:half], named[half:], count, block, group, consumer, takes)
+    return ReadOptions(named[:half], named[half:], count, block, group, consumer, takes)
 
 
 def _only_groups(command: str, option: str) -> None:
     if command != "XREADGROUP":
-        raise Refused(
+        raise ErrorReply(
             f"ERR The {option} option is only supported by XREADGROUP. You called XREAD instead."
         )
 
@@ -388,12 +392,12 @@ def _only_groups(command: str, option: str) -> None:
 def xread(rows: Rows, args: Args) -> Reply:
     wanted = reading(args, "XREAD")
     rows.expect(wanted.keys)
-    found = Named()
+    found = NamedPairs()
     asked: list[tuple[bytes, Stream | None, Id]] = []
     for key, text in zip(wanted.keys, wanted.ids, strict=True):
         stream = rows.of(key, Stream)
         if text == b">":
-            raise Refused(
+            raise ErrorReply(
                 "ERR The > ID can be specified only when calling XREADGROUP using the GROUP"
                 " <group> <consumer> option."
             )
@@ -428,18 +432,18 @@ def xreadgroup(rows: Rows, args: Args) -> Reply:
         stream = rows.of(key, Stream)
         group = None if stream is None else stream.groups.get(wanted.group)
         if stream is None or group is None:
-            raise Refused(
+            raise ErrorReply(
                 f"NOGROUP No such key '{_shown(key)}' or consumer group '{_shown(wanted.group)}'"
                 " in XREADGROUP with GROUP option"
             )
         if text == b"$":
-            raise Refused(
+            raise ErrorReply(
                 "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the"
                 " history of this consumer by specifying a proper ID, or use the > ID to get new"
                 " messages. The $ ID would just return an empty result set."
             )
         asked.append((key, stream, group, None if text == b">" else parsed(text)))
-    found = Named()
+    found = NamedPairs()
     check_steps(ENTRY_STEPS * sum([len(s) + len(group.pending) for _, s, group, _ in asked]))
     for key, stream, group, after in asked:
         if after is not None:
@@ -452,7 +456,7 @@ def xreadgroup(rows: Rows, args: Args) -> Reply:
     return found or NULL_ARRAY
 
 
-def _history(stream: Stream, group: Group, wanted: Reading, after: Id) -> list[Reply]:
+def _history(stream: Stream, group: Group, wanted: ReadOptions, after: Id) -> list[Reply]:
     """What this consumer was given, and has not done. An entry that is gone has no fields."""
     ids = [id for id in group.pending_of(wanted.consumer) if id > after][: wanted.count]
     return [
@@ -461,7 +465,9 @@ def _history(stream: Stream, group: Group, wanted: Reading, after: Id) -> list[R
     ]
 
 
-def _deliver(rows: Rows, key: bytes, stream: Stream, group: Group, wanted: Reading) -> list[Reply]:
+def _deliver(
+    rows: Rows, key: bytes, stream: Stream, group: Group, wanted: ReadOptions
+) -> list[Reply]:
     """Give entries that nobody of the group has had."""
     start, _ = stream.between(following(group.last), LAST)
     stop = None if wanted.count is None else start + wanted.count
@@ -491,12 +497,14 @@ def _shown(name: bytes) -> str:
 def xgroup(rows: Rows, args: Args) -> Reply:
     word = args[0].upper()
     if word == b"HELP" and len(args) == 1:
-        return [Simple(b"XGROUP (CREATE | SETID | DESTROY | CREATECONSUMER | DELCONSUMER) ...")]
+        return [
+            SimpleString(b"XGROUP (CREATE | SETID | DESTROY | CREATECONSUMER | DELCONSUMER) ...")
+        ]
     command, least, most = _GROUP_COMMANDS.get(word, (None, 0, 0))
     if command is None and word != b"HELP":
-        raise Refused(_unknown(args[0], "XGROUP"))
+        raise ErrorReply(_unknown(args[0], "XGROUP"))
     if command is None or not least <= len(args) - 1 <= most:
-        raise Refused(_miscounted(args[0], "xgroup"))
+        raise ErrorReply(_miscounted(args[0], "xgroup"))
     return command(rows, args[1], args[2], args[3:])
 
 
@@ -514,7 +522,7 @@ def _unknown(word: bytes, command: str) -> str:
 def _stream(rows: Rows, key: bytes) -> Stream:
     stream = rows.of(key, Stream)
     if stream is None:
-        raise Refused(
+        raise ErrorReply(
             "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want"
             " to use the MKSTREAM option to create an empty stream automatically."
         )
@@ -525,7 +533,7 @@ def _group(rows: Rows, key: bytes, name: bytes) -> tuple[Stream, Group]:
     stream = _stream(rows, key)
     group = stream.groups.get(name)
     if group is None:
-        raise Refused(
+        raise ErrorReply(
             f"NOGROUP No such consumer group '{_shown(name)}' for key name '{_shown(key)}'"
         )
     return stream, group
@@ -541,9 +549,9 @@ def _entries_read(words: Sequence[bytes]) -> tuple[int, bool]:
             at += 1
             read = integer(words[at])
             if read < UNKNOWN:
-                raise Refused("ERR value for ENTRIESREAD must be positive or -1")
+                raise ErrorReply("ERR value for ENTRIESREAD must be positive or -1")
         else:
-            raise Refused(_unknown(b"CREATE", "XGROUP"))
+            raise ErrorReply(_unknown(b"CREATE", "XGROUP"))
         at += 1
     return read, makes
 
@@ -557,7 +565,7 @@ def _create(rows: Rows, key: bytes, name: bytes, words: Args) -> Reply:
     last = stream.last if text == b"$" else parsed(text)
     if name in stream.groups:
         # Wire format: Redis clients match this text to ignore an existing group.
-        raise Refused("BUSYGROUP Consumer Group name already exists")
+        raise ErrorReply("BUSYGROUP Consumer Group name already exists")
     stream.do("XGROUP", name, text_of(last), read)
     rows.keep(key, stream)
     return OK
@@ -567,7 +575,7 @@ def _set_id(rows: Rows, key: bytes, name: bytes, words: Args) -> Reply:
     text, *options = words
     read, makes = _entries_read(options)
     if makes:
-        raise Refused(_unknown(b"SETID", "XGROUP"))
+        raise ErrorReply(_unknown(b"SETID", "XGROUP"))
     stream, _ = _group(rows, key, name)
     last = stream.last if text == b"$" else bound(text, True)
     stream.do("XGROUP", name, text_of(last), read)
@@ -618,7 +626,7 @@ def _existing(rows: Rows, key: bytes, name: bytes) -> tuple[Stream, Group]:
     stream = rows.of(key, Stream)
     group = None if stream is None else stream.groups.get(name)
     if stream is None or group is None:
-        raise Refused(f"NOGROUP No such key '{_shown(key)}' or consumer group '{_shown(name)}'")
+        raise ErrorReply(f"NOGROUP No such key '{_shown(key)}' or consumer group '{_shown(name)}'")
     return stream, group
 
 
@@ -645,7 +653,7 @@ def xpending(rows: Rows, args: Args) -> Reply:
         idle = integer(words[1])
         words = words[2:]
     if not 3 <= len(words) <= 4:
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     count = max(integer(words[2]), 0)
     first, last = bound(words[0], True), bound(words[1], False)
     _, group = _existing(rows, key, name)
@@ -681,7 +689,7 @@ def xclaim(rows: Rows, args: Args) -> Reply:
     while words:
         try:
             ids.append(parsed(words[0]))
-        except Refused:
+        except ErrorReply:
             break
         del words[0]
     now = _ms(rows)
@@ -702,7 +710,7 @@ def xclaim(rows: Rows, args: Args) -> Reply:
         elif option == b"LASTID" and words:
             last = parsed(words.popleft())
         else:
-            raise Refused(f"ERR Unrecognized XCLAIM option '{_shown(word)}'")
+            raise ErrorReply(f"ERR Unrecognized XCLAIM option '{_shown(word)}'")
     since = since if 0 <= since <= now else now
     if last > group.last:
         stream.do("XGROUP", name, text_of(last), group.read)
@@ -746,11 +754,11 @@ def xautoclaim(rows: Rows, args: Args) -> Reply:
         if word == b"COUNT" and words:
             count = integer(words.popleft(), "ERR COUNT must be > 0")
             if count < 1:
-                raise Refused("ERR COUNT must be > 0")
+                raise ErrorReply("ERR COUNT must be > 0")
         elif word == b"JUSTID":
             only_ids = True
         else:
-            raise Refused(SYNTAX)
+            raise ErrorReply(SYNTAX)
     stream, group = _existing(rows, key, name)
     now = _ms(rows)
     claimed: list[Id] = []
@@ -780,12 +788,14 @@ def xautoclaim(rows: Rows, args: Args) -> Reply:
 def xinfo(rows: Rows, args: Args) -> Reply:
     word = args[0].upper()
     if word == b"HELP" and len(args) == 1:
-        return [Simple(b"XINFO (CONSUMERS <key> <group> | GROUPS <key> | STREAM <key> [FULL])")]
+        return [
+            SimpleString(b"XINFO (CONSUMERS <key> <group> | GROUPS <key> | STREAM <key> [FULL])")
+        ]
     if len(args) < 2 + (word == b"CONSUMERS") or word == b"HELP":
-        raise Refused(_miscounted(args[0], "xinfo"))
+        raise ErrorReply(_miscounted(args[0], "xinfo"))
     stream = rows.of(args[1], Stream)
     if stream is None:
-        raise Refused(NO_KEY)
+        raise ErrorReply(NO_KEY)
     if word == b"CONSUMERS" and len(args) == 3:
         _, group = _group(rows, args[1], args[2])
         now, counts = _ms(rows), Counter([each.consumer for each in group.pending.values()])
@@ -811,7 +821,7 @@ def xinfo(rows: Rows, args: Args) -> Reply:
         ]
     if word == b"STREAM":
         return _about(stream, args[2:])
-    raise Refused(_unknown(args[0], "XINFO"))
+    raise ErrorReply(_unknown(args[0], "XINFO"))
 
 
 def _about(stream: Stream, words: Args) -> Reply:
@@ -819,7 +829,7 @@ def _about(stream: Stream, words: Args) -> Reply:
     if words:
         is_full = words[0].upper() == b"FULL"
         if not is_full or len(words) not in (1, 3) or (words[1:] and words[1].upper() != b"COUNT"):
-            raise Refused(_unknown(b"STREAM", "XINFO"))
+            raise ErrorReply(_unknown(b"STREAM", "XINFO"))
         if len(words) == 3:
             count = integer(words[2])
             count = 10 if count < 0 else count

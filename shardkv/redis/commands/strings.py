@@ -5,7 +5,7 @@ from decimal import Decimal, InvalidOperation, localcontext
 from typing import Final
 
 from shardkv.limits import INTEGER_MAX, TTL_SECONDS_MAX, VALUE_BYTES_MAX
-from shardkv.redis.data.replies import OK, Refused, Reply
+from shardkv.redis.data.replies import OK, ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.values import MARK
 from shardkv.types import KEEP, Keep
@@ -30,29 +30,29 @@ def integer(text: bytes, error: str = NOT_AN_INTEGER) -> int:
     """A whole number as Redis reads it: no sign before 0, no zeros before others, no blanks.
 
     Raises:
-        Refused: with `error`.
+        ErrorReply: with `error`.
     """
     if len(text) <= 20:
         try:
             value = int(text)
         except ValueError:
-            raise Refused(error) from None
+            raise ErrorReply(error) from None
         if -INTEGER_MAX - 1 <= value <= INTEGER_MAX and b"%d" % value == text:
             return value
-    raise Refused(error)
+    raise ErrorReply(error)
 
 
 def sized(value: bytes) -> bytes:
     """The value, if the store has room for one of its size, and takes it for a string."""
     check_size(len(value))
     if value.startswith(MARK):
-        raise Refused("ERR a string cannot begin with the mark of values that are none")
+        raise ErrorReply("ERR a string cannot begin with the mark of values that are none")
     return value
 
 
 def check_size(length: int) -> None:
     if length > VALUE_BYTES_MAX:
-        raise Refused(
+        raise ErrorReply(
             f"ERR string exceeds maximum allowed size: {length} bytes, more than {VALUE_BYTES_MAX}"
         )
 
@@ -64,11 +64,11 @@ def end_of(unit: bytes, text: bytes, now: float, command: str) -> float:
         unit: EX or PX: from now on; EXAT or PXAT: since 1970.
 
     Raises:
-        Refused: it is no whole number, not positive, or too far away.
+        ErrorReply: it is no whole number, not positive, or too far away.
     """
     count = integer(text)
     if count <= 0:
-        raise Refused(f"ERR invalid expire time in '{command}' command")
+        raise ErrorReply(f"ERR invalid expire time in '{command}' command")
     return moment(unit, count, now, command)
 
 
@@ -77,7 +77,7 @@ def moment(unit: bytes, count: int, now: float, command: str) -> float:
     ms = count * 1000 if unit in (b"EX", b"EXAT") else count
     since = now * 1000 if unit in (b"EX", b"PX") else 0.0
     if not -INTEGER_MAX <= ms <= INTEGER_MAX - since:
-        raise Refused(f"ERR invalid expire time in '{command}' command")
+        raise ErrorReply(f"ERR invalid expire time in '{command}' command")
     return min(now + ms / 1000 if since else ms / 1000, now + LIFE_SECONDS_MAX)
 
 
@@ -104,7 +104,7 @@ def set_(rows: Rows, args: Args) -> Reply:
             at += 1
             unit, time = word, words[at]
         else:
-            raise Refused(SYNTAX)
+            raise ErrorReply(SYNTAX)
         at += 1
     ends: float | Keep | None = KEEP if unit else None
     if unit in UNITS:
@@ -137,7 +137,7 @@ def psetex(rows: Rows, args: Args) -> Reply:
 
 def mset(rows: Rows, args: Args) -> Reply:
     if len(args) % 2:
-        raise Refused("ERR wrong number of arguments for 'mset' command")
+        raise ErrorReply("ERR wrong number of arguments for 'mset' command")
     values = [sized(value) for value in args[1::2]]  # all or none
     for key, value in zip(args[::2], values, strict=True):
         rows.put(key, value)
@@ -146,7 +146,7 @@ def mset(rows: Rows, args: Args) -> Reply:
 
 def msetnx(rows: Rows, args: Args) -> Reply:
     if len(args) % 2:
-        raise Refused("ERR wrong number of arguments for 'msetnx' command")
+        raise ErrorReply("ERR wrong number of arguments for 'msetnx' command")
     if any(rows.get(key) is not None for key in args[::2]):
         return 0
     mset(rows, args)
@@ -174,7 +174,7 @@ def getex(rows: Rows, args: Args) -> Reply:
     key, *words = args
     unit = words[0].upper() if words else b""
     if len(words) != (2 if unit in UNITS else unit == b"PERSIST"):
-        raise Refused(SYNTAX)
+        raise ErrorReply(SYNTAX)
     old = rows.text(key)
     if old is not None and unit:
         rows.put(key, old, end_of(unit, words[1], rows.now, "getex") if unit in UNITS else None)
@@ -205,7 +205,7 @@ def setrange(rows: Rows, args: Args) -> Reply:
     key, part = args[0], args[2]
     offset = integer(args[1])
     if offset < 0:
-        raise Refused("ERR offset is out of range")
+        raise ErrorReply("ERR offset is out of range")
     value = rows.text(key) or b""
     if not part:
         return len(value)
@@ -230,7 +230,7 @@ def incrby(rows: Rows, args: Args) -> Reply:
 def decrby(rows: Rows, args: Args) -> Reply:
     number = integer(args[1])
     if number == -INTEGER_MAX - 1:
-        raise Refused("ERR decrement would overflow")
+        raise ErrorReply("ERR decrement would overflow")
     return _add(rows, args[0], -number)
 
 
@@ -238,7 +238,7 @@ def _add(rows: Rows, key: bytes, number: int) -> int:
     text = rows.text(key)
     total = (0 if text is None else integer(text)) + number
     if not -INTEGER_MAX - 1 <= total <= INTEGER_MAX:
-        raise Refused("ERR increment or decrement would overflow")
+        raise ErrorReply("ERR increment or decrement would overflow")
     rows.put(key, b"%d" % total, KEEP)
     return total
 
@@ -256,23 +256,23 @@ def decimal(text: bytes, error: str = NOT_A_FLOAT) -> Decimal:
     """A number with a fraction.
 
     Raises:
-        Refused: with `error`: it is none, or none that a double could be.
+        ErrorReply: with `error`: it is none, or none that a double could be.
     """
     try:
         value = Decimal(text.decode("ascii"))
     except (InvalidOperation, UnicodeDecodeError):
-        raise Refused(error) from None
+        raise ErrorReply(error) from None
     if text != text.strip() or b"_" in text or value.is_nan():
-        raise Refused(error)
+        raise ErrorReply(error)
     if value and value.is_finite() and abs(value.adjusted()) > DIGITS_MAX:
-        raise Refused(error)
+        raise ErrorReply(error)
     return value
 
 
 def added(one: Decimal, other: Decimal) -> bytes:
     """The sum, with 17 digits behind the point at most, as Redis writes it."""
     if not (one.is_finite() and other.is_finite()):
-        raise Refused("ERR increment would produce NaN or Infinity")
+        raise ErrorReply("ERR increment would produce NaN or Infinity")
     with localcontext() as context:
         context.prec = 2 * DIGITS_MAX
         total = (one + other).quantize(Decimal("1e-17"))
@@ -295,16 +295,18 @@ def lcs(rows: Rows, args: Args) -> Reply:
             at += 1
             least = max(integer(args[at]), 0)
         else:
-            raise Refused(SYNTAX)
+            raise ErrorReply(SYNTAX)
         at += 1
     if wants_length and wants_places:
-        raise Refused("ERR If you want both the length and indexes, please just use IDX.")
+        raise ErrorReply("ERR If you want both the length and indexes, please just use IDX.")
     one, other = rows.get(args[0]), rows.get(args[1])
     values = [b"" if each is None else each.value for each in (one, other)]
     if any(type(value) is not bytes for value in values):
-        raise Refused("ERR The specified keys must contain string values")
+        raise ErrorReply("ERR The specified keys must contain string values")
     if len(values[0]) * (len(values[1]) + 8) > LCS_STEPS_MAX:
-        raise Refused(f"ERR the values are too long for LCS: {len(values[0])} by {len(values[1])}")
+        raise ErrorReply(
+            f"ERR the values are too long for LCS: {len(values[0])} by {len(values[1])}"
+        )
     matches, common = _common(*values)
     if wants_length:
         return len(common)

@@ -23,8 +23,8 @@ from shardkv.redis.commands import (
     streams,
     strings,
 )
-from shardkv.redis.data.replies import Refused, Reply
-from shardkv.redis.data.rows import Look, Rows
+from shardkv.redis.data.replies import ErrorReply, Reply
+from shardkv.redis.data.rows import BlockingAttempt, Rows
 
 
 class Command(NamedTuple):
@@ -46,7 +46,7 @@ class Call(NamedTuple):
     name: str
     args: Sequence[bytes]
     db: int = 0
-    look: Look = Look.ONLY
+    look: BlockingAttempt = BlockingAttempt.ONLY
 
     @property
     def command(self) -> Command:
@@ -91,20 +91,20 @@ def _script(rows: Rows, args: Sequence[bytes]) -> Reply:
 
 def _unknown_script(rows: Rows, args: Sequence[bytes]) -> Reply:
     # Wire format: Redis clients match this text and then send the script again.
-    raise Refused("NOSCRIPT No matching script. Please use EVAL.")
+    raise ErrorReply("NOSCRIPT No matching script. Please use EVAL.")
 
 
 def _in_script(name: str, count: int) -> tuple[Callable[[Rows, Sequence[bytes]], Reply], bool]:
     """What carries out a command that a script asks for, and whether it writes."""
     command = COMMANDS.get(name)
     if command is None:
-        raise Refused("ERR Unknown Redis command called from script, or not allowed from script")
+        raise ErrorReply("ERR Unknown Redis command called from script, or not allowed from script")
     if command.run in (_eval, _eval_ro, _script, _unknown_script):
-        raise Refused("ERR This Redis command is not allowed from script")
+        raise ErrorReply("ERR This Redis command is not allowed from script")
     try:
         check_arity(name, command.arity, count)
-    except Refused:
-        raise Refused("ERR Wrong number of args calling Redis command from script") from None
+    except ErrorReply:
+        raise ErrorReply("ERR Wrong number of args calling Redis command from script") from None
     return command.run, command.flags == "write"
 
 
@@ -305,7 +305,7 @@ def call(words: Sequence[bytes], db: int) -> Call | None:
     """The command that a client asks for; None: there is none of this name here.
 
     Raises:
-        Refused: it has too few words, or too many.
+        ErrorReply: it has too few words, or too many.
     """
     name = words[0].decode("ascii", "replace").lower()
     command = COMMANDS.get(name)
@@ -316,7 +316,7 @@ def call(words: Sequence[bytes], db: int) -> Call | None:
 
 
 def check_arity(name: str, arity: int, count: int) -> None:
-    """Raises Refused where a command of this arity does not have so many words."""
+    """Raises ErrorReply where a command of this arity does not have so many words."""
     if (count != arity) if arity > 0 else (count < -arity):
         # Wire format: redis-py compares the whole text for AUTH.
-        raise Refused(f"ERR wrong number of arguments for '{name}' command")
+        raise ErrorReply(f"ERR wrong number of arguments for '{name}' command")

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
 from shardkv.limits import KIB
-from shardkv.redis.data.replies import Refused
+from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.structures import CHANGED, Effect, Value, Verb, expect_texts
 
 PIECE_BYTES: Final = 16 * KIB
@@ -94,7 +94,7 @@ class List(Value):
         fetched: Iterator[list[bytes]] = iter(())
         if spans := _spans(parts):
             if self.fetch is None:  # pieces without a home
-                raise Refused(CHANGED)
+                raise ErrorReply(CHANGED)
             nearby = self._parts[max(first - NEARBY, 0) : last + 1 + NEARBY]
             fetched = iter(self.fetch(self.home, spans, _spans(nearby)))
         found: list[bytes] = []

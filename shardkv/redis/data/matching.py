@@ -5,7 +5,7 @@ from functools import lru_cache
 from itertools import groupby
 from typing import Final
 
-from shardkv.redis.data.replies import Refused
+from shardkv.redis.data.replies import ErrorReply
 
 PATTERN_BYTES_MAX: Final = 1024
 
@@ -18,10 +18,10 @@ def matcher(pattern: bytes) -> re.Pattern[bytes]:
     would leave less for the rest. So the time grows by the text, not by its powers.
 
     Raises:
-        Refused: the pattern is too long.
+        ErrorReply: the pattern is too long.
     """
     if len(pattern) > PATTERN_BYTES_MAX:
-        raise Refused(f"ERR a pattern has {PATTERN_BYTES_MAX} bytes at most, not {len(pattern)}")
+        raise ErrorReply(f"ERR a pattern has {PATTERN_BYTES_MAX} bytes at most, not {len(pattern)}")
     stretches = [b""]
     at = 0
     while at < len(pattern):

@@ -10,7 +10,7 @@ from random import Random
 from typing import Final
 
 from shardkv.limits import KEY_BYTES_MAX
-from shardkv.redis.data.replies import Refused
+from shardkv.redis.data.replies import ErrorReply
 
 MESSAGES: Final = b"\0\xffpub{"
 MESSAGE_SECONDS: Final = 30.0
@@ -23,7 +23,7 @@ _FORMAT: Final = b"\x01"
 def beginning(text: bytes) -> bytes:
     """What keys begin with whose channels begin with this text."""
     if len(text) > CHANNEL_BYTES_MAX:
-        raise Refused(f"ERR a channel's name has {CHANNEL_BYTES_MAX} bytes at most")
+        raise ErrorReply(f"ERR a channel's name has {CHANNEL_BYTES_MAX} bytes at most")
     # Empty braces would be no tag. A zero byte keeps them apart, and is itself kept apart so.
     return MESSAGES + b"\0" * (text[:1] in (b"}", b"\0")) + text
 
@@ -47,7 +47,7 @@ def text_of(value: bytes | None) -> bytes | None:
     return value[1:] if value is not None and value.startswith(_FORMAT) else None
 
 
-class Stamps:
+class MessageIdGenerator:
     """Ends of keys that rise, and that no other gateway gives."""
 
     def __init__(self, rng: Random) -> None:

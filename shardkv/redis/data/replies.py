@@ -14,10 +14,11 @@ FRAME_BYTES: Final = 8
 """About what each part of an answer has besides its text."""
 
 Reply: TypeAlias = Any
-"""None, bytes, int, float, bool, `Simple`, `Refused`, `Null`, `Push`, or a list or dict of them."""
+"""None, bytes, int, float, bool, `SimpleString`, `ErrorReply`, `Null`, `Push`, or a list or dict of
+them."""
 
 
-class Simple:
+class SimpleString:
     """A status: `+OK`."""
 
     __slots__ = ("text",)
@@ -26,7 +27,7 @@ class Simple:
         self.text = text
 
 
-class Refused(Exception):
+class ErrorReply(Exception):
     """An error as clients see it. They go by its first word."""
 
     def __init__(self, text: str) -> None:
@@ -45,7 +46,7 @@ class NullArray:
     """No array: `*-1` for clients of version 2, which tell it from no text."""
 
 
-class Members(list[Reply]):
+class SetReply(list[Reply]):
     """What has no order; a set for clients of version 3."""
 
 
@@ -53,7 +54,7 @@ class Pairs(list[tuple[Reply, Reply]]):
     """One after another for clients of version 2, each as a list of its own for those of 3."""
 
 
-class Named(list[tuple[Reply, Reply]]):
+class NamedPairs(list[tuple[Reply, Reply]]):
     """Names with what belongs to each: a map for clients of version 3, else a list of pairs."""
 
 
@@ -65,8 +66,8 @@ class Push(list[Reply]):
     """What nobody asked for: a message of a channel."""
 
 
-OK: Final = Simple(b"OK")
-QUEUED: Final = Simple(b"QUEUED")
+OK: Final = SimpleString(b"OK")
+QUEUED: Final = SimpleString(b"QUEUED")
 NULL_ARRAY: Final = NullArray()
 
 
@@ -76,7 +77,7 @@ def number(value: float) -> bytes:
 
 
 def encode(reply: Reply, protocol: int = 2) -> bytes:
-    """The answer's bytes for clients of this version, 2 or 3. Raises Refused: too many."""
+    """The answer's bytes for clients of this version, 2 or 3. Raises ErrorReply: too many."""
     encoder = _ENCODERS.get(type(reply))
     assert encoder is not None, f"no answer: {type(reply).__name__}"
     return encoder(reply, protocol)
@@ -99,7 +100,7 @@ def _bulk(reply: bytes, protocol: int) -> bytes:
     return b"$%d\r\n%b\r\n" % (len(reply), reply)
 
 
-def _error(reply: Refused, protocol: int) -> bytes:
+def _error(reply: ErrorReply, protocol: int) -> bytes:
     line = reply.text.encode("utf-8", "surrogateescape")
     return b"-%b\r\n" % line.replace(b"\r", b" ").replace(b"\n", b" ")
 
@@ -125,7 +126,7 @@ def _all(head: bytes, replies: Iterable[Reply], protocol: int) -> bytes:
         part = encode(each, protocol)
         size += len(part)
         if size > REPLY_BYTES_MAX:  # the same value may be asked for many times
-            raise Refused(
+            raise ErrorReply(
                 f"ERR the answer is longer than {REPLY_BYTES_MAX} bytes; what the command writes "
                 "was done"
             )
@@ -138,7 +139,7 @@ def _map(reply: Collection[tuple[Reply, Reply]], protocol: int) -> bytes:
     return _all(head, chain.from_iterable(reply), protocol)
 
 
-def _members(reply: Members, protocol: int) -> bytes:
+def _members(reply: SetReply, protocol: int) -> bytes:
     return (b"~" if protocol == 3 else b"*") + _list(reply, protocol)[1:]
 
 
@@ -148,7 +149,7 @@ def _pairs(reply: Pairs, protocol: int) -> bytes:
     return _list([each for pair in reply for each in pair], 2)
 
 
-def _named(reply: Named, protocol: int) -> bytes:
+def _named(reply: NamedPairs, protocol: int) -> bytes:
     if protocol == 3:
         return _map(reply, 3)
     return _list([list(pair) for pair in reply], 2)
@@ -166,13 +167,13 @@ _ENCODERS: Final[Mapping[type, Callable[[Any, int], bytes]]] = {
     bool: _bool,
     list: _list,
     dict: lambda reply, protocol: _map(reply.items(), protocol),
-    Simple: lambda reply, protocol: b"+%b\r\n" % reply.text,
-    Refused: _error,
+    SimpleString: lambda reply, protocol: b"+%b\r\n" % reply.text,
+    ErrorReply: _error,
     NullArray: lambda reply, protocol: b"_\r\n" if protocol == 3 else b"*-1\r\n",
     Encoded: lambda reply, protocol: reply.three if protocol == 3 else reply.two,
-    Members: _members,
+    SetReply: _members,
     Pairs: _pairs,
-    Named: _named,
+    NamedPairs: _named,
     Map: _map,
     Push: _push,
 }

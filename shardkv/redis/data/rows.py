@@ -18,9 +18,9 @@ from shardkv.limits import KIB, TTL_SECONDS_MIN
 from shardkv.redis.data.list_segments import is_long, is_piece, piece_name, piece_writes
 from shardkv.redis.data.long_list import ITEM_BYTES, List, Span
 from shardkv.redis.data.pubsub_messages import MESSAGE_SECONDS, prefix_of, stored
-from shardkv.redis.data.replies import Refused, Reply
+from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.structures import CHANGED, Value
-from shardkv.redis.data.values import Broken, loaded, written
+from shardkv.redis.data.values import CorruptValue, loaded, written
 from shardkv.transactions import Version, Written
 from shardkv.types import KEEP, Append, Delete, Keep, Put
 
@@ -37,12 +37,12 @@ LISTINGS: Final = b"\0\xfflisting"
 """What the names of rows begin with that are no keys, but answers of `KEYS` and its like."""
 
 
-class Missing(Exception):
+class RowNotLoaded(Exception):
     """The run needs a row that has not been read. A script's `pcall` may swallow this, so the loop
     goes by `Rows.missing`."""
 
 
-class Look(Enum):
+class BlockingAttempt(Enum):
     """Which look at its keys this is for a command that may wait."""
 
     ONLY = auto()  # it is in a transaction or a script, where nobody waits
@@ -50,7 +50,7 @@ class Look(Enum):
     AGAIN = auto()
 
 
-class Seen(NamedTuple):
+class ReadRow(NamedTuple):
     """A key as it was read."""
 
     data: bytes | None
@@ -63,12 +63,12 @@ class Seen(NamedTuple):
     """What `data` stands for, if somebody has it ready."""
 
 
-UNREAD: Final = Seen(None, None, None)
-A_FILE: Final = Seen(b"", None, None)
+UNREAD: Final = ReadRow(None, None, None)
+A_FILE: Final = ReadRow(b"", None, None)
 """No command works on one, and its bytes are not read."""
 
 
-class Ran(NamedTuple):
+class RunResult(NamedTuple):
     """What came of a run of commands.
 
     Attributes:
@@ -85,7 +85,7 @@ class Ran(NamedTuple):
     rows: "Rows | None" = None
 
 
-class Kept(NamedTuple):
+class CachedRow(NamedTuple):
     """A key as commands left it."""
 
     value: Any
@@ -107,19 +107,19 @@ class Rows:
 
     def __init__(
         self,
-        seen: Mapping[bytes, Seen],
+        seen: Mapping[bytes, ReadRow],
         now: float,
-        at_hand: Callable[[bytes], Seen | None] = lambda name: None,
+        at_hand: Callable[[bytes], ReadRow | None] = lambda name: None,
     ) -> None:
         self.now = now
         self.db = 0
-        self.look = Look.ONLY
+        self.look = BlockingAttempt.ONLY
         self.missing: dict[bytes, None] = {}
         self.is_whole = False
         self._seen = seen
         self._at_hand = at_hand
         self._long: dict[bytes, List] = {}  # lists with a home, as they were read
-        self._kept: dict[bytes, Kept | None] = {}
+        self._kept: dict[bytes, CachedRow | None] = {}
         self._changed: dict[bytes, None] = {}
         self._touched: dict[bytes, None] = {}
         self._is_loose = False
@@ -131,7 +131,9 @@ class Rows:
         """Chance for commands that pick something. The clock seeds it."""
         return Random(self.now)
 
-    def begin(self, db: int, *, is_loose: bool = False, look: Look = Look.ONLY) -> None:
+    def begin(
+        self, db: int, *, is_loose: bool = False, look: BlockingAttempt = BlockingAttempt.ONLY
+    ) -> None:
         """A command of this database begins.
 
         Args:
@@ -141,12 +143,12 @@ class Rows:
         self._touched = {}
         self._is_loose = is_loose
 
-    def get(self, key: bytes, db: int | None = None) -> Kept | None:
+    def get(self, key: bytes, db: int | None = None) -> CachedRow | None:
         """The key's value and end; None if it is absent.
 
         Raises:
-            Missing: it has not been read.
-            Refused: it is a file, or no key at all.
+            RowNotLoaded: it has not been read.
+            ErrorReply: it is a file, or no key at all.
         """
         name = name_of(key, self.db if db is None else db)
         self._touched[name] = None
@@ -156,23 +158,23 @@ class Rows:
             return self._kept[name]
         seen = self._seen.get(name)
         if seen is A_FILE:
-            raise Refused(WRONG_TYPE)
+            raise ErrorReply(WRONG_TYPE)
         if seen is None or seen.version is None:
             self.missing[name] = None
-            raise Missing
-        kept: Kept | None = None
+            raise RowNotLoaded
+        kept: CachedRow | None = None
         if seen.data is not None and (seen.ends is None or seen.ends > self.now):
-            kept = Kept(self._value(name, seen), seen.ends)
+            kept = CachedRow(self._value(name, seen), seen.ends)
         self._kept[name] = kept
         return kept
 
-    def _value(self, name: bytes, seen: Seen) -> Any:
+    def _value(self, name: bytes, seen: ReadRow) -> Any:
         # A run before this one may have changed the value, and ended without a commit.
         is_clean = seen.value is not None and not seen.value.effects
         value = seen.value if is_clean else loaded(seen.data or b"")
         if isinstance(value, List) and value.home:
             if value.owner != name:  # its bytes were copied here: the pieces are another key's
-                value = Broken()
+                value = CorruptValue()
                 value.data = seen.data
             else:
                 value.fetch, self._long[name] = self._fetch, value
@@ -186,12 +188,12 @@ class Rows:
         if self.missing:
             for span in nearby:
                 self._piece(piece_name(home, span.number))
-            raise Missing
+            raise RowNotLoaded
         found = []
         for span, piece in zip(spans, pieces, strict=True):
             if not isinstance(piece, List) or piece.home or len(piece) < span.stop:
                 self.is_whole = True  # the list is checked: most likely it has changed
-                raise Refused(CHANGED)
+                raise ErrorReply(CHANGED)
             found.append(piece.read(span.start, span.stop))
         return found
 
@@ -201,7 +203,7 @@ class Rows:
             return kept.value
         if name in self._seen:
             row = self._seen[name]
-            kept = self._kept[name] = Kept(row.value or loaded(row.data or b""), None)
+            kept = self._kept[name] = CachedRow(row.value or loaded(row.data or b""), None)
             return kept.value
         known = self._at_hand(name)
         if known is None:
@@ -212,33 +214,33 @@ class Rows:
         """The value of a key that is a string.
 
         Raises:
-            Refused: it is something else.
+            ErrorReply: it is something else.
         """
         kept = self.get(key)
         if kept is None:
             return None
         if type(kept.value) is not bytes:
-            raise Refused(WRONG_TYPE)
+            raise ErrorReply(WRONG_TYPE)
         return kept.value
 
     def of(self, key: bytes, kind: type[V]) -> V | None:
         """The value of a key that is of this kind. Whoever changes it calls `keep`.
 
         Raises:
-            Refused: it is something else.
+            ErrorReply: it is something else.
         """
         kept = self.get(key)
         if kept is None:
             return None
         if type(kept.value) is not kind:
-            raise Refused(CHANGED if isinstance(kept.value, Broken) else WRONG_TYPE)
+            raise ErrorReply(CHANGED if isinstance(kept.value, CorruptValue) else WRONG_TYPE)
         return kept.value
 
     def holds(self, key: bytes, kind: type[Value]) -> bool:
         """Whether the key is there, and of this kind."""
         try:
             return self.of(key, kind) is not None
-        except Refused:
+        except ErrorReply:
             return False
 
     def publish(self, channel: bytes, text: bytes) -> int:
@@ -251,7 +253,7 @@ class Rows:
         seen = self._seen.get(prefix)
         if seen is None:
             self.missing[prefix] = None
-            raise Missing
+            raise RowNotLoaded
         self._published.append(Put(prefix, stored(text), None, MESSAGE_SECONDS))
         return int(seen.data or 0)
 
@@ -259,17 +261,17 @@ class Rows:
         """The answer of `KEYS` or its like. It is asked for as a row is, and no commit checks it.
 
         Raises:
-            Missing: it has not been asked for.
-            Refused: as its answer.
+            RowNotLoaded: it has not been asked for.
+            ErrorReply: as its answer.
         """
         name = LISTINGS + msgpack.packb((command, self.db, args))
         seen = self._seen.get(name)
         if seen is None:
             self.missing[name] = None
-            raise Missing
+            raise RowNotLoaded
         answer = msgpack.unpackb(seen.data or b"")
         if isinstance(answer, str):
-            raise Refused(answer)
+            raise ErrorReply(answer)
         return answer
 
     def keep(self, key: bytes, value: Value) -> None:
@@ -283,7 +285,7 @@ class Rows:
         """All of these will be asked for: so they are read at once.
 
         Raises:
-            Missing: some have not been read.
+            RowNotLoaded: some have not been read.
         """
         for key in keys:
             name = name_of(key, self.db)
@@ -291,7 +293,7 @@ class Rows:
             if name not in self._kept and seen is not A_FILE and seen.version is None:
                 self.missing[name] = None
         if self.missing:
-            raise Missing
+            raise RowNotLoaded
 
     def put(
         self, key: bytes, value: Any, ends: float | Keep | None = None, db: int | None = None
@@ -302,7 +304,7 @@ class Rows:
             before = self.get(key, db)
             ends = None if before is None else before.ends
         is_over = ends is not None and ends <= self.now
-        self._kept[name] = None if is_over else Kept(value, ends)
+        self._kept[name] = None if is_over else CachedRow(value, ends)
         self._changed[name] = None
 
     def moved(self, value: Any, key: bytes) -> Any:
@@ -330,15 +332,15 @@ class Rows:
         self._changed[name] = None
         return True
 
-    def ran(self, answers: list[Reply], watched: Mapping[bytes, int]) -> Ran:
+    def ran(self, answers: list[Reply], watched: Mapping[bytes, int]) -> RunResult:
         """What came of the run that gave these answers.
 
         Raises:
-            Refused: what it would write is not allowed.
+            ErrorReply: what it would write is not allowed.
         """
         if self.missing:
-            return Ran([], tuple(self.missing))
-        return Ran(answers, (), self.is_whole, *self.commit(watched), self)
+            return RunResult([], tuple(self.missing))
+        return RunResult(answers, (), self.is_whole, *self.commit(watched), self)
 
     def commit(self, watched: Mapping[bytes, int]) -> tuple[list[Version], list[Written]]:
         """What must be so, and what is to be written if it is. A write checks its own key."""
@@ -376,7 +378,7 @@ class Rows:
         return piece_writes(lists, before, lambda: self.rng.getrandbits(64))
 
     @property
-    def read(self) -> dict[bytes, Seen]:
+    def read(self) -> dict[bytes, ReadRow]:
         """What was read, with the values that were made of it, but for strings. It is in no
         particular order, and without what was written. The run is over then."""
         for value in self._long.values():
@@ -387,7 +389,7 @@ class Rows:
             if kept is not None and isinstance(kept.value, Value) and name not in self._changed
         }
 
-    def left(self, writes: Sequence[Written], versions: Sequence[int]) -> dict[bytes, Seen]:
+    def left(self, writes: Sequence[Written], versions: Sequence[int]) -> dict[bytes, ReadRow]:
         """The same after the commit: with what was written, and now has these versions."""
         found = self.read
         for write, version in zip(writes, versions, strict=True):
@@ -399,7 +401,7 @@ class Rows:
             assert isinstance(write, Put | Append) and isinstance(write.value, bytes)
             before = self._seen[name].data or b"" if isinstance(write, Append) else b""
             kept.value.data, kept.value.effects = before + write.value, []
-            found[name] = Seen(kept.value.data, version, kept.ends, kept.value)
+            found[name] = ReadRow(kept.value.data, version, kept.ends, kept.value)
         return found
 
 
@@ -407,12 +409,12 @@ def name_of(key: bytes, db: int) -> bytes:
     """A key's name in the store: databases 1 to 15 have a prefix.
 
     Raises:
-        Refused: the store has no such key.
+        ErrorReply: the store has no such key.
     """
     if db:
         return b"\0%c%b" % (db, key)
     if key[:1] == b"\0" and len(key) > 1 and (key[1] < DATABASES or key[1] == 0xFF):
-        raise Refused("ERR keys that begin with a zero byte belong to other databases")
+        raise ErrorReply("ERR keys that begin with a zero byte belong to other databases")
     if is_piece(key):
-        raise Refused("ERR keys of this form are pieces of long lists")
+        raise ErrorReply("ERR keys of this form are pieces of long lists")
     return key

@@ -13,7 +13,7 @@ import msgpack
 
 from shardkv.limits import KIB, TRANSACTION_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.redis.data.long_list import List
-from shardkv.redis.data.replies import Refused
+from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.stream import Stream
 from shardkv.redis.data.structures import (
     CHANGED,
@@ -40,7 +40,7 @@ KINDS: Final[Mapping[str, type[Value]]] = {
 }
 
 
-class Broken(Value):
+class CorruptValue(Value):
     """Bytes that begin as such a value does, and are none: another program changed them."""
 
     kind = b"unknown"
@@ -54,7 +54,7 @@ class Broken(Value):
         return 1
 
     def anew(self) -> Iterator[Effect]:
-        raise Refused(CHANGED)
+        raise ErrorReply(CHANGED)
 
 
 def packed(effects: Iterable[Effect]) -> bytes:
@@ -83,7 +83,7 @@ def loaded(data: bytes) -> Any:
         for verb, *args in effects:
             value.verbs[verb](value, args)
     except (ValueError, TypeError, LookupError, OverflowError, msgpack.UnpackException):
-        value = Broken()
+        value = CorruptValue()
     value.data = data
     return value
 
@@ -98,14 +98,14 @@ def written(
         version: None: any.
 
     Raises:
-        Refused: it is a string that would be taken for something else, or it has grown too long.
+        ErrorReply: it is a string that would be taken for something else, or it has grown too long.
     """
     if isinstance(value, Value):
         return [_write(name, before, value, version, ttl)]
     if before is not None and value == before:  # only its end changes, or its version
         return [Append(name, b"", version, ttl)]
     if value.startswith(MARK):
-        raise Refused("ERR a string cannot begin with the mark of values that are none")
+        raise ErrorReply("ERR a string cannot begin with the mark of values that are none")
     return [Put(name, value, version, ttl)]
 
 
@@ -115,7 +115,7 @@ def _write(
     """Append what was done to it, or write it anew. Which is better, and whether it is too long, is
     looked at again once it has grown enough for either, or has lost half of its members."""
     if isinstance(value, Stream) and value.entries_bytes > ENTRIES_BYTES_MAX:
-        raise Refused(f"ERR value too long: entries of more than {ENTRIES_BYTES_MAX} bytes")
+        raise ErrorReply(f"ERR value too long: entries of more than {ENTRIES_BYTES_MAX} bytes")
     more = None if before is None or value.data is not before else packed(value.effects)
     length = len(before or b"") + len(more or b"")
     if more is not None and length <= value.room and len(value) >= value.few:
@@ -124,7 +124,7 @@ def _write(
     spare = WHOLE_BYTES_MAX - len(whole)
     # A pop may add a few bytes: to the numbers of a list's span.
     if spare < 0 and (spare < -ROOM_BYTES or len(value) >= len(loaded(before or b""))):
-        raise Refused(f"ERR value too long: {len(whole)} bytes, more than {WHOLE_BYTES_MAX}")
+        raise ErrorReply(f"ERR value too long: {len(whole)} bytes, more than {WHOLE_BYTES_MAX}")
     worth = min(2 * len(whole) + ROOM_BYTES, VALUE_BYTES_MAX)
     value.few = len(value) // 2
     if more is None or length > worth:
@@ -141,7 +141,7 @@ def type_of(value: Any) -> bytes:
 
 def lines(data: bytes) -> list[str] | None:
     """What a value is made of, as one would type it; None for a string."""
-    if not data.startswith(MARK) or isinstance(loaded(data), Broken):
+    if not data.startswith(MARK) or isinstance(loaded(data), CorruptValue):
         return None
     return [" ".join(map(_word, effect)) for effect in unpacked(data)]
 

@@ -8,10 +8,10 @@ import pytest
 
 from shardkv import aio
 from shardkv.client.clerk import Clerk
-from shardkv.redis.batching import Rounds
+from shardkv.redis.batching import CommandBatcher
 from shardkv.redis.commands.table import Call, call
-from shardkv.redis.data.replies import Refused
-from shardkv.redis.executor import Runner
+from shardkv.redis.data.replies import ErrorReply
+from shardkv.redis.executor import CommandExecutor
 
 
 def asked(line: str) -> Call:
@@ -20,7 +20,7 @@ def asked(line: str) -> Call:
     return found
 
 
-async def ask(rounds: Rounds, line: str) -> object:
+async def ask(rounds: CommandBatcher, line: str) -> object:
     answers = await rounds.run([asked(line)])
     assert answers is not None
     return answers[0]
@@ -49,7 +49,7 @@ def test_a_hundred_clients_push_to_a_queue_in_two_log_entries(
 ) -> None:
     async def use() -> None:
         async with aio.open(tmp_path / "store", shards=1) as kv:
-            rounds = Rounds(Runner(kv, time.time))
+            rounds = CommandBatcher(CommandExecutor(kv, time.time))
             counts = counted(kv, monkeypatch)
 
             lengths = await asyncio.gather(*[ask(rounds, f"RPUSH q {at}") for at in range(100)])
@@ -65,7 +65,7 @@ def test_a_hundred_clients_push_to_a_queue_in_two_log_entries(
 def test_each_client_gets_its_own_answers_though_some_are_refused(tmp_path: Path) -> None:
     async def use() -> None:
         async with aio.open(tmp_path / "store", shards=1) as kv:
-            rounds = Rounds(Runner(kv, time.time))
+            rounds = CommandBatcher(CommandExecutor(kv, time.time))
             await ask(rounds, "HSET h a 1")
             wide = "x" * 600_000
             lines = ["HINCRBY h a 1", "LPUSH h b", f"HSET h c {wide}", f"HSET h d {wide}"]
@@ -73,7 +73,7 @@ def test_each_client_gets_its_own_answers_though_some_are_refused(tmp_path: Path
                 *[ask(rounds, line) for line in [*lines, "HGET h a"]], return_exceptions=True
             )
 
-            shown = [each.text[:9] if isinstance(each, Refused) else each for each in answers]
+            shown = [each.text[:9] if isinstance(each, ErrorReply) else each for each in answers]
             assert shown[:3] == [2, "WRONGTYPE", 1] and shown[4] == b"2"
             assert isinstance(answers[3], Exception), "no room for both"
             assert await ask(rounds, "HLEN h") == 2
@@ -88,7 +88,7 @@ def test_a_remembered_value_is_used_only_while_it_is_so(
 
     async def use() -> None:
         async with aio.open(tmp_path / "store", shards=1) as kv:
-            one, other = (Rounds(Runner(kv, time.time)) for _ in range(2))
+            one, other = (CommandBatcher(CommandExecutor(kv, time.time)) for _ in range(2))
             for at in range(20):
                 assert await ask(one, "HINCRBY h n 1") == 2 * at + 1
                 assert await ask(other, "HINCRBY h n 1") == 2 * at + 2
@@ -112,7 +112,7 @@ def test_a_write_asks_again_when_its_key_ends(
     async def use() -> None:
         async with aio.open(tmp_path / "store", shards=1) as kv:
             now = time.time()
-            one = Rounds(Runner(kv, lambda: now))
+            one = CommandBatcher(CommandExecutor(kv, lambda: now))
             await ask(one, "HSET h a 1")
             await kv.expire("h", 1000)
             now += 0.2

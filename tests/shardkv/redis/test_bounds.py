@@ -14,7 +14,7 @@ import pytest
 from shardkv import aio
 from shardkv.redis.commands.table import COMMANDS, call
 from shardkv.redis.data import replies
-from shardkv.redis.data.replies import Refused, encode
+from shardkv.redis.data.replies import ErrorReply, encode
 from shardkv.redis.gateway import serving
 from shardkv.redis.server_commands import SERVED
 from tests.support.redis_keys import Keys, session
@@ -48,7 +48,7 @@ def examples() -> Iterator[tuple[dict[bytes, bytes], list[bytes]]]:
     for line in [*[asked for asked, _ in session(recorded)], *STRINGS.split(";")]:
         words = [word.encode() for word in shlex.split(line)]
         before = dict(store.stored)
-        is_done = not isinstance(_ran(store, words), Refused)
+        is_done = not isinstance(_ran(store, words), ErrorReply)
         if is_done and (shape := (words[0], len(words))) not in seen:
             seen.add(shape)
             yield before, words
@@ -62,7 +62,7 @@ def _ran(store: Keys, words: Sequence[bytes]) -> object:
         assert asked is not None, words
         answer = store.run(asked)[0]
         encode(answer)
-    except Refused as refused:
+    except ErrorReply as refused:
         return refused
     return answer
 
@@ -74,7 +74,7 @@ def check(stored: dict[bytes, bytes], words: Sequence[bytes]) -> None:
     tracemalloc.reset_peak()
     answer = _ran(store, words)
     shown = [word[:30] for word in words[:12]]
-    assert not (isinstance(answer, Refused) and "internal error" in answer.text), shown
+    assert not (isinstance(answer, ErrorReply) and "internal error" in answer.text), shown
     assert time.thread_time() - began < SECONDS_MAX, shown
     assert tracemalloc.get_traced_memory()[1] < BYTES_MAX, shown
 

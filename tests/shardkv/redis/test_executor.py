@@ -14,8 +14,8 @@ from shardkv import aio
 from shardkv.client.clerk import Clerk
 from shardkv.limits import KIB
 from shardkv.redis.commands.table import Call, call
-from shardkv.redis.data.replies import Refused, Reply, Simple
-from shardkv.redis.executor import Runner
+from shardkv.redis.data.replies import ErrorReply, Reply, SimpleString
+from shardkv.redis.executor import CommandExecutor
 
 
 def in_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
@@ -27,12 +27,12 @@ def in_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Non
 
 
 @asynccontextmanager
-async def opened(path: Path) -> AsyncIterator[tuple[Clerk, Runner]]:
+async def opened(path: Path) -> AsyncIterator[tuple[Clerk, CommandExecutor]]:
     async with aio.open(path / "store", shards=4) as kv:
-        yield kv, Runner(kv, time.time)
+        yield kv, CommandExecutor(kv, time.time)
 
 
-async def ask(runner: Runner, *lines: str) -> Sequence[Reply]:
+async def ask(runner: CommandExecutor, *lines: str) -> Sequence[Reply]:
     """The answers to commands that go together, as plain values."""
     calls = []
     for line in lines:
@@ -41,7 +41,7 @@ async def ask(runner: Runner, *lines: str) -> Sequence[Reply]:
         calls.append(asked)
     answers = await runner.run(calls)
     assert answers is not None
-    return [each.text if isinstance(each, Simple | Refused) else each for each in answers]
+    return [each.text if isinstance(each, SimpleString | ErrorReply) else each for each in answers]
 
 
 @in_loop
@@ -63,7 +63,7 @@ async def test_a_watched_key_that_is_there_only_while_it_is_read_counts_as_writt
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with opened(tmp_path) as (kv, runner):
-        await ask(Runner(kv, time.time), "HSET h a 1")
+        await ask(CommandExecutor(kv, time.time), "HSET h a 1")
         read = type(kv).get_living
 
         async def read_and_delete(clerk: Clerk, name: bytes, **more: Any) -> Any:
@@ -102,7 +102,7 @@ async def test_a_refused_command_does_not_hinder_the_others(tmp_path: Path) -> N
 @in_loop
 async def test_no_change_is_lost_among_many_that_are_made_at_once(tmp_path: Path) -> None:
     async with opened(tmp_path) as (kv, runner):
-        others = Runner(kv, time.time)
+        others = CommandExecutor(kv, time.time)
         await asyncio.gather(*[ask(each, "APPEND a x") for each in (runner, others) * 20])
 
         assert await kv.get("a") == b"x" * 40
@@ -120,12 +120,12 @@ async def test_a_transaction_does_nothing_if_a_watched_key_was_written(tmp_path:
         assert await runner.run([wanted[0]], {b"a": version}) is None
 
 
-async def filled(runner: Runner, line: str) -> int:
+async def filled(runner: CommandExecutor, line: str) -> int:
     """Repeat a command, each time with another member at `@`, until there is no room for a small
     one. Returns how many there are."""
     count = 0
     for size in (50_000, 2_000, 100):
-        with pytest.raises(Refused, match="value too long"):
+        with pytest.raises(ErrorReply, match="value too long"):
             while count < 200:
                 await ask(runner, line.replace("@", f"{count:0{size}}"))
                 count += 1

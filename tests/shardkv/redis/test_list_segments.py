@@ -13,7 +13,7 @@ from shardkv.redis.commands.table import Call
 from shardkv.redis.data import long_list
 from shardkv.redis.data.list_segments import is_piece, piece_name
 from shardkv.redis.data.long_list import List
-from shardkv.redis.data.rows import Rows, Seen
+from shardkv.redis.data.rows import ReadRow, Rows
 from shardkv.redis.data.values import loaded
 from shardkv.types import Put
 from tests.support.redis_cluster import Client, World, played, story
@@ -106,8 +106,8 @@ def test_a_list_takes_its_pieces_to_its_new_name() -> None:
         assert all(name.startswith(b"{%b}" % words[2]) for name in store.stored.keys() - {words[2]})
     assert store.ask(b"LRANGE", b"web/r", b"0", b"-1") == items
 
-    seen = {name: Seen(data, 1, None) for name, data in store.stored.items()}
-    rows = Rows(seen | {b"\0\1web/r": Seen(None, 0, None)}, store.now)
+    seen = {name: ReadRow(data, 1, None) for name, data in store.stored.items()}
+    rows = Rows(seen | {b"\0\1web/r": ReadRow(None, 0, None)}, store.now)
     assert executor.carried_out([Call("move", [b"web/r", b"1"])], rows) == [1]
     put = [write.key for write in rows.commit({})[1] if isinstance(write, Put)]
     assert len(put) > 2 and all(b"\0\1web/r" in name for name in put)

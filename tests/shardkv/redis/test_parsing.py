@@ -6,7 +6,7 @@ from shardkv.redis.parsing import (
     LINE_BYTES_MAX,
     REQUEST_BYTES_MAX,
     WORDS_MAX,
-    Malformed,
+    MalformedRequest,
     Parser,
     split,
 )
@@ -53,7 +53,7 @@ def test_requests_are_the_same_however_they_are_cut(size: int) -> None:
 )
 def test_what_no_client_sends_is_refused_before_it_takes_memory(data: bytes, why: str) -> None:
     found: list[list[bytes]] = []
-    with pytest.raises(Malformed, match=why):
+    with pytest.raises(MalformedRequest, match=why):
         Parser().feed(b"PING\r\n" + data, found)
 
     assert found == [[b"PING"]], "what came before it is answered"

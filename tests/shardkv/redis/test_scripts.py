@@ -14,7 +14,7 @@ from redis.exceptions import LockNotOwnedError, NoScriptError, ResponseError
 from shardkv import aio
 from shardkv.redis import executor, scripts
 from shardkv.redis.commands.table import Call
-from shardkv.redis.data.replies import Refused
+from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.gateway import serving
 from tests.support.ports import free_port
 from tests.support.processes import PROGRAM, Cluster, environment
@@ -181,7 +181,7 @@ def test_without_lua_the_error_says_what_to_install(
 ) -> None:
     monkeypatch.setitem(sys.modules, missing, None)
 
-    with pytest.raises(Refused, match="pip install lupa"):
+    with pytest.raises(ErrorReply, match="pip install lupa"):
         asyncio.run(run_script(scripts.Scripts()))
 
 
@@ -255,7 +255,7 @@ def test_a_process_serves_one_user_and_idle_processes_are_bounded(
         return [process.returncode is None for process in processes]
 
     async def use() -> None:
-        pool = scripts.Helpers()
+        pool = scripts.ScriptWorkerPool()
         first, second, third = (scripts.Scripts(pool) for _ in range(3))
         try:
             for user in (first, second, first):

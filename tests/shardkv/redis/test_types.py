@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.redis.commands import bits, keys, strings
 from shardkv.redis.commands.table import COMMANDS, Call
-from shardkv.redis.data.replies import Refused
+from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.values import MARK, lines
 from shardkv.redis.scripts import SCRIPTS
 from tests.support.redis_keys import Keys, session, told
@@ -23,7 +23,7 @@ def test_answers_are_those_of_redis() -> None:
     for line, _ in ANSWERS:
         try:
             answers.append(told(store.ask(*[word.encode() for word in shlex.split(line)])))
-        except Refused as refused:  # too few words
+        except ErrorReply as refused:  # too few words
             answers.append(refused.text)
 
     assert [*zip([line for line, _ in ANSWERS], answers, strict=True)] == ANSWERS
@@ -104,9 +104,9 @@ def test_bytes_of_another_program_are_refused_and_can_be_replaced(packed: bytes)
 
     assert told(store.ask(b"HGET", b"k", b"a")) == "ERR this value was changed by another program"
     assert store.ask(b"EXPIRE", b"k", b"10") == 1
-    with pytest.raises(Refused, match="ERR this value was changed"):
+    with pytest.raises(ErrorReply, match="ERR this value was changed"):
         store.ask(b"RENAME", b"k", b"l")
     assert store.ask(b"DEL", b"k") == 1
     assert told(store.ask(b"SET", b"k", data)).startswith("ERR a string cannot begin")
-    with pytest.raises(Refused, match="ERR a string cannot begin"):
+    with pytest.raises(ErrorReply, match="ERR a string cannot begin"):
         store.ask(b"SETRANGE", b"k", b"0", data)

@@ -18,7 +18,7 @@ from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.auth.passwords import GUESSES_MAX, WAITING_MAX, PasswordChecker
 from shardkv.protocol.access import Identity
-from shardkv.redis.accounts import Access, Accounts
+from shardkv.redis.accounts import Accounts, StoreSession
 from tests.support.fake_store import FakeStore
 from tests.support.users import OPS, SALT, TABLE, with_password
 
@@ -69,13 +69,13 @@ class Server:
         return SALT
 
     @asynccontextmanager
-    async def opened(self, credential: Credential) -> AsyncIterator[tuple[Access, Identity]]:
+    async def opened(self, credential: Credential) -> AsyncIterator[tuple[StoreSession, Identity]]:
         async def who(_: bool) -> Identity:
             return Identity(self._keeper.known(credential).name, 1, (), ())
 
         first, store = await who(False), FakeStore()
         clerk = Clerk(store, store, rng=Random(1))
-        yield Access(clerk, who), first
+        yield StoreSession(clerk, who), first
         await clerk.close()
 
 
