@@ -21,9 +21,9 @@ from shardkv import errors
 from shardkv.access import rules
 from shardkv.access.table import ANYBODY
 from shardkv.admin.operator import is_mismatch
-from shardkv.diagnosis.events import Local, local_events
+from shardkv.diagnosis.events import LocalGroupView, local_events
 from shardkv.file_errors import IsAFile
-from shardkv.healing.planner import ClusterView, Growth, HealPolicy, Health, NodeView, plan
+from shardkv.healing.planner import ClusterView, GrowthView, HealPolicy, Health, NodeView, plan
 from shardkv.http.problems import problem_of
 from shardkv.protocol.admin import SUPERSEDED, HealthReport
 from shardkv.redis import errors as redis_errors
@@ -111,7 +111,7 @@ def test_reaching_the_wrong_node_does_not_look_like_reaching_the_wrong_cluster()
 
 
 def growing(*nodes: NodeView, new: float = 0.0, close: float = 0.0) -> ClusterView:
-    growth = Growth(3, 1, 64, frozenset({1}), frozenset({1}))
+    growth = GrowthView(3, 1, 64, frozenset({1}), frozenset({1}))
     return replace(cluster(*nodes, group(1)), growth=growth, new_seconds=new, close_seconds=close)
 
 
@@ -191,8 +191,12 @@ def test_a_line_about_a_silent_node_starts_with_its_name(
 def test_the_texts_that_identify_events() -> None:
     """`shardkv status` merges the event logs of all nodes by text, and a restarted node compares
     new events with the texts that it stored. A reworded event would be shown twice."""
-    before = Local(1, 4, "n2", "", ("n1", "n2"))
-    replicas = [Local(1, 5, "", "", ("n1", "n3")), Local(2, 6, "n3", ""), Local(3, 1, "", "WHY")]
+    before = LocalGroupView(1, 4, "n2", "", ("n1", "n2"))
+    replicas = [
+        LocalGroupView(1, 5, "", "", ("n1", "n3")),
+        LocalGroupView(2, 6, "n3", ""),
+        LocalGroupView(3, 1, "", "WHY"),
+    ]
 
     assert [event.text for event in local_events("n1", replicas, 9, {1: before})] == [
         "group 1 has no leader",
