@@ -33,7 +33,7 @@ from bench.cluster import PROGRAM, Running, cluster
 from bench.growth import filled, on_the_loop
 from bench.measuring import median, quantile, save
 from shardkv import aio
-from shardkv.cli.bench import Load, Values
+from shardkv.cli.bench import ValueGenerator, Workload
 from shardkv.client.clerk import Clerk
 from shardkv.errors import ShardKVError
 
@@ -61,9 +61,9 @@ class Spans:
         else:
             self.done.append((began, time.time()))
 
-    async def closed_loops(self, kv: Clerk, load: Load, rng: Random) -> None:
+    async def closed_loops(self, kv: Clerk, load: Workload, rng: Random) -> None:
         """Run `load.clients` clients until `stopped`. Each puts again as soon as it is answered."""
-        values = Values(rng, load.value_bytes)
+        values = ValueGenerator(rng, load.value_bytes)
 
         async def client() -> None:
             while not self.stopped:
@@ -71,10 +71,10 @@ class Spans:
 
         await asyncio.gather(*(client() for _ in range(load.clients)))
 
-    async def at_a_rate(self, kv: Clerk, load: Load, rate: float, rng: Random) -> None:
+    async def at_a_rate(self, kv: Clerk, load: Workload, rate: float, rng: Random) -> None:
         """Put `rate` times a second for `load.seconds`, however fast the puts are answered (an open
         loop)."""
-        values, tasks = Values(rng, load.value_bytes), set[asyncio.Task[None]]()
+        values, tasks = ValueGenerator(rng, load.value_bytes), set[asyncio.Task[None]]()
         begun, sent = time.perf_counter(), 0
         while (passed := time.perf_counter() - begun) < load.seconds:
             for _ in range(int(passed * rate) - sent):
@@ -197,7 +197,7 @@ async def compaction(running: Running, options: argparse.Namespace) -> dict[str,
     rng = Random(3)
     async with aio.connect(running.endpoints, timeout=60) as kv:
         capacity = Spans()
-        load = Load(
+        load = Workload(
             clients=100, seconds=options.seconds, keys=options.keys, value_bytes=options.big
         )
         loading = asyncio.ensure_future(capacity.closed_loops(kv, load, rng))
@@ -278,7 +278,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     measures = {"restart": restarts, "newcomer": newcomer, "compaction": compaction}
     found: dict[str, Any] = {}
     with cluster("--groups", "1") as running:
-        load = Load(clients=1, seconds=0, value_bytes=options.size)
+        load = Workload(clients=1, seconds=0, value_bytes=options.size)
         seconds = on_the_loop(filled(running, 0, options.keys, load))
         print(f"filled with {options.keys:,} keys in {seconds:.1f} s", flush=True)
         for event in options.only:

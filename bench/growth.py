@@ -31,7 +31,7 @@ from typing import Any, Final, TypeVar
 from bench.cluster import Running, cluster
 from bench.measuring import cpu_seconds, median, memory_megabytes, save
 from shardkv import aio
-from shardkv.cli.bench import Figures, Load, Measured, Values, measure
+from shardkv.cli.bench import BenchSummary, Measurements, ValueGenerator, Workload, measure
 from shardkv.client.clerk import Clerk
 from shardkv.process.run import loop_factory
 
@@ -60,7 +60,7 @@ async def fill(kv: Clerk, first: int, end: int, value_bytes: int, prefix: bytes)
         How many seconds that took.
     """
     begun = time.monotonic()
-    values = Values(Random(end), value_bytes)
+    values = ValueGenerator(Random(end), value_bytes)
     numbers = iter(range(first, end))
 
     async def some() -> None:
@@ -71,14 +71,14 @@ async def fill(kv: Clerk, first: int, end: int, value_bytes: int, prefix: bytes)
     return time.monotonic() - begun
 
 
-async def loaded(running: Running, load: Load, rng: Random) -> Measured:
+async def loaded(running: Running, load: Workload, rng: Random) -> Measurements:
     async with aio.connect(running.endpoints, timeout=60) as kv:
         warm = [kv.put(load.prefix + b"warm/%d" % n, b"") for n in range(load.clients)]
         await asyncio.gather(*warm)  # open sessions and connections first: they are not measured
         return await measure(kv, load, rng)
 
 
-async def filled(running: Running, first: int, end: int, load: Load) -> float:
+async def filled(running: Running, first: int, end: int, load: Workload) -> float:
     async with aio.connect(running.endpoints, timeout=120) as kv:
         return await fill(kv, first, end, load.value_bytes, load.prefix)
 
@@ -140,7 +140,7 @@ def step(
     row: dict[str, Any] = {"keys": keys, "loads": []}
     for gets in (0.0, 1.0):
         if gets and keys > SMALL and options.reads_first:
-            reads = Load(
+            reads = Workload(
                 clients=options.clients, seconds=options.reads_first, gets=1.0, keys=keys,
                 value_bytes=options.size,
             )  # fmt: skip
@@ -153,13 +153,13 @@ def step(
                 ("small", small, grown, SMALL),
                 ("grown", grown, small, keys),
             ):
-                load = Load(
+                load = Workload(
                     clients=options.clients, seconds=options.seconds, gets=gets, keys=held,
                     value_bytes=options.size,
                 )  # fmt: skip
                 with standing_still(other):
                     measured = on_the_loop(loaded(running, load, rng))
-                found[name] = Figures.of(measured).as_dict()
+                found[name] = BenchSummary.of(measured).as_dict()
             rounds.append(found)
         row["loads"].append({"gets": gets, "rounds": rounds})
         share = relative_rate(row["loads"][-1])[0]
@@ -197,7 +197,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--out", default="growth", help="name of the result file")
     options = parser.parse_args(arguments)
     rng, rows = Random(1), []
-    load = Load(clients=options.clients, seconds=0, value_bytes=options.size)
+    load = Workload(clients=options.clients, seconds=0, value_bytes=options.size)
     with cluster("--groups", "1") as small, cluster("--groups", "1") as grown:
         on_the_loop(filled(small, 0, SMALL, load))
         empty = memory(grown)

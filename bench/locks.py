@@ -25,7 +25,7 @@ from bench.measuring import median, quantile, save
 from bench.peers import etcd
 from bench.stores import OURS
 from shardkv import aio
-from shardkv.cli.bench import Load
+from shardkv.cli.bench import Workload
 
 FREE: Final = "lock and release"
 PUT: Final = "a put, to compare"
@@ -84,7 +84,7 @@ async def passed_on(running: Running, clients: int, seconds: float) -> Round:
 
 
 async def theirs(peer: etcd.GoClient, what: str, clients: int, seconds: float) -> Round:
-    load = Load(clients=clients, seconds=seconds)
+    load = Workload(clients=clients, seconds=seconds)
     found = (await asyncio.to_thread(peer.asked(what).measure, load)).figures
     return {"times": found.operations, "p50_ms": found.p50_ms, "p99_ms": found.p99_ms}
 

@@ -25,7 +25,7 @@ from bench.measuring import cpu_seconds, median, quantile, save
 from bench.peers import etcd
 from raft.types import GroupId
 from shardkv import aio
-from shardkv.cli.bench import Load, Values, fill
+from shardkv.cli.bench import ValueGenerator, Workload, fill
 from shardkv.client.clerk import Clerk
 from shardkv.client.txn.optimistic import Transaction
 from shardkv.errors import CheckFailed
@@ -75,10 +75,10 @@ async def measured(
     }
 
 
-async def loads(kv: Clerk, load: Load) -> dict[str, Act]:
+async def loads(kv: Clerk, load: Workload) -> dict[str, Act]:
     """What is measured, by its name."""
     await fill(kv, load, Random(0))
-    draw = Values(Random(1), load.value_bytes).draw
+    draw = ValueGenerator(Random(1), load.value_bytes).draw
     assert kv.config is not None
     config, routing = kv.config, SlotRouting(len(kv.config.shards))
     by_group: dict[GroupId, list[bytes]] = {}
@@ -131,7 +131,7 @@ async def run(
     options: argparse.Namespace, running: Running, peer: etcd.GoClient | None
 ) -> list[dict[str, Any]]:
     rows: list[dict[str, Any]] = []
-    load = Load(clients=1, seconds=options.seconds, value_bytes=options.size)
+    load = Workload(clients=1, seconds=options.seconds, value_bytes=options.size)
     pids = {f"n{number + 1}": pid for number, pid in enumerate(running.pids)}
     async with aio.connect(",".join(running.endpoints)) as kv:
         acts = await loads(kv, load)
@@ -145,7 +145,7 @@ async def run(
                         found = await measured(act, clients, options.seconds, pids)
                         seen.setdefault(name, []).append(found)
                 if peer is not None:
-                    theirs = Load(
+                    theirs = Workload(
                         clients=clients, seconds=options.seconds, value_bytes=options.size
                     )
                     found = await asyncio.to_thread(peer.with_cpu, theirs)
@@ -195,7 +195,7 @@ def main() -> None:
         peer = None
         if not etcd.missing():
             there = stack.enter_context(etcd.started())
-            there.fill(Load(clients=64, seconds=1, value_bytes=options.size))
+            there.fill(Workload(clients=64, seconds=1, value_bytes=options.size))
             peer = there.asked("transactions")
         rows = on_the_loop(run(options, running, peer))
     save(options.out, options, rows=rows, **etcd.versions())

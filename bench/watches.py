@@ -25,7 +25,7 @@ from bench.measuring import cpu_seconds, median, memory_megabytes, quantile, sav
 from bench.peers import etcd
 from bench.stores import OURS
 from shardkv import aio
-from shardkv.cli.bench import Load
+from shardkv.cli.bench import Workload
 from shardkv.client.clerk import Clerk
 from shardkv.client.watches import Watch
 
@@ -98,7 +98,7 @@ async def reached_theirs(
     asking = peer.asked(
         "watches", "-rate", str(rate), "-share", str(share), "-connections", connections
     )
-    found = await asyncio.to_thread(asking.with_cpu, Load(clients=watchers, seconds=seconds))
+    found = await asyncio.to_thread(asking.with_cpu, Workload(clients=watchers, seconds=seconds))
     nodes = [us for name, us in found["cpu_us"].items() if name != "client"]
     return {
         "p50_ms": found["p50_ms"],

@@ -5,14 +5,14 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from bench.measuring import CpuWatch
-from shardkv.cli.bench import Figures, Measured
+from shardkv.cli.bench import BenchSummary, Measurements
 
 
 @dataclass(frozen=True, slots=True)
 class Taken:
     """The figures of one measurement, and the interval that it covered."""
 
-    figures: Figures
+    figures: BenchSummary
     began: float
     """A `time.time()`."""
     seconds: float
@@ -20,8 +20,10 @@ class Taken:
     """The CPU time of all client processes together."""
 
     @classmethod
-    def of(cls, measured: Measured) -> "Taken":
-        return cls(Figures.of(measured), measured.began, measured.seconds, measured.cpu_seconds)
+    def of(cls, measured: Measurements) -> "Taken":
+        return cls(
+            BenchSummary.of(measured), measured.began, measured.seconds, measured.cpu_seconds
+        )
 
 
 Generator: TypeAlias = Callable[[str, int], Taken]

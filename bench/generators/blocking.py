@@ -11,7 +11,7 @@ from typing import Any, Final
 from bench.builds import BenchmarkError
 from bench.generators.base import Generator, Taken
 from bench.stores import HOST, KEYS, PREFIX, VALUE_BYTES, Cluster
-from shardkv.cli.bench import Measured
+from shardkv.cli.bench import Measurements
 
 WORKER: Final = Path(__file__).with_name("blocking_worker.py")
 START_DELAY_SECONDS: Final = 0.05
@@ -73,6 +73,6 @@ def blocking(store: Cluster, *, processes: int = 1, threads: int = 1) -> Iterato
             for worker in workers:
                 worker.send(operation=operation, start=start, seconds=seconds)
             replies = [worker.receive() for worker in workers]
-            return Taken.of(Measured.together([Measured.read(reply) for reply in replies]))
+            return Taken.of(Measurements.together([Measurements.read(reply) for reply in replies]))
 
         yield generate

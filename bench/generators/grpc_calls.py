@@ -20,7 +20,7 @@ from typing import Final
 from bench.builds import BenchmarkError
 from bench.generators.base import Generator, Taken
 from bench.stores import HOST, VALUE_BYTES, Cluster, records
-from shardkv.cli.bench import Measured
+from shardkv.cli.bench import Measurements
 
 DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
 END_STREAM, ACK, END_HEADERS = 1, 1, 4
@@ -72,7 +72,7 @@ class Calls:
 
     def run(
         self, port: int, method: str, connections: int, in_flight: int, seconds: float
-    ) -> Measured:
+    ) -> Measurements:
         with contextlib.ExitStack() as stack:
             selector = stack.enter_context(selectors.DefaultSelector())
             for _ in range(connections):
@@ -89,7 +89,7 @@ class Calls:
                 for key, _ in events:
                     pending -= self._advance(key.data, end)
             elapsed, cpu = time.time() - began, time.thread_time() - cpu
-        return Measured(elapsed, tuple(self._took_us), self._errors, began, cpu)
+        return Measurements(elapsed, tuple(self._took_us), self._errors, began, cpu)
 
     def _advance(self, connection: "_Connection", end: float) -> int:
         """Record finished calls and replace them until `end`; return how many were not replaced."""

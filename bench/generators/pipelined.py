@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from bench.generators.base import Generator, Taken
 from bench.generators.grpc_calls import grpc
 from bench.stores import KEYS, PREFIX, VALUE_BYTES, Cluster, Shardkv, run
-from shardkv.cli.bench import Figures
+from shardkv.cli.bench import BenchSummary
 
 
 @contextlib.contextmanager
@@ -29,7 +29,7 @@ def pipelined(store: Cluster, *, in_flight: int) -> Iterator[Generator]:
     def generate(operation: str, seconds: int) -> Taken:
         gets = "1" if operation == "get" else "0"
         found = json.loads(run([*command, "--gets", gets, "--seconds", str(seconds)]))["figures"][0]
-        figures = Figures(**{name: found[name] for name in Figures.__dataclass_fields__})
+        figures = BenchSummary(**{name: found[name] for name in BenchSummary.__dataclass_fields__})
         return Taken(figures, found["began"], found["seconds"], found["cpu_seconds"])
 
     yield generate

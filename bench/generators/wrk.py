@@ -9,7 +9,7 @@ from typing import Final
 
 from bench.generators.base import Generator, Taken
 from bench.stores import HOST, VALUE_BYTES, Cluster, HttpRequest, records, run
-from shardkv.cli.bench import Figures
+from shardkv.cli.bench import BenchSummary
 
 SCRIPT: Final = Path(__file__).with_suffix(".lua")
 
@@ -31,7 +31,7 @@ def http(store: Cluster, *, connections: int) -> Iterator[Generator]:
             ]  # fmt: skip
             result = json.loads(run(command).splitlines()[-1])
             p50, p90, p99, p999, longest = (us / 1000 for us in result["latency_us"])
-            figures = Figures(
+            figures = BenchSummary(
                 operations=result["operations"], errors=result["errors"],
                 per_second=result["operations"] / result["seconds"],
                 p50_ms=p50, p90_ms=p90, p99_ms=p99, p999_ms=p999, max_ms=longest,

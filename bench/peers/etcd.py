@@ -16,7 +16,7 @@ from typing import Any, Final
 from bench.builds import Build
 from bench.generators.base import Taken, with_cpu
 from bench.stores import HOST, Etcd, run
-from shardkv.cli.bench import Load, Measured
+from shardkv.cli.bench import Measurements, Workload
 
 NAME: Final = Etcd.name
 SOURCE: Final = Path(__file__).parent / "etcd_load"
@@ -40,20 +40,20 @@ class GoClient:
         """
         return GoClient(self._program, self._cluster, ["-what", what, *flags])
 
-    def fill(self, load: Load) -> None:
+    def fill(self, load: Workload) -> None:
         self._run(load, "-fill", "-clients", "64")
 
-    def measure(self, load: Load) -> Taken:
+    def measure(self, load: Workload) -> Taken:
         printed = self._run(
             load, "-clients", str(load.clients), "-seconds", str(load.seconds),
             "-gets", str(load.gets), *self._flags,
         )  # fmt: skip
-        return Taken.of(Measured.read(printed))
+        return Taken.of(Measurements.read(printed))
 
-    def with_cpu(self, load: Load) -> dict[str, Any]:
+    def with_cpu(self, load: Workload) -> dict[str, Any]:
         return with_cpu(self._cluster.pids, lambda: self.measure(load))
 
-    def _run(self, load: Load, *flags: str) -> str:
+    def _run(self, load: Workload, *flags: str) -> str:
         leader = f"{HOST}:{self._cluster.grpc_port(self._cluster.leader())}"
         sizes = ("-keys", str(load.keys), "-size", str(load.value_bytes))
         return run([str(self._program), "-endpoints", leader, *sizes, *flags])

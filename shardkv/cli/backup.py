@@ -16,9 +16,9 @@ from shardkv.admin.cluster_init import BASE_PORT_DEFAULT, NODES_MAX, REPLICAS_MA
 from shardkv.backup import files
 from shardkv.backup.create import CALL_SECONDS, BackupCreator
 from shardkv.backup.manifest import Manifest
-from shardkv.cli.connection import Reached, controller
+from shardkv.cli.connection import ClusterConnection, controller
 from shardkv.cli.hinted_writes import not_backed_up, prefixes_of
-from shardkv.cli.request import Place, Request, Seconds, Whole, print_json, run, talks
+from shardkv.cli.request import PathType, Request, Seconds, WholeNumber, print_json, run, talks
 from shardkv.diagnosis.ask_nodes import ask
 from shardkv.protocol.backup import SETTINGS, NodeSettings
 from shardkv.protocol.hinted_handoff import ABOUT, HintQueueStatus
@@ -47,7 +47,7 @@ Examples:
 @click.argument("words", nargs=-1, required=True, metavar="[verify] DIR")
 @click.option(
     "--rate",
-    type=Whole(1, RATE_MAX),
+    type=WholeNumber(1, RATE_MAX),
     default=RATE_DEFAULT,
     show_default=True,
     metavar="MIB",
@@ -75,7 +75,7 @@ def backup(request: Request, words: tuple[str, ...], rate: int, wait: float) -> 
         raise click.UsageError("one DIR is needed: `shardkv backup DIR`, or `backup verify DIR`")
     if rest[0] == "-":
         raise click.UsageError("a backup is a directory; `shardkv export '' -` writes to a pipe")
-    directory = Place().convert(rest[0], None, None)
+    directory = PathType().convert(rest[0], None, None)
     if verifying:
         manifest, _ = files.verify(directory, _tell)
     else:
@@ -105,7 +105,7 @@ async def _take(request: Request, writer: files.BackupWriter, rate: int, wait: f
             await cancel_and_wait(watch)
 
 
-async def _settings_of(reached: Reached) -> Carried | None:
+async def _settings_of(reached: ClusterConnection) -> Carried | None:
     """Ask the nodes for the settings that a restore carries over; None if no node reports any."""
     found = await reached.survey()
     nodes = {status.client: name for name, status in found.seen.items() if status is not None}
@@ -189,9 +189,11 @@ Examples:
   shardkv up --data ./new
 """
 )
-@click.argument("directory", type=Place(), metavar="DIR")
-@click.option("--data", type=Place(), required=True, help="Where to make it; new or empty.")
-@click.option("--nodes", type=Whole(1, NODES_MAX), help="Nodes. [default: as many as there were]")
+@click.argument("directory", type=PathType(), metavar="DIR")
+@click.option("--data", type=PathType(), required=True, help="Where to make it; new or empty.")
+@click.option(
+    "--nodes", type=WholeNumber(1, NODES_MAX), help="Nodes. [default: as many as there were]"
+)
 @click.option(
     "--names",
     metavar="NAME,...",
@@ -200,12 +202,12 @@ Examples:
 )
 @click.option(
     "--replicas",
-    type=Whole(1, REPLICAS_MAX),
+    type=WholeNumber(1, REPLICAS_MAX),
     help="Voters of each group. [default: as in the old cluster, or --nodes if that is less]",
 )
 @click.option(
     "--base-port",
-    type=Whole(1024, 65000),
+    type=WholeNumber(1024, 65000),
     help=f"Node i listens at this + 10 (i - 1) and the two after. [default: {BASE_PORT_DEFAULT}]",
 )
 @click.option("--json", "as_json", is_flag=True, help="Answer in JSON.")

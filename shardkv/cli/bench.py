@@ -2,7 +2,7 @@
 
 The loops are closed: each of the clients asks again as soon as it is answered. The time of every
 operation is kept, so percentiles are exact. `bench/` puts the same loads on other stores; what
-those load generators print is read with `Measured.read`.
+those load generators print is read with `Measurements.read`.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol
 import click
 
 from shardkv.cli.options import single_option
-from shardkv.cli.request import Request, Seconds, Whole, print_json, talks
+from shardkv.cli.request import Request, Seconds, WholeNumber, print_json, talks
 from shardkv.errors import ShardKVError
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.settings import sources
@@ -32,7 +32,7 @@ FILL_IN_FLIGHT: Final = 256
 FILL_BYTES_IN_FLIGHT: Final = 16 * 1024 * 1024
 
 
-class Values:
+class ValueGenerator:
     """Values that differ, and that no compression shortens: slices of one random block.
 
     The same bytes over and over would be a few bytes on the disk of a store that compresses.
@@ -59,7 +59,7 @@ class Store(Protocol):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Load:
+class Workload:
     """What is asked, and how hard."""
 
     clients: int
@@ -73,7 +73,7 @@ class Load:
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class Measurements:
     """What a load came to."""
 
     seconds: float
@@ -86,7 +86,7 @@ class Measured:
     """Of the load generator, while it measured."""
 
     @classmethod
-    def read(cls, text: str) -> "Measured":
+    def read(cls, text: str) -> "Measurements":
         """What a load generator printed: a JSON object."""
         fields = json.loads(text)
         return cls(
@@ -101,7 +101,7 @@ class Measured:
         return json.dumps(asdict(self))
 
     @classmethod
-    def together(cls, parts: Sequence["Measured"]) -> "Measured":
+    def together(cls, parts: Sequence["Measurements"]) -> "Measurements":
         """Several load generators at the same time, as one."""
         began = min(part.began for part in parts)
         ended = max(part.began + part.seconds for part in parts)
@@ -115,7 +115,7 @@ class Measured:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Figures:
+class BenchSummary:
     """Operations a second, and times in milliseconds."""
 
     operations: int
@@ -128,7 +128,7 @@ class Figures:
     max_ms: float
 
     @classmethod
-    def of(cls, measured: Measured) -> "Figures":
+    def of(cls, measured: Measurements) -> "BenchSummary":
         """Of what was answered; of nothing, all are 0."""
         took = sorted(measured.took_us)
 
@@ -162,9 +162,9 @@ HEADING: Final = (
 )
 
 
-async def fill(store: Store, load: Load, rng: Random) -> None:
+async def fill(store: Store, load: Workload, rng: Random) -> None:
     """Put every key once, so that a get finds one."""
-    values = Values(rng, load.value_bytes)
+    values = ValueGenerator(rng, load.value_bytes)
     room = FILL_BYTES_IN_FLIGHT // max(load.value_bytes, 1)
     in_flight = max(1, min(FILL_IN_FLIGHT, room))
 
@@ -175,14 +175,14 @@ async def fill(store: Store, load: Load, rng: Random) -> None:
     await asyncio.gather(*(some(first) for first in range(in_flight)))
 
 
-async def measure(store: Store, load: Load, rng: Random) -> Measured:
+async def measure(store: Store, load: Workload, rng: Random) -> Measurements:
     """Keep `load.clients` operations in flight for `load.seconds`.
 
     Args:
         rng: Draws keys, kinds and values.
     """
     clock = time.perf_counter
-    values = Values(rng, load.value_bytes)
+    values = ValueGenerator(rng, load.value_bytes)
     took: list[int] = []
     errors = 0
     began, used = time.time(), time.process_time()
@@ -205,10 +205,10 @@ async def measure(store: Store, load: Load, rng: Random) -> Measured:
 
     await asyncio.gather(*(client(Random(rng.random())) for _ in range(load.clients)))
     seconds, used = clock() - begun, time.process_time() - used
-    return Measured(seconds, tuple(took), errors, began, used)
+    return Measurements(seconds, tuple(took), errors, began, used)
 
 
-def _key(load: Load, number: int) -> bytes:
+def _key(load: Workload, number: int) -> bytes:
     return b"%s%d" % (load.prefix, number)
 
 
@@ -219,7 +219,7 @@ LATE_SECONDS: Final = 60.0
 """How much longer than asked for the client processes may take, before they are given up."""
 
 
-class Share(click.ParamType[float]):
+class FractionType(click.ParamType[float]):
     """A number from 0 to 1."""
 
     name = "share"
@@ -246,26 +246,30 @@ Examples:
 )
 @click.option(
     "--clients",
-    type=Whole(1, CLIENTS_MAX),
+    type=WholeNumber(1, CLIENTS_MAX),
     multiple=True,
     metavar="N",
     help="Operations in flight; may be given several times.  [default: 1, 10, 100]",
 )
 @click.option("--seconds", type=Seconds(), default=3.0, show_default=True, help="For each figure.")
 @click.option(
-    "--gets", type=Share(), default=0.0, show_default=True, help="Share of linearizable gets."
+    "--gets",
+    type=FractionType(),
+    default=0.0,
+    show_default=True,
+    help="Share of linearizable gets.",
 )
-@click.option("--keys", type=Whole(1, KEYS_MAX), default=10_000, show_default=True)
+@click.option("--keys", type=WholeNumber(1, KEYS_MAX), default=10_000, show_default=True)
 @click.option(
     "--size",
-    type=Whole(0, VALUE_BYTES_MAX),
+    type=WholeNumber(0, VALUE_BYTES_MAX),
     default=256,
     show_default=True,
     help="Bytes of a value.",
 )
 @click.option(
     "--processes",
-    type=Whole(1, PROCESSES_MAX),
+    type=WholeNumber(1, PROCESSES_MAX),
     default=1,
     show_default=True,
     help="Client processes that share the load.",
@@ -296,7 +300,7 @@ def bench(
     if len(os.fsencode(prefix)) > KEY_BYTES_MAX - len(str(keys)):
         raise misused(f"--prefix: a key has at most {KEY_BYTES_MAX} bytes")
     loads = [
-        Load(
+        Workload(
             clients=number,
             seconds=seconds,
             gets=gets,
@@ -318,7 +322,7 @@ def bench(
             measured = _run(_one(request, load, fills=fills))
         else:
             measured = _run(_several(request, load, processes, fills=fills))
-        found = Figures.of(measured)
+        found = BenchSummary.of(measured)
         figures.append(
             {
                 "clients": load.clients,
@@ -334,7 +338,7 @@ def bench(
         print_json({"gets": gets, "keys": keys, "bytes": size, "figures": figures})
 
 
-def _run(work: "Coroutine[Any, Any, Measured]") -> "Measured":
+def _run(work: "Coroutine[Any, Any, Measurements]") -> "Measurements":
     """Run a coroutine on the same kind of loop as nodes do."""
     from shardkv.cli.failures import Exit, Failure
     from shardkv.process.run import loop_factory
@@ -346,7 +350,9 @@ def _run(work: "Coroutine[Any, Any, Measured]") -> "Measured":
         raise Failure(Exit.UNKNOWN, "interrupted", "Interrupted") from None
 
 
-async def _one(request: Request, load: "Load", *, fills: bool, waits: bool = False) -> "Measured":
+async def _one(
+    request: Request, load: "Workload", *, fills: bool, waits: bool = False
+) -> "Measurements":
     """Make the load of one process.
 
     Processes that share a load must begin together. So with `waits` it prints `ready`, and begins
@@ -368,7 +374,9 @@ async def _one(request: Request, load: "Load", *, fills: bool, waits: bool = Fal
         return await measure(store, load, rng)
 
 
-async def _several(request: Request, load: "Load", processes: int, *, fills: bool) -> "Measured":
+async def _several(
+    request: Request, load: "Workload", processes: int, *, fills: bool
+) -> "Measurements":
     """Make the load by several processes, which run this same command."""
     from shardkv.errors import Unavailable
 
@@ -418,7 +426,7 @@ async def _several(request: Request, load: "Load", processes: int, *, fills: boo
         raise ShardKVError("the client processes were refused; they said why")
     if any(child.returncode for child in children):
         raise Unavailable("a client process failed; it said why")
-    return Measured.together([Measured.read(out.decode()) for out, _ in printed])
+    return Measurements.together([Measurements.read(out.decode()) for out, _ in printed])
 
 
 async def _line(child: asyncio.subprocess.Process) -> bytes:

@@ -21,7 +21,7 @@ from shardkv.cli.connection import controller
 from shardkv.cli.options import Switch
 from shardkv.cli.request import (
     Request,
-    Whole,
+    WholeNumber,
     few_copies_option,
     print_json,
     run,
@@ -104,7 +104,7 @@ Examples:
   shardkv ctl leave 1 --dry-run
 """
 )
-@click.argument("gids", nargs=-1, required=True, type=Whole(0, GID_MAX), metavar="GID...")
+@click.argument("gids", nargs=-1, required=True, type=WholeNumber(0, GID_MAX), metavar="GID...")
 @_dry_run_option
 @talks
 def leave(request: Request, gids: tuple[int, ...], dry_run: bool) -> None:
@@ -133,8 +133,8 @@ Examples:
   shardkv ctl move 17 2 --dry-run
 """
 )
-@click.argument("shard", type=Whole(0, 2**31 - 1))
-@click.argument("gid", type=Whole(0, GID_MAX))
+@click.argument("shard", type=WholeNumber(0, 2**31 - 1))
+@click.argument("gid", type=WholeNumber(0, GID_MAX))
 @_dry_run_option
 @talks
 def move(request: Request, shard: int, gid: int, dry_run: bool) -> None:
@@ -158,7 +158,7 @@ Examples:
   shardkv ctl query 3 --json
 """
 )
-@click.argument("number", required=False, type=Whole(0, 2**63 - 1))
+@click.argument("number", required=False, type=WholeNumber(0, 2**63 - 1))
 @talks
 def query(request: Request, number: int | None) -> None:
     """Show a configuration: which group owns which shard. The newest, unless NUMBER is given."""
@@ -264,8 +264,8 @@ Examples:
   shardkv ctl copies 1 --group 5     # but of group 5 one
 """
 )
-@click.argument("number", required=False, type=Whole(1, VOTERS_MAX))
-@click.option("--group", type=Whole(0, GID_MAX), metavar="GID", help="Only of this group.")
+@click.argument("number", required=False, type=WholeNumber(1, VOTERS_MAX))
+@click.option("--group", type=WholeNumber(0, GID_MAX), metavar="GID", help="Only of this group.")
 @click.option("--dry-run", is_flag=True, help="Show what would be wished for; change nothing.")
 @talks
 def copies(request: Request, number: int | None, group: int | None, dry_run: bool) -> None:

@@ -35,7 +35,7 @@ from shardkv.settings.values import OFF, ConfigError, is_off
 
 
 @dataclass(frozen=True, slots=True)
-class Reached:
+class ClusterConnection:
     """A cluster that a command is connected to."""
 
     transport: GrpcTransport
@@ -76,7 +76,7 @@ def check_let_in(answers: Iterable[object]) -> None:
             raise error
 
 
-class _Asker(NamedTuple):
+class _ConnectionOptions(NamedTuple):
     """Whom a command asks, and as who."""
 
     name: str
@@ -86,7 +86,7 @@ class _Asker(NamedTuple):
     node_secret: bytes = b""
 
 
-def _as_node(request: Request, directory: Path) -> _Asker:
+def _as_node(request: Request, directory: Path) -> _ConnectionOptions:
     """As the node of a directory: with its secret and certificate, which may do everything.
 
     Raises ConfigError, DataUnusable.
@@ -101,7 +101,9 @@ def _as_node(request: Request, directory: Path) -> _Asker:
     known = (settings.client, *node_directory.remembered_endpoints(directory))
     addresses = request.addresses() if request.endpoints else tuple(dict.fromkeys(known))
     secret = node_secret.read(directory, settings.node_secret_file)
-    return _Asker(settings.node, addresses, files_of(settings) or request.tls(), None, secret)
+    return _ConnectionOptions(
+        settings.node, addresses, files_of(settings) or request.tls(), None, secret
+    )
 
 
 def _secret_instead(login: Login, found: ClusterInfo) -> bytes:
@@ -132,7 +134,9 @@ async def find(request: Request) -> ClusterInfo:
 
 
 @asynccontextmanager
-async def reach(request: Request, name: str, login: Login | None = None) -> AsyncIterator[Reached]:
+async def reach(
+    request: Request, name: str, login: Login | None = None
+) -> AsyncIterator[ClusterConnection]:
     """Learn the cluster's id from its endpoints, and connect to it for the time of the block.
 
     If what the block does gets no answer, the error that leaves it says which nodes are missing.
@@ -143,7 +147,9 @@ async def reach(request: Request, name: str, login: Login | None = None) -> Asyn
     if request.as_node is not None:
         asker = _as_node(request, request.as_node)
     else:
-        asker = _Asker(name, request.addresses(), request.tls(), login or request.login())
+        asker = _ConnectionOptions(
+            name, request.addresses(), request.tls(), login or request.login()
+        )
     addresses = asker.addresses
     tls = asker.files.dialling() if asker.files is not None else None
     if asker.login is not None:
@@ -157,7 +163,7 @@ async def reach(request: Request, name: str, login: Login | None = None) -> Asyn
     else:
         shown = node_secret.proof(asker.node_secret, found.cluster, asker.name)
     transport = GrpcTransport(found.cluster, asker.name, tls=tls, credential=shown)
-    reached = Reached(transport, addresses, found.cluster)
+    reached = ClusterConnection(transport, addresses, found.cluster)
     try:
         if shown is not None and asker.login is not None:
             reached = replace(
@@ -183,7 +189,7 @@ async def reach(request: Request, name: str, login: Login | None = None) -> Asyn
 @asynccontextmanager
 async def controller(
     request: Request, name: str
-) -> AsyncIterator[tuple[ControllerClient, Reached]]:
+) -> AsyncIterator[tuple[ControllerClient, ClusterConnection]]:
     """Connect to a cluster for the time of the block, with a client of its controller."""
     async with reach(request, name) as reached:
         client = ControllerClient(

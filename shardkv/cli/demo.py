@@ -36,7 +36,7 @@ from raft.host.background import cancel_and_wait
 from shardkv import aio
 from shardkv.admin.operator import Operator
 from shardkv.cli.failures import Exit
-from shardkv.cli.request import Whole
+from shardkv.cli.request import WholeNumber
 from shardkv.client.clerk import Clerk
 from shardkv.datadir import cluster_file
 from shardkv.datadir.cluster_file import ClusterFile
@@ -332,7 +332,7 @@ async def _shardkv(
     )  # fmt: skip
 
 
-class Load:
+class Workload:
     """What clients do throughout the story. The last clerk only reads."""
 
     def __init__(self, clerks: list[Clerk], files: Files) -> None:
@@ -429,7 +429,7 @@ def a_key_of_each_shard() -> dict[int, bytes]:
     return keys
 
 
-class Story:
+class Demo:
     """The story, step by step; `say` gets a line for each."""
 
     def __init__(self, cluster: Cluster, say: Callable[[str], None]) -> None:
@@ -461,7 +461,7 @@ class Story:
             transport = GrpcTransport(bytes.fromhex(file.cluster), "demo", tls=secured)
             stack.push_async_callback(transport.close)
             operator = Operator(transport, self._cluster.clients)
-            load = Load(clerks, Files(contents))
+            load = Workload(clerks, Files(contents))
             await load.start()
             try:
                 outage, unavailable = await self._suffer(operator, load)
@@ -488,7 +488,7 @@ class Story:
             f"verified {len(contents):,} files, {appends:,} appends: nothing lost, nothing doubled"
         )
 
-    async def _suffer(self, operator: Operator, load: Load) -> tuple[float, float]:
+    async def _suffer(self, operator: Operator, load: Workload) -> tuple[float, float]:
         """Everything that is done to the cluster.
 
         Returns:
@@ -515,7 +515,7 @@ class Story:
         await self._passes_more(load)
         return outage, unavailable
 
-    async def _kill_a_leader(self, operator: Operator, load: Load) -> float:
+    async def _kill_a_leader(self, operator: Operator, load: Workload) -> float:
         """Kill the node that leads group 1, go on, start it again; seconds without service."""
 
         async def led() -> tuple[str, ReplicaStatus] | None:  # perhaps between two leaders
@@ -543,7 +543,7 @@ class Story:
         self._tell(f"{node} is started again, and has caught up")
         return outage
 
-    async def _verify(self, clerk: Clerk, load: Load) -> int:
+    async def _verify(self, clerk: Clerk, load: Workload) -> int:
         """Compare everything; returns the number of appends."""
         waiting = iter(load.files.contents.items())
         await asyncio.gather(*(check_files(clerk, load.files, waiting) for _ in range(WRITERS)))
@@ -565,13 +565,13 @@ class Story:
                 raise DemoFailed(f"`shardkv ctl {' '.join(arguments)}` failed")
             self._tell("... no answer in time; once more, which is safe")
 
-    async def _settled(self, operator: Operator, load: Load, config: int) -> None:
+    async def _settled(self, operator: Operator, load: Workload, config: int) -> None:
         async def settled() -> bool:
             return has_settled(config, await operator.observe())
 
         await self._until(f"configuration {config} to settle", settled, load)
 
-    async def _passes_more(self, load: Load) -> None:
+    async def _passes_more(self, load: Workload) -> None:
         """Until the files have been written once more."""
         before = load.files.passes
 
@@ -580,7 +580,7 @@ class Story:
 
         await self._until("another pass", done, load)
 
-    async def _until(self, what: str, look: Callable[[], Awaitable[T | None]], load: Load) -> T:
+    async def _until(self, what: str, look: Callable[[], Awaitable[T | None]], load: Workload) -> T:
         """The first true answer."""
         began = told = time.monotonic()
         while not (found := await look()):
@@ -626,13 +626,15 @@ def has_settled(config: int, seen: Seen) -> bool:
     return serving == SHARDS
 
 
-class Reads(Protocol):
+class ReadableStore(Protocol):
     """What checking needs of the store."""
 
     async def get_row(self, key: bytes) -> Row: ...
 
 
-async def check_files(clerk: Reads, files: Files, waiting: Iterator[tuple[bytes, bytes]]) -> None:
+async def check_files(
+    clerk: ReadableStore, files: Files, waiting: Iterator[tuple[bytes, bytes]]
+) -> None:
     """Each file holds its bytes, at the version that its last write was answered: a write that was
     done twice would have raised it.
 
@@ -721,7 +723,7 @@ def _bytes_in(directory: Path) -> int:
 async def _run(directory: Path, base_port: int, say: Callable[[str], None]) -> int:
     cluster = Cluster(directory, base_port)
     try:
-        await Story(cluster, say).run()
+        await Demo(cluster, say).run()
         status = await cluster.stop()
         if status != 0:
             raise DemoFailed(f"`shardkv up` ended with status {status}")
@@ -734,7 +736,7 @@ async def _run(directory: Path, base_port: int, say: Callable[[str], None]) -> i
 
 
 @click.command(epilog="Example: shardkv demo --keep ./demo-data")
-@click.option("--base-port", type=Whole(1024, 65000), default=7900, show_default=True)
+@click.option("--base-port", type=WholeNumber(1024, 65000), default=7900, show_default=True)
 @click.option("--keep", type=click.Path(path_type=Path), help="Keep the data, in this directory.")
 def demo(base_port: int, keep: Path | None) -> int:
     """Run 3 nodes that become 6 through kill -9 and a power cut; check every byte at the end.

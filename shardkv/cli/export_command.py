@@ -45,8 +45,8 @@ import click
 from shardkv.cli import output
 from shardkv.cli.failures import misused, refused
 from shardkv.cli.file_transfer import PIECE_BYTES
-from shardkv.cli.options import Reading, reads
-from shardkv.cli.request import Place, Request, print_json, run, talks, text_fields
+from shardkv.cli.options import ReadOptions, reads
+from shardkv.cli.request import PathType, Request, print_json, run, talks, text_fields
 from shardkv.cli.siblings import with_siblings
 from shardkv.limits import KEY_BYTES_MAX, KEY_BYTES_MIN, MIB, VALUE_BYTES_MAX
 from shardkv.protocol.lists import Listed
@@ -264,7 +264,7 @@ class BadExport(Exception):
     """Not an export file, or not a whole one; the message says why and where."""
 
 
-class NoExport(BadExport):
+class NotAnExport(BadExport):
     """Something else than an export file."""
 
 
@@ -327,14 +327,14 @@ def _lines(file: BinaryIO) -> Iterator[tuple[int, str]]:
 def _header(first: tuple[int, str] | None) -> dict[str, Any]:
     """Return the fields of an export's first line. Raises BadExport with what the file is."""
     if first is None:
-        raise NoExport("it is empty")
+        raise NotAnExport("it is empty")
     number, line = first
     try:
         fields = _fields(line, number)
     except BadExport as error:
-        raise NoExport(_other_format(line) or str(error)) from None
+        raise NotAnExport(_other_format(line) or str(error)) from None
     if fields.get("shardkv") != _KIND:
-        raise NoExport(
+        raise NotAnExport(
             'it lacks the header line {"shardkv":"export",...}; plain JSON rows cannot be imported'
         )
     if fields.get("format") != FORMAT:
@@ -428,7 +428,7 @@ Examples:
 @click.argument("place", type=click.UNPROCESSED, metavar="DIRECTORY|-")
 @reads
 @talks
-def export(request: Request, prefix: str, place: str, how: Reading) -> None:
+def export(request: Request, prefix: str, place: str, how: ReadOptions) -> None:
     """Write the keys that begin with PREFIX, with values and files, to DIRECTORY/keys.jsonl.
 
     One JSON object a line; `shardkv import FILE` reads it back exactly. The directory is made when
@@ -440,7 +440,7 @@ def export(request: Request, prefix: str, place: str, how: Reading) -> None:
 
     Keys that end by themselves are left out, and counted: imported, they would stay for ever.
     """
-    to = place if place == STANDARD_OUTPUT else Place().convert(place, None, None)
+    to = place if place == STANDARD_OUTPUT else PathType().convert(place, None, None)
     work = _export(request, os.fsencode(prefix), to, how)
     if open_file(to) != 1:
         _tell(request, *run(work))
@@ -466,7 +466,7 @@ def _tell(request: Request, rows: int, size: int, left_out: int, seconds: float)
 
 
 async def _export(
-    request: Request, prefix: bytes, to: str | Path, how: Reading
+    request: Request, prefix: bytes, to: str | Path, how: ReadOptions
 ) -> tuple[int, int, int, float]:
     from shardkv.client.keys_with_ttl import keys_with_ttl
     from shardkv.protocol.files import is_head

@@ -56,7 +56,7 @@ class Failure(Exception):
         self.status, self.code, self.hint = status, code or status.name.lower(), hint
 
 
-class Told(NamedTuple):
+class ErrorReport(NamedTuple):
     """A failure as it is shown."""
 
     status: Exit
@@ -65,54 +65,58 @@ class Told(NamedTuple):
     hint: str
 
 
-def told(error: BaseException) -> Told:
+def told(error: BaseException) -> ErrorReport:
     """How an exception is shown to the user."""
     name = type(error).__name__
     match error:
         case Failure():
-            return Told(error.status, error.code, str(error), error.hint)
+            return ErrorReport(error.status, error.code, str(error), error.hint)
         case ConfigError():
-            return Told(Exit.USAGE, name, str(error), "")
+            return ErrorReport(Exit.USAGE, name, str(error), "")
         case OutcomeUnknown() | ChangeUnknown() | SessionExpired() | Unknown():
-            return Told(Exit.UNKNOWN, name, f"outcome unknown: {error}", "read before repeating")
+            return ErrorReport(
+                Exit.UNKNOWN, name, f"outcome unknown: {error}", "read before repeating"
+            )
         case Unfinished():
-            return Told(Exit.UNKNOWN, Unavailable.__name__, str(error), "")
+            return ErrorReport(Exit.UNKNOWN, Unavailable.__name__, str(error), "")
         case Unavailable() if error.outage:
-            return Told(Exit.UNKNOWN, name, f"unavailable: {error}", "")
+            return ErrorReport(Exit.UNKNOWN, name, f"unavailable: {error}", "")
         case Unavailable() if error.silent:
             hint = "is the cluster running, and are these its nodes' client ports?"
-            return Told(Exit.UNKNOWN, name, f"unavailable: {error}", hint)
+            return ErrorReport(Exit.UNKNOWN, name, f"unavailable: {error}", hint)
         case Unavailable() | RpcError() if not isinstance(error, Refused):
-            return Told(Exit.UNKNOWN, name, f"unavailable: {error}", "")
+            return ErrorReport(Exit.UNKNOWN, name, f"unavailable: {error}", "")
         case DataUnusable() | StorageFailed():
-            return Told(Exit.UNUSABLE, name, str(error), "")
+            return ErrorReport(Exit.UNUSABLE, name, str(error), "")
         case DataInUse():
-            return Told(Exit.IN_USE, name, str(error), "")
+            return ErrorReport(Exit.IN_USE, name, str(error), "")
         case AddressInUse():
-            return Told(Exit.IN_USE, name, str(error), "stop what listens there, or choose another")
+            return ErrorReport(
+                Exit.IN_USE, name, str(error), "stop what listens there, or choose another"
+            )
         case CannotListen():
             hint = (
                 "if others reach this machine by that host, listen_host says where to listen here"
             )
-            return Told(Exit.IN_USE, name, str(error), f"{hint}, such as 0.0.0.0")
+            return ErrorReport(Exit.IN_USE, name, str(error), f"{hint}, such as 0.0.0.0")
         case NoSuchConfig():  # a definite answer, although it may exist some day
-            return Told(Exit.REFUSED, name, str(error), "")
+            return ErrorReport(Exit.REFUSED, name, str(error), "")
         case ShardKVError() | ShardCtrlerError() | Refused():
             unavailable = getattr(error, "retriable", False)
-            return Told(Exit.UNKNOWN if unavailable else Exit.REFUSED, name, str(error), "")
+            return ErrorReport(Exit.UNKNOWN if unavailable else Exit.REFUSED, name, str(error), "")
         case KeyboardInterrupt():
-            return Told(Exit.UNKNOWN, "interrupted", "interrupted", "")
+            return ErrorReport(Exit.UNKNOWN, "interrupted", "interrupted", "")
         case BrokenPipeError():
-            return Told(Exit.REFUSED, name, "whoever read the output went away", "")
+            return ErrorReport(Exit.REFUSED, name, "whoever read the output went away", "")
         case OSError():
             place = f"{shown(str(error.filename))}: " if error.filename else ""
-            return Told(Exit.REFUSED, name, f"{place}{error.strerror or error}", "")
+            return ErrorReport(Exit.REFUSED, name, f"{place}{error.strerror or error}", "")
         case _:
             hint = "this is a mistake in shardkv; SHARDKV_TRACEBACK=1 shows where"
-            return Told(Exit.REFUSED, name, f"{name}: {error}", hint)
+            return ErrorReport(Exit.REFUSED, name, f"{name}: {error}", hint)
 
 
-def line(failure: Told, command: str) -> str:
+def line(failure: ErrorReport, command: str) -> str:
     """A failure as the line on standard error."""
     text = one_line(failure.message, MESSAGE_CHARACTERS_MAX)
     return f"{command}: {text}" + (f" ({failure.hint})" if failure.hint else "")

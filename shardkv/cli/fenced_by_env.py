@@ -37,7 +37,7 @@ def for_environment(key: bytes) -> str:
     return shown(key, KEY_BYTES_MAX) if 0 in key else os.fsdecode(key)
 
 
-def through_lock(clerk: "Clerk", text: str) -> "ThroughLock":
+def through_lock(clerk: "Clerk", text: str) -> "FencedClerk":
     """A clerk whose writes name a lock.
 
     Args:
@@ -51,10 +51,10 @@ def through_lock(clerk: "Clerk", text: str) -> "ThroughLock":
     if not colon or not (token.isascii() and token.isdigit()) or not claim:
         raise InvalidArgument(f"SHARDKV_LOCK is {quoted(text)}, and not what `shardkv lock` sets")
     key = os.fsencode(claim) if token == start else unescaped(claim)
-    return ThroughLock(clerk, Fenced(clerk, key, int(token)))
+    return FencedClerk(clerk, Fenced(clerk, key, int(token)))
 
 
-class ThroughLock:
+class FencedClerk:
     """A clerk whose writes are done only while a lock is held. It reads as ever."""
 
     def __init__(self, clerk: "Clerk", fenced: Fenced) -> None:

@@ -22,7 +22,7 @@ from shardkv.cli.file_transfer import (
     together,
     walk,
 )
-from shardkv.cli.main import Commands
+from shardkv.cli.main import LazyGroup
 from shardkv.cli.options import escaped_option, key_bytes
 from shardkv.cli.request import Request, print_json, run, say_done, talking, text_fields
 from shardkv.errors import KeyTooLong
@@ -59,7 +59,7 @@ COMMANDS: Final = {
 
 @click.group(
     "files",
-    cls=Commands,
+    cls=LazyGroup,
     table=COMMANDS,
     meant={
         **dict.fromkeys(("delete", "del", "remove"), "rm"),

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from raft.errors import DataInUse, DataUnusable
-from shardkv.cli.connection import Reached
+from shardkv.cli.connection import ClusterConnection
 from shardkv.diagnosis.survey import Survey, ask_all
 from shardkv.errors import Unfinished
 from shardkv.protocol.hinted_handoff import ABOUT, HintQueueStatus
@@ -21,7 +21,7 @@ LOOK_SECONDS: Final = 0.2
 Say = Callable[[str], None]
 
 
-async def kept_by(reached: Reached, found: Survey) -> dict[str, HintQueueStatus]:
+async def kept_by(reached: ClusterConnection, found: Survey) -> dict[str, HintQueueStatus]:
     """What each node keeps, of those that say it."""
     clients = [status.client for status in found.seen.values() if status is not None]
     answers = await ask_all(reached.transport, clients, ABOUT, HintQueueStatus)
@@ -53,7 +53,7 @@ def _unknown(node: str, kept: Mapping[str, HintQueueStatus]) -> list[str]:
     ]
 
 
-async def not_backed_up(reached: Reached) -> list[str]:
+async def not_backed_up(reached: ClusterConnection) -> list[str]:
     """What a backup that begins now lacks, though it was acknowledged."""
     found = await reached.survey()
     kept = await kept_by(reached, found)
@@ -61,7 +61,9 @@ async def not_backed_up(reached: Reached) -> list[str]:
     return lacking + [line for node in found.silent for line in _unknown(node, kept)]
 
 
-async def handed_over(reached: Reached, node: str, deadline: float | None, say: Say) -> None:
+async def handed_over(
+    reached: ClusterConnection, node: str, deadline: float | None, say: Say
+) -> None:
     """Return once a node keeps nothing, or does not answer and its directory is elsewhere.
 
     Args:
@@ -97,7 +99,7 @@ async def handed_over(reached: Reached, node: str, deadline: float | None, say: 
             say(left)
 
 
-async def left_on_disk(reached: Reached, node: str, say: Say) -> str:
+async def left_on_disk(reached: ClusterConnection, node: str, say: Say) -> str:
     """What a node that does not run has yet to hand over, and how; "": nothing is known of any."""
     from shardkv.datadir import offline  # LevelDB
 

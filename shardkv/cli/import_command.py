@@ -43,14 +43,14 @@ LONG_AT_ONCE: Final = 4
 """Files above 1 MiB on their way at a time, some MiB of each."""
 
 
-class Putter(Protocol):
+class WritableStore(Protocol):
     """What an import needs of the store."""
 
     async def put(self, key: bytes, value: bytes) -> Version: ...
 
 
 @dataclass(slots=True)
-class Tally:
+class ImportProgress:
     """What an import has done so far."""
 
     files: int = 0
@@ -129,7 +129,7 @@ def _written_by_export(source: Path) -> Path:
     return source
 
 
-async def _import(request: Request, directory: Path, prefix: bytes) -> Tally:
+async def _import(request: Request, directory: Path, prefix: bytes) -> ImportProgress:
     unread: list[OSError] = []
     files = await asyncio.to_thread(lambda: sorted(walk(directory, unread.append)))
     async with request.store(writes=True) as store:
@@ -141,15 +141,17 @@ async def _import(request: Request, directory: Path, prefix: bytes) -> Tally:
     return tally
 
 
-async def _import_export(request: Request, source: Path, file: BinaryIO, prefix: bytes) -> Tally:
-    from shardkv.cli.export_command import BadExport, NoExport, read_export
+async def _import_export(
+    request: Request, source: Path, file: BinaryIO, prefix: bytes
+) -> ImportProgress:
+    from shardkv.cli.export_command import BadExport, NotAnExport, read_export
     from shardkv.cli.failures import refused
 
     try:
         total = await asyncio.to_thread(
             lambda: sum(not getattr(row, "at", 0) for row in read_export(file))
         )
-    except NoExport as error:
+    except NotAnExport as error:
         name = shlex.quote(str(source))
         raise refused(
             f"{shown(str(source))} is no file that `shardkv export` wrote: {error}; nothing "
@@ -175,12 +177,12 @@ def _opened(source: Path | int) -> Iterator[BinaryIO]:
 
 
 async def put_rows(
-    store: Putter,
+    store: WritableStore,
     rows: Iterator["tuple[bytes, bytes] | FilePart"],
     prefix: bytes = b"",
     advance: Callable[[int], None] = lambda _: None,
     files: "Files | None" = None,
-) -> Tally:
+) -> ImportProgress:
     """Put each row, with bounded numbers of rows and bytes in flight.
 
     Args:
@@ -189,8 +191,8 @@ async def put_rows(
     from shardkv.cli.export_command import FilePart
     from shardkv.cli.siblings import prefixed
 
-    tally = Tally()
-    room = _Room(BYTES_IN_FLIGHT_MAX)
+    tally = ImportProgress()
+    room = _ByteSemaphore(BYTES_IN_FLIGHT_MAX)
     started = time.monotonic()
 
     whole = asyncio.Lock()  # the parts of a file follow each other, and go to one worker
@@ -234,7 +236,7 @@ async def put_rows(
 
 
 @contextmanager
-def _counted(tally: Tally) -> Iterator[None]:
+def _counted(tally: ImportProgress) -> Iterator[None]:
     """If the store refuses a write, say what became of the others.
 
     Raises:
@@ -256,22 +258,22 @@ def _counted(tally: Tally) -> Iterator[None]:
 
 
 async def put_files(
-    store: Putter,
+    store: WritableStore,
     directory: Path,
     paths: list[Path],
     prefix: bytes = b"",
     advance: Callable[[int], None] = lambda _: None,
     files: "Files | None" = None,
-) -> Tally:
+) -> ImportProgress:
     """Put each file, with bounded numbers of files and bytes in flight.
 
     Args:
         files: Where those go that are too long for a value; None: they are skipped.
     """
-    tally = Tally()
+    tally = ImportProgress()
     waiting = iter(paths)
     alone = asyncio.Semaphore(LONG_AT_ONCE)
-    room = _Room(BYTES_IN_FLIGHT_MAX)
+    room = _ByteSemaphore(BYTES_IN_FLIGHT_MAX)
     started = time.monotonic()
 
     async def worker() -> None:
@@ -326,15 +328,15 @@ def read_file(file: Path) -> bytes:
     return data
 
 
-class _Room:
+class _ByteSemaphore:
     """Bounds the bytes in flight: `for_bytes` waits until there is room."""
 
     def __init__(self, bytes_max: int) -> None:
         self._free = bytes_max
         self._changed = asyncio.Condition()
 
-    def for_bytes(self, size: int) -> "_Taken":
-        return _Taken(self, size)
+    def for_bytes(self, size: int) -> "_Reservation":
+        return _Reservation(self, size)
 
     async def take(self, size: int) -> None:
         async with self._changed:
@@ -347,8 +349,8 @@ class _Room:
             self._changed.notify_all()
 
 
-class _Taken:
-    def __init__(self, room: _Room, size: int) -> None:
+class _Reservation:
+    def __init__(self, room: _ByteSemaphore, size: int) -> None:
         self._room, self._size = room, size
 
     async def __aenter__(self) -> None:

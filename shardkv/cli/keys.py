@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from shardkv.cli.options import (
-    Reading,
+    ReadOptions,
     escaped_option,
     keeps_option,
     key_bytes,
@@ -23,7 +23,7 @@ from shardkv.cli.options import (
 from shardkv.cli.request import (
     Request,
     Seconds,
-    Whole,
+    WholeNumber,
     print_json,
     run,
     say_done,
@@ -63,7 +63,7 @@ _named = single_option(
 )
 
 
-class LifeSeconds(Seconds):
+class TtlSeconds(Seconds):
     """How long a key may live from now on."""
 
     def __init__(self) -> None:
@@ -78,7 +78,7 @@ class LifeSeconds(Seconds):
         return seconds
 
 
-class Ttl(LifeSeconds):
+class Ttl(TtlSeconds):
     """How long a written key lives; `keep`: until it would have ended."""
 
     def convert(
@@ -113,7 +113,7 @@ Examples:
 @click.argument("value", type=click.UNPROCESSED)
 @single_option(
     "--if-version",
-    type=Whole(0, INTEGER_MAX),
+    type=WholeNumber(0, INTEGER_MAX),
     metavar="N",
     help="Write only if the key is at this version; 0: only if it is absent.",
 )
@@ -224,7 +224,7 @@ Examples:
 @reads
 @talks
 def get(
-    request: Request, key: str, shows_life: bool, shows_all: bool, escaped: bool, how: Reading
+    request: Request, key: str, shows_life: bool, shows_all: bool, escaped: bool, how: ReadOptions
 ) -> None:
     """Write KEY's value to standard output, exactly its bytes.
 
@@ -336,7 +336,7 @@ Examples:
 @click.argument("keys", metavar="KEY...", nargs=-1, required=True, type=click.UNPROCESSED)
 @single_option(
     "--if-version",
-    type=Whole(0, INTEGER_MAX),
+    type=WholeNumber(0, INTEGER_MAX),
     metavar="N",
     help="Delete only if the key is at this version; for one KEY.",
 )
@@ -509,7 +509,9 @@ Examples:
 """,
 )
 @click.argument("prefix", default="", type=click.UNPROCESSED)
-@click.option("--limit", type=Whole(1, INTEGER_MAX), metavar="N", help="Print at most N keys.")
+@click.option(
+    "--limit", type=WholeNumber(1, INTEGER_MAX), metavar="N", help="Print at most N keys."
+)
 @click.option("--after", type=click.UNPROCESSED, metavar="KEY", help="Only keys above this one.")
 @click.option("--values", is_flag=True, help="Print the values too, after a tab.")
 @click.option("--copies", is_flag=True, help="Only keys that have copies: see `shardkv merge`.")
@@ -526,7 +528,7 @@ def list_(
     copies: bool,
     everything: bool,
     escaped: bool,
-    how: Reading,
+    how: ReadOptions,
 ) -> None:
     """Print the keys that begin with PREFIX, in the order of their bytes; without one, all.
 
@@ -595,7 +597,7 @@ Examples:
 """
 )
 @click.argument("key", type=click.UNPROCESSED)
-@click.argument("seconds", metavar="[SECONDS]", type=LifeSeconds(), required=False)
+@click.argument("seconds", metavar="[SECONDS]", type=TtlSeconds(), required=False)
 @escaped_option
 @writes
 @talks

@@ -10,8 +10,17 @@ import click
 
 from raft.host.background import cancel_and_wait, start_background_task
 from shardkv.cli.fenced_by_env import named
-from shardkv.cli.options import RunsCommand, escaped_option, key_bytes
-from shardkv.cli.request import LOCK, Request, Seconds, Whole, print_json, run, talks, text_fields
+from shardkv.cli.options import WrapperCommand, escaped_option, key_bytes
+from shardkv.cli.request import (
+    LOCK,
+    Request,
+    Seconds,
+    WholeNumber,
+    print_json,
+    run,
+    talks,
+    text_fields,
+)
 from shardkv.cli.run_command import Signals, end_as, for_ever, run_while
 from shardkv.limits import KEY_BYTES_MAX, LEASE_SECONDS
 from shardkv.util.text import quoted, shown
@@ -29,7 +38,7 @@ END: Final = 0.15
 
 
 @click.command(
-    cls=RunsCommand,
+    cls=WrapperCommand,
     epilog="""\b
 Examples:
   shardkv lock nightly --wait 0 -- ./report.sh       # skipped if it still runs elsewhere
@@ -60,7 +69,7 @@ Examples:
     "--conflict-exit-code",
     "-E",
     "conflict",
-    type=Whole(0, 255),
+    type=WholeNumber(0, 255),
     metavar="N",
     help="If somebody else has it to the end, end with this status, and without a word.",
 )
@@ -194,7 +203,7 @@ AGAIN_SECONDS: Final = 1.0
 
 
 @click.command(
-    cls=RunsCommand,
+    cls=WrapperCommand,
     epilog="""\b
 Examples:
   shardkv lease service/web/7 10.0.0.7:80 -- ./serve

@@ -30,7 +30,7 @@ from shardkv.util.text_files import BOM
 NO_USERS: Final = "this cluster has no users: `shardkv user add NAME --operate --password`"
 
 
-class AsksPassword(click.Command):
+class PasswordCommand(click.Command):
     """A command that takes no password as an argument, and does not print one that it is given."""
 
     allow_extra_args = True
@@ -46,7 +46,7 @@ class AsksPassword(click.Command):
 
 
 @click.command(
-    cls=AsksPassword,
+    cls=PasswordCommand,
     epilog="""\b
 Examples:
   shardkv login ops                      # asks for the password

@@ -19,10 +19,10 @@ from shardkv.settings.values import boolean
 from shardkv.version import __version__
 
 if TYPE_CHECKING:
-    from shardkv.cli.failures import Told
+    from shardkv.cli.failures import ErrorReport
 
 
-class Commands(click.Group):
+class LazyGroup(click.Group):
     """Finds commands without importing all of them, and guesses what was meant.
 
     Args:
@@ -192,7 +192,7 @@ CTL_COMMANDS: Final = {
 
 
 @click.group(
-    cls=Commands,
+    cls=LazyGroup,
     table=COMMANDS,
     sections=SECTIONS,
     meant={verb: f"ctl {verb}" for verb in CTL_COMMANDS} | hints.COMMANDS_MEANT,
@@ -205,7 +205,7 @@ def shardkv() -> None:
 
 
 @click.group(
-    cls=Commands,
+    cls=LazyGroup,
     table=CTL_COMMANDS,
     meant=hints.CTL_COMMANDS_MEANT,
     epilog="""\b
@@ -254,11 +254,11 @@ def _command_in(arguments: Sequence[str]) -> str:
     return next((word for word in arguments if word in COMMANDS), "")
 
 
-class _End(NamedTuple):
+class _Outcome(NamedTuple):
     """How a command ended."""
 
     status: int
-    failure: "Told | None" = None
+    failure: "ErrorReport | None" = None
     command: str = ""
 
 
@@ -284,7 +284,7 @@ def run(arguments: Sequence[str]) -> int:
     return end.status
 
 
-def _carry_out(arguments: Sequence[str]) -> _End:
+def _carry_out(arguments: Sequence[str]) -> _Outcome:
     """Run a command line. Its failure is not told yet."""
     try:
         result = shardkv.main(
@@ -292,22 +292,22 @@ def _carry_out(arguments: Sequence[str]) -> _End:
         )  # raises instead of exiting
     except click.exceptions.NoArgsIsHelpError as error:
         click.echo(error.ctx.get_help() if error.ctx else str(error), err=True)
-        return _End(2)
+        return _Outcome(2)
     except click.ClickException as error:
         return _misused(error, arguments)
     except click.exceptions.Exit as ended:
-        return _End(ended.exit_code)
+        return _Outcome(ended.exit_code)
     except output.OutputLost:
-        return _End(1)  # `run` says why
+        return _Outcome(1)  # `run` says why
     except (click.Abort, KeyboardInterrupt):
         return _failed(KeyboardInterrupt(), arguments)
     except Exception as error:
         return _failed(error, arguments)
-    return _End(result if isinstance(result, int) else 0)
+    return _Outcome(result if isinstance(result, int) else 0)
 
 
-def _misused(error: click.ClickException, arguments: Sequence[str]) -> _End:
-    from shardkv.cli.failures import Exit, Told
+def _misused(error: click.ClickException, arguments: Sequence[str]) -> _Outcome:
+    from shardkv.cli.failures import ErrorReport, Exit
 
     context = getattr(error, "ctx", None)
     command = context.command_path if context is not None else _named(arguments)
@@ -320,16 +320,16 @@ def _misused(error: click.ClickException, arguments: Sequence[str]) -> _End:
         message = error.message.rstrip(".") + (f"; {meant}" if meant else "")
     if context is not None and not meant and (about := hints.for_stray_words(error, context)):
         hint += f"; {about}"
-    return _End(Exit.USAGE, Told(Exit.USAGE, "UsageError", message, hint), command)
+    return _Outcome(Exit.USAGE, ErrorReport(Exit.USAGE, "UsageError", message, hint), command)
 
 
-def _failed(error: BaseException, arguments: Sequence[str]) -> _End:
+def _failed(error: BaseException, arguments: Sequence[str]) -> _Outcome:
     from shardkv.cli.failures import told
 
     if boolean(environment().get("SHARDKV_TRACEBACK", "")):
         traceback.print_exception(error)
     failure = told(error)
-    return _End(failure.status, failure, _named(arguments))
+    return _Outcome(failure.status, failure, _named(arguments))
 
 
 def _named(arguments: Sequence[str]) -> str:
@@ -343,12 +343,12 @@ def _named(arguments: Sequence[str]) -> str:
 
 
 def _tell_lost(message: str, arguments: Sequence[str]) -> None:
-    from shardkv.cli.failures import Exit, Told
+    from shardkv.cli.failures import ErrorReport, Exit
 
-    _tell(Told(Exit.REFUSED, "AnswerLost", message, ""), _named(arguments), arguments)
+    _tell(ErrorReport(Exit.REFUSED, "AnswerLost", message, ""), _named(arguments), arguments)
 
 
-def _tell(failure: "Told", command: str, arguments: Sequence[str]) -> None:
+def _tell(failure: "ErrorReport", command: str, arguments: Sequence[str]) -> None:
     from shardkv.cli.failures import MESSAGE_CHARACTERS_MAX, line
     from shardkv.util.text import one_line
 

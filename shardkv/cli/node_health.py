@@ -20,7 +20,7 @@ LISTENED_MS: Final = 2000
 """After this time a new leader of the controller has asked every node."""
 
 
-class Vital(NamedTuple):
+class NodeLiveness(NamedTuple):
     """One node's standing, and for how long it has been silent."""
 
     node: str
@@ -45,9 +45,9 @@ class Totals(NamedTuple):
 
 def vitals(
     answered: Iterable[str], silent: Iterable[str], report: HealthReport | None
-) -> tuple[Vital, ...]:
+) -> tuple[NodeLiveness, ...]:
     """The standing of all nodes; those that answer come first."""
-    found = [Vital(node, ALIVE, 0.0) for node in answered]
+    found = [NodeLiveness(node, ALIVE, 0.0) for node in answered]
     for node in silent:
         known = next((n for n in report.nodes if n.node == node), None) if report else None
         seconds = None if known is None else known.silent_ms / 1000
@@ -57,11 +57,11 @@ def vitals(
             and known is not None
             and known.silent_ms >= report.watched_ms - LISTENED_MS
         )
-        found.append(Vital(node, DEAD if dead else SUSPECT, seconds, longer))
+        found.append(NodeLiveness(node, DEAD if dead else SUSPECT, seconds, longer))
     return tuple(found)
 
 
-def availability_percent(nodes: Sequence[Vital]) -> float:
+def availability_percent(nodes: Sequence[NodeLiveness]) -> float:
     """The share of the nodes that are ALIVE."""
     alive = sum(node.standing == ALIVE for node in nodes)
     return 100 * alive / len(nodes) if nodes else 0.0
@@ -76,7 +76,7 @@ def totals(loads: Iterable[NodeLoad]) -> Totals:
     return Totals(len(told), reads, writes, sum(one.rejected for one in told), average)
 
 
-def health_words(nodes: Sequence[Vital]) -> str:
+def health_words(nodes: Sequence[NodeLiveness]) -> str:
     """Such as `3 nodes: 2 alive, 0 suspect, 1 dead (66.7 % available)`."""
     counts = {s: sum(n.standing == s for n in nodes) for s in (ALIVE, SUSPECT, DEAD)}
     words = ", ".join(f"{count} {standing.lower()}" for standing, count in counts.items())
@@ -95,7 +95,7 @@ def request_words(found: Totals, nodes: int) -> str:
     )
 
 
-def last_seen(vital: Vital, now: datetime) -> str | None:
+def last_seen(vital: NodeLiveness, now: datetime) -> str | None:
     """When a node has answered last, in UTC to the second; None if that is not known."""
     if vital.silent_seconds is None or vital.or_longer:
         return None
@@ -103,7 +103,7 @@ def last_seen(vital: Vital, now: datetime) -> str | None:
     return at.strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def seen_words(vital: Vital, now: datetime) -> str:
+def seen_words(vital: NodeLiveness, now: datetime) -> str:
     """When a node has answered last, for people."""
     if vital.or_longer:
         return f"more than {vital.silent_seconds:.0f} s ago"
@@ -113,7 +113,7 @@ def seen_words(vital: Vital, now: datetime) -> str:
     return "now" if not vital.silent_seconds else f"{at[11:]} ({vital.silent_seconds:.0f} s ago)"
 
 
-def vitals_json(nodes: Sequence[Vital], now: datetime) -> Mapping[str, Any]:
+def vitals_json(nodes: Sequence[NodeLiveness], now: datetime) -> Mapping[str, Any]:
     """For programs."""
     return {
         "total": len(nodes),

@@ -31,10 +31,10 @@ from shardkv.cli.options import ports_chosen
 from shardkv.cli.request import (
     ENDPOINTS_VARIABLE,
     PLACES,
-    Place,
+    PathType,
     Request,
     Seconds,
-    Whole,
+    WholeNumber,
     all_down,
     cluster_file,
     parse_endpoints,
@@ -100,15 +100,17 @@ def _metavar(row: table.Key) -> str:
 
 
 @click.command(epilog="Example: shardkv node --data ./data/n1")
-@click.option("--data", type=Place(), required=True, help="Its directory.")
+@click.option("--data", type=PathType(), required=True, help="Its directory.")
 @click.option(
     "--config",
     "file",
-    type=Place(),
+    type=PathType(),
     help="Settings, perhaps for many nodes: this one's name, addresses, seeds and shards are those "
     "of DIR/node.yaml where the file has none. [default: DIR/node.yaml]",
 )
-@click.option("--lifeline", type=Whole(0, 2**20), hidden=True, help="Stop when this pipe ends.")
+@click.option(
+    "--lifeline", type=WholeNumber(0, 2**20), hidden=True, help="Stop when this pipe ends."
+)
 @with_settings(but=INIT_ONLY)
 def node(data: Path, file: Path | None, lifeline: int | None, **flags: str | None) -> int:
     """Run one node until SIGINT or SIGTERM. It never creates anything: `shardkv init` does.
@@ -140,21 +142,21 @@ Example, on each of three machines, with its own name and address:
 )
 @click.option(
     "--data",
-    type=Place(),
+    type=PathType(),
     envvar="SHARDKV_DATA",
     required=True,
     help="Its directory (else SHARDKV_DATA); made in the first start.",
 )
 @click.option(
     "--groups",
-    type=Whole(1, GROUPS_MAX),
+    type=WholeNumber(1, GROUPS_MAX),
     envvar="SHARDKV_GROUPS",
     help="Groups that a new cluster is founded with (else SHARDKV_GROUPS). [default: as many as "
     "have nodes of their own]",
 )
 @click.option(
     "--replicas",
-    type=Whole(1, REPLICAS_MAX),
+    type=WholeNumber(1, REPLICAS_MAX),
     envvar="SHARDKV_REPLICAS",
     default=REPLICAS_DEFAULT,
     show_default=True,
@@ -164,20 +166,22 @@ Example, on each of three machines, with its own name and address:
 @click.option(
     "--config",
     "file",
-    type=Place(),
+    type=PathType(),
     envvar="SHARDKV_CONFIG",
     help="Settings, perhaps for many nodes (else SHARDKV_CONFIG). [default: DIR/node.yaml]",
 )
 @click.option(
     "--processes",
-    type=Whole(1, PROCESSES_MAX),
+    type=WholeNumber(1, PROCESSES_MAX),
     envvar="SHARDKV_PROCESSES",
     default=1,
     show_default=True,
     help="Nodes that this machine runs, since one uses one core (else SHARDKV_PROCESSES): NAME, "
     "NAME-2, ..., with directories beside DIR, and ports 10 further up each.",
 )
-@click.option("--lifeline", type=Whole(0, 2**20), hidden=True, help="Stop when this pipe ends.")
+@click.option(
+    "--lifeline", type=WholeNumber(0, 2**20), hidden=True, help="Stop when this pipe ends."
+)
 @with_settings(but=())
 def auto(
     data: Path,
@@ -235,32 +239,34 @@ Examples:
   shardkv up --data ./big --nodes 6 --groups 4 --base-port 7600
 """
 )
-@click.option("--nodes", type=Whole(1, NODES_MAX), help=f"Processes. [default: {NODES_DEFAULT}]")
+@click.option(
+    "--nodes", type=WholeNumber(1, NODES_MAX), help=f"Processes. [default: {NODES_DEFAULT}]"
+)
 @click.option(
     "--groups",
-    type=Whole(0, GROUPS_MAX),
+    type=WholeNumber(0, GROUPS_MAX),
     help="Groups. [default: as many as have nodes of their own]",
 )
 @click.option(
     "--replicas",
-    type=Whole(1, REPLICAS_MAX),
+    type=WholeNumber(1, REPLICAS_MAX),
     help=f"Voters of each group. [default: {REPLICAS_DEFAULT}, or --nodes if that is less]",
 )
 @click.option(
-    "--shards", type=Whole(1, SHARDS_MAX), help=f"Fixed for ever. [default: {SHARDS_DEFAULT}]"
+    "--shards", type=WholeNumber(1, SHARDS_MAX), help=f"Fixed for ever. [default: {SHARDS_DEFAULT}]"
 )
 @click.option(
     "--base-port",
-    type=Whole(1024, 65000),
+    type=WholeNumber(1024, 65000),
     help=f"Node i listens at this + 10 (i - 1) and the two after. [default: {BASE_PORT_DEFAULT}]",
 )
 @click.option(
     "--data",
-    type=Place(),
+    type=PathType(),
     default=Path("data"),
     help="Where everything is kept. [default: ./data]",
 )
-@click.option("--config", "file", type=Place(), help="Settings for all nodes.")
+@click.option("--config", "file", type=PathType(), help="Settings for all nodes.")
 @click.option("--redis", is_flag=True, help="Serve Redis clients, too, at the base port + 3.")
 @click.option(
     "--hinted-handoff-prefixes",
@@ -340,7 +346,7 @@ def near(data: Path) -> tuple[Path, ...]:
 NUMBERED: Final = re.compile(r"n([1-9][0-9]{0,3})", re.ASCII)
 
 
-class Found(NamedTuple):
+class DiscoveredCluster(NamedTuple):
     """What a new node must know of its cluster."""
 
     cluster: bytes
@@ -361,7 +367,7 @@ Examples:
   shardkv ctl join 3=n4,n5,n6
 """
 )
-@click.option("--data", type=Place(), required=True, help="The directory to make.")
+@click.option("--data", type=PathType(), required=True, help="The directory to make.")
 @click.option("--node", required=True, help="Its name, such as n4; unique in the cluster.")
 @click.option("--join", required=True, metavar="HOST:PORT,...", help="Nodes to ask.")
 @click.option("--client", help="Where clients connect. [default: by the number in its name]")
@@ -369,7 +375,7 @@ Examples:
 @click.option("--http", help="Where HTTP is served, or off. [default: client's port + 2]")
 @click.option(
     "--node-secret-file",
-    type=Place(),
+    type=PathType(),
     help="What the nodes share, where the cluster has users (else SHARDKV_NODE_SECRET_FILE). "
     "[default: node.secret of a node beside DIR]",
 )
@@ -483,7 +489,7 @@ async def _ask(
     settings: NodeConfig,
     placed: Callable[[Mapping[str, str]], dict[str, str]],
     secret_of: Callable[[bytes], bytes],
-) -> tuple[Found, dict[str, str]]:
+) -> tuple[DiscoveredCluster, dict[str, str]]:
     """Ask as the new node will, and so without a login."""
     from labrpc.grpc.transport import GrpcTransport
     from shardkv.admin.auth_setup import check_joining
@@ -540,4 +546,6 @@ async def _ask(
         raise refused("no node that runs said how it is; try again")
     seeds = tuple(dict.fromkeys((*known.values(), *endpoints)))
     keeps = prefixes_of(about for about in kept.values() if isinstance(about, HintQueueStatus))
-    return Found(answered[0].cluster, shards, seeds, secret, keeps, displaced), addresses
+    return DiscoveredCluster(
+        answered[0].cluster, shards, seeds, secret, keeps, displaced
+    ), addresses

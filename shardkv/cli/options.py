@@ -67,7 +67,7 @@ def ports_chosen(way: str) -> Iterator[None]:
         raise Failure(Exit.IN_USE, str(error), type(error).__name__, hint) from error
 
 
-class RunsCommand(click.Command):
+class WrapperCommand(click.Command):
     """A command with a name or key, and another program's command line behind that. Options there
     are taken by this one, unless `--` stands before them: whoever leaves it out is told."""
 
@@ -149,7 +149,7 @@ WRITES_HELP: Final = (
 )
 
 
-class Reading(TypedDict):
+class ReadOptions(TypedDict):
     """Arguments for the clerk's reads."""
 
     consistency: str
@@ -157,7 +157,7 @@ class Reading(TypedDict):
 
 
 def reads(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Give a command the options of a read, and hand it a `Reading` as `how`."""
+    """Give a command the options of a read, and hand it a `ReadOptions` as `how`."""
 
     @click.option(
         "--consistency",
@@ -177,7 +177,7 @@ def reads(command: Callable[..., Any]) -> Callable[..., Any]:
         chosen = REPLICAS.get(consistency, consistency)
         if max_age is not None and chosen != "stale":
             raise click.UsageError("--max-age needs --consistency stale (or one)")
-        how = Reading(consistency=ONE if consistency == ONE else chosen, max_age=max_age)
+        how = ReadOptions(consistency=ONE if consistency == ONE else chosen, max_age=max_age)
         return command(*args, how=how, **kwargs)
 
     return reading

@@ -32,7 +32,7 @@ class OutputLost(Exception):
     one means a file of his own."""
 
 
-class Lost(NamedTuple):
+class OutputFailure(NamedTuple):
     """What became of output that could not be written."""
 
     error: OSError
@@ -137,7 +137,7 @@ def only_reports() -> None:
         output.only_reports = True
 
 
-def finish() -> Lost | None:
+def finish() -> OutputFailure | None:
     """Write what is still buffered. Returns what is known of output that was lost, if any was."""
     output = _output()
     try:
@@ -145,7 +145,7 @@ def finish() -> Lost | None:
     except OutputLost:
         pass  # it is in `lost`
     except OSError as error:  # another's file
-        return Lost(error, is_report=False)
+        return OutputFailure(error, is_report=False)
     if output is None or output.lost is None:
         return None
-    return Lost(output.lost, output.only_reports)
+    return OutputFailure(output.lost, output.only_reports)

@@ -17,7 +17,7 @@ from shardctrler.types import CONTROLLER, RETIRED, GroupRecord, View
 from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.cordons import check_targets
 from shardkv.cli.connection import controller, statuses
-from shardkv.cli.request import Place, Request, Whole, print_json, run, talks
+from shardkv.cli.request import PathType, Request, WholeNumber, print_json, run, talks
 from shardkv.errors import Unavailable as GroupUnavailable
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.recovery import SurvivingReplica
@@ -38,7 +38,7 @@ LOOK_SECONDS: Final = 3.0
 recovered."""
 
 
-class Planned(NamedTuple):
+class RecoveryPreview(NamedTuple):
     """What is left of a group, and what follows if it goes on from that, as far as it is known."""
 
     found: Assessment
@@ -49,7 +49,7 @@ class Planned(NamedTuple):
     lost: Losses | None = None  # what is lost, if nothing is left of a group of the store
 
 
-class Reached(NamedTuple):
+class ReachableCluster(NamedTuple):
     """A cluster, as far as it answers."""
 
     client: ControllerClient
@@ -103,7 +103,7 @@ def _directories_option(command: Any) -> Any:
     return click.option(
         "--data-dir",
         "directories",
-        type=Place(),
+        type=PathType(),
         multiple=True,
         help="Directory of a node that does not run; only read. May be given several times.",
     )(command)
@@ -127,7 +127,7 @@ Examples:
   shardkv ctl recover plan 1 --data-dir ./data/n2 --data-dir ./data/n3
 """
 )
-@click.argument("gid", type=Whole(0, GID_MAX))
+@click.argument("gid", type=WholeNumber(0, GID_MAX))
 @_directories_option
 @talks
 def plan(request: Request, gid: int, directories: tuple[Path, ...]) -> None:
@@ -138,7 +138,7 @@ def plan(request: Request, gid: int, directories: tuple[Path, ...]) -> None:
     """
     left = _read(directories)
 
-    async def work() -> Planned:
+    async def work() -> RecoveryPreview:
         async with _reached(request, left) as reached:
             return await _planned(reached, gid)
 
@@ -157,7 +157,7 @@ Examples:
   shardkv ctl recover apply 1 --cluster 3f0c... --dry-run
 """
 )
-@click.argument("gid", type=Whole(0, GID_MAX))
+@click.argument("gid", type=WholeNumber(0, GID_MAX))
 @_cluster_option
 @_directories_option
 @click.option("--nodes", metavar="NODE,...", help="Nodes that shall hold it then; they must run.")
@@ -283,7 +283,7 @@ Examples:
   shardkv ctl abandon 2 --cluster 3f0c... --dry-run
 """
 )
-@click.argument("gid", type=Whole(1, GID_MAX))
+@click.argument("gid", type=WholeNumber(1, GID_MAX))
 @_cluster_option
 @click.option(
     "--although-held",
@@ -294,7 +294,7 @@ Examples:
 @click.option(
     "--lost-too",
     metavar="GID",
-    type=Whole(1, GID_MAX),
+    type=WholeNumber(1, GID_MAX),
     multiple=True,
     help="Another group of which nothing is left, to be given up next. May be given several times.",
 )
@@ -363,7 +363,7 @@ Examples:
   shardkv ctl retire 2 n5 --cluster 3f0c... --dry-run
 """
 )
-@click.argument("gid", type=Whole(0, GID_MAX))
+@click.argument("gid", type=WholeNumber(0, GID_MAX))
 @click.argument("node")
 @_cluster_option
 @_dry_run_option
@@ -395,7 +395,7 @@ def retire(request: Request, gid: int, node: str, cluster: str, dry_run: bool) -
 @asynccontextmanager
 async def _reached(
     request: Request, left: "Sequence[DirectoryContents]" = ()
-) -> AsyncIterator[Reached]:
+) -> AsyncIterator[ReachableCluster]:
     """Connect to the cluster, and to every node that the controller or any endpoint knows.
 
     Args:
@@ -427,7 +427,7 @@ async def _reached(
         recoverer = Recoverer(reached.transport, nodes, SystemRandom(), _tell)
         abandoner = Abandoner(reached.transport, nodes, _tell)
         replicas = tuple(replica for found in left for replica in found.replicas)
-        yield Reached(client, recoverer, abandoner, nodes, reached.cluster, view, replicas)
+        yield ReachableCluster(client, recoverer, abandoner, nodes, reached.cluster, view, replicas)
 
 
 def _read(directories: Sequence[Path]) -> "list[DirectoryContents]":
@@ -460,15 +460,15 @@ def _tell(line: str) -> None:
     click.echo(f"shardkv ctl: {line}", err=True)
 
 
-async def _planned(reached: Reached, gid: int) -> Planned:
+async def _planned(reached: ReachableCluster, gid: int) -> RecoveryPreview:
     recoverer, view = reached.recoverer, reached.view
     found = await recoverer.plan(gid, reached.record(gid), reached.left)
     fates = None if view is None else await recoverer.forgotten(reached.client, view, found)
     lost = None if found.left else await _lost_with(reached, gid)
-    return Planned(found, fates, await recoverer.missed(found), lost)
+    return RecoveryPreview(found, fates, await recoverer.missed(found), lost)
 
 
-async def _lost_with(reached: Reached, gid: int) -> Losses | None:
+async def _lost_with(reached: ReachableCluster, gid: int) -> Losses | None:
     """What would be lost with a group of which nothing is left; None if that is not known now."""
     if reached.view is None or gid == CONTROLLER:
         return None
@@ -479,7 +479,7 @@ async def _lost_with(reached: Reached, gid: int) -> Losses | None:
         return None
 
 
-def _lines(planned: Planned) -> list[str]:
+def _lines(planned: RecoveryPreview) -> list[str]:
     """A plan in words. The last line says what to type next."""
     found, fates, missed, lost = planned
     lines = explained(found)
@@ -498,7 +498,7 @@ def _lines(planned: Planned) -> list[str]:
     return lines
 
 
-def _outlook_as_json(planned: Planned) -> dict[str, Any]:
+def _outlook_as_json(planned: RecoveryPreview) -> dict[str, Any]:
     _, fates, missed, lost = planned
     if lost is not None:
         return _losses_as_json(lost)

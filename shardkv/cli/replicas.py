@@ -14,12 +14,12 @@ from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.relocation import Relocation
 from shardkv.admin.replica_moves import MemberChange, title
-from shardkv.cli.connection import Reached, controller, reach
+from shardkv.cli.connection import ClusterConnection, controller, reach
 from shardkv.cli.hinted_writes import left_on_disk
 from shardkv.cli.request import (
     TIMEOUT_SECONDS,
     Request,
-    Whole,
+    WholeNumber,
     few_copies_option,
     print_json,
     run,
@@ -35,7 +35,7 @@ MOVE_SECONDS: Final = 600.0
 WAIT_SECONDS: Final = 60.0
 LOOK_AGAIN_SECONDS: Final = 0.2
 
-GID = Whole(0, GID_MAX)
+GID = WholeNumber(0, GID_MAX)
 
 
 dry_run_option = click.option("--dry-run", is_flag=True, help="Show the steps; change nothing.")
@@ -238,7 +238,7 @@ async def _whole(request: Request, deadline: float) -> tuple[int, ...]:
     return fragile
 
 
-async def _all_served(reached: Reached, deadline: float) -> None:
+async def _all_served(reached: ClusterConnection, deadline: float) -> None:
     """Return once every shard is served; a leader alone says nothing of that."""
     while True:
         found = await reached.survey()

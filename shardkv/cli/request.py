@@ -267,7 +267,7 @@ def parse_endpoints(text: str, source: str) -> tuple[str, ...]:
     return tuple(found)
 
 
-class Place(click.Path):
+class PathType(click.Path):
     """A path that is not empty; `~` is the home directory."""
 
     def __init__(self) -> None:
@@ -323,7 +323,7 @@ class Seconds(click.ParamType[float]):
         return seconds
 
 
-class Whole(click.ParamType[int]):
+class WholeNumber(click.ParamType[int]):
     """A whole number in a range, in digits and nothing else."""
 
     name = "number"

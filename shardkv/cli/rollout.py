@@ -28,9 +28,9 @@ from shardkv.admin.rollout import (
     check_removal,
     started_first,
 )
-from shardkv.cli.connection import Reached, check_let_in, controller, reach, statuses
+from shardkv.cli.connection import ClusterConnection, check_let_in, controller, reach, statuses
 from shardkv.cli.failures import Failure, misused, refused
-from shardkv.cli.request import Request, Whole, run, say_done, talking
+from shardkv.cli.request import Request, WholeNumber, run, say_done, talking
 from shardkv.client.discovery import ClusterMismatch
 from shardkv.diagnosis.ask_nodes import views_of
 from shardkv.diagnosis.shard_availability import not_served
@@ -51,7 +51,7 @@ CONFIRMATIONS: Final = 3
 PODS_MAX: Final = 1024
 
 _pods_option = click.option(
-    "--pods", type=Whole(1, PODS_MAX), required=True, help="Number of pods after the rollout."
+    "--pods", type=WholeNumber(1, PODS_MAX), required=True, help="Number of pods after the rollout."
 )
 
 
@@ -168,7 +168,7 @@ async def _obstacle(request: Request, pods: _Pods, *, wait: bool) -> str:
         return str(error) if any(await asyncio.gather(*map(pods.may_exist, at_risk))) else ""
 
 
-async def _unhealthy(reached: Reached, target: StatefulSet, found: Observation) -> str:
+async def _unhealthy(reached: ClusterConnection, target: StatefulSet, found: Observation) -> str:
     step = check_health(target, found)
     if isinstance(step, Wait):
         return step.reason
@@ -178,7 +178,7 @@ async def _unhealthy(reached: Reached, target: StatefulSet, found: Observation) 
     return "; ".join(await not_served(reached.transport, survey.config, survey.seen))
 
 
-async def _observe(reached: Reached) -> Observation:
+async def _observe(reached: ClusterConnection) -> Observation:
     """Ask the endpoints, then every other node that they know of. This needs no quorum.
 
     Raises:

@@ -11,7 +11,7 @@ from raft.disk.leveldb import LOG_OPTIONS, LevelDB
 from raft.disk.records import IDENTITY_KEY, decode_identity
 from shardkv.cli.connection import controller
 from shardkv.cli.failures import refused
-from shardkv.cli.request import Place, Request, run, say_done, talking
+from shardkv.cli.request import PathType, Request, run, say_done, talking
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.deliveries import Deliveries
 from shardkv.client.wall_clock import wall_ms
@@ -32,7 +32,7 @@ Examples:
   shardkv ctl salvage data/n2
 """
 )
-@click.argument("directory", type=Place())
+@click.argument("directory", type=PathType())
 @click.option("--dry-run", is_flag=True, help="Only count the hinted writes; change nothing.")
 @talking(SALVAGE_SECONDS)
 def salvage(request: Request, directory: Path, dry_run: bool) -> None:

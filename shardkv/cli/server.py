@@ -13,7 +13,7 @@ import click
 from raft.errors import DataUnusable
 from shardkv.admin.cluster_init import REPLICAS_DEFAULT, REPLICAS_MAX
 from shardkv.cli.options import ports_chosen
-from shardkv.cli.request import Place, Whole, parse_endpoints, short
+from shardkv.cli.request import PathType, WholeNumber, parse_endpoints, short
 from shardkv.datadir import cluster_file, location_check, node_directory
 from shardkv.process.standard_streams import never_wait
 from shardkv.settings import sources, values
@@ -48,7 +48,7 @@ Examples, three nodes on this machine, each in a terminal of its own:
 )
 @click.option(
     "--data-dir",
-    type=Place(),
+    type=PathType(),
     default=Path("data"),
     help="Its directory, made in the first start. [default: ./data]",
 )
@@ -59,25 +59,25 @@ Examples, three nodes on this machine, each in a terminal of its own:
 )
 @click.option(
     "--replicas",
-    type=Whole(1, REPLICAS_MAX),
+    type=WholeNumber(1, REPLICAS_MAX),
     default=REPLICAS_DEFAULT,
     show_default=True,
     help="N: copies that a new cluster keeps of everything; made as nodes come.",
 )
 @click.option(
     "--read-quorum",
-    type=Whole(1, REPLICAS_MAX),
+    type=WholeNumber(1, REPLICAS_MAX),
     help="R: up to a majority of N. A read sees every write that was acknowledged, whatever R is.",
 )
 @click.option(
     "--write-quorum",
-    type=Whole(1, REPLICAS_MAX),
+    type=WholeNumber(1, REPLICAS_MAX),
     help="W: up to a majority of N, and that is what has a write before it is acknowledged. With R "
     "and W of 1 this node keeps writes with `--consistency one` while a majority is away.",
 )
 @click.option(
     "--virtual-nodes",
-    type=Whole(1, VIRTUAL_NODES_MAX),
+    type=WholeNumber(1, VIRTUAL_NODES_MAX),
     help="Accepted, and changes nothing: keys are spread over shards, and these evenly over nodes "
     "(SHARDKV_SHARDS).",
 )

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shardkv.cli.options import Reading
+from shardkv.cli.options import ReadOptions
 from shardkv.cli.request import Request
 from shardkv.errors import NotAllowed
 from shardkv.limits import KEY_BYTES_MAX
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 async def outside(
-    store: "Clerk", prefix: bytes, values: bool, how: Reading
+    store: "Clerk", prefix: bytes, values: bool, how: ReadOptions
 ) -> AsyncIterator[Listed]:
     """Yield the siblings of keys with this prefix that a list of the prefix does not include.
 
@@ -37,7 +37,7 @@ async def outside(
 
 
 async def with_siblings(
-    request: Request, store: "Clerk", prefix: bytes, values: bool, how: Reading
+    request: Request, store: "Clerk", prefix: bytes, values: bool, how: ReadOptions
 ) -> AsyncIterator[Listed]:
     """Yield the keys with this prefix and then their siblings, or warn that those are missing."""
     async for row in store.list(prefix, values=values, **how):
@@ -54,7 +54,7 @@ async def with_siblings(
             )
 
 
-async def warn_of_unlisted(store: "Clerk", prefix: bytes, how: Reading) -> None:
+async def warn_of_unlisted(store: "Clerk", prefix: bytes, how: ReadOptions) -> None:
     """Tell the user if a plain list of the prefix has left siblings out."""
     try:
         count = sum([1 async for _ in outside(store, prefix, False, how)])

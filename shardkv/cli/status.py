@@ -24,14 +24,14 @@ from labrpc.errors import Refused
 from shardctrler.node_states import NodeState, states_in
 from shardctrler.types import CONTROLLER
 from shardkv.admin.replication_factor import shortages, spare
-from shardkv.cli.connection import Reached, loads, reach
+from shardkv.cli.connection import ClusterConnection, loads, reach
 from shardkv.cli.explain import disk_words, health_json, health_report
 from shardkv.cli.hinted_writes import kept_by, prefixes_of, unlike
 from shardkv.cli.node_health import (
     ALIVE,
     DEAD,
     SUSPECT,
-    Vital,
+    NodeLiveness,
     health_words,
     last_seen,
     request_words,
@@ -64,7 +64,7 @@ from shardkv.util.text import shown
 _BETWEEN: Final = re.compile(r"(?<=[,;:]) ")
 
 
-class Clauses:
+class WrappedLine:
     """A line of text. A clause that is too long by itself is broken between words."""
 
     def __init__(self, text: str, style: str = "") -> None:
@@ -118,7 +118,7 @@ async def show_events(request: Request, *, watch: bool) -> None:
             await asyncio.sleep(WATCH_SECONDS)
 
 
-async def _logs(reached: Reached) -> dict[str, list[dict[str, Any]]]:
+async def _logs(reached: ClusterConnection) -> dict[str, list[dict[str, Any]]]:
     found = await reached.survey()
     clients = [status.client for status in found.seen.values() if status is not None]
     answers = await ask_all(reached.transport, clients, EVENTS, Events)
@@ -259,7 +259,7 @@ async def _watch(request: Request) -> list[str]:
                 await asyncio.sleep(WATCH_SECONDS)
 
 
-async def _look(reached: Reached) -> "Picture":
+async def _look(reached: ClusterConnection) -> "StatusView":
     """Ask all nodes how they are, and every group for a key."""
     found = await reached.survey()
     clients = [status.client for status in found.seen.values() if status is not None]
@@ -273,7 +273,7 @@ async def _look(reached: Reached) -> "Picture":
         ask_all(reached.transport, clients, STORAGE, NodeStorage),
     )
     more = [text for one in troubles.values() if isinstance(one, Alarms) for text in one.found]
-    return Picture(
+    return StatusView(
         found,
         report,
         [load for load in told.values() if isinstance(load, NodeLoad)],
@@ -286,7 +286,7 @@ async def _look(reached: Reached) -> "Picture":
     )
 
 
-class Picture:
+class StatusView:
     """The cluster at one moment, by what its nodes said.
 
     Args:
@@ -406,7 +406,7 @@ class Picture:
                     "state": node.state,
                     "health": ALIVE,
                     "placement": placement_of(self.view, node.node),
-                    "last_seen": last_seen(Vital(node.node, ALIVE, 0.0), self.at),
+                    "last_seen": last_seen(NodeLiveness(node.node, ALIVE, 0.0), self.at),
                     "version": node.version,
                     "pid": node.pid,
                     "uptime_seconds": node.uptime_ms / 1000,
@@ -495,12 +495,16 @@ class Picture:
         if prefixes := prefixes_of(self.kept.values()):
             lines = (*lines, f"writes are kept while a majority is away: {', '.join(prefixes)}")
         wrong = [
-            Clauses(line, "red") for line in (self.why, *self.faults, *self.differences) if line
+            WrappedLine(line, "red") for line in (self.why, *self.faults, *self.differences) if line
         ]
-        wrong += [Clauses(line, "yellow") for line in self.warnings]
-        wrong += [Clauses(self.spare)] if self.spare else []
-        wrong += [Clauses(f"healing: {line}") for line in self.report.coming] if self.report else []
-        return Group(*map(Clauses, lines), *wrong, Text(), self._node_table(), self._group_table())
+        wrong += [WrappedLine(line, "yellow") for line in self.warnings]
+        wrong += [WrappedLine(self.spare)] if self.spare else []
+        wrong += (
+            [WrappedLine(f"healing: {line}") for line in self.report.coming] if self.report else []
+        )
+        return Group(
+            *map(WrappedLine, lines), *wrong, Text(), self._node_table(), self._group_table()
+        )
 
     def _locks(self) -> tuple[int, int]:
         """How many locks are held, and how many clients wait for one."""
@@ -553,7 +557,7 @@ class Picture:
             )
         return table
 
-    def _health(self, vital: Vital, state: str) -> Text:
+    def _health(self, vital: NodeLiveness, state: str) -> Text:
         """Return a node's health, followed by any unusual process, placement or disk state."""
         placement = self.states.get(vital.node, NodeState.ACTIVE)
         unusual = {NodeState.ACTIVE: "", NodeState.VACATED: "drained (implicit)"}

@@ -144,7 +144,7 @@ def end_all(patience: float) -> None:
         sys.stderr.write(f"shardkv: process {pid} is another user's, and could not be ended\n")
 
 
-class Guard:
+class Supervisor:
     """Args:
     told, tells: The pipes.
     job: The group that a terminal knows, for the command to be in; 0: there is no terminal.
@@ -233,7 +233,7 @@ class Guard:
 
 if __name__ == "__main__":
     told, tells, job, patience = sys.argv[1:5]
-    said = Guard(int(told), int(tells), int(job), float(patience)).run(
+    said = Supervisor(int(told), int(tells), int(job), float(patience)).run(
         [os.fsencode(word) for word in sys.argv[5:]]
     )
     with contextlib.suppress(BrokenPipeError):  # nobody is left

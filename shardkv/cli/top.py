@@ -23,7 +23,7 @@ from labrpc.transport import Address
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import View
-from shardkv.cli.connection import Reached, check_let_in, controller, loads, statuses
+from shardkv.cli.connection import ClusterConnection, check_let_in, controller, loads, statuses
 from shardkv.cli.explain import health_report
 from shardkv.cli.node_health import ALIVE, DEAD, SUSPECT
 from shardkv.cli.request import Request, Seconds, known_homes, print_json, run, talks
@@ -342,13 +342,13 @@ async def _looking(
 ) -> AsyncIterator[AsyncIterator[dict[str, Any]]]:
     """Connect to the cluster, and give its document (`shardkv/http/cluster.py`) each interval."""
     async with controller(request, "top") as (client, reached):
-        yield _Eyes(client, reached).pictures(interval)
+        yield _Poller(client, reached).pictures(interval)
 
 
-class _Eyes:
+class _Poller:
     """Asks all nodes again and again, and remembers what they said last."""
 
-    def __init__(self, client: ControllerClient, reached: Reached) -> None:
+    def __init__(self, client: ControllerClient, reached: ClusterConnection) -> None:
         self._client = client
         self._reached = reached
         self._view: View | None = None

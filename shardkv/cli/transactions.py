@@ -15,7 +15,7 @@ import click
 
 from shardkv.cli.keys import ttl_option, value_bytes
 from shardkv.cli.options import escaped_option, key_bytes, writes
-from shardkv.cli.request import Request, Whole, print_json, run, say_done, talks, text_fields
+from shardkv.cli.request import Request, WholeNumber, print_json, run, say_done, talks, text_fields
 from shardkv.limits import INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.transactions import Add, AtLeast, Checked, Done, Value, Version, Written
 from shardkv.types import Append, BatchOperation, Delete, Put, Row
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _SHOWN_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX
 
 
-class Number(Whole):
+class Number(WholeNumber):
     """A whole number of 63 bits, perhaps with a minus."""
 
     def __init__(self) -> None:
@@ -64,7 +64,7 @@ Examples:
   shardkv txn --if-there leader            # only checks
 """
 )
-@_several("if-version", (_WORD, Whole(0, INTEGER_MAX)), "KEY N", "KEY is at version N.")
+@_several("if-version", (_WORD, WholeNumber(0, INTEGER_MAX)), "KEY N", "KEY is at version N.")
 @_several("if-value", (_WORD, _WORD), "KEY VALUE", "KEY has this value.")
 @_several("if-at-least", (_WORD, Number()), "KEY N", "KEY is a number, and not below N.")
 @_several("if-absent", (_WORD,), "KEY", "KEY is absent.")
@@ -219,7 +219,7 @@ def _octets(write: Written) -> bytes:
 TAG_HINT: Final = "keys with the same {tag} lie in one shard: {user:7}name, {user:7}mail"
 
 
-class Part(NamedTuple):
+class ShardBatch(NamedTuple):
     """The operations of one shard, and what became of them. All of them are done, or none."""
 
     shard: int
@@ -250,7 +250,7 @@ Examples:
 )  # fmt: skip
 @click.option(
     "--if-version", "conditions", nargs=2, multiple=True, metavar="KEY N",
-    type=(str, Whole(0, INTEGER_MAX)),
+    type=(str, WholeNumber(0, INTEGER_MAX)),
     help="Do all of it only if KEY is at version N when its turn comes; 0: if it is absent.",
 )  # fmt: skip
 @click.option("--atomic", is_flag=True, help="Refuse what cannot be done as one.")
@@ -277,7 +277,7 @@ def batch(
         raise click.UsageError(f"--if-version is given twice for {quoted(twice[0])}")
     operations = _operations(pairs, appends, deletes, dict(conditions))
 
-    async def work() -> tuple[Part, ...]:
+    async def work() -> tuple[ShardBatch, ...]:
         async with request.store(writes=True) as store:
             return await _carry_out(store, operations, atomic=atomic)
 
@@ -317,7 +317,7 @@ def _operations(
 
 async def _carry_out(
     store: "Clerk", operations: Sequence[BatchOperation], *, atomic: bool
-) -> tuple[Part, ...]:
+) -> tuple[ShardBatch, ...]:
     """Send all as one batch. If that cannot be, send one for each shard, one after the other, in
     the order of their first keys."""
     from shardkv.errors import BatchCount, BatchTooLong, NotOneShard, ShardKVError
@@ -326,7 +326,7 @@ async def _carry_out(
     by_shard: dict[int, list[BatchOperation]] = {}
     for shard, one in zip(shards, operations, strict=True):
         by_shard.setdefault(shard, []).append(one)
-    parts: list[Part] = []
+    parts: list[ShardBatch] = []
     if len(by_shard) > 1:
         try:
             return _as_one(operations, shards, await store.batch(operations))
@@ -336,7 +336,7 @@ async def _carry_out(
         except ShardKVError as error:
             return _as_one(operations, shards, error)
     for shard, mine in by_shard.items():
-        part = Part(shard, tuple(mine))
+        part = ShardBatch(shard, tuple(mine))
         try:
             parts.append(part._replace(versions=tuple(await store.batch(mine))))
         except ShardKVError as error:
@@ -348,13 +348,13 @@ def _as_one(
     operations: Sequence[BatchOperation],
     shards: Sequence[int],
     outcome: "Sequence[int] | ShardKVError",
-) -> tuple[Part, ...]:
+) -> tuple[ShardBatch, ...]:
     """What came of one batch of all operations, by shard. An error that is about one of them names
     it in the part that has it."""
-    parts: list[Part] = []
+    parts: list[ShardBatch] = []
     for shard in dict.fromkeys(shards):
         places = [at for at, each in enumerate(shards) if each == shard]
-        part = Part(shard, tuple([operations[at] for at in places]), is_all=True)
+        part = ShardBatch(shard, tuple([operations[at] for at in places]), is_all=True)
         if isinstance(outcome, Sequence):
             part = part._replace(versions=tuple([outcome[at] for at in places]))
         else:
@@ -365,7 +365,7 @@ def _as_one(
     return tuple(parts)
 
 
-def _as_text(parts: Sequence[Part]) -> str:
+def _as_text(parts: Sequence[ShardBatch]) -> str:
     """What became of each shard's operations, for people."""
     lines = []
     if len(parts) > 1 and not parts[0].is_all:
@@ -381,11 +381,11 @@ def _as_text(parts: Sequence[Part]) -> str:
     return "".join(f"{line}\n" for line in lines)
 
 
-def _outcome(part: Part) -> str:
+def _outcome(part: ShardBatch) -> str:
     return "done as one" if part.error is None else _fate(part.error)
 
 
-def _told(part: Part) -> list[tuple[str, BatchOperation, int | None]]:
+def _told(part: ShardBatch) -> list[tuple[str, BatchOperation, int | None]]:
     """Each operation with its kind, and with the version that its key has after it, if known."""
     versions = part.versions or (None,) * len(part.operations)
     return [
@@ -399,7 +399,7 @@ def _words(kind: str, operation: BatchOperation, version: int | None) -> str:
     return f"{kind} {quoted(operation.key)}{after}"
 
 
-def _why(part: Part) -> str:
+def _why(part: ShardBatch) -> str:
     """A part's error. If it is about one operation, it names that one's key."""
     assert part.error is not None
     if part.error.operation is None:
@@ -418,7 +418,7 @@ def _is_unknown(error: "ShardKVError") -> bool:
     return isinstance(error, OutcomeUnknown | SessionExpired)
 
 
-def _as_json(parts: Sequence[Part]) -> dict[str, Any]:
+def _as_json(parts: Sequence[ShardBatch]) -> dict[str, Any]:
     """What became of the operations, for programs. `done` is null if nobody knows."""
     return {
         "atomic": len(parts) == 1 or parts[0].is_all,
@@ -444,7 +444,7 @@ def _json_octets(operation: BatchOperation) -> bytes:
     return operation.key
 
 
-def _judge(parts: Sequence[Part]) -> None:
+def _judge(parts: Sequence[ShardBatch]) -> None:
     """Raise a failure if any part has failed. An unknown outcome decides the exit status first."""
     from shardkv.cli.failures import Exit, Failure, told
 
@@ -462,6 +462,6 @@ def _judge(parts: Sequence[Part]) -> None:
     raise Failure(end.status, message, end.code, end.hint)
 
 
-def _names_one(part: Part) -> bool:
+def _names_one(part: ShardBatch) -> bool:
     """Whether its error is about one operation."""
     return part.error is not None and part.error.operation is not None

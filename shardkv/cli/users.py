@@ -27,10 +27,10 @@ from shardkv.admin import users as edits
 from shardkv.admin.users import Edit, UserAdmin, UserChangeResult, UserPermissions
 from shardkv.cli.connection import controller
 from shardkv.cli.failures import Exit, Failure, misused, refused
-from shardkv.cli.login import AsksPassword, facts_of, keep, kept_file, read_password, rights_text
-from shardkv.cli.main import ACCESS_COMMANDS, USER_COMMANDS, Commands
+from shardkv.cli.login import PasswordCommand, facts_of, keep, kept_file, read_password, rights_text
+from shardkv.cli.main import ACCESS_COMMANDS, USER_COMMANDS, LazyGroup
 from shardkv.cli.options import escaped_option, key_bytes, single_option
-from shardkv.cli.request import Place, Request, print_json, run, say_done, talks
+from shardkv.cli.request import PathType, Request, print_json, run, say_done, talks
 from shardkv.client.credentials import read_file
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.protocol.access import GATEWAY_ITSELF, ConnectedClient, ConnectedClients
@@ -45,7 +45,7 @@ _FATE: Final = ("refused", "stays")
 
 
 @click.group(
-    cls=Commands,
+    cls=LazyGroup,
     table=USER_COMMANDS,
     meant={
         **dict.fromkeys(("create", "new"), "add"),
@@ -70,7 +70,7 @@ def user() -> None:
 
 
 @click.group(
-    cls=Commands,
+    cls=LazyGroup,
     table=ACCESS_COMMANDS,
     meant={"enable": "on", "disable": "off", "status": "'who', or `shardkv user list`"},
     epilog="""\b
@@ -89,7 +89,7 @@ def operates(command: Callable[..., None]) -> Callable[..., None]:
 
     @click.option(
         "--as-node",
-        type=Place(),
+        type=PathType(),
         metavar="DIR",
         help="Ask as the node with this directory: for an operator whose password is lost.",
     )
@@ -159,7 +159,7 @@ def _warn(text: str) -> None:
 
 
 @click.command(
-    cls=AsksPassword,
+    cls=PasswordCommand,
     epilog="""\b
 Examples:
   shardkv user add ops --operate --password
@@ -173,7 +173,7 @@ Examples:
     "--password", "asks", is_flag=True, help="Ask for a password, or read it from standard input."
 )
 @single_option(
-    "--token", "file", type=Place(), metavar="FILE", help="Write a token into this new file."
+    "--token", "file", type=PathType(), metavar="FILE", help="Write a token into this new file."
 )
 @grants
 @operates
@@ -263,7 +263,7 @@ Examples:
 )
 @click.argument("name")
 @single_option(
-    "--to", "file", type=Place(), metavar="FILE", help="Write a token into this new file."
+    "--to", "file", type=PathType(), metavar="FILE", help="Write a token into this new file."
 )
 @click.option("--drop-old", is_flag=True, help="End all tokens but the newest.")
 @operates
@@ -285,7 +285,7 @@ def token(request: Request, name: str, file: Path | None, drop_old: bool) -> Non
 
 
 @click.command(
-    cls=AsksPassword,
+    cls=PasswordCommand,
     epilog="""\b
 Examples:
   shardkv user password ops
@@ -482,7 +482,7 @@ def _confirm(question: str) -> None:
 # Changing
 
 
-class _Done(NamedTuple):
+class _AppliedChange(NamedTuple):
     """A change, and where it was made."""
 
     changed: UserChangeResult
@@ -501,18 +501,23 @@ def _rehearse(request: Request, edit: Edit) -> None:
     run(work())
 
 
-def _change(request: Request, edit: Edit) -> _Done:
-    async def work() -> _Done:
+def _change(request: Request, edit: Edit) -> _AppliedChange:
+    async def work() -> _AppliedChange:
         async with controller(request, SENDER) as (client, reached):
             changed = await UserAdmin(reached.transport, client, secrets.token_bytes).change(edit)
             is_anybody = reached.who is not None and reached.who.name == ANYBODY
-            return _Done(changed, reached.cluster, is_anybody)
+            return _AppliedChange(changed, reached.cluster, is_anybody)
 
     return run(work(), write=True)
 
 
 def _report(
-    request: Request, done: _Done, name: str, more: Sequence[str] = (), *, of_secrets: bool = False
+    request: Request,
+    done: _AppliedChange,
+    name: str,
+    more: Sequence[str] = (),
+    *,
+    of_secrets: bool = False,
 ) -> None:
     known = done.changed.users
     one = edits.existing(known.table, name)
@@ -525,7 +530,9 @@ def _report(
     _finish(request, done, _facts(one), lines)
 
 
-def _finish(request: Request, done: _Done, facts: dict[str, object], lines: Sequence[str]) -> None:
+def _finish(
+    request: Request, done: _AppliedChange, facts: dict[str, object], lines: Sequence[str]
+) -> None:
     known, lagging = done.changed
     facts = {**facts, "version": known.version, "lagging": list(lagging)}
     say_done(request, facts, "".join(f"{line}\n" for line in lines))
@@ -564,7 +571,7 @@ def _new_password(name: str) -> str:
     return typed
 
 
-def _log_in(request: Request, done: _Done, name: str, typed: str) -> list[str]:
+def _log_in(request: Request, done: _AppliedChange, name: str, typed: str) -> list[str]:
     """Keep the login of a new password: where the former one was kept, or where an operator got it
     from somebody who was no user. Returns the line that says so."""
     table, file = done.changed.users.table, kept_file(done.cluster)

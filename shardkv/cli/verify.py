@@ -10,7 +10,7 @@ import click
 from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.replica_moves import groups_of, title
 from shardkv.cli.connection import reach
-from shardkv.cli.request import Request, Whole, print_json, run, talking
+from shardkv.cli.request import Request, WholeNumber, print_json, run, talking
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import leader_of
 from shardkv.verify.comparison import Comparison, DivergentReplica, Group, Verifier
@@ -27,7 +27,7 @@ Examples:
   shardkv ctl verify 1 2 --json
 """
 )
-@click.argument("gids", nargs=-1, type=Whole(0, GID_MAX), metavar="[GID]...")
+@click.argument("gids", nargs=-1, type=WholeNumber(0, GID_MAX), metavar="[GID]...")
 @talking(VERIFY_SECONDS)
 def verify(request: Request, gids: tuple[int, ...]) -> None:
     """Compare the replicas of all groups, or of those named (0: the controller).

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from shardkv.cli.fenced_by_env import for_environment
-from shardkv.cli.options import RunsCommand, escaped_option, key_bytes
-from shardkv.cli.request import Request, Whole, print_json, run, talks, text_fields
+from shardkv.cli.options import WrapperCommand, escaped_option, key_bytes
+from shardkv.cli.request import Request, WholeNumber, print_json, run, talks, text_fields
 from shardkv.cli.run_command import Signals, end_as, for_ever, run_while
 from shardkv.limits import INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.util.text import shown
@@ -26,7 +26,7 @@ _SHOWN_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX
 
 
 @click.command(
-    cls=RunsCommand,
+    cls=WrapperCommand,
     epilog="""\b
 Examples:
   shardkv watch config/
@@ -39,7 +39,7 @@ Examples:
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--key", "whole", is_flag=True, help="Watch PREFIX itself, as a key.")
 @click.option("--existing", is_flag=True, help="Begin with the keys that are there.")
-@click.option("--limit", type=Whole(1, INTEGER_MAX), metavar="N", help="End after N changes.")
+@click.option("--limit", type=WholeNumber(1, INTEGER_MAX), metavar="N", help="End after N changes.")
 @escaped_option
 @talks
 def watch(

@@ -13,7 +13,7 @@ import shardkv
 import shardkv.aio
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
-from shardkv.cli.connection import Reached
+from shardkv.cli.connection import ClusterConnection
 from shardkv.cli.hinted_writes import handed_over, not_backed_up
 from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown, Unavailable, Unfinished
@@ -118,7 +118,7 @@ def test_both_halves_are_written_to_and_every_value_is_accounted_for(
 async def is_waited_for(cluster: Cluster, keeper: str) -> None:
     """What `drain` and `backup` ask, which themselves come so far only with other groups."""
     transport, said = GrpcTransport(cluster.cluster, "test"), list[str]()
-    reached = Reached(transport, tuple(cluster.endpoints), cluster.cluster)
+    reached = ClusterConnection(transport, tuple(cluster.endpoints), cluster.cluster)
     try:
         with pytest.raises(Unfinished, match="leave it running"):
             await handed_over(reached, keeper, asyncio.get_running_loop().time() + 1, said.append)

@@ -10,7 +10,7 @@ import pytest
 from labrpc.sim.loop import run
 from shardkv.cli import transactions
 from shardkv.cli.failures import Exit, Failure
-from shardkv.cli.transactions import Part
+from shardkv.cli.transactions import ShardBatch
 from shardkv.client.clerk import Clerk
 from shardkv.errors import BatchCount, NotOneShard, OutcomeUnknown, ShardKVError, VersionMismatch
 from shardkv.types import Append, BatchOperation, Delete, Put, Version
@@ -24,8 +24,8 @@ def carried_out(
     *,
     before: Callable[[FakeStore, Clerk], Awaitable[object]] | None = None,
     atomic: bool = False,
-) -> tuple[Part, ...]:
-    async def main() -> tuple[Part, ...]:
+) -> tuple[ShardBatch, ...]:
+    async def main() -> tuple[ShardBatch, ...]:
         store = FakeStore()
         clerk = Clerk(store, store, rng=Random("batch"))  # type: ignore[arg-type]
         try:
@@ -128,10 +128,10 @@ def test_what_nobody_knows_weighs_most_and_ends_with_3() -> None:
         transactions._judge(parts)
     assert end.value.status == Exit.UNKNOWN
 
-    some: list[Part] = []
+    some: list[ShardBatch] = []
     errors: list[ShardKVError] = [VersionMismatch(Version(1)), OutcomeUnknown("lost")]
     for error in errors:
-        some.append(Part(1, (Put(b"k", b"v"),), error=error))
+        some.append(ShardBatch(1, (Put(b"k", b"v"),), error=error))
     with pytest.raises(Failure, match="of 2 shards 0 are done") as end:
         transactions._judge(some)
     assert (end.value.status, end.value.code) == (Exit.UNKNOWN, "OutcomeUnknown")

@@ -9,7 +9,7 @@ from rich.console import Console
 
 from labrpc.errors import Unreachable
 from shardkv.cli.node_health import (
-    Vital,
+    NodeLiveness,
     availability_percent,
     health_words,
     last_seen,
@@ -20,7 +20,7 @@ from shardkv.cli.node_health import (
     vitals,
     vitals_json,
 )
-from shardkv.cli.status import Picture
+from shardkv.cli.status import StatusView
 from shardkv.cli.top import render
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import (
@@ -52,10 +52,10 @@ def test_who_answers_is_alive_whatever_was_thought_of_it() -> None:
     found = vitals(["n1"], ["n2", "n3", "n4"], report(n1=99_000, n2=32_000, n3=9_999))
 
     assert found == (
-        Vital("n1", "ALIVE", 0.0),
-        Vital("n2", "DEAD", 32.0),
-        Vital("n3", "SUSPECT", 9.999),
-        Vital("n4", "SUSPECT", None),
+        NodeLiveness("n1", "ALIVE", 0.0),
+        NodeLiveness("n2", "DEAD", 32.0),
+        NodeLiveness("n3", "SUSPECT", 9.999),
+        NodeLiveness("n4", "SUSPECT", None),
     )
     assert health_words(found) == "4 nodes: 1 alive, 2 suspect, 1 dead (25.0 % available)"
     assert [seen_words(one, NOW) for one in found] == [
@@ -84,7 +84,7 @@ def test_who_was_silent_before_the_controllers_leader_listened_was_heard_nobody_
 
 
 def test_without_a_leader_of_the_controller_nobody_is_called_dead() -> None:
-    assert vitals([], ["n1"], None) == (Vital("n1", "SUSPECT", None),)
+    assert vitals([], ["n1"], None) == (NodeLiveness("n1", "SUSPECT", None),)
     assert availability_percent(()) == 0.0
 
 
@@ -283,7 +283,7 @@ def test_every_time_is_of_the_zone_that_logs_are_in() -> None:
     """Beside `last seen 10:30:41Z` a headline in the reader's own zone was hours off."""
     there = NOW.astimezone(timezone(timedelta(hours=9)))
     out = io.StringIO()
-    Console(file=out, width=120).print(Picture(NOTHING, None, [], at=there).render())
+    Console(file=out, width=120).print(StatusView(NOTHING, None, [], at=there).render())
 
     assert "at 2026-01-15 10:30:45Z" in out.getvalue()
     assert drawn(document([], [], []) | {"at": there.isoformat()}, 80, 24)[0].endswith("10:30:45Z")
@@ -300,12 +300,12 @@ def test_a_groups_row_names_its_voters_that_are_silent_too() -> None:
     n3 = n1._replace(node="n3", client="n3:0", replicas=())  # its disk is new
     homes = (NodeLocation("n2", "n2:0", "./data/n2"),)
     found = Survey({"n1": n1, "n2": None, "n3": n3}, {"n2": Unreachable("refused")}, None, homes)
-    assert Picture(found, None, [], at=NOW).troubles() == [
+    assert StatusView(found, None, [], at=NOW).troubles() == [
         "n2 does not answer: if it is down, start it with `shardkv node --data ./data/n2`"
     ]
     out = io.StringIO()
 
-    Console(file=out, width=120).print(Picture(found, None, [], at=NOW).render())
+    Console(file=out, width=120).print(StatusView(found, None, [], at=NOW).render())
 
     assert "n1 7, n2 silent, n3 not there" in out.getvalue()
 
@@ -313,7 +313,7 @@ def test_a_groups_row_names_its_voters_that_are_silent_too() -> None:
 def test_what_nodes_found_wrong_is_shown_once_and_counts_as_trouble() -> None:
     """A replica that differs answers like the others."""
     text = "group 1, shard 3: the replica on n2 differs from the others"
-    picture = Picture(NOTHING, None, [], differences=[text, text], at=NOW)
+    picture = StatusView(NOTHING, None, [], differences=[text, text], at=NOW)
     out = io.StringIO()
     Console(file=out, width=120).print(picture.render())
 
@@ -347,7 +347,7 @@ def test_eighty_columns_hold_all_that_status_says() -> None:
         for node in (n1, *others.values())
     }
 
-    Console(file=out, width=80).print(Picture(found, None, [], stored=stored, at=NOW).render())
+    Console(file=out, width=80).print(StatusView(found, None, [], stored=stored, at=NOW).render())
 
     text = out.getvalue()
     assert "11.3GB" in text and "93 %" in text
