@@ -32,7 +32,7 @@ SMALL_BYTES: Final = 8192
 a group held between two looks is not weighed."""
 
 
-class Bounds:
+class ResourceBounds:
     """Of one cluster.
 
     Attributes:
@@ -144,7 +144,7 @@ def _in_memory(replicas: Iterable[Replica], bytes_max: int) -> tuple[int, int]:
     return held, most
 
 
-def needless(node: SimNode) -> list[bytes]:
+def find_orphan_keys(node: SimNode) -> list[bytes]:
     """The first keys on a running node's disk that no replica of it needs (B7, at rest)."""
     return list(islice(_needless(node), 3))
 

@@ -138,7 +138,7 @@ class _Durable:
 
 
 @dataclass(slots=True)
-class _Life:
+class _Incarnation:
     """One replica between its start and its end."""
 
     replica: Replica
@@ -168,7 +168,7 @@ class RaftInvariants:
         self.leaders: dict[Term, str] = {}
         self.checks = 0  # how often a turn was looked at: a run that checked nothing proves nothing
         self._durable: dict[str, _Durable] = {}
-        self._lives: dict[str, _Life] = {}
+        self._lives: dict[str, _Incarnation] = {}
         self.probes = RaftProbes(self.observer)
         self.messages = 0  # said so far, but for snapshots
         self.healed = False
@@ -266,7 +266,7 @@ class RaftInvariants:
         """A replica was loaded and takes part from now on (R18)."""
         durable, core = self._durable[name], replica.core
         self._left.pop(name, None)
-        self._lives[name] = _Life(replica, core._state, core.applied, core.commit)
+        self._lives[name] = _Incarnation(replica, core._state, core.applied, core.commit)
         log = core.log
         self._lives[name].start = log.start.last.index
         self._lives[name].members_at = log.membership_index
@@ -528,7 +528,7 @@ class RaftInvariants:
         if last > held + durable.cut_by:
             self._broke("R9", f"{node} claims entries up to {last}, it has {held} durable")
 
-    def _in_window(self, life: _Life, progress: Progress) -> bool:
+    def _in_window(self, life: _Incarnation, progress: Progress) -> bool:
         """Below the bound one message more is sent: a whole one, or a single entry of any size."""
         config, flights = life.replica.core.config, progress.flights
         last = max(config.append_bytes_max, flights[-1].size if flights else 0)
@@ -647,7 +647,7 @@ class RaftInvariants:
             self._look_at_commit(node, life, leads, proposed)
             life.commit = commit
 
-    def _deposed(self, node: str, life: _Life) -> None:
+    def _deposed(self, node: str, life: _Incarnation) -> None:
         core = life.replica.core
         self.observer.tell(f"g{self.gid} {node} leads no more term={life.led}")
         if life.last.index > core.commit:
@@ -659,7 +659,7 @@ class RaftInvariants:
             self.probes.handing_over(life.led, life.transfer[0])
         life.led, life.transfer = NO_TERM, None
 
-    def _look_at_leader(self, node: str, life: _Life) -> None:
+    def _look_at_leader(self, node: str, life: _Incarnation) -> None:
         core, state = life.replica.core, life.state
         term, log = state.term, state.log
         last = log.last
@@ -685,7 +685,7 @@ class RaftInvariants:
         if target != NOBODY or life.transfer is not None:
             self._look_at_transfer(node, life, target)
 
-    def _look_at_members(self, node: str, life: _Life) -> None:
+    def _look_at_members(self, node: str, life: _Incarnation) -> None:
         """R11. The commit index is looked at after the append: a change that was appended before
         an entry of this term was committed shows as long as that is so."""
         core = life.replica.core
@@ -714,7 +714,7 @@ class RaftInvariants:
                     f"{VoterConfig.of(after)}, at {index}, need not meet",
                 )
 
-    def _look_at_transfer(self, node: str, life: _Life, target: ReplicaId) -> None:
+    def _look_at_transfer(self, node: str, life: _Incarnation, target: ReplicaId) -> None:
         core = life.replica.core
         if target == NOBODY:
             life.transfer = None
@@ -727,7 +727,7 @@ class RaftInvariants:
             if not (lasted <= longest):
                 self._broke("R16", f"{node}: a transfer lasts {lasted:.3f} s")
 
-    def _look_at_victory(self, node: str, life: _Life) -> None:
+    def _look_at_victory(self, node: str, life: _Incarnation) -> None:
         """R5: by R3 it is enough that the last entry committed in an earlier term is there."""
         core = life.replica.core
         last = bisect_left(self._committed_in, core.term) - 1
@@ -741,7 +741,7 @@ class RaftInvariants:
                 f"committed {entry}",
             )
 
-    def _look_at_commit(self, node: str, life: _Life, leads: bool, proposed: bool) -> None:
+    def _look_at_commit(self, node: str, life: _Incarnation, leads: bool, proposed: bool) -> None:
         """
         Args:
             proposed: Whether a membership came into the log in this turn.
@@ -929,7 +929,7 @@ PAGE_BYTES: Final = 2**62
 _GROUP_OF_KEY: Final = Struct(">Q")  # after a key's first byte, in both databases
 
 
-def _node_of(life: _Life, replica: ReplicaId) -> str:
+def _node_of(life: _Incarnation, replica: ReplicaId) -> str:
     """Where a member is to be that has stored nothing yet."""
     members = life.replica.core.membership
     everyone = (*members.voters, *members.outgoing, *members.learners)

@@ -25,7 +25,7 @@ REFUSALS: Final = (
 )  # fmt: skip
 
 
-def wrong(
+def find_violation(
     command: Commit, answer: Answer, before: Mapping[bytes, State], after: Mapping[bytes, State]
 ) -> str:
     """What is wrong with a transaction that was applied for the first time; "" if nothing is."""

@@ -24,7 +24,7 @@ from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import ShardConfig, ShardId
 from shardkv.limits import SESSIONS_MAX
 from shardkv.statemachine.phases import Phase
-from simulator.bounds import needless
+from simulator.bounds import find_orphan_keys
 from simulator.canonical import state_hash
 from simulator.cluster import SimCluster, SimNode
 from simulator.healing import missing
@@ -59,7 +59,7 @@ def answer_seconds(election_seconds: float) -> float:
     return ANSWER_E * election_seconds + LATE_SECONDS
 
 
-class Rest:
+class ConvergenceChecker:
     """Looks on while a cluster comes to rest. Made when it has been healed.
 
     Args:
@@ -180,7 +180,9 @@ class Rest:
         return not any(server.machine.has_garbage for server in servers)  # type: ignore[attr-defined]
 
     def _tidy(self) -> bool:
-        return not any(needless(node) for node in self._cluster.nodes.values() if node.running)
+        return not any(
+            find_orphan_keys(node) for node in self._cluster.nodes.values() if node.running
+        )
 
     def _short(self, entries_max: int) -> bool:
         logs = [replica.core.log for _, replica in self._cluster.replicas()]
@@ -327,7 +329,7 @@ class Rest:
         self._compare_states()
 
 
-async def everything_ends(cluster: SimCluster, election_seconds: float) -> None:
+async def check_clean_shutdown(cluster: SimCluster, election_seconds: float) -> None:
     """B8: when all processes have ended, nothing of them goes on."""
     loop = asyncio.get_running_loop()
     assert isinstance(loop, VirtualLoop)

@@ -19,7 +19,7 @@ SEEDS_MAX: Final = 200
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
+class CorpusEntry:
     """One line."""
 
     seed: int
@@ -36,7 +36,7 @@ class _Parser(ArgumentParser):
         raise BadCorpus(message)
 
 
-def read_corpus(path: Path, faults: Callable[[str], tuple[str, ...]]) -> list[Kept]:
+def read_corpus(path: Path, faults: Callable[[str], tuple[str, ...]]) -> list[CorpusEntry]:
     """The seeds of a file, in its order.
 
     Args:
@@ -64,7 +64,7 @@ def read_corpus(path: Path, faults: Callable[[str], tuple[str, ...]]) -> list[Ke
             raise BadCorpus(f"{path.name}, line {number}: {error}") from None
         if not found.strip():
             raise BadCorpus(f"{path.name}, line {number}: say after ' # ' what it found")
-        kept.append(Kept(read.seed, config, found.strip()))
+        kept.append(CorpusEntry(read.seed, config, found.strip()))
     if len(kept) > SEEDS_MAX:
         raise BadCorpus(f"{path.name}: {len(kept)} seeds, {SEEDS_MAX} may be kept")
     return kept

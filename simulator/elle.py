@@ -18,7 +18,7 @@ OUTCOMES: Final[Mapping[bool | None, str]] = {True: "ok", False: "fail", None: "
 LINE: Final = "{{:index {}, :time {}, :type :{}, :process {}, :f :txn, :value [{}]}}"
 
 
-class Asked(NamedTuple):
+class RecordedTransaction(NamedTuple):
     """A transaction that a client asked for, and what it was told."""
 
     client: int
@@ -35,16 +35,16 @@ class Asked(NamedTuple):
     """The lists that it read: their elements in order, with spaces between them."""
 
 
-def lines(transactions: Sequence[Asked]) -> Iterator[str]:
+def lines(transactions: Sequence[RecordedTransaction]) -> Iterator[str]:
     """The history, one line of EDN for each event, in the order in which they came."""
     lists: dict[bytes, int] = {}
     elements: dict[str, int] = {}
 
-    def appends(one: Asked) -> Iterator[str]:
+    def appends(one: RecordedTransaction) -> Iterator[str]:
         for key in one.appended:
             yield f"[:append {_number(lists, key)} {_number(elements, one.element)}]"
 
-    def reads(one: Asked, *, answered: bool) -> Iterator[str]:
+    def reads(one: RecordedTransaction, *, answered: bool) -> Iterator[str]:
         for key, value in one.read.items():
             found = " ".join(str(_number(elements, each)) for each in value.decode().split())
             yield f"[:r {_number(lists, key)} {f'[{found}]' if answered else 'nil'}]"
@@ -61,7 +61,9 @@ def lines(transactions: Sequence[Asked]) -> Iterator[str]:
         yield LINE.format(index, int(time * 1e9), kind, process, value)
 
 
-def _processes(transactions: Sequence[Asked]) -> Iterator[tuple[int, Asked]]:
+def _processes(
+    transactions: Sequence[RecordedTransaction],
+) -> Iterator[tuple[int, RecordedTransaction]]:
     """Each transaction with its process."""
     current: dict[int, int] = {}
     free_since: dict[int, float] = {}  # of each client's process

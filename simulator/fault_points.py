@@ -55,7 +55,7 @@ LATE_SECONDS_MAX: Final = 2.0
 Patch = tuple[Any, str, Any]
 
 
-class Points:
+class FaultPoints:
     """The points of one run.
 
     Args:
@@ -107,7 +107,8 @@ class Points:
                 State, "restart_election_timer", self._together(State.restart_election_timer)
             ),
             "a vote is refused": (
-                raft.core.election, "handle_vote_request", self._refuses(raft.core.election.handle_vote_request)
+                raft.core.election, "handle_vote_request",
+                self._refuses(raft.core.election.handle_vote_request),
             ),
             "overloaded": (Replica, "propose", self._overloaded(Replica.propose)),
             # disks and processes

@@ -22,7 +22,7 @@ SOMEBODY: Final = "?"
 
 
 @dataclass(slots=True)
-class Asked:
+class ClientWrite:
     """A client's write, and the node that accepted it."""
 
     operation: Operation
@@ -41,7 +41,7 @@ class Asked:
         return inf if self.operation.happened is None else self.operation.ended
 
 
-class Found(NamedTuple):
+class WriteLocation(NamedTuple):
     """Where a value was written."""
 
     on_key: tuple[int, ...]  # positions among the key's states
@@ -49,7 +49,7 @@ class Found(NamedTuple):
 
 
 @dataclass(slots=True)
-class KeptJudge:
+class HintedWriteChecker:
     """Checks the writes of one run.
 
     Args:
@@ -64,9 +64,9 @@ class KeptJudge:
     gone: Mapping[str, Collection[tuple[bytes, bytes | None]]] = field(default_factory=dict)
     probe: Callable[[str], None] = lambda _: None
 
-    def judge(self, asked: Sequence[Asked]) -> None:
+    def judge(self, asked: Sequence[ClientWrite]) -> None:
         """Raise `InvariantBroken` at the first violation."""
-        by_key: dict[bytes, list[Asked]] = {}
+        by_key: dict[bytes, list[ClientWrite]] = {}
         for one in asked:
             if one.operation.happened is not False:
                 by_key.setdefault(one.operation.key, []).append(one)
@@ -77,7 +77,7 @@ class KeptJudge:
 class _KeyHistory:
     """The states, siblings and possibly successful writes of one key."""
 
-    def __init__(self, run: KeptJudge, key: bytes, writes: Sequence[Asked]) -> None:
+    def __init__(self, run: HintedWriteChecker, key: bytes, writes: Sequence[ClientWrite]) -> None:
         self.run, self.key, self.writes = run, key, writes
         self.states = run.states.get(key) or [State(None, 0, 0.0)]
         place = b"{" + key + b"}" + COPY
@@ -95,14 +95,14 @@ class _KeyHistory:
             self._check_replacement(before, after)
         self._check_single_writer()
 
-    def _found(self, value: bytes) -> Found:
+    def _found(self, value: bytes) -> WriteLocation:
         siblings = self.siblings.items()
-        return Found(
+        return WriteLocation(
             tuple(at for at, state in enumerate(self.states) if state.value == value),
             tuple(name for name, went in siblings for state in went if state.value == value),
         )
 
-    def _reached_key(self, one: Asked) -> bool:
+    def _reached_key(self, one: ClientWrite) -> bool:
         """Whether a put's value was the key's, or the key was absent after a delete began."""
         if one.operation.value is not None:
             return bool(self._found(one.operation.value).on_key)
@@ -112,7 +112,7 @@ class _KeyHistory:
             for state, end in zip(self.states, ends, strict=True)
         )
 
-    def _became_sibling(self, one: Asked) -> bool:
+    def _became_sibling(self, one: ClientWrite) -> bool:
         """A delete leaves a sibling with an empty value; no put writes one."""
         return any(
             state.value == (one.operation.value or b"") and state.since >= one.operation.began
@@ -120,12 +120,12 @@ class _KeyHistory:
             for state in went
         )
 
-    def _is_on_lost_disk(self, one: Asked) -> bool:
+    def _is_on_lost_disk(self, one: ClientWrite) -> bool:
         write = (self.key, one.operation.value)
         gone = self.run.gone.items()
         return any(one.node in (node, SOMEBODY) and write in held for node, held in gone)
 
-    def _check_accounted_for(self, one: Asked) -> None:
+    def _check_accounted_for(self, one: ClientWrite) -> None:
         """W1."""
         if self._reached_key(one):
             return
@@ -140,7 +140,7 @@ class _KeyHistory:
         else:
             raise InvariantBroken("W1", f"a hinted write is lost: {one}")
 
-    def _took_effect(self, one: Asked) -> bool:
+    def _took_effect(self, one: ClientWrite) -> bool:
         """An acknowledged write counts, because W1 is checked for it in turn."""
         if one.operation.happened or self._is_on_lost_disk(one):
             return True
@@ -162,7 +162,7 @@ class _KeyHistory:
                 f"{self._causes(after)}",
             )
 
-    def _causes(self, state: State) -> list[Asked]:
+    def _causes(self, state: State) -> list[ClientWrite]:
         """Return the writes that may have produced a state."""
         if state.value is not None:
             return [self.puts[state.value]]
@@ -172,7 +172,7 @@ class _KeyHistory:
             if one.operation.began <= state.since and (one.is_kept or one.ended >= state.since)
         ]
 
-    def _may_replace(self, one: Asked, before: State) -> bool:
+    def _may_replace(self, one: ClientWrite, before: State) -> bool:
         if not one.is_kept or before.since <= one.ended:
             return True
         return any(_supersedes(one, earlier) for earlier in self._causes(before))
@@ -196,7 +196,7 @@ class _KeyHistory:
             )
 
 
-def _supersedes(later: Asked, earlier: Asked) -> bool:
+def _supersedes(later: ClientWrite, earlier: ClientWrite) -> bool:
     """Whether `later` may replace `earlier` without leaving a sibling."""
     if later is earlier or later.ended <= earlier.operation.began:
         return False

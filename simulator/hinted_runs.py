@@ -27,10 +27,10 @@ from shardkv.protocol.hinted_handoff import HintedOp, HintedStatus
 from shardkv.routing import SlotRouting
 from shardkv.server.session_expiry import SESSION_IDLE_SECONDS
 from simulator.cluster import SimCluster
-from simulator.convergence import answer_seconds, everything_ends
-from simulator.hinted_checker import SOMEBODY, Asked, KeptJudge
+from simulator.convergence import answer_seconds, check_clean_shutdown
+from simulator.hinted_checker import SOMEBODY, ClientWrite, HintedWriteChecker
 from simulator.history import History, Kind
-from simulator.knobs import Knobs, turned
+from simulator.knobs import Knobs, applied_knobs
 from simulator.nemesis import Nemesis
 from simulator.node import KEPT, SimNode
 from simulator.observer import InvariantBroken, Observer
@@ -55,7 +55,7 @@ DELIVERED_SECONDS: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MajorityAwayConfig:
+class HintedRunConfig:
     """How large a run is. Times in virtual seconds."""
 
     seconds: float = 15.0
@@ -64,10 +64,10 @@ class MajorityAwayConfig:
     """Which kinds there are besides; those of `FAULTS` count."""
 
 
-class MajorityAway:
+class HintedRun:
     """One run. `play` it on a virtual loop."""
 
-    def __init__(self, seed: int | str, config: MajorityAwayConfig, observer: Observer) -> None:
+    def __init__(self, seed: int | str, config: HintedRunConfig, observer: Observer) -> None:
         self._config, self.observer = config, observer
         self._chance = Chance(seed)
         rng = self._rng = self._chance.rng("away")
@@ -80,7 +80,7 @@ class MajorityAway:
             keeps=(PREFIX,),
         )  # fmt: skip
         self.history = History()
-        self._asked: list[Asked] = []
+        self._asked: list[ClientWrite] = []
         self._keys = [b"%s%d" % (PREFIX.encode(), number) for number in range(KEYS)]
         self._cluster.network.retransmits = rng.random() < 0.6
         self._committed = asyncio.Event()  # set when a group acknowledges a private key's write
@@ -93,7 +93,7 @@ class MajorityAway:
         Raises:
             InvariantBroken: something was wrong.
         """
-        with turned(self.knobs), self._cluster.oracle.watching():
+        with applied_knobs(self.knobs), self._cluster.oracle.watching():
             return await self._play()
 
     async def _play(self) -> Outcome:
@@ -115,7 +115,7 @@ class MajorityAway:
         cluster.network.heal()
         await clients
         rest_seconds = await self._delivered(answer_seconds(longest) + DELIVERED_SECONDS)
-        KeptJudge(
+        HintedWriteChecker(
             cluster.oracle.histories, self._forgets, self._lost(gone), self.observer.probe
         ).judge(self._asked)
         await self._judge_copies(clerk, answer_seconds(longest))
@@ -127,7 +127,7 @@ class MajorityAway:
             cluster, self.history, (*self.faults, AWAY), "custom",
             rest_seconds=rest_seconds, configs=configs, crashes=nemesis.crashes,
         )  # fmt: skip
-        await everything_ends(cluster, longest)
+        await check_clean_shutdown(cluster, longest)
         self.observer.finish()
         return outcome
 
@@ -221,7 +221,7 @@ class MajorityAway:
         loop = asyncio.get_running_loop()
         kind = Kind.DELETE if value is None else Kind.PUT
         operation = self.history.begin(client, kind, key, value, loop.time())
-        asked = Asked(operation)
+        asked = ClientWrite(operation)
         self._asked.append(asked)
         try:
             if consistency == "one":
@@ -261,7 +261,7 @@ class MajorityAway:
         if not copies:
             return
         operation = self.history.begin(client, Kind.PUT, key, value, loop.time())
-        self._asked.append(Asked(operation))
+        self._asked.append(ClientWrite(operation))
         try:
             await clerk.merge(key, value, copies, if_version=row.version, timeout=TIMEOUT_SECONDS)
         except OutcomeUnknown:

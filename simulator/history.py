@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import Enum
 from math import inf
 
-from simulator.elle import Asked
+from simulator.elle import RecordedTransaction
 
 
 class Kind(Enum):
@@ -79,7 +79,7 @@ class History:
 
     def __init__(self) -> None:
         self.operations: list[Operation] = []
-        self.transactions: list[Asked] = []
+        self.transactions: list[RecordedTransaction] = []
         """Those of the clients that ask for nothing else; they are not among the operations."""
         self.batches = 0
 

@@ -112,7 +112,7 @@ class Knobs:
 
 
 @contextmanager
-def turned(knobs: Knobs) -> Iterator[None]:
+def applied_knobs(knobs: Knobs) -> Iterator[None]:
     """Those that are constants of modules are set from outside, for the time of a run."""
     places = (
         (vars(raft.host.host), "HOUSEKEEPING_SECONDS", knobs.housekeeping_seconds),

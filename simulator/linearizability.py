@@ -3,11 +3,11 @@
 Linearizable: every operation takes effect at one instant between its call and its answer. The
 property is local (Herlihy and Wing, 1990), so each key is judged by itself.
 
-- *Any model* (`judge`): Wing and Gong's search with Lowe's memory of configurations seen (Lowe,
-  "Testing for linearizability", 2017), over windows cut where nothing is in flight.
-- *Registers* (`judge_register`: get, put, delete): the same, after conditions that are necessary
+- *Any model* (`check_linearizable`): Wing and Gong's search with Lowe's memory of configurations
+  seen (Lowe, "Testing for linearizability", 2017), over windows cut where nothing is in flight.
+- *Registers* (`check_register`: get, put, delete): the same, after conditions that are necessary
   and cheap to check, which most violations break already.
-- *Append lists* (`judge_list`) are decided outright: each appended element is unique, so the final
+- *Append lists* (`check_list`) are decided outright: each appended element is unique, so the final
   list is the order, and what remains is to compare it with the clocks.
 
 A write whose outcome nobody knows may take effect at any time after its call, or never: it stays
@@ -99,7 +99,9 @@ class Model(Protocol[Op_contra]):
         ...
 
 
-def judge(operations: Iterable[Op], model: Model[Op], *, steps_max: int = STEPS_MAX) -> None:
+def check_linearizable(
+    operations: Iterable[Op], model: Model[Op], *, steps_max: int = STEPS_MAX
+) -> None:
     """Judge the operations of one key.
 
     Args:
@@ -376,7 +378,7 @@ class Register:
         return operation.kind is Kind.GET
 
 
-def judge_register(
+def check_register(
     operations: Sequence[Operation], *, start: bytes | None = None, steps_max: int = STEPS_MAX
 ) -> None:
     """Judge the gets, puts and deletes of one key.
@@ -398,7 +400,7 @@ def judge_register(
     ]
     if _check_reads(known, start):
         known = _narrowed(known)
-    judge(known, Register(start), steps_max=steps_max)
+    check_linearizable(known, Register(start), steps_max=steps_max)
 
 
 def _narrowed(operations: Sequence[Operation]) -> list[Operation]:
@@ -468,7 +470,7 @@ def _check_reads(operations: Sequence[Operation], start: bytes | None) -> bool:
 # Append lists
 
 
-def judge_list(
+def check_list(
     operations: Sequence[Operation], final: bytes | None, separator: bytes = b" "
 ) -> None:
     """Judge the appends and gets of one key, whose elements are unique and end in `separator`.

@@ -44,14 +44,14 @@ class Links:
         if self._changed_at is None or self._changed_at == now:
             return None
         at, self._changed_at = self._changed_at, None
-        text = told(self.nodes, self._cut)
+        text = describe_partition(self.nodes, self._cut)
         if text == self._told:
             return None
         self._told = text
         return at, text
 
 
-def told(nodes: Sequence[Address], cut: set[tuple[Address, Address]]) -> str:
+def describe_partition(nodes: Sequence[Address], cut: set[tuple[Address, Address]]) -> str:
     """`cut n1 n3 | n2 n4`, `cut n1->n2 n4->n2`, or `all hear each other`."""
     if not cut:
         return "all hear each other"

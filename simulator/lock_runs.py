@@ -44,7 +44,7 @@ FAULTS: Final = (
 )  # fmt: skip
 
 
-class Turns:
+class LockWorkload:
     """Clients that count under one lock."""
 
     def __init__(self, cluster: SimCluster, rng: Random) -> None:
@@ -164,7 +164,7 @@ class Turns:
             await controller.close()
 
 
-async def _play(seed: int | str, seconds: float) -> Turns:
+async def _play(seed: int | str, seconds: float) -> LockWorkload:
     loop, chance = asyncio.get_running_loop(), Chance(f"turns/{seed}")
     rng = chance.rng("turns")
     cluster = SimCluster(chance, nodes=5, groups=2, nshards=8)
@@ -172,7 +172,7 @@ async def _play(seed: int | str, seconds: float) -> Turns:
     loop.skew({name: rng.uniform(1 - DRIFT, 1 + DRIFT) for name in cluster.nodes})
     clerk, admin = await cluster.begin()
     await clerk.put("first", "x", ttl=1, timeout=60)  # the groups come to the level of such keys
-    turns = Turns(cluster, rng)
+    turns = LockWorkload(cluster, rng)
     turns.begin()
     faults = [fault for fault in FAULTS if rng.random() < 0.5]
     operator = Operator(cluster, admin, faults, chance.rng("changes"))
@@ -193,13 +193,13 @@ async def _play(seed: int | str, seconds: float) -> Turns:
     return turns
 
 
-def play(seed: int | str, seconds: float = 40.0) -> Turns:
+def play(seed: int | str, seconds: float = 40.0) -> LockWorkload:
     """Play a run to its end.
 
     Raises:
         InvariantBroken: K4 or K5, or another one.
     """
-    runs: list[Turns] = []
+    runs: list[LockWorkload] = []
 
     async def main() -> None:
         runs.append(await _play(seed, seconds))

@@ -10,14 +10,14 @@ from random import Random
 from typing import Final
 
 from simulator.cluster import SimCluster
-from simulator.faults.addresses import AddressStrikes
-from simulator.faults.arena import Arena, Strike
-from simulator.faults.clocks import ClockStrikes
-from simulator.faults.disks import DiskStrikes
-from simulator.faults.network import NetworkStrikes
-from simulator.faults.node_loss import DeathStrikes
-from simulator.faults.nodes import NodeStrikes
-from simulator.faults.sequences import StoryStrikes
+from simulator.faults.addresses import AddressFaults
+from simulator.faults.arena import FaultContext, Strike
+from simulator.faults.clocks import ClockFaults
+from simulator.faults.disks import DiskFaults
+from simulator.faults.network import NetworkFaults
+from simulator.faults.node_loss import NodeLossFaults
+from simulator.faults.nodes import NodeFaults
+from simulator.faults.sequences import FaultSequences
 
 FAULTS: Final = (
     # network
@@ -95,14 +95,14 @@ class Nemesis:
         self._rng = rng
         self._pause_max = pause_max
         self._under_way: list[asyncio.Task[None]] = []
-        self._arena = Arena(
+        self._arena = FaultContext(
             cluster, rng, election_seconds=election_seconds, acknowledged=acknowledged
         )
-        disks, stories = DiskStrikes(self._arena), StoryStrikes(self._arena)
+        disks, stories = DiskFaults(self._arena), FaultSequences(self._arena)
         self._sources = (
-            NetworkStrikes(self._arena), NodeStrikes(self._arena), disks,
-            DeathStrikes(self._arena), stories, ClockStrikes(self._arena),
-            AddressStrikes(self._arena),
+            NetworkFaults(self._arena), NodeFaults(self._arena), disks,
+            NodeLossFaults(self._arena), stories, ClockFaults(self._arena),
+            AddressFaults(self._arena),
         )  # fmt: skip
         self._strikes: dict[str, Strike] = {}
         for source in self._sources:

@@ -18,7 +18,7 @@ from labrpc.transport import Address
 from simulator.invariants import INVARIANTS
 from simulator.links import Links
 from simulator.page.record import RECORDER
-from simulator.page.replicas import ReplicaWitness
+from simulator.page.replicas import ReplicaRecorder
 
 EVENTS_KEPT: Final = 40
 """How many of the last events are told with a failure."""
@@ -176,9 +176,9 @@ class Observer:
         self._recorder = RECORDER.get()
         self.links = Links(self._recorder)
 
-    def picture_of(self, group: str) -> ReplicaWitness | None:
+    def picture_of(self, group: str) -> ReplicaRecorder | None:
         """Who tells the run's picture of a group; None: nobody makes one."""
-        return None if self._recorder is None else ReplicaWitness(self._recorder, group)
+        return None if self._recorder is None else ReplicaRecorder(self._recorder, group)
 
     def link_changed(self, source: Address, target: Address, open_: bool) -> None:
         self._tell_links()

@@ -11,7 +11,7 @@ from math import inf
 from typing import Final, NamedTuple, TypeAlias
 
 from simulator.history import Kind, Operation
-from simulator.linearizability import ILLEGAL, STEPS_MAX, judge
+from simulator.linearizability import ILLEGAL, STEPS_MAX, check_linearizable
 
 Halves: TypeAlias = tuple[bytes | None, bytes | None]
 
@@ -47,7 +47,7 @@ class Pair:
         return operation.at is not None
 
 
-def judge_pair(
+def check_pair(
     left: bytes, right: bytes, operations: Iterable[Operation], *, steps_max: int = STEPS_MAX
 ) -> None:
     """Judge the gets and batches of a pair.
@@ -60,7 +60,7 @@ def judge_pair(
         NotLinearizable: no order is legal; the message shows the window where it fails.
         Undecided: the budget was used up.
     """
-    judge(_wholes((left, right), operations), Pair(), steps_max=steps_max)
+    check_linearizable(_wholes((left, right), operations), Pair(), steps_max=steps_max)
 
 
 def _wholes(keys: tuple[bytes, bytes], operations: Iterable[Operation]) -> list[Whole]:

@@ -31,16 +31,16 @@ from shardkv.recovery.recover_group import Recoverer
 from shardkv.statemachine.phases import SERVES
 from shardkv.statemachine.store_machine import StoreMachine
 from simulator.cluster import SimCluster
-from simulator.convergence import Rest, everything_ends
+from simulator.convergence import ConvergenceChecker, check_clean_shutdown
 from simulator.history import History, Kind
-from simulator.linearizability import judge_list, judge_register
+from simulator.linearizability import check_list, check_register
 from simulator.nemesis import Nemesis
 from simulator.node import SimNode
 from simulator.observer import InvariantBroken, Observer
 from simulator.operator import Operator
 from simulator.outcome import Outcome, c1, outcome_of
-from simulator.pair_linearizability import judge_pair
-from simulator.recovered_groups import Memory
+from simulator.pair_linearizability import check_pair
+from simulator.recovered_groups import RecoveryOracle
 from simulator.workload import Workload, WorkloadConfig
 
 NSHARDS: Final = 12
@@ -66,7 +66,7 @@ RECOVERED_SECONDS: Final = 120.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MajorityLostConfig:
+class QuorumLossConfig:
     """How large a run is. Times in virtual seconds."""
 
     seconds: float = 8.0
@@ -80,7 +80,7 @@ class MajorityLostConfig:
 class _WatchedAbandoner(Abandoner):
     """An operator's last way out, which tells the oracle what it is about to say is lost."""
 
-    memory: Memory
+    memory: RecoveryOracle
     cluster: SimCluster
 
     async def losses(self, client: ControllerClient, view: View, gid: int) -> Losses:
@@ -110,10 +110,10 @@ class _WatchedAbandoner(Abandoner):
                 )
 
 
-class MajorityLost:
+class QuorumLossRun:
     """One run. `play` it on a virtual loop."""
 
-    def __init__(self, seed: int | str, config: MajorityLostConfig, observer: Observer) -> None:
+    def __init__(self, seed: int | str, config: QuorumLossConfig, observer: Observer) -> None:
         self._config, self.observer = config, observer
         self._chance = Chance(seed)
         self._rng = self._chance.rng("bereft")
@@ -168,7 +168,7 @@ class MajorityLost:
         await recovering
         workload.stop()
         await asking
-        rest = Rest(
+        rest = ConvergenceChecker(
             cluster, admin, workload,
             election_seconds=self._longest, clients=config.workload.clients,
         )  # fmt: skip
@@ -183,7 +183,7 @@ class MajorityLost:
             cluster, self.history, (*self.faults, EXTINCT if self._whole else BEREFT), "custom",
             rest_seconds=rest_seconds, configs=configs, crashes=nemesis.crashes,
         )  # fmt: skip
-        await everything_ends(cluster, self._longest)
+        await check_clean_shutdown(cluster, self._longest)
         self.observer.finish()
         return outcome
 
@@ -363,7 +363,7 @@ class MajorityLost:
 
     # Whether it was right
 
-    async def _judge(self, workload: Workload, rest: Rest) -> None:
+    async def _judge(self, workload: Workload, rest: ConvergenceChecker) -> None:
         oracle = self._cluster.oracle
         operations = oracle.memory.left(self.history.operations)
         with c1():
@@ -374,9 +374,9 @@ class MajorityLost:
                 oracle.judge_last(last)
                 seen = [*[one for one in operations if one.key == key], last]
                 if key in workload.lists:
-                    judge_list(seen, last.value)
+                    check_list(seen, last.value)
                 else:
-                    judge_register(seen)
+                    check_register(seen)
             for left, right, _ in workload.pairs:
-                judge_pair(left, right, operations)
+                check_pair(left, right, operations)
         self.observer.finish()

@@ -34,7 +34,7 @@ class State(NamedTuple):
 
 
 @dataclass(slots=True)
-class Known:
+class KeyTimeline:
     """A key, and what became of it."""
 
     states: list[State] = field(default_factory=lambda: [State(None, 0, 0.0)])
@@ -51,7 +51,7 @@ class Known:
 
 
 @dataclass(slots=True)
-class Followed:
+class TrackedGroup:
     """One group's canonical state, as far as it is followed."""
 
     at: tuple[int, int] = (0, -1)
@@ -60,20 +60,20 @@ class Followed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Recalled:
+class OracleState:
     """What the oracle follows, and here is changed where it is lost."""
 
     observer: Observer
     now: Callable[[], float]
-    groups: dict[GroupId, Followed]
+    groups: dict[GroupId, TrackedGroup]
     serving: list[GroupId | None]
     answers: dict[tuple[int, int, int], tuple[Answer, GroupId, Term, Index]]
     by_name: dict[tuple[int, IdempotencyKey], tuple[Answer, GroupId, Index]]
-    keys: dict[bytes, Known]
+    keys: dict[bytes, KeyTimeline]
     effects: dict[tuple[bytes, bytes], int]
 
 
-class Memory:
+class RecoveryOracle:
     """What the oracle recalls of a group that lost its majority (`ctl recover`), and what not.
 
     A group is recovered from one survivor. Of what its majority had done, entries that the survivor
@@ -93,7 +93,7 @@ class Memory:
         announced: The shards that will begin anew, as the plan said.
     """
 
-    def __init__(self, oracle: Recalled, shard_of: Callable[[bytes], ShardId]) -> None:
+    def __init__(self, oracle: OracleState, shard_of: Callable[[bytes], ShardId]) -> None:
         self._oracle, self._shard_of = oracle, shard_of
         self.announced: dict[ShardId, None] = {}
         self.lost: dict[bytes, tuple[float, float]] = {}
@@ -144,7 +144,7 @@ class Memory:
         whoever has them whole, without what the group did to them since; the others begin anew."""
         self.recall(gid, Index(0), Index(0))
 
-    def _forget(self, name: bytes, key: Known, is_lost: Callable[[Origin], bool]) -> None:
+    def _forget(self, name: bytes, key: KeyTimeline, is_lost: Callable[[Origin], bool]) -> None:
         """Drop the newest states, for as long as what led to them is lost."""
         oracle, since, before = self._oracle, self._oracle.now(), len(key.states)
         while (origin := key.origins[-1]) is not None and is_lost(origin):

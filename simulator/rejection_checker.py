@@ -21,7 +21,7 @@ _ELSEWHERE = (Code.WRONG_GROUP, Code.NOT_READY)
 
 
 @contextmanager
-def watching_doors(observer: Observer) -> Iterator[None]:
+def checking_rejections(observer: Observer) -> Iterator[None]:
     """Look at what groups answer clients, for the time of a run."""
     usual = GroupServer.answer
     GroupServer.answer = _watched(observer, usual)  # type: ignore[method-assign]

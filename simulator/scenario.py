@@ -22,17 +22,17 @@ from typing import Final, TypeAlias
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import VirtualLoop, run
 from raft.types import GroupId
-from simulator.bounds import Bounds
+from simulator.bounds import ResourceBounds
 from simulator.bugs import planted
 from simulator.cluster import SimCluster
-from simulator.convergence import Rest, answer_seconds, everything_ends
-from simulator.fault_points import Points
+from simulator.convergence import ConvergenceChecker, answer_seconds, check_clean_shutdown
+from simulator.fault_points import FaultPoints
 from simulator.healing import POLICY, SPARE_SECONDS, Administrators
-from simulator.hinted_runs import AWAY, MajorityAway, MajorityAwayConfig
+from simulator.hinted_runs import AWAY, HintedRun, HintedRunConfig
 from simulator.hinted_runs import FAULTS as AWAY_FAULTS
 from simulator.history import History, Kind
-from simulator.knobs import Knobs, turned
-from simulator.linearizability import judge_list, judge_register
+from simulator.knobs import Knobs, applied_knobs
+from simulator.linearizability import check_list, check_register
 from simulator.nemesis import (
     COSTLY,
     COSTLY_FAULTS,
@@ -49,13 +49,13 @@ from simulator.operator import Operator
 from simulator.outcome import Outcome, c1, outcome_of
 from simulator.overload import Overload
 from simulator.page.record import RECORDER
-from simulator.pair_linearizability import judge_pair
+from simulator.pair_linearizability import check_pair
 from simulator.picture import spans
-from simulator.quorum_loss_runs import BEREFT, EXTINCT, MajorityLost, MajorityLostConfig
+from simulator.quorum_loss_runs import BEREFT, EXTINCT, QuorumLossConfig, QuorumLossRun
 from simulator.swaps import swaps
 from simulator.topology import Topology, custom, drawn, topology
-from simulator.transfers import Heirs, Transfers
-from simulator.ttl_checker import TimedCluster, Visit
+from simulator.transfers import TransferProcesses, Transfers
+from simulator.ttl_checker import ScenarioTtlWorkload, TimedCluster
 from simulator.weaker_reads import WeakerReads
 from simulator.workload import Workload, WorkloadConfig
 
@@ -174,8 +174,8 @@ class Scenario:
         swapping = swaps() if "swaps" in self.faults else nullcontext()
         cluster = self._cluster
         timing = cluster.judge.watching() if isinstance(cluster, TimedCluster) else nullcontext()
-        with turned(self.knobs), cluster.oracle.watching(), timing, swapping:
-            self.points = Points(self._cluster, self._chance.rng("points"))
+        with applied_knobs(self.knobs), cluster.oracle.watching(), timing, swapping:
+            self.points = FaultPoints(self._cluster, self._chance.rng("points"))
             self.points.on = False  # until the cluster stands
             with self.points.put_in() if "points" in self.faults else nullcontext():
                 return await self._play()
@@ -205,7 +205,7 @@ class Scenario:
             cluster.oracle,
             first_client=len(pairs),
         )
-        tellers = Heirs(cluster, config.workload.tellers)
+        tellers = TransferProcesses(cluster, config.workload.tellers)
         transfers = Transfers(
             tellers.clerks, chance.rng("transfers"),
             pause_max=config.workload.pause_max, heir=tellers.heir, in_time=cluster.oracle.in_time,
@@ -214,7 +214,7 @@ class Scenario:
         if tellers.clerks:
             await transfers.open()
         kind = Administrators if self._heals else Operator
-        visit = Visit(cluster, chance) if isinstance(cluster, TimedCluster) else None
+        visit = ScenarioTtlWorkload(cluster, chance) if isinstance(cluster, TimedCluster) else None
         operator = kind(cluster, admin, list(self.faults), chance.rng("changes"))
         operators = [operator]
         if "two-admins" in self.faults:
@@ -228,7 +228,7 @@ class Scenario:
             election_seconds=self._longest,
             acknowledged=lambda: sum(one.happened is True for one in self.history.operations),
         )
-        bounds = Bounds(cluster)
+        bounds = ResourceBounds(cluster)
         watching = asyncio.ensure_future(bounds.watch())
         self.points.on = True
         maintaining = asyncio.ensure_future(operator.maintain())
@@ -253,7 +253,7 @@ class Scenario:
             return await self._end_ruined(workload, nemesis.crashes)
         if visit is not None:  # it waits for keys to end: the clock of what follows starts then
             await visit.end(answer_seconds(self._longest))
-        rest = Rest(
+        rest = ConvergenceChecker(
             cluster, admin, workload,
             election_seconds=self._longest, clients=config.workload.clients,
             spare_seconds=SPARE_SECONDS if self._heals else 0.0,
@@ -284,7 +284,7 @@ class Scenario:
             await clerk.close()
             await controller.close()
         outcome = self._outcome(rest_seconds, configs, nemesis.crashes)
-        await everything_ends(cluster, self._longest)
+        await check_clean_shutdown(cluster, self._longest)
         self.observer.finish()
         return outcome
 
@@ -296,9 +296,9 @@ class Scenario:
         with c1():
             for key in workload.keys:
                 if key in workload.lists and key in operations:
-                    judge_list(operations[key], self._cluster.oracle.last_value(key))
+                    check_list(operations[key], self._cluster.oracle.last_value(key))
                 elif key in operations:
-                    judge_register(operations[key])
+                    check_register(operations[key])
             self._judge_pairs(workload)
         self.observer.finish()
         return self._outcome(0.0, 0, crashes)
@@ -325,7 +325,7 @@ class Scenario:
 
     # Whether it was right
 
-    async def _judge(self, workload: Workload, rest: Rest) -> None:
+    async def _judge(self, workload: Workload, rest: ConvergenceChecker) -> None:
         oracle, operations = self._cluster.oracle, self.history.by_key()
         with c1():
             for key in workload.keys:
@@ -335,9 +335,9 @@ class Scenario:
                 oracle.judge_last(last)
                 seen = [*operations.get(key, ()), last]
                 if key in workload.lists:
-                    judge_list(seen, last.value)
+                    check_list(seen, last.value)
                 else:
-                    judge_register(seen)
+                    check_register(seen)
             self._judge_pairs(workload)
         oracle.judge_unknown(self.history.operations)
         self.observer.finish()
@@ -351,7 +351,7 @@ class Scenario:
     def _judge_pairs(self, workload: Workload) -> None:
         """C1 of two keys together: nobody saw half a batch."""
         for left, right, _ in workload.pairs:
-            judge_pair(left, right, self.history.operations)
+            check_pair(left, right, self.history.operations)
 
 
 def has_majority(cluster: SimCluster, gid: GroupId, core: set[str]) -> bool:
@@ -375,7 +375,7 @@ def broken_invariant(error: BaseException) -> str:
     return "H1"
 
 
-Run: TypeAlias = Scenario | MajorityLost | MajorityAway
+Run: TypeAlias = Scenario | QuorumLossRun | HintedRun
 
 
 class Played(AssertionError):
@@ -398,18 +398,18 @@ def _run_of(seed: int | str, config: ScenarioConfig, observer: Observer) -> Run:
     faults = drawn_faults(seed) if config.faults is None else config.faults
     kinds = (*faults, *config.also)
     if AWAY in kinds:
-        away = MajorityAwayConfig(
+        away = HintedRunConfig(
             seconds=config.seconds,
             clients=config.workload.clients,
             faults=AWAY_FAULTS if config.faults is None else kinds,
         )
-        return MajorityAway(seed, away, observer)
+        return HintedRun(seed, away, observer)
     if BEREFT not in kinds and EXTINCT not in kinds:
         return Scenario(seed, config, observer)
-    bereft = MajorityLostConfig(
+    bereft = QuorumLossConfig(
         seconds=config.seconds, whole=EXTINCT in kinds, faults=kinds, workload=config.workload
     )
-    return MajorityLost(seed, bereft, observer)
+    return QuorumLossRun(seed, bereft, observer)
 
 
 def play(

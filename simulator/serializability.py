@@ -28,7 +28,7 @@ class Step(NamedTuple):
     """Lists, and how many elements each had; before its own, if it appends to it, too."""
 
 
-def judge(steps: Sequence[Step], lists: Mapping[bytes, Sequence[str]]) -> str:
+def find_anomaly(steps: Sequence[Step], lists: Mapping[bytes, Sequence[str]]) -> str:
     """What is wrong with transactions that were done, or may have been; "" if nothing is.
 
     Args:

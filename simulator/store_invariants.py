@@ -87,11 +87,11 @@ from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import LOCKED, NO_GENERATION, Answer, Code, Generation, Version
 from simulator.history import Kind, Operation
 from simulator.observer import Observer
-from simulator.recovered_groups import Followed, Known, Memory, Recalled, State
-from simulator.rejection_checker import watching_doors
-from simulator.transaction_checker import TransactionJudge
-from simulator.ttl_rows import with_lives
-from simulator.wait_graph import Waits
+from simulator.recovered_groups import KeyTimeline, OracleState, RecoveryOracle, State, TrackedGroup
+from simulator.rejection_checker import checking_rejections
+from simulator.transaction_checker import TransactionChecker
+from simulator.ttl_rows import versions_with_ttl
+from simulator.wait_graph import WaitGraph
 
 DAY_MS: Final = 24 * 3600 * 1000
 """A shard knows the name of a request for so long at least."""
@@ -139,8 +139,8 @@ class StoreInvariants:
         self.on_step: Callable[[str, GroupId], None] = _nobody
         self._term_of = term_of
         self._grace = grace + DEADLINE_TICK_SECONDS
-        self.waits = Waits(observer)
-        self._groups: dict[GroupId, Followed] = {}
+        self.waits = WaitGraph(observer)
+        self._groups: dict[GroupId, TrackedGroup] = {}
         self._serving: list[GroupId | None] = [None] * nshards
         self._taken: list[list[tuple[int, GroupId]]] = [[] for _ in range(nshards)]
         self._to_come: dict[tuple[GroupId, ShardId], int] = {}
@@ -153,20 +153,20 @@ class StoreInvariants:
         self._by_name: dict[tuple[int, IdempotencyKey], tuple[Answer, GroupId, Index]] = {}
         self._named_at: dict[tuple[int, IdempotencyKey], int] = {}  # how old the shard was then, ms
         self._ages: Counter[int] = Counter()
-        self._keys: dict[bytes, Known] = {}
+        self._keys: dict[bytes, KeyTimeline] = {}
         self._undone: dict[tuple[bytes, bytes], None] = {}
         self._now = true_clock()
-        recalled = Recalled(
+        recalled = OracleState(
             observer=observer, now=self._now, groups=self._groups, serving=self._serving,
             answers=self._answers, by_name=self._by_name, keys=self._keys, effects=self.effects,
         )  # fmt: skip
-        self.memory = Memory(recalled, SlotRouting(nshards))
-        self.transactions = TransactionJudge(observer, self, self._now)
+        self.memory = RecoveryOracle(recalled, SlotRouting(nshards))
+        self.transactions = TransactionChecker(observer, self, self._now)
 
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Look at what groups answer clients and each other too, for the time of a run."""
-        with self.waits.watching(), watching_doors(self.observer):
+        with self.waits.watching(), checking_rejections(self.observer):
             yield
 
     @property
@@ -182,10 +182,10 @@ class StoreInvariants:
         """The same of every key that was ever written, or asked about."""
         return {key: known.states for key, known in self._keys.items()}
 
-    def _key(self, key: bytes) -> Known:
+    def _key(self, key: bytes) -> KeyTimeline:
         found = self._keys.get(key)
         if found is None:
-            found = self._keys[key] = Known()
+            found = self._keys[key] = KeyTimeline()
         return found
 
     def leaving(self) -> int:
@@ -206,7 +206,7 @@ class StoreInvariants:
         """Let `machine` apply the command that is number `at` of its entry, and judge it."""
         group = self._groups.get(machine.gid)
         if group is None:
-            group = self._groups[machine.gid] = Followed()
+            group = self._groups[machine.gid] = TrackedGroup()
         if (index, at) <= group.at:
             answer = carry_out()
             if answer != group.answers[index, at]:
@@ -244,7 +244,7 @@ class StoreInvariants:
     def _apply_transaction(
         self,
         machine: "WatchedMachine",
-        group: Followed,
+        group: TrackedGroup,
         place: tuple[Index, int],
         command: Transaction,
         rows: Rows,
@@ -301,7 +301,7 @@ class StoreInvariants:
     def _apply_step(
         self,
         machine: "WatchedMachine",
-        group: Followed,
+        group: TrackedGroup,
         place: tuple[Index, int],
         decoded: Command,
         rows: Rows,
@@ -354,7 +354,7 @@ class StoreInvariants:
     def _apply_expire(
         self,
         machine: "WatchedMachine",
-        group: Followed,
+        group: TrackedGroup,
         place: tuple[Index, int],
         command: Expire,
         rows: Rows,
@@ -363,7 +363,7 @@ class StoreInvariants:
         """Some keys may end. For whoever reads them that is as if they were deleted;
         `ttl_checker.py` judges whether it was time."""
         prefix = prefix_of(command.shard, machine.record(command.shard).generation)
-        before = with_lives(rows, prefix)
+        before = versions_with_ttl(rows, prefix)
         answer = carry_out()
         group.at = place
         group.answers[place] = answer
@@ -932,7 +932,7 @@ class StoreInvariants:
                     self.observer.broke("C4", f"told not to be done, and is: {operation}")
                 self._undone[named] = None
 
-    def _tell(self, key: Known, at: int) -> None:
+    def _tell(self, key: KeyTimeline, at: int) -> None:
         """A client was told of state `at` of a key: so all clients are, from now on, and of all
         that the batches have made which led there (C10)."""
         newest, key.told = key.told, max(key.told, at)
@@ -940,7 +940,7 @@ class StoreInvariants:
             for other, its in key.batched.get(told, ()):
                 self._tell(self._keys[other], its)
 
-    def _state_read(self, read: Operation, key: Known, told: int) -> int:
+    def _state_read(self, read: Operation, key: KeyTimeline, told: int) -> int:
         for at in range(len(key.states) - 1, told - 1, -1):
             state = key.states[at]
             if (state.value, state.version) == (read.value, read.version):

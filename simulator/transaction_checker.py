@@ -1,6 +1,6 @@
 """Transactions, judged in the canonical order of what groups apply.
 
-`StoreInvariants` shows each command of a transaction to a `TransactionJudge`, with the rows of
+`StoreInvariants` shows each command of a transaction to a `TransactionChecker`, with the rows of
 its keys before and after it. What they must be say `commit_checker.py`, of one entry, and
 `transaction_map.py`, of several groups.
 
@@ -65,7 +65,7 @@ class Canonical(Protocol):
         ...
 
 
-class TransactionJudge:
+class TransactionChecker:
     """Judges each command of transactions when it is applied for the first time."""
 
     def __init__(self, observer: Observer, canonical: Canonical, now: Callable[[], float]) -> None:
@@ -189,7 +189,7 @@ class TransactionJudge:
             for key, state in before.items():
                 if state != self._canonical.state_of(key):
                     self._observer.broke("X2", f"{what}: {key!r} is not as the map has it")
-        if trouble := commit_checker.wrong(command, answer, before, after):
+        if trouble := commit_checker.find_violation(command, answer, before, after):
             self._observer.broke("X1", f"{what}: {trouble}")
         made = self.map.committed(command.id, command.others, answer)
         if answer.code is Code.OK:

@@ -30,7 +30,7 @@ OUTCOMES_MAX: Final = 1024
 """How many transactions a home remembers as done, while others have parts of them to write."""
 
 
-class Held(NamedTuple):
+class PreparedPart(NamedTuple):
     """A part: what a shard has checked and locked for a transaction."""
 
     checks: tuple[Check, ...]
@@ -41,7 +41,7 @@ class Held(NamedTuple):
 
 
 @dataclass(slots=True)
-class Course:
+class TransactionRecord:
     """What became of a transaction."""
 
     asked: dict[int, None] = field(default_factory=dict)
@@ -66,13 +66,13 @@ class TransactionMap:
         now: Callable[[], float],
     ) -> None:
         self._broke, self._state_of, self._now = broke, state_of, now
-        self.parts: dict[tuple[TransactionId, int], Held] = {}
+        self.parts: dict[tuple[TransactionId, int], PreparedPart] = {}
         self.outcomes: dict[TransactionId, None] = {}
         """Those that their homes remember as done, because parts were still to be written."""
-        self._courses: dict[TransactionId, Course] = {}
+        self._courses: dict[TransactionId, TransactionRecord] = {}
 
-    def _course(self, id_: TransactionId) -> Course:
-        return self._courses.setdefault(id_, Course())
+    def _course(self, id_: TransactionId) -> TransactionRecord:
+        return self._courses.setdefault(id_, TransactionRecord())
 
     def is_done(self, id_: TransactionId) -> bool | None:
         course = self._courses.get(id_)
@@ -140,7 +140,7 @@ class TransactionMap:
             self._broke("X2", f"{what} is prepared after it was done")
         course.asked[shard] = None
         versions = dict(versions_of(writes, answer.facts))
-        self.parts[id_, shard] = Held(tuple(checks), tuple(writes), versions, self._now())
+        self.parts[id_, shard] = PreparedPart(tuple(checks), tuple(writes), versions, self._now())
 
     def committed(
         self, id_: TransactionId, others: Sequence[int], answer: Answer
@@ -164,7 +164,7 @@ class TransactionMap:
             self.outcomes[id_] = None
         return made
 
-    def _made(self, id_: TransactionId, held: Held) -> Iterator[tuple[Write, State]]:
+    def _made(self, id_: TransactionId, held: PreparedPart) -> Iterator[tuple[Write, State]]:
         keys = [each.key for each in (*held.checks, *held.writes)]
         before = {key: self._state_of(key) for key in keys}
         untrue = [check for check in held.checks if not holds(check, before[check.key])]

@@ -19,10 +19,10 @@ from shardkv.errors import CheckFailed, NotOneShard, OutcomeUnknown, Unavailable
 from shardkv.transactions import Add, AtLeast, Version
 from shardkv.types import Append
 from simulator.cluster import SimCluster
-from simulator.elle import Asked
+from simulator.elle import RecordedTransaction
 from simulator.observer import InvariantBroken
 from simulator.serializability import Step
-from simulator.serializability import judge as judge_order
+from simulator.serializability import find_anomaly as judge_order
 
 OPENING: Final = 100
 TIMEOUT_SECONDS: Final = 3.0
@@ -65,7 +65,7 @@ class Transfers:
         self._stopping = False
         self.accounts = [b"account %d" % number for number in range(accounts)]
         self.steps: list[Step] = []
-        self.asked: list[Asked] = []
+        self.asked: list[RecordedTransaction] = []
         """The same and all others, for checkers that are not ours."""
         self.refused: dict[str, int] = {}
 
@@ -143,7 +143,9 @@ class Transfers:
             lengths = tuple([(key, len(value.split())) for key, value in read.items()])
             self.steps.append(Step(name, began, loop.time(), appended, lengths))
         if appended or read:
-            self.asked.append(Asked(client, began, loop.time(), happened, name, appended, read))
+            self.asked.append(
+                RecordedTransaction(client, began, loop.time(), happened, name, appended, read)
+            )
 
     async def _transfer(
         self, clerk: Clerk, source: bytes, target: bytes, amount: int, element: bytes
@@ -181,13 +183,15 @@ class Transfers:
         for account in self.accounts:
             began, key = loop.time(), list_of(account)
             value = await clerk.get(key, timeout=timeout) or b""
-            self.asked.append(Asked(LAST, began, loop.time(), True, read={key: value}))
+            self.asked.append(
+                RecordedTransaction(LAST, began, loop.time(), True, read={key: value})
+            )
             lists[key] = value.decode().split()
         if trouble := judge_order(self.steps, lists):
             raise InvariantBroken("X8", trouble)
 
 
-class Heirs:
+class TransferProcesses:
     """The processes of such clients in a simulated cluster. Who dies has an heir."""
 
     def __init__(self, cluster: SimCluster, clients: int) -> None:

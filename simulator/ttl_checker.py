@@ -41,7 +41,7 @@ from simulator.cluster import SimCluster, SimNode
 from simulator.observer import InvariantBroken, Observer
 from simulator.store_invariants import WatchedMachine
 from simulator.transaction_map import versions_of
-from simulator.ttl_rows import version_in, with_lives
+from simulator.ttl_rows import version_in, versions_with_ttl
 
 DRIFT: Final = 0.1
 """Clocks of a run are off by so much at most."""
@@ -56,14 +56,14 @@ LOST_SECONDS: Final = 80.0
 Watch = Callable[[float, object], AbstractContextManager[None]]
 
 
-class Truth(NamedTuple):
+class ExpectedTtl(NamedTuple):
     """What must be true of a key at one version."""
 
     begun: float  # by the true clock: when its leader proposed what gave it the ttl last
     ttl: float
 
 
-class LifeJudge:
+class TtlChecker:
     """Watches the groups of one cluster.
 
     Attributes:
@@ -78,7 +78,7 @@ class LifeJudge:
         self._said: dict[At, float] = {}
         self._asked: dict[tuple[GroupId, ShardId, int], float] = {}
         self._judged: dict[GroupId, tuple[Index, int]] = {}
-        self._truths: dict[tuple[ShardId, bytes, int], Truth] = {}
+        self._truths: dict[tuple[ShardId, bytes, int], ExpectedTtl] = {}
         self._parts: dict[tuple[ShardId, TransactionId], tuple[At, list[tuple[bytes, int, int]]]]
         self._parts = {}  # what parts of transactions will write: key, version and ttl
 
@@ -128,7 +128,7 @@ class LifeJudge:
         begun = self._said.get(at, 0.0)
         if known is not None:
             begun = max(begun, known.begun)
-        self._truths[shard, key, version] = Truth(begun, ttl)
+        self._truths[shard, key, version] = ExpectedTtl(begun, ttl)
 
     def keeps(self, shard: ShardId, key: bytes, old: int, version: int) -> None:
         """The key was written, and ends when it would have."""
@@ -198,7 +198,7 @@ class LifeJudge:
 class TimedMachine(WatchedMachine):
     """A group's machine whose keys that end are judged."""
 
-    judge: LifeJudge
+    judge: TtlChecker
     _heard: At | None = None
     _first = False
 
@@ -276,7 +276,7 @@ class TimedMachine(WatchedMachine):
             self.judge.observer.broke("K1", text)
 
     def _expire(self, held: HeldShard, command: Expire, rows: Rows) -> Answer:
-        before = with_lives(rows, held.prefix)
+        before = versions_with_ttl(rows, held.prefix)
         answer = super()._expire(held, command, rows)
         if self._first:
             for key, version in before.items():
@@ -295,7 +295,7 @@ class TimedCluster(SimCluster):
 
     def __init__(self, chance: Chance, **more: Any) -> None:
         super().__init__(chance, **more)
-        self.judge = LifeJudge(self.observer)
+        self.judge = TtlChecker(self.observer)
         for node in self.nodes.values():
             node.on_jump = self.judge.jumped
 
@@ -320,7 +320,7 @@ class TimedCluster(SimCluster):
                         self.judge.look(server.replica.store.reader, ShardId(shard), prefix)
 
 
-class Guests:
+class TtlWorkload:
     """Clients that write keys with a ttl, renew some, write over some, and delete some. No value is
     written twice.
 
@@ -418,13 +418,13 @@ class Guests:
             await asyncio.sleep(LOOK_SECONDS)
 
 
-class Visit:
+class ScenarioTtlWorkload:
     """Guests of an ordinary run. Their keys end soon, so that little has to be waited for."""
 
     def __init__(self, cluster: TimedCluster, chance: Chance) -> None:
         self._cluster = cluster
         self._pairs = [cluster.client() for _ in range(2)]
-        self._guests = Guests(
+        self._guests = TtlWorkload(
             [clerk for clerk, _ in self._pairs], chance.rng("guests"), 12,
             ttls=(1.0, 2.5, 6.0), in_time=cluster.oracle.in_time,
         )  # fmt: skip

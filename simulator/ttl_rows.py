@@ -8,7 +8,7 @@ def version_in(row: bytes | None) -> int:
     return 0 if row is None else int.from_bytes(row[1:9])
 
 
-def with_lives(rows: Reader, prefix: bytes) -> dict[bytes, int]:
+def versions_with_ttl(rows: Reader, prefix: bytes) -> dict[bytes, int]:
     """The versions of all keys that have a life, in the copy whose rows begin with `prefix`."""
     lives = prefix + b"l"
     keys = [row_key[len(lives) :] for row_key, _ in rows.range(lives, prefix + b"m")]

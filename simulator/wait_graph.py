@@ -37,7 +37,7 @@ class Wait(NamedTuple):
     peer: GroupId
 
 
-class Waits:
+class WaitGraph:
     """Of all groups of a store, in canonical state."""
 
     def __init__(self, observer: Observer) -> None:

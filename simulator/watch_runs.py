@@ -16,7 +16,7 @@ from shardkv.coordination import Change
 from shardkv.errors import Closed
 from shardkv.types import Version
 from simulator.cluster import SimCluster
-from simulator.convergence import Rest
+from simulator.convergence import ConvergenceChecker
 from simulator.observer import InvariantBroken, Observer
 from simulator.outcome import Outcome
 from simulator.scenario import Scenario, ScenarioConfig
@@ -30,7 +30,7 @@ SLOW_SECONDS: Final = 1.0
 """Between two looks of the program that is slow."""
 
 
-class Follower:
+class Watcher:
     """A program with one watch, and what it believes.
 
     Args:
@@ -77,7 +77,7 @@ class Follower:
                 self.told[change.key] = change.version
 
 
-class Followers:
+class WatchWorkload:
     """Some programs that watch, each a client of its own; one of them watches twice, and asks once
     for both."""
 
@@ -85,7 +85,7 @@ class Followers:
         self._cluster = cluster
         self._pairs: list[tuple[Clerk, ControllerClient]] = []
         self._tasks: list[asyncio.Task[None]] = []
-        self.followers: list[Follower] = []
+        self.followers: list[Watcher] = []
 
     def begin(self) -> None:
         for key, pause in ((None, 0.0), (None, SLOW_SECONDS), (KEY, 0.0)):
@@ -95,7 +95,7 @@ class Followers:
 
     def _follow(self, key: bytes | None, pause: float) -> None:
         """By the newest client."""
-        self.followers.append(Follower(self._pairs[-1][0], key, pause))
+        self.followers.append(Watcher(self._pairs[-1][0], key, pause))
         self._tasks.append(asyncio.ensure_future(self.followers[-1].run()))
 
     async def judge(self) -> None:
@@ -140,13 +140,13 @@ class WatchedScenario(Scenario):
         self, seed: int | str, config: ScenarioConfig, observer: Observer | None = None
     ) -> None:
         super().__init__(seed, config, observer)
-        self.watching = Followers(self._cluster)
+        self.watching = WatchWorkload(self._cluster)
 
     async def _play(self) -> Outcome:
         self.watching.begin()
         return await super()._play()
 
-    async def _judge(self, workload: Workload, rest: Rest) -> None:
+    async def _judge(self, workload: Workload, rest: ConvergenceChecker) -> None:
         await super()._judge(workload, rest)
         await self.watching.judge()
 

@@ -34,7 +34,7 @@ from simulator.store_invariants import StoreInvariants
 SEPARATOR: Final = b" "
 NOT_DONE: Final = (NotOneShard, Unavailable, VersionMismatch, ValueTooLong)
 
-Told = TypeVar("Told")
+Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -192,14 +192,14 @@ class Workload:
         client: int,
         once: IdempotencyKey | None,
         keys: Sequence[bytes],
-        ask: Callable[[Clerk], Awaitable[Told]],
-    ) -> Told:
+        ask: Callable[[Clerk], Awaitable[Result]],
+    ) -> Result:
         """What a request is answered; of a named one by another client, where this one does not
         hear it. Raises what the clerk raises, of the request as a whole."""
         if once is None:
             return await ask(self._clerks[client])
         began = asyncio.get_running_loop().time()
-        told: list[Told] = []
+        told: list[Result] = []
         lost = False
         try:
             told.append(await ask(self._clerks[client]))

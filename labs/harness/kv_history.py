@@ -12,7 +12,7 @@ from typing import Final
 
 from labs.harness.edition import Edition
 from labs.kv import Err
-from simulator.linearizability import ILLEGAL, NotLinearizable, Undecided, judge
+from simulator.linearizability import ILLEGAL, NotLinearizable, Undecided, check_linearizable
 from simulator.page.record import Blame, Span
 
 
@@ -142,7 +142,7 @@ def judge_calls(calls: Iterable[Call], edition: Edition) -> None:
     for key, of_key in keys.items():
         model = Strings(of_key) if edition is Edition.E2024 else Versioned()
         try:
-            judge(of_key, model)
+            check_linearizable(of_key, model)
         except (NotLinearizable, Undecided) as failure:
             failure.add_note(f"key {key!r}")
             raise

@@ -3,15 +3,15 @@
 import asyncio
 from typing import Final
 
-from simulator.faults.arena import Arena, Strike
+from simulator.faults.arena import FaultContext, Strike
 
 NODES_MAX: Final = 3
 
 
-class AddressStrikes:
+class AddressFaults:
     """See `strikes`."""
 
-    def __init__(self, arena: Arena) -> None:
+    def __init__(self, arena: FaultContext) -> None:
         self._arena, self._rng, self._network = arena, arena.rng, arena.cluster.network
 
     def strikes(self) -> dict[str, Strike]:

@@ -12,7 +12,7 @@ Strike = Callable[[], Coroutine[Any, Any, None]]
 """Does its harm, lasts a while, and undoes it; cancelled, it leaves that to `heal`."""
 
 
-class Arena:
+class FaultContext:
     """What every kind of fault needs.
 
     Args:

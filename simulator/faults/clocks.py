@@ -3,16 +3,16 @@
 import asyncio
 from typing import Final
 
-from simulator.faults.arena import Arena, Strike
+from simulator.faults.arena import FaultContext, Strike
 
 JUMP_SECONDS: Final = 3600.0
 STILL_SECONDS: Final = 60.0
 
 
-class ClockStrikes:
+class ClockFaults:
     """See `strikes`."""
 
-    def __init__(self, arena: Arena) -> None:
+    def __init__(self, arena: FaultContext) -> None:
         self._arena, self._rng = arena, arena.rng
 
     def strikes(self) -> dict[str, Strike]:

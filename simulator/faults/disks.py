@@ -21,9 +21,9 @@ from raft.disk.state_rows import PROGRESS, ROWS
 from raft.host.snapshot_stream import SnapshotChunk
 from raft.types import GroupId
 from simulator.cluster import DATA, LOG, PROMISES, SimNode
-from simulator.faults.arena import Arena, Strike
+from simulator.faults.arena import FaultContext, Strike
 from simulator.faults.elections import Elections
-from simulator.faults.survey import Atlas
+from simulator.faults.survey import DamageTracker
 
 STALL_SECONDS: Final = (1.0, 30.0)
 AT_A_SNAPSHOT: Final = 0.35
@@ -42,12 +42,12 @@ DAMAGES: Final = (
 """What happens to a disk while its node is down. One flipped promise of two is repaired."""
 
 
-class DiskStrikes:
+class DiskFaults:
     """See `strikes`."""
 
-    def __init__(self, arena: Arena) -> None:
+    def __init__(self, arena: FaultContext) -> None:
         self._arena, self._rng, self._cluster = arena, arena.rng, arena.cluster
-        self._atlas, self._elections = Atlas(arena.cluster), Elections(arena)
+        self._atlas, self._elections = DamageTracker(arena.cluster), Elections(arena)
         self._traps: dict[str, tuple[str, int]] = {}
         for node in arena.cluster.nodes.values():
             node.drive.watch(self._watch(node))

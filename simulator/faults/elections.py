@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from raft.errors import NotLeader, TransferRefused
 from raft.types import GroupId, ReplicaId
 from simulator.cluster import SimNode
-from simulator.faults.arena import Arena
+from simulator.faults.arena import FaultContext
 
 PATIENCE_E: Final = 3
 """How many E a story waits for what it has brought about."""
@@ -15,7 +15,7 @@ ASKED_SECONDS: Final = 0.0004
 """After this a request for votes has left; and since a hop takes longer, no vote has come yet."""
 
 
-class HandOver(NamedTuple):
+class LeadershipTransfer(NamedTuple):
     """A leadership that is being handed on."""
 
     gid: GroupId
@@ -28,10 +28,10 @@ class HandOver(NamedTuple):
 class Elections:
     """Those of a cluster."""
 
-    def __init__(self, arena: Arena) -> None:
+    def __init__(self, arena: FaultContext) -> None:
         self._arena, self._cluster = arena, arena.cluster
 
-    def hand_over(self) -> HandOver | None:
+    def hand_over(self) -> LeadershipTransfer | None:
         """Let a leader of three voters or more hand over to one of them; None: there is none, or
         it does not."""
         rng = self._arena.rng
@@ -50,7 +50,7 @@ class Elections:
         except TransferRefused:
             return None
         others = [node for node in nodes if node is not to]
-        return HandOver(gid, leader, to, others) if told else None
+        return LeadershipTransfer(gid, leader, to, others) if told else None
 
     async def campaigns(
         self, node: SimNode, gid: GroupId, at_once: Callable[[], None] | None = None

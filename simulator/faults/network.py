@@ -6,17 +6,17 @@ from typing import Final
 
 from labrpc.sim.network import HEALTHY, Faults
 from labrpc.transport import Address
-from simulator.faults.arena import Arena, Strike
+from simulator.faults.arena import FaultContext, Strike
 
 KEPT_FRAMES_MAX: Final = 2_000
 REPLAYED_FRAMES: Final = 40
 NARROW_BYTES_PER_SECOND: Final = (5_000, 50_000, 500_000)
 
 
-class NetworkStrikes:
+class NetworkFaults:
     """See `strikes`."""
 
-    def __init__(self, arena: Arena) -> None:
+    def __init__(self, arena: FaultContext) -> None:
         self._arena, self._rng = arena, arena.rng
         self._cluster, self._network = arena.cluster, arena.cluster.network
         self._faults = HEALTHY

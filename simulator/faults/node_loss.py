@@ -9,20 +9,20 @@ import asyncio
 from typing import Final
 
 from simulator.cluster import SimNode
-from simulator.faults.arena import Arena, Strike
-from simulator.faults.survey import Atlas
+from simulator.faults.arena import FaultContext, Strike
+from simulator.faults.survey import DamageTracker
 from simulator.healing import GRACE_SECONDS
 
 TWO: Final = 0.3
 """How often two die at once, if the groups can bear it."""
 
 
-class DeathStrikes:
+class NodeLossFaults:
     """See `strikes`."""
 
-    def __init__(self, arena: Arena) -> None:
+    def __init__(self, arena: FaultContext) -> None:
         self._arena, self._rng, self._cluster = arena, arena.rng, arena.cluster
-        self._atlas = Atlas(arena.cluster)
+        self._atlas = DamageTracker(arena.cluster)
 
     def strikes(self) -> dict[str, Strike]:
         """By kind."""

@@ -6,7 +6,7 @@ from typing import Final
 
 from raft.types import GroupId
 from simulator.cluster import SimNode
-from simulator.faults.arena import Arena, Strike
+from simulator.faults.arena import FaultContext, Strike
 
 STEPS: Final = ("moves", "stages", "restarts", "freezes", "installs", "drops")
 SIDES: Final = ("here", "there", "controller")
@@ -16,10 +16,10 @@ PAUSE_E: Final = (0.1, 50.0)
 STUTTER_SECONDS: Final = (0.001, 0.2)
 
 
-class NodeStrikes:
+class NodeFaults:
     """See `strikes`."""
 
-    def __init__(self, arena: Arena) -> None:
+    def __init__(self, arena: FaultContext) -> None:
         self._arena, self._rng, self._cluster = arena, arena.rng, arena.cluster
         self._trapped: list[tuple[str, str]] = []
 

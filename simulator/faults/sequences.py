@@ -8,7 +8,7 @@ from labrpc.transport import Address
 from raft.host.snapshot_stream import SnapshotChunk
 from raft.types import GroupId
 from simulator.cluster import SimNode
-from simulator.faults.arena import Arena, Strike
+from simulator.faults.arena import FaultContext, Strike
 from simulator.faults.elections import ASKED_SECONDS, Elections
 
 LONELY_TERMS: Final = 4
@@ -18,10 +18,10 @@ STAGED_SECONDS: Final = 3.0
 """How long a follower that came back is waited for to need a snapshot."""
 
 
-class StoryStrikes:
+class FaultSequences:
     """See `strikes`."""
 
-    def __init__(self, arena: Arena) -> None:
+    def __init__(self, arena: FaultContext) -> None:
         self._arena, self._rng = arena, arena.rng
         self._cluster, self._network = arena.cluster, arena.cluster.network
         self._elections = Elections(arena)

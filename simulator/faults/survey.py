@@ -9,7 +9,7 @@ from raft.types import GroupId, Member, Membership, NodeId
 from simulator.cluster import SimCluster, SimNode
 
 
-class Atlas:
+class DamageTracker:
     """The damage done so far."""
 
     def __init__(self, cluster: SimCluster) -> None:

@@ -28,7 +28,7 @@ def server_name(node: str) -> str:
     return f"server {found.group(1)}" if found else node
 
 
-class ReplicaWitness:
+class ReplicaRecorder:
     """Of one group, on all nodes."""
 
     def __init__(self, recorder: Recorder, group: str) -> None:

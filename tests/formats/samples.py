@@ -617,7 +617,8 @@ def _on_disk() -> dict[str, Sample]:
             hinted_handoff.decode_hinted_reply,
             TOLD),
         "wire: what a node keeps": (
-            admin.encode(ABOUT), lambda raw: admin.decode(hinted_handoff.HintQueueStatus, raw), ABOUT
+            admin.encode(ABOUT), lambda raw: admin.decode(hinted_handoff.HintQueueStatus, raw),
+            ABOUT,
         ),
         "wire: view": (codec.encode_view(VIEW), codec.decode_view, VIEW),
         "disk: configuration that gives a group up": (

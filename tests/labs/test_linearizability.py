@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from simulator.history import Kind, Operation
-from simulator.linearizability import NotLinearizable, Undecided, judge_list, judge_register
+from simulator.linearizability import NotLinearizable, Undecided, check_list, check_register
 
 KEY = b"k"
 
@@ -74,23 +74,23 @@ ILLEGAL = {
 @pytest.mark.parametrize("lines", LEGAL.values(), ids=LEGAL)
 def test_a_legal_register_passes(lines: list[str]) -> None:
     for order in list(permutations(history(*lines)))[:24]:
-        judge_register(order)
+        check_register(order)
 
 
 @pytest.mark.parametrize("lines", ILLEGAL.values(), ids=ILLEGAL)
 def test_an_illegal_register_is_caught(lines: list[str]) -> None:
     with pytest.raises(NotLinearizable):
-        judge_register(history(*lines))
+        check_register(history(*lines))
 
 
 def test_a_read_before_its_write_is_told_without_a_search() -> None:
     with pytest.raises(NotLinearizable, match="read before it was written"):
-        judge_register(history("0 get a 0-1", "0 put a 2-3"))
+        check_register(history("0 get a 0-1", "0 put a 2-3"))
 
 
 def test_a_write_of_what_was_there_at_the_start_may_be_an_unknown_one() -> None:
     """The value was read before that write was even asked for."""
-    judge_register(
+    check_register(
         history("0 get a 0-1", "0 put b 2-3", "1 put a 4-?", "0 get b 5-6", "0 get a 7-8"),
         start=b"a",
     )
@@ -102,11 +102,11 @@ def test_giving_up_is_not_passing() -> None:
     )
 
     with pytest.raises(Undecided):
-        judge_register(operations, steps_max=1000)
+        check_register(operations, steps_max=1000)
 
 
 def test_two_unknown_deletes_of_one_moment_may_both_take_effect() -> None:
-    judge_register(
+    check_register(
         history(
             "0 put a 0-1",
             "1 delete - 2-?",
@@ -151,7 +151,7 @@ def test_a_correct_register_passes_and_one_forged_read_is_caught(seed: int) -> N
     rng = Random(seed)
     operations = simulated(rng, clients=6, count=60)
 
-    judge_register(operations)
+    check_register(operations)
 
     last = max(operations, key=lambda operation: operation.began)
     old = next(
@@ -161,7 +161,7 @@ def test_a_correct_register_passes_and_one_forged_read_is_caught(seed: int) -> N
     overwritten.happened = True
     blind = Operation(0, Kind.PUT, KEY, b"new", last.began + 1e5, last.began + 2e5, happened=True)
     with pytest.raises(NotLinearizable):
-        judge_register([*operations, blind, overwritten])
+        check_register([*operations, blind, overwritten])
 
 
 # Append lists
@@ -171,11 +171,11 @@ GOOD = ["0 append a, 0-1", "1 append b, 0-5", "0 get a, 2-3", "0 append c, 6-7",
 
 @pytest.mark.parametrize("final", ["a,b,c,", "a,b,c,d,", "a,b,d,c,"])
 def test_a_legal_list_passes(final: str) -> None:
-    judge_list(history(*GOOD), final.encode(), b",")
+    check_list(history(*GOOD), final.encode(), b",")
 
 
 def test_what_begins_in_the_moment_in_which_another_ends_is_beside_it() -> None:
-    judge_list(history("0 append a, 0-5", "1 append b, 5-6"), b"b,a,", b",")
+    check_list(history("0 append a, 0-5", "1 append b, 5-6"), b"b,a,", b",")
 
 
 @pytest.mark.parametrize(
@@ -223,11 +223,11 @@ def test_what_begins_in_the_moment_in_which_another_ends_is_beside_it() -> None:
 )
 def test_an_illegal_list_is_caught(lines: list[str], final: str, says: str) -> None:
     with pytest.raises(NotLinearizable, match=says):
-        judge_list(history(*lines), final.encode(), b",")
+        check_list(history(*lines), final.encode(), b",")
 
 
 def test_a_read_that_is_wrong_alone_is_shown_with_what_was_there() -> None:
     told = r"get b'k' absent .*\n  where there was before: b'a'"
 
     with pytest.raises(NotLinearizable, match=told):
-        judge_register(history("0 put a 0-1", "1 get - 2-3"))
+        check_register(history("0 put a 0-1", "1 get - 2-3"))

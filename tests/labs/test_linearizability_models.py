@@ -19,8 +19,8 @@ from simulator.linearizability import (
     ILLEGAL,
     NotLinearizable,
     Register,
-    judge,
-    judge_register,
+    check_linearizable,
+    check_register,
 )
 
 # Registers: an operation is written as what it did, and from when to when
@@ -48,7 +48,7 @@ def test_the_smallest_window_is_shown() -> None:
     after = [put(b"later %d" % number, 105 + number, 105.5 + number) for number in range(50)]
 
     with pytest.raises(NotLinearizable) as violation:
-        judge_register([*before, *bad, *idle, *after])
+        check_register([*before, *bad, *idle, *after])
 
     story = str(violation.value).splitlines()[1:]
     assert len(story) == 4 and story[3].endswith("before: b'old 49'"), story
@@ -60,7 +60,7 @@ def test_the_smallest_window_is_shown() -> None:
 def test_what_was_overwritten_is_told_by_the_write_that_ended_first() -> None:
     """Without a search: of the writes that began after the one that was read, any will do."""
     with pytest.raises(NotLinearizable, match="had been overwritten") as violation:
-        judge_register([put(b"a", 0, 1), put(b"slow", 2, 10), put(b"quick", 3, 4), get(b"a", 5, 6)])
+        check_register([put(b"a", 0, 1), put(b"slow", 2, 10), put(b"quick", 3, 4), get(b"a", 5, 6)])
 
     assert "b'quick'" in str(violation.value) and "b'slow'" not in str(violation.value)
 
@@ -102,7 +102,7 @@ def test_a_window_may_end_alike_by_different_writes(first: str) -> None:
     unknown = {"set": Step("set", 1, 1, inf), "add": Step("add", 0, 1, inf)}
     history = [replace(unknown.pop(first), began=0), *unknown.values()]
 
-    judge([*history, Step("read", 1, 2, 3), Step("read", 2, 4, 5)], Counter())
+    check_linearizable([*history, Step("read", 1, 2, 3), Step("read", 2, 4, 5)], Counter())
 
 
 def try_every_order(history: Sequence[Step]) -> bool:
@@ -143,7 +143,7 @@ def test_the_search_agrees_with_trying_every_order() -> None:
             history.append(Step(kind, rng.randrange(3), began, ended))
         expected = try_every_order(history)
         try:
-            judge(history, Counter())
+            check_linearizable(history, Counter())
             found = True
         except NotLinearizable:
             found = False
@@ -179,7 +179,7 @@ def test_blind_writes_are_judged_as_any_others() -> None:
 
 def is_judged_legal(history: list[Operation], model: Register) -> bool:
     try:
-        judge(history, model)
+        check_linearizable(history, model)
     except NotLinearizable:
         return False
     return True
@@ -210,12 +210,12 @@ def simulated(clients: int, operations: int, seed: int) -> list[Operation]:
 @pytest.mark.parametrize("clients", [1, 4, 8])
 def test_long_histories_are_decided(clients: int) -> None:
     history = simulated(clients, 1_000, seed=clients)
-    judge_register(history)
+    check_register(history)
 
     read = max((one for one in history if one.kind is Kind.GET), key=lambda one: one.began)
     read.value = next(one.value for one in history if one.kind is Kind.PUT)  # the first of all
     with pytest.raises(NotLinearizable):
-        judge_register(history)
+        check_register(history)
 
 
 # The labs' own models

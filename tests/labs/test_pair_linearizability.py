@@ -6,8 +6,8 @@ from random import Random
 import pytest
 
 from simulator.history import History, Kind, Operation
-from simulator.linearizability import NotLinearizable, judge_register
-from simulator.pair_linearizability import judge_pair
+from simulator.linearizability import NotLinearizable, check_register
+from simulator.pair_linearizability import check_pair
 
 L, R = b"left", b"right"
 
@@ -38,7 +38,7 @@ class Story:
         one.happened, one.ended = True, ended
 
     def judge(self) -> None:
-        judge_pair(L, R, self.history.operations)
+        check_pair(L, R, self.history.operations)
 
 
 def test_both_halves_come_and_go_together() -> None:
@@ -65,7 +65,7 @@ def test_half_a_batch_is_seen_although_each_key_is_right() -> None:
     story.get(R, 5, 6, b"1")
 
     for key in (L, R):
-        judge_register(story.history.of(key))
+        check_register(story.history.of(key))
     with pytest.raises(NotLinearizable, match="get half 1"):
         story.judge()
 
@@ -112,7 +112,7 @@ def test_a_half_that_is_written_alone_is_a_mistake_of_the_workload() -> None:
     lonely = Operation(0, Kind.PUT, L, b"1", 0.0, 1.0, happened=True)
 
     with pytest.raises(AssertionError, match="written alone"):
-        judge_pair(L, R, [lonely])
+        check_pair(L, R, [lonely])
 
 
 @pytest.mark.parametrize("seed", range(30))

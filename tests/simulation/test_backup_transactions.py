@@ -12,7 +12,7 @@ from shardctrler.errors import ShardCtrlerError
 from shardkv.backup.create import BackupCreator, BackupFailed
 from shardkv.util.backoff import RateLimit
 from simulator.nemesis import Nemesis
-from simulator.transfers import OPENING, Heirs, Transfers, list_of
+from simulator.transfers import OPENING, TransferProcesses, Transfers, list_of
 from tests.simulation.test_backup import Memory, keys_in, scene
 from tests.support.seeds import some
 
@@ -29,7 +29,7 @@ def taken(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int:
         await cluster.start()
         witness, controller = cluster.client()
         await controller.join([cluster.joining(gid) for gid in cluster.gids[:2]])
-        tellers = Heirs(cluster, 4)
+        tellers = TransferProcesses(cluster, 4)
         transfers = Transfers(tellers.clerks, Chance(name).rng("transfers"), heir=tellers.heir)
         await transfers.open()
         asking = asyncio.ensure_future(transfers.run())

@@ -34,7 +34,7 @@ from shardkv.types import Answer
 from simulator.cluster import SimCluster
 from simulator.history import History, Kind
 from simulator.knobs import Knobs
-from simulator.linearizability import NotLinearizable, judge_list
+from simulator.linearizability import NotLinearizable, check_list
 from simulator.nemesis import FAULTS, RARE_FAULTS
 from simulator.outcome import Outcome
 from simulator.scenario import Played, ScenarioConfig, drawn_faults, play
@@ -106,7 +106,7 @@ def cut_off_the_leader(seed: int) -> int:
         await asyncio.gather(*[ask(client, kind) for client, kind in enumerate(kinds)])
         cluster.network.heal()
         last = await workload.ask(0, Kind.GET, key, None, 10.0)
-        judge_list(history.of(key), last.value)
+        check_list(history.of(key), last.value)
         for clerk, controller in pairs:
             await clerk.close()
             await controller.close()

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from simulator.cli import _faults, run_seed
-from simulator.corpus import SEEDS_MAX, BadCorpus, Kept, read_corpus
+from simulator.corpus import SEEDS_MAX, BadCorpus, CorpusEntry, read_corpus
 from simulator.scenario import ScenarioConfig
 from tests.support.seeds import some
 
@@ -17,7 +17,7 @@ KEPT = read_corpus(CORPUS, _faults)
 @pytest.mark.parametrize(
     "kept", some(reversed(KEPT)), ids=lambda kept: f"{kept.seed}-{kept.found[:24]}"
 )
-def test_what_was_found_once_stays_mended(kept: Kept) -> None:
+def test_what_was_found_once_stays_mended(kept: CorpusEntry) -> None:
     """The newest ones first; `make ci-sim` plays them all."""
     result = run_seed(kept.seed, kept.config)
 
@@ -31,7 +31,7 @@ def test_a_line_holds_a_seed_its_flags_and_what_it_found(tmp_path: Path) -> None
     (kept,) = read_corpus(file, _faults)
 
     wanted = ScenarioConfig(seconds=2.0, topology="T4", faults=("loss", "crash"))
-    assert kept == Kept(7, wanted, "L1: why")
+    assert kept == CorpusEntry(7, wanted, "L1: why")
 
 
 @pytest.mark.parametrize(

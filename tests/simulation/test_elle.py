@@ -9,8 +9,8 @@ import pytest
 
 from labs.__main__ import parser
 from simulator import cli
-from simulator.elle import Asked, lines
-from simulator.serializability import Step, judge
+from simulator.elle import RecordedTransaction, lines
+from simulator.serializability import Step, find_anomaly
 from tests.support.seeds import some
 
 EVENT = re.compile(
@@ -23,11 +23,11 @@ READ = re.compile(r"\[:r (\d+) \[([\d ]*)\]\]")
 def test_a_history_is_written_as_events() -> None:
     a, b = b"a", b"b"
     transactions = [
-        Asked(0, 1.0, 3.0, True, "0.1", (a, b)),
-        Asked(1, 2.0, 4.0, None, "1.1", (b,)),
-        Asked(1, 5.0, 6.0, False, "1.2", (a,)),
-        Asked(0, 4.0, 5.0, True, read={b: b"0.1 1.1 ", a: b"0.1 "}),
-        Asked(2, 7.0, 8.0, True, read={b"c": b""}),
+        RecordedTransaction(0, 1.0, 3.0, True, "0.1", (a, b)),
+        RecordedTransaction(1, 2.0, 4.0, None, "1.1", (b,)),
+        RecordedTransaction(1, 5.0, 6.0, False, "1.2", (a,)),
+        RecordedTransaction(0, 4.0, 5.0, True, read={b: b"0.1 1.1 ", a: b"0.1 "}),
+        RecordedTransaction(2, 7.0, 8.0, True, read={b"c": b""}),
     ]
 
     assert [line[1:-1] for line in lines(transactions)] == [
@@ -90,7 +90,7 @@ def verdict(text: Sequence[str]) -> str:
             is_done = step.ended < inf or step.name in seen
             if is_late and is_done and step.name not in last.setdefault(key, []):
                 last[key].append(step.name)
-    return judge(steps, last)
+    return find_anomaly(steps, last)
 
 
 @pytest.mark.release

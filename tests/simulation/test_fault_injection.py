@@ -12,10 +12,10 @@ from raft.host.host import CompactionConfig
 from shardctrler import machine
 from shardctrler.types import ShardId
 from simulator.cluster import LOG, SimCluster
-from simulator.fault_points import Points
-from simulator.faults.arena import Arena
-from simulator.faults.disks import DAMAGES, DiskStrikes
-from simulator.faults.survey import Atlas
+from simulator.fault_points import FaultPoints
+from simulator.faults.arena import FaultContext
+from simulator.faults.disks import DAMAGES, DiskFaults
+from simulator.faults.survey import DamageTracker
 from simulator.knobs import Knobs
 from simulator.nemesis import (
     COSTLY_FAULTS,
@@ -33,8 +33,8 @@ from tests.support.seeds import some
 from tests.support.stores import A, B
 
 
-def arena(cluster: SimCluster) -> Arena:
-    return Arena(cluster, Random(1), election_seconds=1.0, acknowledged=lambda: 0)
+def arena(cluster: SimCluster) -> FaultContext:
+    return FaultContext(cluster, Random(1), election_seconds=1.0, acknowledged=lambda: 0)
 
 
 def test_every_kind_is_carried_out_by_somebody() -> None:
@@ -63,7 +63,7 @@ def test_the_atlas_spares_a_majority_of_every_group() -> None:
     async def main() -> list[bool]:
         cluster = SimCluster(Chance("atlas"), groups=1)
         await cluster.start()
-        atlas = Atlas(cluster)
+        atlas = DamageTracker(cluster)
         first, second, third = (cluster.nodes[name] for name in cluster.placement[cluster.gids[0]])
         allowed = [atlas.may_lose(first)]
         first.condemned = True
@@ -96,7 +96,7 @@ def test_a_damaged_node_refuses_or_is_as_it_was(what: str) -> None:
         await asyncio.sleep(1.0)
         node.condemned = True
         node.crash()
-        harmed = DiskStrikes(arena(cluster))._harm(node, what, before)
+        harmed = DiskFaults(arena(cluster))._harm(node, what, before)
         if what.startswith("data"):
             for watcher in cluster.watchers.values():
                 watcher.data_lost(node.name, node.drive.durable("data"))
@@ -197,7 +197,7 @@ def test_points_are_put_in_for_the_run_and_taken_out_again() -> None:
 
     async def main() -> tuple[set[str], list[object], list[object]]:
         cluster = SimCluster(Chance("points"), groups=1)
-        every = [Points(cluster, Random(seed)) for seed in range(20)]
+        every = [FaultPoints(cluster, Random(seed)) for seed in range(20)]
         active = {name for points in every for name in points.active}
         places = [(place, name) for place, name, _ in every[0]._made.values()]
         usual: list[object] = [getattr(place, name) for place, name in places]
@@ -274,7 +274,7 @@ def test_swaps_end_with_their_run() -> None:
 @pytest.mark.release
 def test_timers_that_ring_together_split_votes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        Points, "fires", lambda self, name: self.on and name == "timers ring together"
+        FaultPoints, "fires", lambda self, name: self.on and name == "timers ring together"
     )
     monkeypatch.setattr("simulator.fault_points.ACTIVE", 1.0)
     config = ScenarioConfig(seconds=6.0, topology="T1", faults=("points", "crash"))

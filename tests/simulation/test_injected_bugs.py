@@ -23,7 +23,7 @@ from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer, Append, Code, Put, Version
 from simulator import weaker_reads
 from simulator.cluster import SimCluster
-from simulator.convergence import everything_ends
+from simulator.convergence import check_clean_shutdown
 from simulator.history import History, Kind, Operation
 from simulator.knobs import Knobs
 from simulator.observer import InvariantBroken
@@ -261,7 +261,7 @@ def test_a_task_that_outlives_its_process_breaks_b8(monkeypatch: pytest.MonkeyPa
     async def main() -> None:
         cluster = SimCluster(Chance("leak"), groups=1)
         await cluster.start()
-        await everything_ends(cluster, 1.0)
+        await check_clean_shutdown(cluster, 1.0)
 
     run(main())  # nothing is left of a cluster whose parts close
 

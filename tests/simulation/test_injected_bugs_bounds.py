@@ -33,7 +33,7 @@ from shardkv.types import Answer, Code
 from simulator.knobs import Knobs
 from simulator.observer import InvariantBroken, Observer
 from simulator.scenario import Played, ScenarioConfig, play
-from simulator.wait_graph import Wait, Waits
+from simulator.wait_graph import Wait, WaitGraph
 
 pytestmark = pytest.mark.release  # they try the watchers, which seldom change
 
@@ -244,8 +244,8 @@ def test_a_handler_that_fails_breaks_h1(monkeypatch: Patch) -> None:
 def test_a_circle_of_waits_is_found_wherever_it_begins() -> None:
     """1 waits for 2, 2 for 3, and 3 for 2: 2 and 3 wait in a circle, 1 only behind it."""
 
-    async def main() -> Waits:
-        waits = Waits(Observer())
+    async def main() -> WaitGraph:
+        waits = WaitGraph(Observer())
         for gid, number, peer in ((1, 9, 2), (2, 5, 3), (3, 4, 2)):
             record = ShardRecord(Phase.ARRIVING, ConfigNumber(9), peer=GroupId(peer))
             waits._numbers[GroupId(gid)] = ConfigNumber(number)
@@ -266,7 +266,7 @@ def test_a_shard_that_waits_for_its_own_group_is_told() -> None:
     async def main() -> None:
         observer = Observer()
         record = ShardRecord(Phase.ARRIVING, ConfigNumber(2), peer=GroupId(7))
-        Waits(observer).moved_on(GroupId(7), ConfigNumber(2), ((ShardId(1), record),))
+        WaitGraph(observer).moved_on(GroupId(7), ConfigNumber(2), ((ShardId(1), record),))
         observer.finish()
 
     with pytest.raises((Unhandled, InvariantBroken), match="L12: group 7 waits for nobody"):

@@ -26,7 +26,7 @@ from shardkv.healing.planner import HealPolicy
 from shardkv.protocol.admin import CHANGE_MEMBERS, ChangeMembers, encode
 from simulator.cluster import SimCluster
 from simulator.history import History, Kind
-from simulator.linearizability import judge_list, judge_register
+from simulator.linearizability import check_list, check_register
 from simulator.workload import Workload, WorkloadConfig
 from tests.support.seeds import some
 
@@ -104,9 +104,9 @@ def play(seed: object, story: Story, *, clients: int = 4) -> None:
         for key in workload.keys:
             last = await workload.ask(0, Kind.GET, key, None, 20.0)
             if key in workload.lists:
-                judge_list(history.of(key), last.value)
+                check_list(history.of(key), last.value)
             else:
-                judge_register(history.of(key))
+                check_register(history.of(key))
         cluster.observer.finish()
         for clerk, controller in pairs:
             await clerk.close()

@@ -9,7 +9,7 @@ from raft.core.reads import LeaderReads
 from simulator import bugs
 from simulator.bugs import BUGS, Bug
 from simulator.cli import showing
-from simulator.links import Links, told
+from simulator.links import Links, describe_partition
 from simulator.page.record import Role, recording
 from simulator.picture import findings
 from simulator.scenario import Played, ScenarioConfig, play
@@ -47,7 +47,7 @@ def test_a_run_with_a_picture_tells_the_same_story() -> None:
 def test_a_cut_is_told_by_its_sides_or_its_links(
     cut: list[tuple[Address, Address]], text: str
 ) -> None:
-    assert told([A, B, C], set(cut)) == text
+    assert describe_partition([A, B, C], set(cut)) == text
 
 
 def test_a_partition_is_told_once_and_only_when_it_is_whole() -> None:

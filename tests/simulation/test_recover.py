@@ -24,7 +24,7 @@ from shardkv.recovery.assessment import RecoveryRefused, explained
 from shardkv.recovery.controller_history import MissedChanges
 from shardkv.routing import SlotRouting
 from simulator.history import Kind
-from simulator.linearizability import judge_list
+from simulator.linearizability import check_list
 from tests.support.recovery_cluster import (
     G1,
     G2,
@@ -140,7 +140,7 @@ def test_a_group_goes_on_from_a_follower_with_a_prefix_of_what_was_done(seed: in
                 if op not in missing
                 and not (op.kind is Kind.GET and any(n in (op.value or b"").split() for n in names))
             ]
-            judge_list(kept, last[key].value)
+            check_list(kept, last[key].value)
         assert gone > 0, "a run that loses nothing shows nothing of this"
 
     play(main(), name)

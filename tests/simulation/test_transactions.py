@@ -24,11 +24,11 @@ from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.transactions import Add, Version
 from shardkv.types import Answer, Code, Put
 from simulator.cluster import SimCluster
-from simulator.convergence import everything_ends
+from simulator.convergence import check_clean_shutdown
 from simulator.nemesis import Nemesis
 from simulator.observer import InvariantBroken
-from simulator.serializability import Step, judge
-from simulator.transfers import Heirs, Transfers
+from simulator.serializability import Step, find_anomaly
+from simulator.transfers import TransferProcesses, Transfers
 from tests.support.older_nodes import run_as_older
 from tests.support.seeds import some
 
@@ -48,7 +48,7 @@ def transferred(seed: int, seconds: float = 12.0) -> Mapping[str, int]:
         chance = Chance(f"transfers {seed}")
         cluster = SimCluster(chance, nodes=5, groups=2, nshards=6)
         await cluster.start()
-        tellers = Heirs(cluster, 5)
+        tellers = TransferProcesses(cluster, 5)
         _, admin = cluster.client()
         await admin.join([cluster.joining(ONE)])
         clients = Transfers(
@@ -200,7 +200,7 @@ A, B = b"a", b"b"
 def test_a_history_without_an_order_is_found(
     steps: Sequence[Step], lists: Mapping[bytes, Sequence[str]], says: str
 ) -> None:
-    found = judge(steps, lists)
+    found = find_anomaly(steps, lists)
 
     assert says in found if says else found == ""
 
@@ -343,7 +343,7 @@ def test_a_disk_that_stands_still_keeps_no_node_from_its_end(
         await clerk.txn([], [Add(b"key %d" % number) for number in range(20)])
         await clerk.close()
         await admin.close()
-        await everything_ends(cluster, 1.0)
+        await check_clean_shutdown(cluster, 1.0)
 
     monkeypatch.setattr(Host, "put_up_sign", never)
     run(main())

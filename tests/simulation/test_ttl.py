@@ -23,7 +23,7 @@ from shardkv.statemachine.ttl import TtlEntry, TtlTable
 from shardkv.types import Put
 from simulator.nemesis import Nemesis
 from simulator.node import SimNode
-from simulator.ttl_checker import Guests, TimedCluster
+from simulator.ttl_checker import TimedCluster, TtlWorkload
 from tests.simulation.test_transactions import move
 from tests.support.seeds import some
 
@@ -51,7 +51,7 @@ def visited(
         chance = Chance(f"lifetimes {seed}")
         cluster, admin = await begun(chance)
         clerks = [cluster.client()[0] for _ in range(4)]
-        guests = Guests(clerks, chance.rng("guests"))
+        guests = TtlWorkload(clerks, chance.rng("guests"))
         nemesis = Nemesis(
             cluster, list(faults), chance.rng("faults"), pause_max=4.0,
             election_seconds=cluster.raft.election_seconds_max, acknowledged=lambda: 0,

@@ -15,7 +15,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.server import change_feed
 from shardkv.types import Version
 from simulator.cluster import SimCluster
-from simulator.watch_runs import Follower
+from simulator.watch_runs import Watcher
 from tests.support.seeds import some
 
 KEYS = (*[b"a%d" % number for number in range(8)], b"b", b"c")
@@ -54,11 +54,11 @@ class Store:
         self.kv = kv
         self.rng = rng
         self.there: dict[bytes, Version] = {}
-        self.followers: list[Follower] = []
+        self.followers: list[Watcher] = []
         self.tasks: list[asyncio.Task[None]] = []
 
     def follow(self, clerk: Clerk, prefix: bytes, *, whole: bool = False, rest: float = 0) -> None:
-        follower = Follower(clerk, prefix if whole else None, rest, prefix=prefix)
+        follower = Watcher(clerk, prefix if whole else None, rest, prefix=prefix)
         self.followers.append(follower)
         self.tasks.append(asyncio.ensure_future(follower.run()))
 

@@ -13,7 +13,7 @@ from time import monotonic
 
 from shardkv import Store
 from simulator.history import Kind, Operation
-from simulator.linearizability import judge_list, judge_register
+from simulator.linearizability import check_list, check_register
 from tests.support import blocking_worker
 from tests.support.blocking_worker import ROLES, Call
 from tests.support.processes import ROOT, environment
@@ -106,10 +106,10 @@ def check(calls: Sequence[Call], kv: Store) -> None:
             Call(0, "get", key, value, None, False, began, monotonic(), "ok", version, False)
         )
         if "/list/" in key:
-            judge_list([_operation(call) for call in history], final)
+            check_list([_operation(call) for call in history], final)
             _check_append_versions(history, value or "")
             continue
-        judge_register(_register_operations(history))
+        check_register(_register_operations(history))
         for call in history:
             if call.kind == "put" and call.value == value:
                 assert (kv.remaining(key) is not None) == call.has_ttl, f"wrong TTL after {call}"

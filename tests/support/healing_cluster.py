@@ -15,7 +15,7 @@ from shardkv.healing.healer import Healer
 from shardkv.healing.planner import HealPolicy
 from simulator.cluster import SimCluster, SimNode
 from simulator.history import History, Kind
-from simulator.linearizability import judge_list, judge_register
+from simulator.linearizability import check_list, check_register
 from simulator.workload import Workload, WorkloadConfig
 
 GRACE = 5.0
@@ -138,8 +138,8 @@ class Clients:
             last = await self._workload.ask(0, Kind.GET, key, None, 10.0)
             assert last.happened, f"{key!r} is not served"
             if key in self._workload.lists:
-                judge_list(self._history.of(key), last.value)
+                check_list(self._history.of(key), last.value)
             else:
-                judge_register(self._history.of(key))
+                check_register(self._history.of(key))
         for clerk in self._clerks:
             await clerk.close()

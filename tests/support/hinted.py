@@ -13,7 +13,7 @@ from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.protocol.hinted_handoff import HintedWriteResult
 from shardkv.types import Version
 from simulator.cluster import SimCluster
-from simulator.knobs import Knobs, turned
+from simulator.knobs import Knobs, applied_knobs
 from tests.support.older_nodes import run_as_older
 
 KEPT = HintedWriteResult(Version(0), "n1")
@@ -77,7 +77,7 @@ def told(
         for each in (here, there, controller, admin):
             await each.close()
 
-    with turned(Knobs(session_idle_seconds=IDLE_SECONDS)):
+    with applied_knobs(Knobs(session_idle_seconds=IDLE_SECONDS)):
         run(main())
 
 

@@ -25,7 +25,7 @@ from shardkv.statemachine.phases import SETTLED, Phase
 from shardkv.statemachine.store_machine import StoreMachine
 from simulator.cluster import SimCluster
 from simulator.history import History, Kind, Operation
-from simulator.linearizability import judge_list, judge_register
+from simulator.linearizability import check_list, check_register
 from simulator.node import SimNode
 from simulator.workload import Workload, WorkloadConfig
 from tests.support.seeds import some
@@ -201,9 +201,9 @@ class World:
             if keys is not None and key not in keys:
                 continue
             if key in self.workload.lists:
-                judge_list(operations, last[key].value)
+                check_list(operations, last[key].value)
             else:
-                judge_register(operations)
+                check_register(operations)
 
 
 def play(scenario: Coroutine[Any, Any, None], seed: str) -> None:

@@ -104,8 +104,8 @@ class RetryPolicy:
         self._rng = rng
         self._lost = 0
         self.turn: Sequence[bytes] = ()
-        """Where it has its turn: what `Turns.leave` takes. The loop itself notes it: a caller in
-        another thread may be interrupted before it hears of it."""
+        """Where it has its turn: what `LockWorkload.leave` takes. The loop itself notes it: a
+        caller in another thread may be interrupted before it hears of it."""
 
     @property
     def left(self) -> float:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from shardkv.redis.data import long_list
-from simulator.linearizability import ILLEGAL, judge
+from simulator.linearizability import ILLEGAL, check_linearizable
 from tests.support.redis_cluster import Error, World, played, story
 from tests.support.seeds import some
 
@@ -97,7 +97,7 @@ def test_two_gateways_are_as_one_server(seed: int) -> None:
     operations = history(seed, 30, kills=False)
 
     assert len(operations) == 120
-    judge(operations, Server())
+    check_linearizable(operations, Server())
 
 
 @pytest.mark.release
@@ -105,7 +105,7 @@ def test_so_they_are_while_leaders_die() -> None:
     operations = history(0, 80, kills=True)
 
     assert len(operations) > 300
-    judge(operations, Server())
+    check_linearizable(operations, Server())
 
 
 @story

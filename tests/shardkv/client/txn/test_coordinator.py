@@ -50,7 +50,7 @@ from shardkv.protocol.commands import (
 from shardkv.transactions import Done
 from shardkv.types import Answer, Code, Row, SessionId, Version
 from simulator.serializability import Step as Done_
-from simulator.serializability import judge
+from simulator.serializability import find_anomaly
 from tests.support.seeds import some
 
 SHARDS = 4
@@ -425,7 +425,7 @@ async def play(seed: int) -> Counter[str]:
         for name in sorted(told - known)
         if any(life.cancelled() for life in lives)
     ]
-    assert judge(world.steps, lists) == ""
+    assert find_anomaly(world.steps, lists) == ""
     return world.saw
 
 

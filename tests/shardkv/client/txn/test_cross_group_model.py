@@ -61,8 +61,8 @@ from shardkv.statemachine.rows import DATA, decode_row, prefix_of
 from shardkv.transactions import Done
 from shardkv.types import LOCKED, Answer, Code, SessionId
 from simulator.commit_checker import State, Write
-from simulator.serializability import Step, judge
-from simulator.transaction_checker import Request, TransactionJudge
+from simulator.serializability import Step, find_anomaly
+from simulator.transaction_checker import Request, TransactionChecker
 from tests.shardkv.migration.test_migration_model import (
     ELSEWHERE,
     GIDS,
@@ -135,7 +135,7 @@ class Fair(World):
         self.calm = False
         self.states: dict[bytes, State] = {}
         self.first: dict[Request, Answer] = {}
-        self.judge = TransactionJudge(self, self, lambda: self.now)  # type: ignore[arg-type]
+        self.judge = TransactionChecker(self, self, lambda: self.now)  # type: ignore[arg-type]
         self.steps: dict[str, Step] = {}
         self.elements = 0
         self.conditions = Random(f"{seed}/conditions")
@@ -369,7 +369,7 @@ class Fair(World):
             assert tuple(row) == self.state_of(key), ("X2", key)
         if not self.deletes:
             lists = {key: (self.state_of(key)[0] or b"").decode().split(";")[:-1] for key in KEYS}
-            trouble = judge(list(self.steps.values()), lists)
+            trouble = find_anomaly(list(self.steps.values()), lists)
             assert not trouble, ("X8", trouble)
 
     def element(self) -> bytes:
