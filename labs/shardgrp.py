@@ -164,7 +164,7 @@ class ShardGrp(Measured):
         machine = new_machine(gid, NSHARDS)
         rsm = GroupStateMachine(machine)
         rsm.attach(replica := await node.start(CompactingMachine(rsm, node, maxraftstate)))
-        group = GroupServer(replica, rsm, machine, _ToldConfigs(rng), key2shard)
+        group = GroupServer(replica, rsm, machine, _PushedConfigFeed(rng), key2shard)
         StoreService(transport).groups[gid] = group
         if gid == GID1:
             rsm.listen(lambda: _begin(group, first_config(names)))
@@ -279,17 +279,17 @@ def _said(answer: Answer, number: ConfigNumber) -> Reply:
     return Reply(status, number)
 
 
-class _ToldConfigs(ConfigFeed):
+class _PushedConfigFeed(ConfigFeed):
     """The feed of a group that is told its configurations, and never asks for any."""
 
     def __init__(self, rng: Random) -> None:
-        super().__init__(_Nobody(), rng)
+        super().__init__(_NullController(), rng)
 
     def look(self) -> None:
         """The controller comes by itself."""
 
 
-class _Nobody:
+class _NullController:
     async def newest(self) -> View:
         _never_asked()
 

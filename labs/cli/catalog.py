@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from labs.cli.official import BEYOND, GO_SECONDS, OFFICIAL, Official
+from labs.cli.official import BEYOND, GO_SECONDS, OFFICIAL, OfficialTest
 
 _PART: Final = re.compile(r"_(\d[a-d])$")
 _OFFICIAL_PART: Final = re.compile(r"\d[A-D]$")
@@ -18,7 +18,7 @@ class LabTest:
     nodeid: str
     edition: str
     """Which one it runs as: "2024", "2025", or "both" where there is no difference."""
-    official: Official
+    official: OfficialTest
 
     @property
     def name(self) -> str:
@@ -64,7 +64,7 @@ def _plain(name: str) -> str:
 def counterparts(tests: Iterable[LabTest]) -> list[list[LabTest]]:
     """What is there of each official test in each edition: one test, or one that runs with several
     arguments."""
-    found: dict[tuple[Official, str], list[LabTest]] = {}
+    found: dict[tuple[OfficialTest, str], list[LabTest]] = {}
     for test in tests:
         found.setdefault((test.official, test.edition), []).append(test)
     return list(found.values())
@@ -108,14 +108,14 @@ def editions_of(what: str, place: str) -> list[str]:
     return ["2024", "2025"] if "both" in found else sorted(set(found))
 
 
-def _meant(what: str) -> Iterator[Official]:
+def _meant(what: str) -> Iterator[OfficialTest]:
     for official in (*OFFICIAL, *BEYOND):
         part = _OFFICIAL_PART.search(official.name)
         if what.lower() in _names(official, part.group() if part else ""):
             yield official
 
 
-def _names(official: Official, part: str) -> list[str]:
+def _names(official: OfficialTest, part: str) -> list[str]:
     """What a lab or a part of it goes by, in lower case."""
     if official in BEYOND:  # they are not meant by `all`, which is the course's
         return [official.lab]
@@ -124,7 +124,7 @@ def _names(official: Official, part: str) -> list[str]:
     return ["all", lab, *filter(None, (number, number[:1])), folder, part.lower()]
 
 
-class Spent(NamedTuple):
+class LabDurations(NamedTuple):
     """What the runs of one lab took, in seconds."""
 
     runs: int
@@ -133,7 +133,7 @@ class Spent(NamedTuple):
 
 
 def table(
-    tests: Iterable[LabTest], failed: Sequence[str], spent: Mapping[str, Spent] | None = None
+    tests: Iterable[LabTest], failed: Sequence[str], spent: Mapping[str, LabDurations] | None = None
 ) -> str:
     """Every official test, its counterparts, and whether they passed, in Markdown.
 

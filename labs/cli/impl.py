@@ -4,7 +4,7 @@ from typing import Final, NamedTuple
 
 from labs.cli import catalog
 from labs.harness import foreign, foreign_kv
-from labs.harness.foreign import Unfit
+from labs.harness.foreign import InterfaceMismatch
 from labs.loading import load
 
 RAFT, KVRAFT, RAFT_PLUS = "tests/labs/raft", "tests/labs/kvraft", "tests/labs/raft_plus"
@@ -15,14 +15,14 @@ LABS: Final = {
 }
 
 
-class Fit(NamedTuple):
+class ApplicableTests(NamedTuple):
     """Where its tests are, and of which edition they are to be; None: of both."""
 
     place: str
     edition: str | None
 
 
-def fit(name: str, part: str, edition: str | None) -> Fit:
+def fit(name: str, part: str, edition: str | None) -> ApplicableTests:
     """See that an implementation can be tested as a user means it.
 
     Args:
@@ -41,15 +41,17 @@ def fit(name: str, part: str, edition: str | None) -> Fit:
         of = f" of {edition}" if edition is not None else ""
         *most, last = LABS.values()
         listed = f"{', '.join(most)} and {last}"
-        raise Unfit(f"--impl is for {listed}, not for {part}{of}")
+        raise InterfaceMismatch(f"--impl is for {listed}, not for {part}{of}")
     (place,) = places
     found = load(name)
     if place == KVRAFT:
-        return Fit(place, _edition_of_server(found, part, edition))
+        return ApplicableTests(place, _edition_of_server(found, part, edition))
     if foreign_kv.is_server(found):
-        raise Unfit(f"{name} is a key/value server: it is for {LABS[KVRAFT]}, not for {part}")
+        raise InterfaceMismatch(
+            f"{name} is a key/value server: it is for {LABS[KVRAFT]}, not for {part}"
+        )
     foreign.shape(found, foreign.RAFT_METHODS, "a Raft")
-    return Fit(place, edition)
+    return ApplicableTests(place, edition)
 
 
 def _edition_of_server(found: object, part: str, wanted: str | None) -> str | None:
@@ -60,7 +62,7 @@ def _edition_of_server(found: object, part: str, wanted: str | None) -> str | No
     common = [edition for edition in asked if edition in have]
     if not common:
         parts = {"2024": "4A and 4B", "2025": "4B and 4C"}[have[0]]
-        raise Unfit(
+        raise InterfaceMismatch(
             f"{getattr(found, '__name__', found)} has no clerk of {' or '.join(asked)}, only of "
             f"{' and '.join(have)}; its tests are {parts} with --edition {have[0]}"
         )

@@ -5,7 +5,7 @@ from typing import Final, TextIO
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from labs.cli.session import Ran
+from labs.cli.session import RunResult
 
 PRINTED_LINES_MAX: Final = 20
 """Of what a failed run has printed, unless all is wanted."""
@@ -15,7 +15,7 @@ HEAD: Final = (
 )
 
 
-def line(ran: Ran) -> str:
+def line(ran: RunResult) -> str:
     """Verdict, edition, part, test; seconds simulated and real, peers, RPCs, bytes, operations."""
     test, figures = ran.test, ran.figures
     verdict = "FAILED" if not ran.passed else "skip" if ran.skipped else "ok"
@@ -30,7 +30,7 @@ def line(ran: Ran) -> str:
     return f"{verdict:6} {test.edition:4} {test.part:4} {name:44} {numbers}"
 
 
-class Lines:
+class ProgressPrinter:
     """Writes a line when a run ends; on a terminal a bar below says how far it has come.
 
     Args:
@@ -38,7 +38,7 @@ class Lines:
     """
 
     def __init__(self, out: TextIO, *, tracebacks: bool = False) -> None:
-        self.runs: list[Ran] = []
+        self.runs: list[RunResult] = []
         self._tracebacks = tracebacks
         self._console = Console(file=out, highlight=False, markup=False, soft_wrap=True)
         self._progress: Progress | None = None
@@ -56,7 +56,7 @@ class Lines:
             )
             self._bar = self._progress.add_task("runs", total=None, failed=0)
 
-    def __enter__(self) -> "Lines":
+    def __enter__(self) -> "ProgressPrinter":
         if self._progress is not None:
             self._progress.start()
         return self
@@ -66,7 +66,7 @@ class Lines:
             self._progress.stop()
 
     @property
-    def failed(self) -> list[Ran]:
+    def failed(self) -> list[RunResult]:
         return [ran for ran in self.runs if not ran.passed]
 
     def expect(self, count: int) -> None:
@@ -76,7 +76,7 @@ class Lines:
         if self._progress is not None:
             self._progress.update(self._bar, total=count)
 
-    def ran(self, ran: Ran) -> None:
+    def ran(self, ran: RunResult) -> None:
         self.runs.append(ran)
         self._write(line(ran))
         if not ran.passed:
@@ -91,14 +91,14 @@ class Lines:
         if self._progress is not None:
             self._progress.update(self._bar, advance=1, failed=len(self.failed))
 
-    def _rest(self, ran: Ran) -> list[str]:
+    def _rest(self, ran: RunResult) -> list[str]:
         """Of the failure, what the finding does not say already."""
         if self._tracebacks:
             return ran.traceback.splitlines()
         lines = ran.message.splitlines()
         return lines[1:] if ran.found else lines
 
-    def _printed(self, ran: Ran) -> list[str]:
+    def _printed(self, ran: RunResult) -> list[str]:
         lines = ran.output.splitlines()
         cut = 0 if self._tracebacks else max(0, len(lines) - PRINTED_LINES_MAX)
         before = [f"printed: (of {len(lines)} lines the last; all with --traceback)"] if cut else []

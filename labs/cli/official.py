@@ -6,7 +6,7 @@
 from typing import Final, NamedTuple
 
 
-class Official(NamedTuple):
+class OfficialTest(NamedTuple):
     """One test of the course's."""
 
     edition: str
@@ -144,13 +144,13 @@ _SUITES: Final = (
 )
 
 OFFICIAL: Final = tuple(
-    Official(suite.edition, suite.lab, name.replace("-", " "), suite.where)
+    OfficialTest(suite.edition, suite.lab, name.replace("-", " "), suite.where)
     for suite in _SUITES
     for name in suite.names.split()
 )
 
 BEYOND: Final = tuple(
-    Official("both", "raft+", f"Test{name}", "tests/labs/raft_plus")
+    OfficialTest("both", "raft+", f"Test{name}", "tests/labs/raft_plus")
     for name in (
         "LateVotes",
         "LateAppends",

@@ -26,7 +26,7 @@ from labs.harness.edition import (
     is_real_time,
     plain_id,
 )
-from labs.harness.figures import Figures
+from labs.harness.figures import RunStats
 from labs.harness.habits import habits
 from labs.loading import load
 from shardkv.util.output_files import is_stream
@@ -103,9 +103,9 @@ def _edition_of(item: pytest.Item) -> str | None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
-    told: list[Figures] = []
+    told: list[RunStats] = []
 
-    def note(of_run: Figures) -> None:
+    def note(of_run: RunStats) -> None:
         told[:] = [of_run]
         item.user_properties.append((FIGURES, tuple(of_run)))
 
@@ -140,7 +140,7 @@ def _habits() -> list[Finding]:
 
 
 def _leave_page(
-    item: pytest.Item, recorder: Recorder, told: list[Figures], found: list[Finding]
+    item: pytest.Item, recorder: Recorder, told: list[RunStats], found: list[Finding]
 ) -> None:
     """Of a run with nothing to draw there is none: not every lab has servers."""
     if not recorder.groups or not told:

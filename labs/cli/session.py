@@ -17,13 +17,13 @@ import pytest
 from labs.cli import again, catalog, plugin
 from labs.cli.catalog import LabTest
 from labs.harness.edition import configure, plain_id, seed_marked
-from labs.harness.figures import Figures
+from labs.harness.figures import RunStats
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Choice:
+class RunOptions:
     """What to run, and how."""
 
     part: str = "all"
@@ -41,7 +41,7 @@ class Choice:
 
 
 @dataclass(slots=True)
-class Ran:
+class RunResult:
     """One run of one test, once it is over."""
 
     test: LabTest
@@ -49,7 +49,7 @@ class Ran:
     skipped: bool = False
     seconds: float = 0.0
     """Real ones."""
-    figures: Figures | None = None
+    figures: RunStats | None = None
     """None: it does not run on the lab network."""
     found: Sequence[str] = ()
     """Of a failure in a run: what it is, with its moment, and a hint."""
@@ -69,18 +69,18 @@ class Listener(Protocol):
         """So many runs are to come."""
         ...
 
-    def ran(self, ran: Ran) -> None:
+    def ran(self, ran: RunResult) -> None:
         """One is over."""
         ...
 
 
 @dataclass(slots=True, eq=False)
-class _Ear:
+class _ReportCollector:
     """Puts pytest's three reports of a run together."""
 
-    choice: Choice
+    choice: RunOptions
     listener: Listener
-    under_way: dict[str, Ran] = field(default_factory=dict)
+    under_way: dict[str, RunResult] = field(default_factory=dict)
 
     def pytest_collection_finish(self, session: pytest.Session) -> None:
         if session.items:  # the controller of pytest-xdist collects nothing itself
@@ -95,10 +95,10 @@ class _Ear:
         ran = self.under_way.get(report.nodeid)
         if ran is None:
             test = _test_of(report.nodeid, told)
-            ran = self.under_way[report.nodeid] = Ran(test=test)
+            ran = self.under_way[report.nodeid] = RunResult(test=test)
         ran.seconds += report.duration
         if plugin.FIGURES in told:
-            ran.figures = Figures(*told[plugin.FIGURES])
+            ran.figures = RunStats(*told[plugin.FIGURES])
         ran.page = told.get(plugin.PAGE, ran.page)
         ran.found = told.get(plugin.FOUND, ran.found)
         if report.skipped:
@@ -122,7 +122,7 @@ def _test_of(nodeid: str, told: dict[str, Any]) -> LabTest:
     return test
 
 
-def replay(ran: Ran, choice: Choice, seed: str | None) -> str:
+def replay(ran: RunResult, choice: RunOptions, seed: str | None) -> str:
     """The command that does one run again.
 
     Args:
@@ -139,7 +139,7 @@ def _message_of(report: pytest.TestReport) -> str:
     return "\n".join(lines[:8])
 
 
-def run(choice: Choice, listener: Listener) -> None:
+def run(choice: RunOptions, listener: Listener) -> None:
     """Run what was chosen; the listener hears of each run as it ends.
 
     Raises:
@@ -153,10 +153,10 @@ def run(choice: Choice, listener: Listener) -> None:
         options.append(f"--lab-seed={choice.seed}")
     if choice.jobs > 1:
         options += ["-n", str(choice.jobs), "--dist", "loadgroup"]
-    _pytest(choice, options, _Ear(choice, listener))
+    _pytest(choice, options, _ReportCollector(choice, listener))
 
 
-def collect(choice: Choice) -> list[LabTest]:
+def collect(choice: RunOptions) -> list[LabTest]:
     """What would be run, without its repetitions, in order."""
 
     class Collected:
@@ -170,7 +170,7 @@ def collect(choice: Choice) -> list[LabTest]:
     return collected.tests
 
 
-def _selection(choice: Choice) -> list[str]:
+def _selection(choice: RunOptions) -> list[str]:
     options = [f"--lab-part={choice.part}"]
     if choice.test is not None:
         options.append(f"--lab-test={choice.test}")
@@ -179,7 +179,7 @@ def _selection(choice: Choice) -> list[str]:
     return options
 
 
-def _pytest(choice: Choice, arguments: Sequence[str], ear: object) -> None:
+def _pytest(choice: RunOptions, arguments: Sequence[str], ear: object) -> None:
     meant = catalog.places_of(choice.part) if choice.place is None else [choice.place]
     places = [ROOT / place for place in meant]
     paths = [str(place) for place in places if place.is_file() or any(place.glob("test_*.py"))]

@@ -6,9 +6,9 @@ import time
 from collections.abc import Sequence
 
 from labs.cli import catalog, impl, session
-from labs.cli.catalog import Spent
-from labs.cli.lines import Lines
-from labs.cli.session import Choice, Ran
+from labs.cli.catalog import LabDurations
+from labs.cli.lines import ProgressPrinter
+from labs.cli.session import RunOptions, RunResult
 
 
 def list_tests(arguments: argparse.Namespace) -> int:
@@ -33,7 +33,7 @@ def run_tests(arguments: argparse.Namespace) -> int:
             return 2
         arguments.place, arguments.edition = fit
     began = time.perf_counter()
-    with Lines(sys.stdout, tracebacks=arguments.traceback) as lines:
+    with ProgressPrinter(sys.stdout, tracebacks=arguments.traceback) as lines:
         session.run(_choice(arguments), lines)
     if not lines.runs:
         return _nothing(arguments)
@@ -45,7 +45,7 @@ def run_tests(arguments: argparse.Namespace) -> int:
     return 1 if failed else 0
 
 
-def summary(runs: Sequence[Ran]) -> list[str]:
+def summary(runs: Sequence[RunResult]) -> list[str]:
     """A line a lab, if there are several: its runs, and their seconds in all."""
     labs = spent(runs)
     if len(labs) < 2:
@@ -56,13 +56,13 @@ def summary(runs: Sequence[Ran]) -> list[str]:
     ]
 
 
-def spent(runs: Sequence[Ran]) -> dict[str, Spent]:
+def spent(runs: Sequence[RunResult]) -> dict[str, LabDurations]:
     """By lab, in the order of the first run of each."""
-    labs: dict[str, list[Ran]] = {}
+    labs: dict[str, list[RunResult]] = {}
     for ran in runs:
         labs.setdefault(ran.test.official.lab, []).append(ran)
     return {
-        lab: Spent(
+        lab: LabDurations(
             len(own),
             sum(ran.seconds for ran in own),
             sum(ran.figures.seconds for ran in own if ran.figures is not None),
@@ -73,7 +73,7 @@ def spent(runs: Sequence[Ran]) -> dict[str, Spent]:
 
 def write_table(arguments: argparse.Namespace) -> int:
     """Run all, and write a table of them to standard output; the lines go to standard error."""
-    with Lines(sys.stderr) as lines:
+    with ProgressPrinter(sys.stderr) as lines:
         session.run(_choice(arguments), lines)
     failed = [ran.test.nodeid for ran in lines.runs if not ran.passed or ran.skipped]
     tests = (ran.test for ran in lines.runs)
@@ -81,11 +81,11 @@ def write_table(arguments: argparse.Namespace) -> int:
     return 1 if failed else 0
 
 
-def _choice(arguments: argparse.Namespace) -> Choice:
+def _choice(arguments: argparse.Namespace) -> RunOptions:
     """Of what the verb offers."""
     given = vars(arguments)
-    fields = Choice.__dataclass_fields__
-    return Choice(**{name: given[name] for name in fields if name in given})
+    fields = RunOptions.__dataclass_fields__
+    return RunOptions(**{name: given[name] for name in fields if name in given})
 
 
 def _nothing(arguments: argparse.Namespace) -> int:

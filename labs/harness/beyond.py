@@ -52,7 +52,7 @@ def twice(rng: Random, leads: bool) -> Fate:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Trouble:
+class FaultPlan:
     """What happens to a cluster, and for how long."""
 
     seconds: float = 25.0
@@ -67,7 +67,7 @@ class Trouble:
     fates: Fates | None = None
 
 
-class Watch:
+class LeaderChecker:
     """Sees whoever says that he leads: a term has one leader, for ever."""
 
     def __init__(self, cluster: RaftCluster) -> None:
@@ -94,13 +94,13 @@ class Watch:
         return leading
 
 
-async def bear(cluster: RaftCluster, trouble: Trouble) -> None:
+async def bear(cluster: RaftCluster, trouble: FaultPlan) -> None:
     """Make trouble, watch, and then ask for agreement: what was not lost must go on.
 
     Raises:
         LabFailure: a rule was broken, or the servers do not agree once all is well again.
     """
-    rng, loop, watch = cluster.rng, asyncio.get_running_loop(), Watch(cluster)
+    rng, loop, watch = cluster.rng, asyncio.get_running_loop(), LeaderChecker(cluster)
     fates = trouble.fates
     if fates is not None:
         cluster.set_fates(lambda _, leads: fates(rng, leads))
@@ -120,7 +120,7 @@ async def bear(cluster: RaftCluster, trouble: Trouble) -> None:
     watch.look()
 
 
-async def _change(cluster: RaftCluster, trouble: Trouble, leading: list[int]) -> None:
+async def _change(cluster: RaftCluster, trouble: FaultPlan, leading: list[int]) -> None:
     """The weather changes: somebody crashes, or comes back, or a minority is cut off."""
     rng, count = cluster.rng, cluster.count
     fewer = (count - 1) // 2
@@ -160,7 +160,7 @@ async def all_is_well(cluster: RaftCluster) -> None:
 async def crashes_in_elections(cluster: RaftCluster) -> None:
     """Whoever was just asked for a vote crashes, and is back at once: it must know whom it gave its
     vote, and in which term. Messages are late, so that others ask in the same term."""
-    rng, loop, watch = cluster.rng, asyncio.get_running_loop(), Watch(cluster)
+    rng, loop, watch = cluster.rng, asyncio.get_running_loop(), LeaderChecker(cluster)
     back: dict[int, float] = {}
 
     def fates(source: int, leads: bool) -> Fate:

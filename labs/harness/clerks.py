@@ -10,7 +10,7 @@ from labrpc.sim.labnet import LabEnd, LabNetwork
 from labrpc.transport import Address
 from labs.harness.edition import Edition, LabFailure
 from labs.harness.figures import note_operations
-from labs.harness.kv_history import Asked, Call, judge_calls, spans
+from labs.harness.kv_history import Call, OpKind, judge_calls, spans
 from labs.harness.telling import apart
 from labs.kv import Err, Read
 from simulator.linearizability import NotLinearizable, Undecided
@@ -56,7 +56,7 @@ class Recorder:
         if picture is not None:
             picture.operations = lambda: spans(self.calls, self.contradiction)
 
-    def begin(self, clerk: int, asked: Asked, key: str, value: str = "", version: int = 0) -> Call:
+    def begin(self, clerk: int, asked: OpKind, key: str, value: str = "", version: int = 0) -> Call:
         self._moments += 1
         note_operations(1)
         call = Call(clerk, asked, key, value, version, self._moments, self._loop.time())
@@ -92,7 +92,7 @@ class Recorder:
         return LabFailure(f"out of time after {self._loop.time():.1f} s; without an answer:{told}")
 
 
-class Strings:
+class RecordedStringsClerk:
     """A clerk of 2024, written down."""
 
     def __init__(self, inner: StringsClient, recorder: Recorder) -> None:
@@ -101,19 +101,19 @@ class Strings:
         self.number = recorder.clerks
 
     async def get(self, key: str) -> str:
-        call = self._recorder.begin(self.number, Asked.GET, key)
+        call = self._recorder.begin(self.number, OpKind.GET, key)
         call.result = await self._inner.get(key)
         self._recorder.end(call)
         return call.result
 
     async def put(self, key: str, value: str) -> None:
-        call = self._recorder.begin(self.number, Asked.PUT, key, value)
+        call = self._recorder.begin(self.number, OpKind.PUT, key, value)
         await self._inner.put(key, value)
         self._recorder.end(call)
 
     async def append(self, key: str, value: str) -> str:
         """What was there before, or "" if the server does not say."""
-        call = self._recorder.begin(self.number, Asked.APPEND, key, value)
+        call = self._recorder.begin(self.number, OpKind.APPEND, key, value)
         call.result = await self._inner.append(key, value)
         self._recorder.end(call)
         return call.result or ""
@@ -128,7 +128,7 @@ class Strings:
         await self._inner.close()
 
 
-class Versioned:
+class RecordedVersionedClerk:
     """A clerk of 2025, written down."""
 
     def __init__(self, inner: VersionedClient, recorder: Recorder) -> None:
@@ -137,14 +137,14 @@ class Versioned:
         self.number = recorder.clerks
 
     async def get(self, key: str) -> Read:
-        call = self._recorder.begin(self.number, Asked.GET, key)
+        call = self._recorder.begin(self.number, OpKind.GET, key)
         read = await self._inner.get(key)
         call.result, call.result_version, call.err = read
         self._recorder.end(call)
         return read
 
     async def put(self, key: str, value: str, version: int) -> Err:
-        call = self._recorder.begin(self.number, Asked.PUT, key, value, version)
+        call = self._recorder.begin(self.number, OpKind.PUT, key, value, version)
         call.err = await self._inner.put(key, value, version)
         self._recorder.end(call)
         return call.err

@@ -16,7 +16,7 @@ from enum import Enum
 from typing import Any, Final
 
 from labrpc.sim.loop import run
-from labs.harness.figures import Gauge
+from labs.harness.figures import StatsCollector
 from labs.harness.realtime import run_really
 
 SEED_VARIABLE: Final = "LAB_SEED"
@@ -145,7 +145,7 @@ def run_lab(main: Coroutine[Any, Any, None], *, seed: str, test: str) -> None:
     Args:
         test: The pytest id of the test.
     """
-    gauge = Gauge(seed)
+    gauge = StatsCollector(seed)
     try:
         with gauge.counting(), _alarm_rings_on():
             if is_real_time():

@@ -10,7 +10,7 @@ from labrpc.sim.labnet import NETWORKS, LabNetwork
 from simulator.page.record import RECORDER
 
 
-class Figures(NamedTuple):
+class RunStats(NamedTuple):
     """Of one run."""
 
     seed: str
@@ -26,10 +26,10 @@ class Figures(NamedTuple):
     """Agreements of the raft lab; calls of clerks elsewhere."""
 
 
-Sink = Callable[[Figures], None]
+Sink = Callable[[RunStats], None]
 
 _sink: ContextVar[Sink | None] = ContextVar("figures_sink", default=None)
-_gauge: ContextVar["Gauge | None"] = ContextVar("figures_gauge", default=None)
+_gauge: ContextVar["StatsCollector | None"] = ContextVar("figures_gauge", default=None)
 
 
 @contextmanager
@@ -49,7 +49,7 @@ def note_operations(count: int) -> None:
         gauge.operations += count
 
 
-class Gauge:
+class StatsCollector:
     """Counts in one run: run `timed(main)` within `counting`."""
 
     def __init__(self, seed: str) -> None:
@@ -82,8 +82,8 @@ class Gauge:
             if recorder is not None:
                 recorder.seconds = self._seconds
 
-    def _read(self) -> Figures:
-        return Figures(
+    def _read(self) -> RunStats:
+        return RunStats(
             seed=self._seed,
             seconds=self._seconds,
             peers=sum(network.servers for network in self._networks),

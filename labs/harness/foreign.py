@@ -13,14 +13,14 @@ import msgpack
 
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import Handler, LabEnd, LabServer
-from labs.harness.lives import Lives, Persister
+from labs.harness.lives import Persister, ServerLifecycle
 from labs.loading import load
 from labs.raft import ApplyQueue, Command, Started, Watcher
 
 RAFT_METHODS: Final = ("start", "get_state", "snapshot", "kill")
 
 
-class Unfit(LookupError):
+class InterfaceMismatch(LookupError):
     """What was named exists, and is not written to the interface."""
 
 
@@ -31,18 +31,22 @@ def shape(found: Any, methods: Sequence[str], what: str, *, plain: bool = True) 
         plain: Whether they are called without `await`: of an async one nothing would happen.
 
     Raises:
-        Unfit: it is no class, or lacks some; says which.
+        InterfaceMismatch: it is no class, or lacks some; says which.
     """
     name = getattr(found, "__name__", repr(found))
     if not isinstance(found, type):
-        raise Unfit(f"{name} is not a class, so it is not {what}")
+        raise InterfaceMismatch(f"{name} is not a class, so it is not {what}")
     lacking = [method for method in methods if not callable(getattr(found, method, None))]
     if lacking:
         told = ", ".join(f"{method}()" for method in lacking)
-        raise Unfit(f"{name} is not {what}: it lacks {told}; see docs/labs-interface.md")
+        raise InterfaceMismatch(
+            f"{name} is not {what}: it lacks {told}; see docs/labs-interface.md"
+        )
     for method in methods:
         if plain and iscoroutinefunction(getattr(found, method)):
-            raise Unfit(f"{name}.{method}() is async, and is called without await: make it plain")
+            raise InterfaceMismatch(
+                f"{name}.{method}() is async, and is called without await: make it plain"
+            )
 
 
 class ForeignRaft(Protocol):
@@ -93,7 +97,9 @@ class MakeForeign(Protocol):
 class ForeignServer:
     """One of them, as the raft lab's tester has its servers."""
 
-    def __init__(self, inner: ForeignRaft, me: int, persister: Persister, lives: Lives) -> None:
+    def __init__(
+        self, inner: ForeignRaft, me: int, persister: Persister, lives: ServerLifecycle
+    ) -> None:
         self.inner, self._me, self._persister, self._lives = inner, me, persister, lives
         self.on_start: Callable[[int, int, Command], None] | None = None
         """Told the index, term and command that the server has taken as a leader."""
@@ -133,7 +139,7 @@ class ForeignMaker:
 
     def __init__(self, make: MakeForeign) -> None:
         self._make = make
-        self._lives = Lives()
+        self._lives = ServerLifecycle()
 
     async def __call__(
         self,

@@ -12,8 +12,8 @@ from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import Handler, LabEnd, LabServer
 from labrpc.transport import Address
 from labs.harness.edition import Edition
-from labs.harness.foreign import Unfit, shape
-from labs.harness.lives import Lives, Persister
+from labs.harness.foreign import InterfaceMismatch, shape
+from labs.harness.lives import Persister, ServerLifecycle
 from labs.kv import Err, Read
 from labs.loading import load
 from labs.server.node import Watcher
@@ -58,7 +58,9 @@ class ForeignKv(Protocol):
 class ForeignKvServer:
     """One of them, as the kvraft tester has its servers."""
 
-    def __init__(self, inner: ForeignKv, me: int, persister: Persister, lives: Lives) -> None:
+    def __init__(
+        self, inner: ForeignKv, me: int, persister: Persister, lives: ServerLifecycle
+    ) -> None:
         self.inner, self._me, self._persister, self._lives = inner, me, persister, lives
 
     @property
@@ -127,16 +129,18 @@ class ForeignKvMaker:
         edition: Whose clerks are asked for.
 
     Raises:
-        Unfit: it has none.
+        InterfaceMismatch: it has none.
     """
 
     def __init__(self, found: Any, edition: Edition) -> None:
         check_server(found)
         if edition not in editions(found):
             have = ", ".join(one.value for one in editions(found))
-            raise Unfit(f"{found.__name__} has no clerk of {edition.value}, only of {have}")
+            raise InterfaceMismatch(
+                f"{found.__name__} has no clerk of {edition.value}, only of {have}"
+            )
         self._make, self._clerk = found, found.clerks[edition.value]
-        self._lives = Lives()
+        self._lives = ServerLifecycle()
 
     async def __call__(
         self,
@@ -185,19 +189,21 @@ def check_server(found: Any) -> None:
     """See that the class has what a server needs, as far as a class shows it.
 
     Raises:
-        Unfit: and what is missing.
+        InterfaceMismatch: and what is missing.
     """
     if not is_server(found):
-        raise Unfit(
+        raise InterfaceMismatch(
             f"{_name(found)} has no clerks: a server brings them, {{'2024': MyClerk}} or "
             "{'2025': MyClerk}; see docs/labs-interface.md"
         )
     shape(found, SERVER_METHODS, "a key/value server")
     known = [edition.value for edition in Edition]
     if not isinstance(found.clerks, Mapping) or not editions(found):
-        raise Unfit(f"{_name(found)}.clerks must map {' or '.join(known)} to a class")
+        raise InterfaceMismatch(f"{_name(found)}.clerks must map {' or '.join(known)} to a class")
     if strange := sorted(set(found.clerks) - set(known)):
-        raise Unfit(f"{_name(found)}.clerks names {strange[0]!r}; there are {', '.join(known)}")
+        raise InterfaceMismatch(
+            f"{_name(found)}.clerks names {strange[0]!r}; there are {', '.join(known)}"
+        )
     for edition in editions(found):
         clerk, methods = found.clerks[edition.value], CLERK_METHODS[edition]
         shape(clerk, methods, f"a clerk of {edition.value}", plain=False)

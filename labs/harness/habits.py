@@ -12,7 +12,7 @@ CLOCKS: Final = ("time", "monotonic", "perf_counter", "time_ns", "monotonic_ns",
 CLASSES: Final = ("Random", "SystemRandom")
 
 
-class Habit(NamedTuple):
+class LintWarning(NamedTuple):
     """What is called, in which line, and what to call instead."""
 
     line: int
@@ -23,14 +23,14 @@ class Habit(NamedTuple):
         return f"{file}, line {self.line} calls {self.called}: {self.instead}"
 
 
-def habits(source: str) -> list[Habit]:
+def habits(source: str) -> list[LintWarning]:
     """The first of each kind, by line. Of what is no Python there are none."""
     try:
         tree = ast.parse(source)
     except SyntaxError:
         return []
     names = _imported(tree)
-    found: dict[str, Habit] = {}
+    found: dict[str, LintWarning] = {}
     for node in ast.walk(tree):
         if isinstance(node, ast.Call):
             called = _full_name(node.func, names)
@@ -38,7 +38,7 @@ def habits(source: str) -> list[Habit]:
             if instead is not None:
                 known = found.get(instead)
                 if known is None or node.lineno < known.line:
-                    found[instead] = Habit(node.lineno, f"{called}()", instead)
+                    found[instead] = LintWarning(node.lineno, f"{called}()", instead)
     return sorted(found.values())
 
 

@@ -14,10 +14,10 @@ from labrpc.sim.labnet import LabNetwork
 from labs import kvraft
 from labs.harness.clerks import (
     ClerkEnds,
+    RecordedStringsClerk,
+    RecordedVersionedClerk,
     Recorder,
-    Strings,
     StringsClient,
-    Versioned,
     VersionedClient,
 )
 from labs.harness.edition import Edition, LabFailure, Tester
@@ -94,7 +94,7 @@ class KvCluster(Tester):
         self._watched = make is None
         self._strings, self._versioned = strings, versioned
         self._chance = chance
-        self._clerks: dict[Strings | Versioned, ClerkEnds] = {}
+        self._clerks: dict[RecordedStringsClerk | RecordedVersionedClerk, ClerkEnds] = {}
 
     async def __aenter__(self) -> "KvCluster":
         await self.group.start_all()
@@ -117,21 +117,25 @@ class KvCluster(Tester):
 
     # Clerks
 
-    def strings(self, to: Sequence[int] | None = None) -> Strings:
+    def strings(self, to: Sequence[int] | None = None) -> RecordedStringsClerk:
         """A new clerk of the append edition.
 
         Args:
             to: The servers that it can reach; None: all.
         """
         ends, order, rng = self._new_ends(to)
-        clerk = Strings(self._strings(LabTransport(ends.ends), order, rng), self.recorder)
+        clerk = RecordedStringsClerk(
+            self._strings(LabTransport(ends.ends), order, rng), self.recorder
+        )
         self._clerks[clerk] = ends
         return clerk
 
-    def versioned(self, to: Sequence[int] | None = None) -> Versioned:
+    def versioned(self, to: Sequence[int] | None = None) -> RecordedVersionedClerk:
         """A new clerk of the versioned edition."""
         ends, order, rng = self._new_ends(to)
-        clerk = Versioned(self._versioned(LabTransport(ends.ends), order, rng), self.recorder)
+        clerk = RecordedVersionedClerk(
+            self._versioned(LabTransport(ends.ends), order, rng), self.recorder
+        )
         self._clerks[clerk] = ends
         return clerk
 
@@ -144,11 +148,13 @@ class KvCluster(Tester):
         rng.shuffle(order)  # "server 0" of a clerk is not server 0
         return ends, order, rng
 
-    def connect_clerk(self, clerk: Strings | Versioned, to: Sequence[int] | None = None) -> None:
+    def connect_clerk(
+        self, clerk: RecordedStringsClerk | RecordedVersionedClerk, to: Sequence[int] | None = None
+    ) -> None:
         """Let a clerk reach these servers and no others; None: all."""
         self._clerks[clerk].connect(self._names(to))
 
-    async def delete(self, clerk: Strings | Versioned) -> None:
+    async def delete(self, clerk: RecordedStringsClerk | RecordedVersionedClerk) -> None:
         """End a clerk, with what it still waits for."""
         ends = self._clerks.pop(clerk)
         await clerk.close()

@@ -16,7 +16,7 @@ from simulator.linearizability import ILLEGAL, NotLinearizable, Undecided, check
 from simulator.page.record import Blame, Span
 
 
-class Asked(Enum):
+class OpKind(Enum):
     """What a clerk was asked."""
 
     GET = "get"
@@ -33,7 +33,7 @@ class Call:
     """
 
     clerk: int
-    asked: Asked
+    asked: OpKind
     key: str
     value: str
     """What was put or appended; "" of a get."""
@@ -67,7 +67,7 @@ def _short(text: str) -> str:
     return text if len(text) <= 40 else f"{text[:12]}...{text[-24:]}"
 
 
-class Strings:
+class StringsModel:
     """2024: a string a key, "" at first. Put sets it, append adds to it and may say what was.
 
     A state is (puts so far, value). After the last put the value only grows, so that it must be
@@ -82,16 +82,18 @@ class Strings:
     blind: Final = False
 
     def __init__(self, calls: Sequence[Call]) -> None:
-        self._puts = sum(call.asked is Asked.PUT for call in calls)
-        put = max((call.ended for call in calls if call.asked is Asked.PUT), default=0)
-        after = [call.result or "" for call in calls if call.asked is Asked.GET if call.began > put]
+        self._puts = sum(call.asked is OpKind.PUT for call in calls)
+        put = max((call.ended for call in calls if call.asked is OpKind.PUT), default=0)
+        after = [
+            call.result or "" for call in calls if call.asked is OpKind.GET if call.began > put
+        ]
         self._longest = max(after, key=len, default="")
 
     def step(self, state: tuple[int, str], call: Call) -> object:
         puts, value = state
-        if call.asked is Asked.GET:
+        if call.asked is OpKind.GET:
             return state if call.result == value else ILLEGAL
-        if call.asked is Asked.PUT:
+        if call.asked is OpKind.PUT:
             return (puts + 1, call.value)
         if call.result is not None and call.result != value:
             return ILLEGAL
@@ -101,10 +103,10 @@ class Strings:
         return (puts, value)
 
     def is_read(self, call: Call) -> bool:
-        return call.asked is Asked.GET
+        return call.asked is OpKind.GET
 
 
-class Versioned:
+class VersionedModel:
     """2025: a value and its version a key, ("", 0) at first.
 
     An ErrMaybe must be explained by some moment inside the call: either the put took effect then,
@@ -116,7 +118,7 @@ class Versioned:
 
     def step(self, state: tuple[str, int], call: Call) -> object:
         version = state[1]
-        if call.asked is Asked.GET:
+        if call.asked is OpKind.GET:
             absent = call.err is Err.NO_KEY
             read = ("", 0) if absent else (call.result, call.result_version)
             return state if read == state else ILLEGAL
@@ -127,7 +129,7 @@ class Versioned:
         return state if call.err in (refusal, Err.MAYBE) else ILLEGAL
 
     def is_read(self, call: Call) -> bool:
-        return call.asked is Asked.GET or call.err in (Err.VERSION, Err.NO_KEY)
+        return call.asked is OpKind.GET or call.err in (Err.VERSION, Err.NO_KEY)
 
 
 def judge_calls(calls: Iterable[Call], edition: Edition) -> None:
@@ -140,7 +142,7 @@ def judge_calls(calls: Iterable[Call], edition: Edition) -> None:
     for call in calls:
         keys.setdefault(call.key, []).append(call)
     for key, of_key in keys.items():
-        model = Strings(of_key) if edition is Edition.E2024 else Versioned()
+        model = StringsModel(of_key) if edition is Edition.E2024 else VersionedModel()
         try:
             check_linearizable(of_key, model)
         except (NotLinearizable, Undecided) as failure:
@@ -177,7 +179,7 @@ def _in_a_bar(call: Call) -> str:
     versioned = call.result_version or call.version
     version = f" v{versioned}" if versioned else ""
     err = "" if call.err is Err.OK else f" → {call.err.value}"
-    if call.asked is Asked.GET:
+    if call.asked is OpKind.GET:
         read = "" if call.result is None else f" → {_short(call.result)!r}{version}"
         return f"get {call.key}{err or read}"
     return f"{call.asked.value} {call.key} {_short(call.value)!r}{version}{err}"

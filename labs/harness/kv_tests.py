@@ -14,7 +14,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final, NamedTuple, TypeVar
 
-from labs.harness.clerks import Strings, Versioned
+from labs.harness.clerks import RecordedStringsClerk, RecordedVersionedClerk
 from labs.harness.edition import LabFailure
 from labs.harness.kv_cluster import ELECTION_SECONDS, KvCluster
 from labs.kv import Err
@@ -38,7 +38,7 @@ CALL_SECONDS_MAX: Final = 0.1 / 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Trouble:
+class FaultOptions:
     """What goes wrong around the clients, and how they choose keys."""
 
     clients: int
@@ -137,7 +137,7 @@ class StringsClient:
     """
 
     def __init__(
-        self, number: int, clerk: Strings, rng: Random, *, keys: int, old_values: bool
+        self, number: int, clerk: RecordedStringsClerk, rng: Random, *, keys: int, old_values: bool
     ) -> None:
         self.elements = 0
         self._number, self._clerk, self._rng = number, clerk, rng
@@ -177,7 +177,7 @@ class StringsClient:
             await self._clerk.get(key)
 
 
-async def many_strings(cluster: KvCluster, trouble: Trouble) -> None:
+async def many_strings(cluster: KvCluster, trouble: FaultOptions) -> None:
     """GenericTest of 2024."""
     checker = cluster.strings()
     for _ in range(ITERATIONS):
@@ -279,18 +279,22 @@ class _in_time:
 # 2025: versions
 
 
-class Puts(NamedTuple):
+class PutCounts(NamedTuple):
     """What a client's puts came to."""
 
     ok: int = 0
     maybe: int = 0
 
-    def plus(self, other: "Puts") -> "Puts":
-        return Puts(self.ok + other.ok, self.maybe + other.maybe)
+    def plus(self, other: "PutCounts") -> "PutCounts":
+        return PutCounts(self.ok + other.ok, self.maybe + other.maybe)
 
 
 async def one_put(
-    client: int, clerk: Versioned, key: str, version: int, work: Callable[[], Awaitable[None]]
+    client: int,
+    clerk: RecordedVersionedClerk,
+    key: str,
+    version: int,
+    work: Callable[[], Awaitable[None]],
 ) -> tuple[int, bool]:
     """Put until it is done, or may be; returns the version now, and whether it is done for sure."""
     while True:
@@ -311,28 +315,28 @@ async def one_put(
 
 
 async def one_client_put(
-    client: int, clerk: Versioned, keys: Sequence[str], rng: Random, clients: Clients
-) -> Puts:
+    client: int, clerk: RecordedVersionedClerk, keys: Sequence[str], rng: Random, clients: Clients
+) -> PutCounts:
     """Put on the first key, or on random ones, until the clients are stopped."""
     versions = dict.fromkeys(keys, 0)
-    puts = Puts()
+    puts = PutCounts()
     work = partial(clients.work, rng)
     while not clients.stopped:
         key = keys[0] if len(keys) == 1 else keys[rng.randrange(len(keys))]
         versions[key], ok = await one_put(client, clerk, key, versions[key], work)
-        puts = puts.plus(Puts(ok=1) if ok else Puts(maybe=1))
+        puts = puts.plus(PutCounts(ok=1) if ok else PutCounts(maybe=1))
         await work()
     return puts
 
 
 async def spawn_putters(
-    make_clerk: Callable[[], Versioned],
-    delete: Callable[[Versioned], Awaitable[None]],
+    make_clerk: Callable[[], RecordedVersionedClerk],
+    delete: Callable[[RecordedVersionedClerk], Awaitable[None]],
     count: int,
     keys: Sequence[str],
     rng: Random,
     seconds: float,
-) -> Puts:
+) -> PutCounts:
     """SpawnClientsAndWait with OneClientPut: `count` fresh clerks put for so long."""
     clients = Clients(count, VERSIONED_WORK_SECONDS_MAX)
     clerks = [make_clerk() for _ in range(count)]
@@ -340,7 +344,7 @@ async def spawn_putters(
         one_client_put(number, clerk, keys, Random(rng.random()), clients)
         for number, clerk in enumerate(clerks)
     ]
-    total = Puts()
+    total = PutCounts()
     for puts in await clients.run(bodies, seconds):
         total = total.plus(puts)
     for clerk in clerks:
@@ -348,7 +352,9 @@ async def spawn_putters(
     return total
 
 
-async def check_puts(clerk: Versioned, key: str, puts: Puts, *, reliable: bool) -> None:
+async def check_puts(
+    clerk: RecordedVersionedClerk, key: str, puts: PutCounts, *, reliable: bool
+) -> None:
     """CheckPutConcurrent: every version of the key is a put that somebody made."""
     found = await clerk.get(key)
     if reliable and found.version != puts.ok:
@@ -357,11 +363,11 @@ async def check_puts(clerk: Versioned, key: str, puts: Puts, *, reliable: bool) 
         raise LabFailure(f"{puts}, and {key!r} is at version {found.version}")
 
 
-async def many_versioned(cluster: KvCluster, trouble: Trouble) -> None:
+async def many_versioned(cluster: KvCluster, trouble: FaultOptions) -> None:
     """GenericTest of 2025."""
     keys = [f"k{number}" for number in range(RANDOM_KEYS)] if trouble.random_keys else ["k"]
     checker = cluster.versioned()
-    total = Puts()
+    total = PutCounts()
     reliable = cluster.network.reliable and not trouble.crash and not trouble.partitions
     for _ in range(ITERATIONS):
         asking = spawn_putters(

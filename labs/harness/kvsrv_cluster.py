@@ -6,7 +6,7 @@ from typing import Final
 from labrpc.sim.chance import Chance
 from labrpc.sim.labnet import LabEnd, LabNetwork
 from labs import kvsrv
-from labs.harness.clerks import Recorder, Strings, Versioned
+from labs.harness.clerks import RecordedStringsClerk, RecordedVersionedClerk, Recorder
 from labs.harness.edition import Edition, Tester
 from labs.harness.kv_tests import Clients, StringsClient, check_elements
 
@@ -35,7 +35,7 @@ class KvsrvCluster(Tester):
         self.server = kvsrv.KVServer() if edition is Edition.E2024 else kvsrv.VersionedServer()
         self.network.add_server(SERVER, self.server.server)
         self.recorder = Recorder()
-        self._ends: dict[Strings | Versioned, LabEnd] = {}
+        self._ends: dict[RecordedStringsClerk | RecordedVersionedClerk, LabEnd] = {}
         self._ends_made = 0
 
     async def __aenter__(self) -> "KvsrvCluster":
@@ -58,21 +58,21 @@ class KvsrvCluster(Tester):
         self.network.enable(end.name, True)
         return end
 
-    def strings(self) -> Strings:
+    def strings(self) -> RecordedStringsClerk:
         """A new clerk of 2024, written down."""
         end = self.end()
-        clerk = Strings(kvsrv.Clerk(end), self.recorder)
+        clerk = RecordedStringsClerk(kvsrv.Clerk(end), self.recorder)
         self._ends[clerk] = end
         return clerk
 
-    def versioned(self) -> Versioned:
+    def versioned(self) -> RecordedVersionedClerk:
         """A new clerk of 2025, written down."""
         end = self.end()
-        clerk = Versioned(kvsrv.VersionedClerk(end), self.recorder)
+        clerk = RecordedVersionedClerk(kvsrv.VersionedClerk(end), self.recorder)
         self._ends[clerk] = end
         return clerk
 
-    async def delete(self, clerk: Strings | Versioned) -> None:
+    async def delete(self, clerk: RecordedStringsClerk | RecordedVersionedClerk) -> None:
         await clerk.close()
         self.network.delete_end(self._ends.pop(clerk).name)
 

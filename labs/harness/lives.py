@@ -25,7 +25,7 @@ class Persister:
             self.snapshot = snapshot
 
 
-class Lives:
+class ServerLifecycle:
     """Of the servers of one run.
 
     Each life has a persister of its own, and the next one begins with what it held *when this one

@@ -23,7 +23,7 @@ class Layout(NamedTuple):
     """Places in an element: of a sequence, a mapping or an object."""
 
 
-class Seen(NamedTuple):
+class LogChange(NamedTuple):
     """What has changed in a log: from `first` on it is this."""
 
     base: int
@@ -58,7 +58,7 @@ class LogReader:
         both = [layout for layout in self._layouts if layout in found]
         self._layouts = both or self._layouts or found
 
-    def read(self, number: int, server: object) -> Seen | None:
+    def read(self, number: int, server: object) -> LogChange | None:
         """The log of server `number` if it has changed; None: it has not, or is not known."""
         if not self._layouts:
             return None
@@ -86,7 +86,7 @@ class LogReader:
         self._reads[number] = _Read(log[:], offset, ours)
         begin = max(ours, same)
         slots = [Slot(_number(term), short(command)) for term, command in pairs[begin - same :]]
-        return Seen(max(offset + ours - 1, 0), offset + begin, slots)
+        return LogChange(max(offset + ours - 1, 0), offset + begin, slots)
 
     def forget(self, number: int) -> None:
         """A server begins a new life."""

@@ -23,7 +23,7 @@ from labs.harness.edition import Edition, LabFailure, Tester
 from labs.harness.figures import note_operations
 from labs.harness.storm import StormGuard
 from labs.harness.telling import apart
-from labs.harness.witness import Witness, way_of
+from labs.harness.witness import ClusterTracer, way_of
 from labs.raft import DATA, GID, LOG, ApplyMsg, ApplyQueue, Command, Raft, Started, Watcher
 from simulator.checkers import RaftInvariants
 
@@ -108,7 +108,7 @@ class RaftCluster(Tester):
         self._left_bytes = [0] * count  # of those that are down: their raft state at the crash
         self._ends: list[list[str]] = [[] for _ in range(count)]
         StormGuard(self._network)
-        self._witness = Witness(self._network, self.servers)
+        self._witness = ClusterTracer(self._network, self.servers)
         self.invariants = RaftInvariants(GID)
         for i, drive in enumerate(self.drives):
             self.invariants.watch_drive(f"s{i}", drive, log=LOG, data=DATA)

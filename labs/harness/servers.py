@@ -15,7 +15,7 @@ from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import LabEnd, LabNetwork, LabServer
 from labs.harness.edition import LabFailure
 from labs.harness.storm import StormGuard
-from labs.harness.witness import Witness
+from labs.harness.witness import ClusterTracer
 from labs.server.node import DATA, GID, LOG, Watcher
 from simulator.checkers import RaftInvariants
 
@@ -77,7 +77,7 @@ class ServerGroup(Generic[S]):
         self.names = [f"s{i}" for i in range(count)]
         self.servers: list[S | None] = [None] * count
         StormGuard(network)
-        self._witness = Witness(network, self.servers)
+        self._witness = ClusterTracer(network, self.servers)
         self.invariants = RaftInvariants(GID)
         self._make, self._maxraftstate = make, maxraftstate
         self._network, self._chance = network, chance

@@ -13,12 +13,12 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import LabNetwork
 from labrpc.transport import Address
-from labs.harness.clerks import Recorder, Versioned
+from labs.harness.clerks import RecordedVersionedClerk, Recorder
 from labs.harness.edition import Edition, LabFailure, Tester
 from labs.harness.figures import note_operations
 from labs.harness.kv_tests import Clients, one_client_put
 from labs.harness.shard_group import Ends, Group, StartServer
-from labs.harness.shard_oracle import ShardWatch
+from labs.harness.shard_oracle import ShardInvariantChecker
 from labs.kv import Err
 from labs.kvsrv import VersionedClerk, VersionedServer
 from labs.server.compaction import NEVER
@@ -74,7 +74,7 @@ class ShardGroupsCluster(Tester):
         self.network = LabNetwork(self._chance.rng("network"))
         self.network.reliable = reliable
         self.maxraftstate = maxraftstate
-        self.watch = ShardWatch(NSHARDS)
+        self.watch = ShardInvariantChecker(NSHARDS)
         self.recorder = Recorder()
         self.groups: dict[GroupId, Group[ShardGrp]] = {}
         self.gone: list[Group[ShardGrp]] = []
@@ -210,7 +210,7 @@ class ShardGroupsCluster(Tester):
         old = self.make_controller()
         await old.ctrler.init_controller()
         number = (await old.ctrler.query()).num
-        changing = _ComeAndGo(self, old.ctrler)
+        changing = _JoinLeaveLoop(self, old.ctrler)
         task = self.in_background(changing.run())
 
         await asyncio.sleep((1000 + self.rng.randrange(400)) / 1000)
@@ -248,20 +248,22 @@ class ShardGroupsCluster(Tester):
 
     # Clerks
 
-    def make_clerk(self) -> Versioned:
+    def make_clerk(self) -> RecordedVersionedClerk:
         """A clerk whose calls are written down."""
         owner = self._owner("clerk")
         ends = Ends(self.network, owner)
         ctrler = ShardCtrler(VersionedClerk(ends[STORE]), ends)
         clerk = Clerk(ends, ctrler, self._chance.rng(owner))
         self._clerks.append(clerk)
-        return Versioned(clerk, self.recorder)
+        return RecordedVersionedClerk(clerk, self.recorder)
 
     def _owner(self, kind: str) -> str:
         number = self._names[kind] = self._names.get(kind, 0) + 1
         return f"{kind}{number}"
 
-    async def spread_puts(self, clerk: Versioned, length: int = VALUE_BYTES) -> "Values":
+    async def spread_puts(
+        self, clerk: RecordedVersionedClerk, length: int = VALUE_BYTES
+    ) -> "Values":
         """Put every key once, and get it back."""
         values = Values(clerk)
         for key in (f"k{number}" for number in range(KEYS)):
@@ -328,7 +330,7 @@ class ShardGroupsCluster(Tester):
         return task
 
 
-class _ComeAndGo:
+class _JoinLeaveLoop:
     """Groups join and leave, one after the other, until a controller is deposed."""
 
     def __init__(self, cluster: ShardGroupsCluster, ctrler: ShardCtrler) -> None:
@@ -349,12 +351,12 @@ class _ComeAndGo:
 class Values:
     """What every key must hold, written once: at version 1."""
 
-    def __init__(self, clerk: Versioned) -> None:
+    def __init__(self, clerk: RecordedVersionedClerk) -> None:
         self.of: dict[str, str] = {}
         self._clerk = clerk
 
     async def check(
-        self, keys: Sequence[str] | None = None, clerk: Versioned | None = None
+        self, keys: Sequence[str] | None = None, clerk: RecordedVersionedClerk | None = None
     ) -> None:
         for key in self.of if keys is None else keys:
             await (clerk or self._clerk).check_get(key, self.of[key], 1)

@@ -13,7 +13,7 @@ from labs.harness.edition import LabFailure, Tester
 from labs.harness.figures import note_operations
 from labs.harness.shard_ctrler_cluster import ShardCtrlerCluster
 from labs.harness.shard_group import Ends, Group, StartServer
-from labs.harness.shard_oracle import ShardWatch
+from labs.harness.shard_oracle import ShardInvariantChecker
 from labs.server.compaction import NEVER
 from labs.server.node import Watcher
 from labs.shardctrler import NSHARDS, Config
@@ -41,7 +41,7 @@ class ShardKVCluster(Tester):
         self.network.reliable = reliable
         self.maxraftstate = maxraftstate
         self.ctrler = ShardCtrlerCluster(seed=seed, network=self.network)
-        self.watch = ShardWatch(NSHARDS)
+        self.watch = ShardInvariantChecker(NSHARDS)
         self.groups = [self._make_group(GroupId(gid)) for gid in GIDS]
         super().__init__()
         self._clerks: list[Clerk] = []

@@ -13,7 +13,7 @@ from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer
 
 
-class ShardWatch:
+class ShardInvariantChecker:
     """At most one group serves a shard (S1), and configurations are taken one by one (S5).
 
     A group's state is what the first of its replicas comes to that applies a command; the others
@@ -79,7 +79,7 @@ class ShardWatch:
 
 
 class _WatchedMachine(StoreMachine):
-    def __init__(self, gid: GroupId, nshards: int, watch: ShardWatch) -> None:
+    def __init__(self, gid: GroupId, nshards: int, watch: ShardInvariantChecker) -> None:
         super().__init__(gid, nshards)
         self._watch = watch
         self._entry, self._place = Index(0), 0  # `_index` belongs to the base class

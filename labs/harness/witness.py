@@ -22,14 +22,14 @@ GROUP: Final = "group 1"
 _WAY: Final = re.compile(r"s?(\d+)\.(\d+)->s?(\d+)")
 
 
-class _Nowhere(TextIOBase):
+class _NullOutput(TextIOBase):
     """What somebody prints in `get_state` he prints for himself, when the tests ask."""
 
     def write(self, text: str) -> int:
         return len(text)
 
 
-_NOWHERE: Final = _Nowhere()
+_NOWHERE: Final = _NullOutput()
 
 
 def way_of(end: Hashable) -> tuple[int, int, int] | None:
@@ -45,7 +45,7 @@ def named(number: int) -> str:
     return f"server {number}"
 
 
-class Witness:
+class ClusterTracer:
     """Of one cluster of servers that have numbers.
 
     Args:

@@ -109,7 +109,10 @@ def test_the_table_says_what_passed_what_failed_and_what_is_missing() -> None:
 
 
 def test_the_table_puts_our_seconds_beside_those_of_the_official_suite() -> None:
-    spent = {"3 raft": catalog.Spent(56, 12.34, 900.4), "labgob": catalog.Spent(3, 0.1, 0.0)}
+    spent = {
+        "3 raft": catalog.LabDurations(56, 12.34, 900.4),
+        "labgob": catalog.LabDurations(3, 0.1, 0.0),
+    }
 
     lines = catalog.table([], [], spent).splitlines()
 

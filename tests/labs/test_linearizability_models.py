@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from labs.harness.edition import Edition
-from labs.harness.kv_history import Asked, Call, judge_calls
+from labs.harness.kv_history import Call, OpKind, judge_calls
 from labs.kv import Err
 from simulator.history import Kind, Operation
 from simulator.linearizability import (
@@ -222,7 +222,7 @@ def test_long_histories_are_decided(clients: int) -> None:
 
 
 def asked(
-    kind: Asked,
+    kind: OpKind,
     value: str = "",
     *,
     at: tuple[int, float],
@@ -235,7 +235,7 @@ def asked(
     return Call(0, kind, "k", value, version, began, began, ended, ended, saw, saw_version, err)
 
 
-GET, PUT, APPEND = Asked.GET, Asked.PUT, Asked.APPEND
+GET, PUT, APPEND = OpKind.GET, OpKind.PUT, OpKind.APPEND
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import pytest
 
 from labs.harness.edition import Edition
 from labs.harness.kv_cluster import ELECTION_SECONDS, RAFT_STATE_FACTOR, KvCluster
-from labs.harness.kv_tests import Trouble, many_versioned, versioned_speed
+from labs.harness.kv_tests import FaultOptions, many_versioned, versioned_speed
 from tests.support.kv_lab import Play
 
 EDITION = Edition.E2025
@@ -74,37 +74,37 @@ def test_speed_4c(play: Play) -> None:
 
 
 def test_snapshot_recover_4c(play: Play) -> None:
-    trouble = Trouble(clients=1, crash=True)
+    trouble = FaultOptions(clients=1, crash=True)
     play(partial(many_versioned, trouble=trouble), maxraftstate=MAXRAFTSTATE)
 
 
 @pytest.mark.release
 def test_snapshot_recover_many_clients_4c(play: Play) -> None:
-    trouble = Trouble(clients=20, crash=True)
+    trouble = FaultOptions(clients=20, crash=True)
     play(partial(many_versioned, trouble=trouble), maxraftstate=MAXRAFTSTATE)
 
 
 @pytest.mark.release
 def test_snapshot_unreliable_4c(play: Play) -> None:
-    trouble = Trouble(clients=5)
+    trouble = FaultOptions(clients=5)
     play(partial(many_versioned, trouble=trouble), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
 @pytest.mark.release
 def test_snapshot_unreliable_recover_4c(play: Play) -> None:
-    trouble = Trouble(clients=5, crash=True)
+    trouble = FaultOptions(clients=5, crash=True)
     play(partial(many_versioned, trouble=trouble), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
 @pytest.mark.release
 def test_snapshot_unreliable_recover_concurrent_partition_4c(play: Play) -> None:
-    trouble = Trouble(clients=5, crash=True, partitions=True)
+    trouble = FaultOptions(clients=5, crash=True, partitions=True)
     play(partial(many_versioned, trouble=trouble), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
 @pytest.mark.release
 def test_snapshot_unreliable_recover_concurrent_partition_linearizable_4c(play: Play) -> None:
-    trouble = Trouble(clients=15, crash=True, partitions=True, random_keys=True)
+    trouble = FaultOptions(clients=15, crash=True, partitions=True, random_keys=True)
     play(
         partial(many_versioned, trouble=trouble),
         servers=7,

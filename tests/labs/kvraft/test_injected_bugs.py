@@ -12,7 +12,7 @@ from labs import kvsrv
 from labs.harness.edition import TEST_SECONDS_MAX, Edition, LabFailure, run_lab
 from labs.harness.kv_cluster import KvCluster
 from labs.harness.kv_tests import (
-    Trouble,
+    FaultOptions,
     check_puts,
     many_strings,
     many_versioned,
@@ -113,7 +113,7 @@ def answer_before_the_commit(patch: Patch) -> None:
     patch.setattr(ReplicatedStateMachine, "submit_frame", hasty)
 
 
-ALL_AT_ONCE = Trouble(clients=5, crash=True, partitions=True)
+ALL_AT_ONCE = FaultOptions(clients=5, crash=True, partitions=True)
 
 
 @pytest.mark.slow
@@ -122,7 +122,7 @@ ALL_AT_ONCE = Trouble(clients=5, crash=True, partitions=True)
     [
         pytest.param(
             do_again_what_is_repeated, Edition.E2024,
-            partial(many_strings, trouble=Trouble(clients=5)), NEVER,
+            partial(many_strings, trouble=FaultOptions(clients=5)), NEVER,
             id="repeated requests are done again",
         ),
         pytest.param(
@@ -136,18 +136,18 @@ ALL_AT_ONCE = Trouble(clients=5, crash=True, partitions=True)
         ),
         pytest.param(
             put_at_any_version, Edition.E2025,
-            partial(many_versioned, trouble=Trouble(clients=5)), NEVER,
+            partial(many_versioned, trouble=FaultOptions(clients=5)), NEVER,
             id="puts that look at no version",
         ),
         pytest.param(
             forget_what_the_entry_has_written, Edition.E2025,
-            partial(many_versioned, trouble=Trouble(clients=5)), NEVER,
+            partial(many_versioned, trouble=FaultOptions(clients=5)), NEVER,
             id="commands of one entry do not see each other",
             marks=pytest.mark.release,
         ),
         pytest.param(
             never_cut_a_log, Edition.E2024,
-            partial(many_strings, trouble=Trouble(clients=5)), MAXRAFTSTATE,
+            partial(many_strings, trouble=FaultOptions(clients=5)), MAXRAFTSTATE,
             id="logs that grow for ever", marks=pytest.mark.release,
         ),
         pytest.param(

@@ -11,7 +11,7 @@ from labrpc.sim.labnet import LabNetwork, LabServer
 from labrpc.sim.loop import run
 from labs.harness import figures
 from labs.harness.edition import run_lab
-from labs.harness.figures import Figures
+from labs.harness.figures import RunStats
 from labs.harness.foreign import ForeignMaker
 from labs.harness.lives import Persister
 
@@ -66,7 +66,7 @@ def test_what_a_killed_server_still_saves_is_lost() -> None:
 
 
 def test_a_run_is_counted_also_when_it_fails() -> None:
-    told: list[Figures] = []
+    told: list[RunStats] = []
 
     async def main() -> None:
         network = LabNetwork(Random(1))
@@ -88,6 +88,6 @@ def test_a_run_is_counted_also_when_it_fails() -> None:
             raise AssertionError("it fails")
 
     (told_of,) = told
-    assert told_of._replace(seconds=round(told_of.seconds, 1)) == Figures(
+    assert told_of._replace(seconds=round(told_of.seconds, 1)) == RunStats(
         seed="x", seconds=2.5, peers=1, rpcs=1, bytes=8, operations=3
     )

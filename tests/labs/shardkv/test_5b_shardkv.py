@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from labs.harness.clerks import Recorder, Strings
+from labs.harness.clerks import RecordedStringsClerk, Recorder
 from labs.harness.edition import Edition
 from labs.harness.kv_history import judge_calls
 from labs.harness.kv_tests import Clients
@@ -391,13 +391,13 @@ def test_unreliable3_5b(play: Play) -> None:
     async def scenario(cluster: ShardKVCluster) -> None:
         recorder = Recorder()
         await cluster.join(0)
-        first = Strings(cluster.make_clerk(), recorder)
+        first = RecordedStringsClerk(cluster.make_clerk(), recorder)
         for key in KEYS:
             await first.put(key, cluster.random_string(5))
         clients = Clients(len(KEYS))
 
         async def client() -> None:
-            clerk, rng = Strings(cluster.make_clerk(), recorder), cluster.rng
+            clerk, rng = RecordedStringsClerk(cluster.make_clerk(), recorder), cluster.rng
             while not clients.stopped:
                 key = rng.choice(KEYS)
                 if rng.random() < 0.5:
