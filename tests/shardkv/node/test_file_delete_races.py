@@ -1,0 +1,426 @@
+"""File deletes and garbage collection race with writers and readers at chosen steps.
+
+Step names such as w4 and c2 refer to the table in `shardkv/client/recipes/files.py`. The tests run
+the collector by hand, with tiny chunks and short grace periods.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from random import Random
+from typing import Any
+
+import pytest
+
+from raft.types import GroupId
+from shardkv.client.recipes import files
+from shardkv.client.recipes.files import Files
+from shardkv.errors import CheckFailed, OutcomeUnknown, VersionMismatch
+from shardkv.file_errors import FileIsThere, FileNotWritten, FileReplaced, NoSuchFile, NotAFile
+from shardkv.node import file_gc
+from shardkv.node.file_gc import FileGarbageCollector
+from shardkv.protocol.files import HIDDEN, RECORDS
+from shardkv.types import Version
+from tests.support.one_node import OneNode, in_virtual_time, one_node
+
+OLD, NEW, INLINE = b"old content.", b"NEW CONTENT!", b"in"
+CHUNKS = 3
+PATIENCE, KEPT = 1.0, 3.0
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(files, "CHUNK_BYTES", len(OLD) // CHUNKS)
+    monkeypatch.setattr(files, "INLINE_BYTES_MAX", len(INLINE))
+    monkeypatch.setattr(file_gc, "PATIENCE_SECONDS", PATIENCE)
+    monkeypatch.setattr(file_gc, "KEPT_SECONDS", KEPT)
+    monkeypatch.setattr(file_gc, "CHUNKS_AT_ONCE", 2)
+
+
+class Store:
+    """A client, the file named `f`, and a collector that runs only when a test calls it."""
+
+    def __init__(self, node: OneNode) -> None:
+        self.kv = node.kv
+        self.files = Files(node.kv, lambda: 0, Random(1))
+        self.collector = FileGarbageCollector(node.server(1), lambda: node.kv)
+
+    async def write(self, data: bytes, **options: Any) -> None:
+        async with self.files.open("f", "wb", **options) as writer:
+            await writer.write(data)
+
+    async def read(self) -> bytes:
+        async with self.files.open("f") as reader:
+            return await reader.read()
+
+    async def records(self) -> list[bytes]:
+        return [row.key async for row in self.kv.list(RECORDS)]
+
+    async def chunks(self) -> list[bytes]:
+        return [row.key async for row in self.kv.list(HIDDEN) if not row.key.startswith(RECORDS)]
+
+    async def expiring(self, keys: list[bytes]) -> list[bool]:
+        return [(await self.kv.life(key)).left_ms is not None for key in keys]
+
+    async def notice(self) -> None:
+        """Run c1, and wait until the collector may give up the records that it noticed."""
+        await self.collector.clean()
+        await asyncio.sleep(PATIENCE + 0.2)
+
+    async def collect(self) -> None:
+        """Run c1 to c4, and wait until the chunks of unreferenced files have expired."""
+        await self.notice()
+        await self.collector.clean()
+        await asyncio.sleep(KEPT * 1.5)
+
+    async def touch_record(self) -> None:
+        """Rewrite the only record, as a writer or another collector does."""
+        (key,) = await self.records()
+        await self.kv.put(key, await self.kv.get(key) or b"")
+
+    def before(self, method: str, rival: Callable[[], Awaitable[object]]) -> None:
+        """Run `rival` just before the next call of a client method."""
+        call = getattr(self.kv, method)
+
+        async def raced(*args: Any, **kwargs: Any) -> Any:
+            delattr(self.kv, method)
+            await rival()
+            return await call(*args, **kwargs)
+
+        setattr(self.kv, method, raced)
+
+    async def stalled_write(self) -> Callable[[], Awaitable[None]]:
+        """Start a write that stalls before w4. Return a function that lets it finish."""
+        stalled, resumed = asyncio.Event(), asyncio.Event()
+
+        async def stall() -> None:
+            stalled.set()
+            await resumed.wait()
+
+        async def finish() -> None:
+            resumed.set()
+            await writing
+
+        self.before("txn", stall)
+        writing = asyncio.create_task(self.write(NEW))
+        await stalled.wait()
+        return finish
+
+
+@asynccontextmanager
+async def open_store(content: bytes | None = None) -> AsyncIterator[Store]:
+    async with one_node(1) as node:
+        await node.assembly.groups[GroupId(1)].files.close()
+        store = Store(node)
+        await store.collector.close()  # This stops only its timer.
+        if content is not None:
+            await store.write(content)
+        yield store
+        assert not [name for name in vars(store.kv) if hasattr(type(store.kv), name)], "no race"
+
+
+# Deletes and writes
+
+
+@in_virtual_time
+async def test_a_delete_spares_a_value_that_has_just_replaced_the_file() -> None:
+    async with open_store(OLD) as store:
+        store.before("delete", lambda: store.kv.put("f", "value"))
+
+        with pytest.raises(NotAFile):
+            await store.files.delete("f")
+
+        assert await store.kv.get("f") == b"value"
+
+
+@in_virtual_time
+async def test_a_delete_retries_if_the_file_has_just_been_rewritten() -> None:
+    async with open_store(OLD) as store:
+        store.before("delete", lambda: store.write(NEW))
+
+        await store.files.delete("f")
+
+        assert await store.kv.get("f") is None
+
+
+@in_virtual_time
+async def test_only_one_of_two_concurrent_deletes_succeeds() -> None:
+    async with open_store(OLD) as store:
+        store.before("delete", lambda: store.files.delete("f"))
+
+        with pytest.raises(NoSuchFile):
+            await store.files.delete("f")
+
+
+@pytest.mark.parametrize("data", [NEW, INLINE])
+@in_virtual_time
+async def test_a_conditional_write_does_not_resurrect_a_deleted_file(data: bytes) -> None:
+    async with open_store(OLD) as store:
+        version = (await store.files.stat("f")).version
+        writer = await store.files.open("f", "wb", if_version=version)
+        await writer.write(data)
+        await store.files.delete("f")
+
+        with pytest.raises(VersionMismatch):
+            await writer.close()
+
+        assert await store.kv.get("f") is None
+
+
+@pytest.mark.parametrize("data", [NEW, INLINE])
+@in_virtual_time
+async def test_an_exclusive_write_does_not_replace_a_file_created_meanwhile(data: bytes) -> None:
+    async with open_store() as store:
+        writer = await store.files.open("f", "xb")
+        await writer.write(data)
+        await store.write(OLD)
+
+        with pytest.raises(FileIsThere):
+            await writer.close()
+
+        assert await store.read() == OLD
+
+
+@in_virtual_time
+async def test_a_writer_without_a_reply_fences_its_commit_and_claims_no_other_file() -> None:
+    async with open_store(OLD) as store:
+        delayed: list[Any] = []
+
+        async def no_reply(*args: Any, **_: Any) -> None:
+            del store.kv.txn
+            delayed.extend(args)
+            raise OutcomeUnknown("injected")
+
+        vars(store.kv)["txn"] = no_reply
+        with pytest.raises(OutcomeUnknown):
+            await store.write(NEW)
+        await store.files.delete("f")
+
+        with pytest.raises(CheckFailed):
+            await store.kv.txn(*delayed)
+
+
+@in_virtual_time
+async def test_a_file_with_a_missing_chunk_is_not_committed() -> None:
+    async with open_store() as store:
+
+        async def expire_a_chunk() -> None:
+            assert await store.records(), "the record must exist before any chunk is permanent"
+            await store.kv.give_life({(await store.chunks())[0]: Version(0)}, 1_000)
+            await asyncio.sleep(2)
+
+        store.before("give_life", expire_a_chunk)
+
+        with pytest.raises(FileNotWritten, match="1 of its 3 chunks"):
+            await store.write(NEW)
+
+
+# The collector and writers
+
+
+@pytest.mark.parametrize("successor", [NEW, b"value", None], ids=["file", "value", "deleted"])
+@in_virtual_time
+async def test_only_the_old_content_is_collected(successor: bytes | None) -> None:
+    async with open_store(OLD) as store:
+        old = {*await store.chunks(), *await store.records()}
+        if successor is None:
+            await store.files.delete("f")
+        else:
+            await (store.write(NEW) if successor == NEW else store.kv.put("f", successor))
+        new = {*await store.chunks(), *await store.records()} - old
+
+        await store.collect()
+        await store.collector.clean()
+
+        assert {*await store.chunks(), *await store.records()} == new
+        assert not any(await store.expiring(sorted(new)))
+
+
+@in_virtual_time
+async def test_a_writer_may_commit_during_the_grace_period() -> None:
+    async with open_store() as store:
+        finish = await store.stalled_write()
+        await store.collector.clean()
+        await asyncio.sleep(PATIENCE / 2)
+        await store.collector.clean()
+
+        await finish()
+
+        await store.collector.clean()
+        assert await store.expiring(await store.records()) == [False]
+        assert await store.read() == NEW
+
+
+@in_virtual_time
+async def test_a_writer_cannot_commit_after_the_collector_has_fenced_it() -> None:
+    async with open_store() as store:
+        finish = await store.stalled_write()
+        await store.notice()
+        await store.collector.clean()
+
+        with pytest.raises(FileNotWritten):
+            await finish()
+
+
+@in_virtual_time
+async def test_a_fenced_writer_cannot_take_its_record_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(files, "TOUCH_SECONDS", 0.0)
+    async with open_store() as store:
+        store.before("give_life", store.touch_record)
+
+        with pytest.raises(FileNotWritten):
+            await store.write(NEW)
+
+
+@in_virtual_time
+async def test_a_commit_just_before_the_fence_keeps_its_chunks() -> None:
+    async with open_store() as store:
+        finish = await store.stalled_write()
+        await store.notice()
+        store.before("put", finish)
+
+        await store.collector.clean()
+
+        assert await store.expiring(await store.chunks()) == [False] * CHUNKS
+
+
+@in_virtual_time
+async def test_the_collector_backs_off_if_the_record_is_touched_just_before_the_fence() -> None:
+    async with open_store(OLD) as store:
+        await store.files.delete("f")
+        await store.notice()
+        store.before("put", store.touch_record)
+
+        await store.collector.clean()
+
+        assert await store.expiring(await store.chunks()) == [False] * CHUNKS
+
+
+@in_virtual_time
+async def test_touching_a_record_restarts_its_grace_period() -> None:
+    async with open_store(OLD) as store:
+        await store.files.delete("f")
+        store.before("give_life", store.touch_record)
+
+        await store.collector.clean()
+
+        assert await store.expiring(await store.records()) == [False]
+
+
+@in_virtual_time
+async def test_a_record_touched_during_c4_is_not_marked_as_expiring() -> None:
+    async with open_store(OLD) as store:
+        await store.files.delete("f")
+        await store.notice()
+        store.before("give_life", store.touch_record)
+
+        await store.collector.clean()
+
+        assert await store.expiring(await store.records()) == [False]
+
+
+@in_virtual_time
+async def test_a_record_touched_just_before_c5_is_not_deleted() -> None:
+    async with open_store(OLD) as store:
+        await store.files.delete("f")
+        await store.collect()
+        store.before("delete", store.touch_record)
+
+        await store.collector.clean()
+
+        assert len(await store.records()) == 1
+
+
+@in_virtual_time
+async def test_the_record_stays_while_a_late_writer_has_made_one_chunk_permanent() -> None:
+    async with open_store(OLD) as store:
+        await store.files.delete("f")
+        await store.notice()
+        await store.collector.clean()
+        last = (await store.chunks())[-1]
+        await store.kv.give_life({last: Version(0)}, 0)
+        await asyncio.sleep(KEPT * 1.5)
+
+        await store.collector.clean()
+
+        assert await store.chunks() == [last]
+        assert await store.expiring([last]) == [True]
+        assert len(await store.records()) == 1
+
+
+@in_virtual_time
+async def test_the_collector_shortens_long_ttls_and_extends_none() -> None:
+    async with open_store(OLD) as store:
+        long, short, _ = await store.chunks()
+        await store.files.delete("f")
+        await store.notice()
+        await store.kv.give_life({long: Version(0)}, 600_000)
+        await store.kv.give_life({short: Version(0)}, 1_000)
+
+        await store.collector.clean()
+
+        assert 1_000 < ((await store.kv.life(long)).left_ms or 0) <= KEPT * 1000
+        assert 0 < ((await store.kv.life(short)).left_ms or 0) <= 1_000
+
+
+@in_virtual_time
+async def test_a_long_file_is_collected_over_several_rounds(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(file_gc, "CHUNKS_A_LOOK", 2)
+    async with open_store(OLD) as store:
+        await store.files.delete("f")
+        await store.notice()
+
+        await store.collector.clean()
+        assert await store.expiring(await store.chunks()) == [True, True, False]
+        await store.collector.clean()
+        assert await store.expiring(await store.chunks()) == [True, True, True]
+
+        await asyncio.sleep(KEPT * 1.5)
+        await store.collector.clean()
+        await store.collector.clean()
+        assert await store.records() == []
+
+
+@in_virtual_time
+async def test_collection_does_not_resume_after_the_record_was_touched(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(file_gc, "CHUNKS_A_LOOK", 2)
+    async with open_store(OLD) as store:
+        await store.files.delete("f")
+        await store.notice()
+        await store.collector.clean()
+        await store.touch_record()
+
+        await store.collector.clean()
+
+        assert await store.expiring(await store.chunks()) == [True, True, False]
+
+
+# The collector and readers
+
+
+@in_virtual_time
+async def test_a_reader_renews_a_deleted_file_without_making_it_permanent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(files, "LOOK_SECONDS", KEPT / 4)
+    async with open_store(OLD) as store:
+        reader, idle = await store.files.open("f"), await store.files.open("f")
+        await store.files.delete("f")
+        await store.notice()
+        await store.collector.clean()
+
+        for _ in range(3):
+            await asyncio.sleep(KEPT / 2)
+            reader.seek(0)
+            assert await reader.read() == OLD
+        assert await store.expiring(await store.chunks()) == [True] * CHUNKS
+
+        await asyncio.sleep(KEPT * 1.5)
+        with pytest.raises(FileReplaced):
+            await idle.read()
+        await reader.close()
+        await idle.close()
