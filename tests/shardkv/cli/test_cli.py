@@ -24,6 +24,7 @@ from shardkv.cli.server import quorum_notes
 from shardkv.errors import Unavailable, Unfinished, no_node_reachable_error
 from shardkv.settings.table import ConfigError
 from shardkv.version import __version__
+from tests.support.ports import free_base_port
 
 ROOT = Path(__file__).parents[3]
 DEAD = "127.0.0.1:1"  # nobody listens there
@@ -578,11 +579,10 @@ def test_completion_knows_commands(
 def test_who_finds_a_port_taken_hears_of_the_flag_that_chooses_another(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        listener.listen()
-        port = listener.getsockname()[1]
-
+    # `up` reports the first busy port, so the base port must be free. The neighbour of an ephemeral
+    # port may belong to any outgoing connection on this machine.
+    port = free_base_port(3) + 1
+    with socket.create_server(("127.0.0.1", port)):
         status, _, err = said(capsys, "up", "--base-port", str(port - 1))
 
     assert status == Exit.IN_USE
