@@ -351,15 +351,22 @@ def test_files_that_hold_nothing_may_go(tmp_path: Path, name: str) -> None:
 def image(source: Path, target: Path) -> Path:
     """What a copy of the directory holds while the database is open: a crash, as files see it.
 
-    LevelDB's own thread may delete a file while it is copied; then it is copied anew.
+    A copy is not atomic, and LevelDB compacts in a background thread. A manifest that is copied
+    late can name a table that did not exist when the directory was listed, which no crash can
+    cause. The copy is therefore repeated until no file has appeared, grown or vanished during it.
     """
+
+    def sizes() -> dict[Path, int]:
+        return {file: file.stat().st_size for file in source.iterdir()}
+
     while True:
-        try:
+        with contextlib.suppress(FileNotFoundError, shutil.Error):  # A compaction deleted a file.
+            before = sizes()
             shutil.copytree(source, target)
-        except shutil.Error:
+            if sizes() == before:
+                return target
+        if target.exists():
             shutil.rmtree(target)
-        else:
-            return target
 
 
 def test_flushed_rows_lie_in_tables(tmp_path: Path) -> None:
