@@ -20,7 +20,7 @@ and then the id is given again."""
 NodeId = NewType("NodeId", str)
 """A process that hosts replicas, such as `n1`."""
 
-NOBODY: Final = ReplicaId(0)
+NO_REPLICA: Final = ReplicaId(0)
 
 
 class EntryId(NamedTuple):
@@ -66,7 +66,7 @@ class HardState(NamedTuple):
     """What a replica must never forget (figure 2, persistent state)."""
 
     term: Term = Term(0)
-    vote: ReplicaId = NOBODY
+    vote: ReplicaId = NO_REPLICA
 
 
 class Role(Enum):

@@ -56,9 +56,9 @@ from shardctrler.protocol import (
     ACCESS,
     CHANGE,
     NEWEST,
-    NEWS,
     QUERY,
     WATCH,
+    WATCH_CHANGES,
     Query,
     Reply,
     Status,
@@ -200,7 +200,7 @@ class ControllerClient:
         watch = Watch(seen.config.number, seen.directory.version, int(seconds * 1000))
         deadline = self._deadline(seconds + self._timeout_seconds)
         attempt = seconds + ATTEMPT_SECONDS
-        payload = await self._ask(NEWS, encode_watch(watch), deadline, attempt)
+        payload = await self._ask(WATCH_CHANGES, encode_watch(watch), deadline, attempt)
         if not payload:
             return seen
         if self._watched is not None and payload == self._watched[0]:
@@ -330,7 +330,7 @@ class ControllerClient:
 
         return (await self._remembered(differs, timeout)).directory
 
-    async def wish_copies(
+    async def set_replication_factor(
         self,
         decide: Callable[[ReplicationFactors], ReplicationFactors],
         *,
@@ -491,7 +491,7 @@ class ControllerClient:
             return None
         except Refused as refused:
             self._rejections.refused(to, refused, self._loop.time())
-            older = method == NEWS and refused.code == "UNIMPLEMENTED"
+            older = method == WATCH_CHANGES and refused.code == "UNIMPLEMENTED"
             if method == ACCESS and refused.code == "UNIMPLEMENTED":
                 return Reply(Status.OK)  # no table is made while a node of an older version is here
             if refused.code == "INVALID_ARGUMENT":

@@ -16,7 +16,7 @@ QUERY: Final = "ctrl.query"
 """Read a configuration, linearizably. `Query` -> a view."""
 WATCH: Final = "ctrl.watch"
 """Wait until there is a newer view than the client's, or for a while. `Watch` -> a view."""
-NEWS: Final = "ctrl.news"
+WATCH_CHANGES: Final = "ctrl.news"
 """As `WATCH`, but the answer is empty if there is nothing newer. A view names every node, and every
 node asks all the time: together they would be sent the square of their number. Older servers do not
 know this call, and are asked for `WATCH`."""
@@ -24,8 +24,8 @@ CHANGE: Final = "ctrl.change"
 """Carry out a command. A command as `commands.py` encodes it -> an `Answer`."""
 ACCESS: Final = "ctrl.access"
 """Read the table of users, linearizably. The version that the client has -> an `Access`, or nothing
-if that is the newest. (Each change of it also raises the directory's version, so `NEWS` tells when
-to ask.) A server that does not know this call keeps no table."""
+if that is the newest. (Each change of it also raises the directory's version, so `WATCH_CHANGES`
+tells when to ask.) A server that does not know this call keeps no table."""
 
 FORMAT: Final = 1
 NEWEST: Final = -1

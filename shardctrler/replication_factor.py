@@ -12,7 +12,7 @@ of sessions and versions are skipped, of which there are enough for ever.
 
 No other change is lost. If the directory changed since it was read, its version is a higher one by
 the time the command is applied. Then all records that it has stay, and only new ones come in. So
-`ControllerClient.wish_copies` looks again until what was asked for is there.
+`ControllerClient.set_replication_factor` looks again until what was asked for is there.
 """
 
 from collections.abc import Mapping

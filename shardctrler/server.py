@@ -38,9 +38,9 @@ from shardctrler.machine import ControllerMachine
 from shardctrler.protocol import (
     ACCESS,
     CHANGE,
-    NEWS,
     QUERY,
     WATCH,
+    WATCH_CHANGES,
     Reply,
     Status,
     decode_known,
@@ -100,7 +100,7 @@ class ControllerServer:
         self._transport.serve(QUERY, self._query)
         self._transport.serve(CHANGE, self._change)
         self._transport.serve(WATCH, self._watch)
-        self._transport.serve(NEWS, self._news)
+        self._transport.serve(WATCH_CHANGES, self._watch_changes)
         self._transport.serve(ACCESS, self._access)
         self._expiry = start_supervised_task(
             self._expire_idle_sessions, "sessions that nobody uses stay"
@@ -166,7 +166,7 @@ class ControllerServer:
     async def _watch(self, body: bytes) -> bytes:
         return await self._watched(body, unchanged=self._told)
 
-    async def _news(self, body: bytes) -> bytes:
+    async def _watch_changes(self, body: bytes) -> bytes:
         return await self._watched(body, unchanged=lambda _: NOTHING_NEW)
 
     async def _watched(self, body: bytes, *, unchanged: Callable[[View], bytes]) -> bytes:

@@ -18,7 +18,7 @@ from raft.core.reads import LeaderReads, Read, answer
 from raft.core.state import State
 from raft.disk.log_store import LogStore
 from raft.types import (
-    NOBODY,
+    NO_REPLICA,
     Entry,
     GroupId,
     HardState,
@@ -54,7 +54,7 @@ def _two_votes(put: Put) -> None:
         """The log store looks as well, and would stop the replica."""
         if hard_state is not None:
             group = self._groups[gid]
-            group.hard_state = HardState(group.hard_state.term, NOBODY)
+            group.hard_state = HardState(group.hard_state.term, NO_REPLICA)
         return save(self, gid, hard_state, entries)
 
     put(raft.core.election, "can_grant_vote", broken)

@@ -78,7 +78,7 @@ from raft.host.sender import Sender
 from raft.host.snapshot_stream import ChunkReply, SnapshotChunk
 from raft.ports import Reader, Rows, StateMachine
 from raft.types import (
-    NOBODY,
+    NO_REPLICA,
     ZERO,
     Entry,
     EntryId,
@@ -113,16 +113,16 @@ class _Durable:
     start: Start = NO_START
     tail: Tail = NO_TAIL
     vow: HardState = NO_STATE  # of the promise
-    vow_of: ReplicaId = NOBODY  # which replica made it
+    vow_of: ReplicaId = NO_REPLICA  # which replica made it
     applied: Index = NO_INDEX  # of the state machine's rows
     incarnation: int = 0
     entries: dict[int, tuple[Term, bytes]] = field(default_factory=dict)  # term and chain value
     cut_by: int = 0  # how many entries the last batch made the log shorter
-    replica: ReplicaId = NOBODY  # which replica of the group this node holds
+    replica: ReplicaId = NO_REPLICA  # which replica of the group this node holds
 
     @property
     def exists(self) -> bool:
-        return self.replica != NOBODY
+        return self.replica != NO_REPLICA
 
     def term_at(self, index: int) -> Term | None:
         """The term at `index`, None for what lies before the start or past the end."""
@@ -332,7 +332,7 @@ class RaftInvariants:
         """A node's disk is gone, and its replica with it: no membership that counts it does so
         rightly any more."""
         replica = self._durable[name].replica
-        if replica != NOBODY:
+        if replica != NO_REPLICA:
             self.lost[replica] = self._durable[name]
         self._durable[name] = _Durable()
         self._left.pop(name, None)
@@ -400,7 +400,7 @@ class RaftInvariants:
                 durable.applied = progress.applied.index
                 durable.incarnation = progress.incarnation
 
-    def vow_durable(self, node: str, vow: ReplicaPromise) -> None:
+    def promise_durable(self, node: str, vow: ReplicaPromise) -> None:
         """A promise names this group's replica on a node."""
         durable = self._durable[node]
         if vow.replica == durable.vow_of and vow.hard_state == durable.vow:
@@ -415,7 +415,7 @@ class RaftInvariants:
         old = durable.hard_state
         if not (new.term >= old.term):
             self._broke("R12", f"{node}: {old} becomes {new}")
-        if new.term == old.term and old.vote not in (NOBODY, new.vote):
+        if new.term == old.term and old.vote not in (NO_REPLICA, new.vote):
             self._broke("R2", f"{node}: its vote {old} becomes {new}")
         durable.hard_state = new
 
@@ -682,7 +682,7 @@ class RaftInvariants:
         if log.memberships[-1][0] != life.members_at:
             self._look_at_members(node, life)
         target = core.transfer_target
-        if target != NOBODY or life.transfer is not None:
+        if target != NO_REPLICA or life.transfer is not None:
             self._look_at_transfer(node, life, target)
 
     def _look_at_members(self, node: str, life: _Incarnation) -> None:
@@ -716,7 +716,7 @@ class RaftInvariants:
 
     def _look_at_transfer(self, node: str, life: _Incarnation, target: ReplicaId) -> None:
         core = life.replica.core
-        if target == NOBODY:
+        if target == NO_REPLICA:
             life.transfer = None
         elif life.transfer is None or life.transfer[0] != target:
             life.transfer = (target, self._loop.time())
@@ -827,7 +827,7 @@ def watch_drive(
                 promise = decode_promise(record) if record is not None else None
                 for vow in promise.vows if promise is not None else ():
                     if (watcher := watchers.get(vow.gid)) is not None:
-                        watcher.vow_durable(node, vow)
+                        watcher.promise_durable(node, vow)
             return
         groups = {key[1:9]: None for key, _ in batch}
         for group in groups:

@@ -129,7 +129,7 @@ class ConvergenceChecker:
         await self._within("B2", CLEAN_E, "everything committed", self._all_committed)
         await self._within("B7", CLEAN_E, "nothing needless on a disk", self._tidy)
         config = await self.newest()
-        self._judge_rest(config)
+        self._check_at_rest(config)
         return took
 
     async def _converge(self) -> None:
@@ -190,12 +190,12 @@ class ConvergenceChecker:
 
     # At rest
 
-    def _judge_rest(self, config: ShardConfig) -> None:
+    def _check_at_rest(self, config: ShardConfig) -> None:
         cluster = self._cluster
         for gid in cluster.gids:
             for server in cluster.servers(gid):
                 rows = server.replica.store.reader
-                cluster.oracle.judge_rest(server.machine, rows, config)
+                cluster.oracle.check_at_rest(server.machine, rows, config)
                 for number in range(cluster.nshards):
                     shard = ShardId(number)
                     if server.machine.record(shard).phase is Phase.SERVING:

@@ -118,7 +118,7 @@ class HintedRun:
         HintedWriteChecker(
             cluster.oracle.histories, self._forgets, self._lost(gone), self.observer.probe
         ).judge(self._asked)
-        await self._judge_copies(clerk, answer_seconds(longest))
+        await self._check_siblings(clerk, answer_seconds(longest))
         configs = (await admin.newest()).config.number
         for each, controller in [*pairs, (clerk, admin)]:
             await each.close()
@@ -301,7 +301,7 @@ class HintedRun:
                 raise InvariantBroken("W5", f"after {seconds:g} s nodes still keep {keeping}")
             await asyncio.sleep(0.1)
 
-    async def _judge_copies(self, clerk: Clerk, seconds: float) -> None:
+    async def _check_siblings(self, clerk: Clerk, seconds: float) -> None:
         """Whoever asks for the copies of a key gets all there are, as groups have them."""
         histories = self._cluster.oracle.histories
         for key in self._keys:

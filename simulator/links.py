@@ -39,7 +39,7 @@ class Links:
         if self._recorder is not None:
             self._recorder.link(at, source, target, open_)
 
-    def news(self, now: float) -> tuple[float, str] | None:
+    def take_change(self, now: float) -> tuple[float, str] | None:
         """What has changed since it was last told, and when; None: nothing, or not all yet."""
         if self._changed_at is None or self._changed_at == now:
             return None

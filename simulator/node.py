@@ -423,7 +423,7 @@ class SimNode:
 
     async def create(self, record: ReplicaRecord) -> bool:
         """Make a blank replica, as `shardkv up` does, and start it; False: the node ended first."""
-        return await self._chore(self._create(record))
+        return await self._spawn(self._create(record))
 
     async def _create(self, record: ReplicaRecord) -> None:
         host, assembly = self.host, self.assembly
@@ -435,7 +435,7 @@ class SimNode:
 
     async def found(self, gid: GroupId, uuid: GroupUuid, incarnation: int) -> bool:
         """Give birth to a group here."""
-        return await self._chore(self._found(gid, uuid, incarnation))
+        return await self._spawn(self._found(gid, uuid, incarnation))
 
     async def _found(self, gid: GroupId, uuid: GroupUuid, incarnation: int) -> None:
         host, assembly = self.host, self.assembly
@@ -446,7 +446,7 @@ class SimNode:
 
     async def drop(self, gid: GroupId) -> bool:
         """Delete the replica of a group that it has left; False: the node ended first."""
-        return await self._chore(self._drop(gid))
+        return await self._spawn(self._drop(gid))
 
     async def _drop(self, gid: GroupId) -> None:
         assembly = self.assembly
@@ -458,9 +458,9 @@ class SimNode:
     async def flush(self) -> bool:
         """Make the state durable and cut logs, as is done now and then; False: the node ended."""
         assert self.host is not None
-        return await self._chore(self.host.compact())
+        return await self._spawn(self.host.compact())
 
-    async def _chore(self, work: Coroutine[Any, Any, None]) -> bool:
+    async def _spawn(self, work: Coroutine[Any, Any, None]) -> bool:
         """Work of this process, which ends with it: a dead disk answers nobody.
 
         Returns:

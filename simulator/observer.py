@@ -186,7 +186,7 @@ class Observer:
 
     def _tell_links(self) -> None:
         """Who is cut off from whom is told once a change is whole: before whatever comes later."""
-        news = self.links.news(self.now())
+        news = self.links.take_change(self.now())
         if news is not None:
             self._tell(*news)
 

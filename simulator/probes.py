@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from raft.core.messages import RequestVote, VoteReply
 from raft.host.replica import Replica
 from raft.host.snapshot_stream import SnapshotChunk
-from raft.types import NOBODY, HardState, Membership, ReplicaId, Term
+from raft.types import NO_REPLICA, HardState, Membership, ReplicaId, Term
 from simulator.observer import Observer
 
 
@@ -44,11 +44,11 @@ class RaftProbes:
 
     def refuses_to_hear(self, replica: Replica) -> None:
         self._probe("pre-vote refused")
-        if replica.core.leader != NOBODY:
+        if replica.core.leader != NO_REPLICA:
             self._probe("pre-vote refused under a live leader")
 
     def refuses(self, reply: VoteReply, born_in: Term, state: HardState) -> None:
-        if reply.term == born_in == state.term and state.vote not in (NOBODY, reply.target):
+        if reply.term == born_in == state.term and state.vote not in (NO_REPLICA, reply.target):
             self._probe("vote after restart in same term refused")
 
     def deposed(self, node: str, replica: ReplicaId, members: Membership) -> None:

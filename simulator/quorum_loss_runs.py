@@ -371,7 +371,7 @@ class QuorumLossRun:
                 last = await workload.ask(0, Kind.GET, key, None, rest.answer_seconds)
                 if not last.happened:
                     raise InvariantBroken("L2", f"a healed cluster does not answer: {last}")
-                oracle.judge_last(last)
+                oracle.check_final_reads(last)
                 seen = [*[one for one in operations if one.key == key], last]
                 if key in workload.lists:
                     check_list(seen, last.value)

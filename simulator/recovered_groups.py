@@ -181,7 +181,7 @@ class RecoveryOracle:
             value, version = (None, 0) if row is None else decode_row(prefix + name, row)
             found[name] = (value, version)
         if shard in self.announced and all(stands == (None, 0) for stands in found.values()):
-            self._begin_anew(shard, found)
+            self._start_over(shard, found)
             return
         if lost is not None and any(stands != self._last(name) for name, stands in found.items()):
             # It was on its way, and its target had not yet heard all that there was.
@@ -198,7 +198,7 @@ class RecoveryOracle:
         last = self._oracle.keys[name].states[-1]
         return last.value, last.version
 
-    def _begin_anew(self, shard: ShardId, names: Iterable[bytes]) -> None:
+    def _start_over(self, shard: ShardId, names: Iterable[bytes]) -> None:
         oracle = self._oracle
         del self.announced[shard]
         for name in names:

@@ -299,7 +299,7 @@ class Scenario:
                     check_list(operations[key], self._cluster.oracle.last_value(key))
                 elif key in operations:
                     check_register(operations[key])
-            self._judge_pairs(workload)
+            self._check_pairs(workload)
         self.observer.finish()
         return self._outcome(0.0, 0, crashes)
 
@@ -332,14 +332,14 @@ class Scenario:
                 last = await workload.ask(0, Kind.GET, key, None, rest.answer_seconds)
                 if not last.happened:
                     raise InvariantBroken("L2", f"a healed cluster does not answer: {last}")
-                oracle.judge_last(last)
+                oracle.check_final_reads(last)
                 seen = [*operations.get(key, ()), last]
                 if key in workload.lists:
                     check_list(seen, last.value)
                 else:
                     check_register(seen)
-            self._judge_pairs(workload)
-        oracle.judge_unknown(self.history.operations)
+            self._check_pairs(workload)
+        oracle.count_unknown_outcomes(self.history.operations)
         self.observer.finish()
 
     def _outcome(self, rest_seconds: float, configs: int, crashes: int) -> Outcome:
@@ -348,7 +348,7 @@ class Scenario:
             rest_seconds=rest_seconds, configs=configs, crashes=crashes,
         )  # fmt: skip
 
-    def _judge_pairs(self, workload: Workload) -> None:
+    def _check_pairs(self, workload: Workload) -> None:
         """C1 of two keys together: nobody saw half a batch."""
         for left, right, _ in workload.pairs:
             check_pair(left, right, self.history.operations)

@@ -693,7 +693,7 @@ class StoreInvariants:
         if self._is_named_again(gid, index, write, answer, changed=changed):
             return
         if answer.code in _FINAL:
-            self._judge_conditions(gid, index, write, answer, keys, before)
+            self._check_conditions(gid, index, write, answer, keys, before)
         if isinstance(write, Batch) and answer.code in _FINAL:
             self._batched(gid, index, write, answer, keys, before, after)
         elif changed and answer.code is not Code.OK:
@@ -734,7 +734,7 @@ class StoreInvariants:
             )
         return True
 
-    def _judge_conditions(
+    def _check_conditions(
         self,
         gid: GroupId,
         index: Index,
@@ -958,7 +958,7 @@ class StoreInvariants:
 
     # The end
 
-    def judge_unknown(self, operations: Iterable[Operation]) -> None:
+    def count_unknown_outcomes(self, operations: Iterable[Operation]) -> None:
         """Count what became of the operations whose outcome nobody was told."""
         for one in operations:
             if one.happened is None and one.value is not None and one.kind is not Kind.GET:
@@ -969,7 +969,7 @@ class StoreInvariants:
         """What the last canonical write of a key left."""
         return self._keys[key].states[-1].value
 
-    def judge_last(self, read: Operation) -> None:
+    def check_final_reads(self, read: Operation) -> None:
         """C8: what a last read shows is what the last write left, whatever went down since."""
         last = self._keys[read.key].states[-1]
         if (read.value, read.version) != (last.value, last.version):
@@ -977,7 +977,7 @@ class StoreInvariants:
                 "C8", f"the last write left v{last.version} {last.value!r:.80}, and read is {read}"
             )
 
-    def judge_rest(self, machine: StoreMachine, rows: Reader, config: ShardConfig) -> None:
+    def check_at_rest(self, machine: StoreMachine, rows: Reader, config: ShardConfig) -> None:
         """S12: a replica at rest holds nothing of shards that are not its group's, and nothing of
         copies that are over."""
         change = next(iter(rows.range(*CHANGES)), None)

@@ -260,7 +260,7 @@ class TimedMachine(WatchedMachine):
                 if answer.code is Code.OK and at in answer.facts:
                     continue
                 if not command.ttls and answer.code is Code.OK:
-                    self._judge_renewal(held, key, version, rows)
+                    self._check_renewal(held, key, version, rows)
                 if (command.ttls or answer == LOCKED) and rows.get(lives[at]) == before[at]:
                     continue  # it has a number, and was repeated; or it is locked
                 if ttl == 0:
@@ -269,7 +269,7 @@ class TimedMachine(WatchedMachine):
                     self.judge.lives(held.id, key, version, ttl, self._heard)
         return answer
 
-    def _judge_renewal(self, held: HeldShard, key: bytes, named: int, rows: Reader) -> None:
+    def _check_renewal(self, held: HeldShard, key: bytes, named: int, rows: Reader) -> None:
         found = _version(rows, held, key)
         if found != named:
             text = f"{key!r} is said to be renewed at version {named}, and has {found}"

@@ -301,7 +301,7 @@ class _Http2(asyncio.Protocol):
                 self._room += more
             elif stream in self._calls:
                 self._calls[stream].room += more
-            self._tell_of_room()
+            self._notify_window()
 
     def _hear_data(self, flags: int, stream: int, frame: bytes) -> None:
         if frame:  # what is awaited was asked for: it is taken as it comes
@@ -336,9 +336,9 @@ class _Http2(asyncio.Protocol):
         self.send(_SETTINGS, _ACK, 0, b"")
         if not self.greeted.done():
             self.greeted.set_result(None)
-        self._tell_of_room()
+        self._notify_window()
 
-    def _tell_of_room(self) -> None:
+    def _notify_window(self) -> None:
         told, self._more_room = self._more_room, self._loop.create_future()
         told.set_result(None)
 

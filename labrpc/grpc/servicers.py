@@ -152,7 +152,7 @@ class WireServices:
         met = await self._greeted(context, wire.Frames.FromString)
         own = Peer(self._identity.name, self.address)
         if reason := self._book.mismatch(met.hello.target, own):
-            self._tell_refusal(met.partner.address, reason)
+            self._log_refusal(met.partner.address, reason)
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
 
         def judge() -> None:
@@ -237,7 +237,7 @@ class WireServices:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the first message has no hello")
         if reason := self._identity.mismatch(first.hello):
             if self._identity.cluster and first.hello.cluster:
-                self._tell_refusal(context.peer(), reason)
+                self._log_refusal(context.peer(), reason)
             else:  # a cluster is being founded, and the other side has not heard of it yet
                 log.debug("refused %s: %s", context.peer(), reason)
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
@@ -245,7 +245,7 @@ class WireServices:
         if reason == NOT_YET:
             await context.abort(grpc.StatusCode.UNAVAILABLE, reason)
         if reason:
-            self._tell_refusal(context.peer(), reason)
+            self._log_refusal(context.peer(), reason)
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, reason)
         return _AdmittedPeer(first.hello, await self._judged(context, first.hello))
 
@@ -266,11 +266,11 @@ class WireServices:
                 await self._judge.meet(partner)
                 self._judge.caller(partner)
             except Refused as refused:
-                self._tell_refusal(partner.address, refused.message)
+                self._log_refusal(partner.address, refused.message)
                 await _refuse(context, refused)
         return partner
 
-    def _tell_refusal(self, peer: str, reason: str) -> None:
+    def _log_refusal(self, peer: str, reason: str) -> None:
         """Log why a partner is not let in: once, since it dials again and again."""
         if reason in self._refusals:
             return
@@ -324,7 +324,7 @@ class WireServices:
             reader.cancel()
             await asyncio.gather(reader, return_exceptions=True)
         if refused is not None:
-            self._tell_refusal(partner.address, refused.message)
+            self._log_refusal(partner.address, refused.message)
             await _refuse(context, refused)
         error = None if reader.cancelled() else reader.exception()
         if isinstance(error, Violation | DecodeError):

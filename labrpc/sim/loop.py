@@ -186,7 +186,7 @@ class VirtualLoop(base_events.BaseEventLoop):
             if turns_without_time > TURNS_WITHOUT_TIME_MAX:
                 raise Stalled(
                     f"{TURNS_WITHOUT_TIME_MAX} turns at {self._now:.6f} s: somebody spins:\n"
-                    f"{self._who_waits()}"
+                    f"{self._describe_waiters()}"
                 )
             while timers and timers[0][0] < due:
                 timer = pop(timers)[2]
@@ -218,7 +218,7 @@ class VirtualLoop(base_events.BaseEventLoop):
             self._timer_cancelled_count -= 1
             heapq.heappop(timers)[2]._scheduled = False
         if not timers:
-            waits = self._who_waits()
+            waits = self._describe_waiters()
             raise Deadlock(f"at {self._now:.6f} s everybody waits for ever:\n{waits}")
         if timers[0][0] <= self._now:
             return False
@@ -324,7 +324,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         self.failures.append((str(context["message"]), error))
         self.stop()
 
-    def _who_waits(self) -> str:
+    def _describe_waiters(self) -> str:
         tasks = self.tasks()
         lines = [f"  {task.get_name()} {_where(task)}" for task in tasks[:NAMED_TASKS_MAX]]
         if len(tasks) > NAMED_TASKS_MAX:

@@ -8,7 +8,7 @@ only learns whether a campaign could be won.
 from raft.core.messages import RequestVote, VoteReply
 from raft.core.quorum import VoteResult
 from raft.core.state import State
-from raft.types import NOBODY, ReplicaId, Role, Term
+from raft.types import NO_REPLICA, ReplicaId, Role, Term
 
 
 class Candidacy:
@@ -72,7 +72,7 @@ def has_live_leader(state: State, now: float) -> bool:
     A leader itself counts: CheckQuorum makes it step down when it is not one any more. A
     pre-candidate has given up on its leader, so it never refuses (openraft#1796).
     """
-    if not state.config.checks_quorum or state.leader == NOBODY:
+    if not state.config.checks_quorum or state.leader == NO_REPLICA:
         return False
     if state.role is Role.LEADER:
         return True
@@ -85,10 +85,10 @@ def can_grant_vote(state: State, request: RequestVote) -> bool:
     A vote is given whether or not this replica, or the candidate, is a voter in its own view:
     that view may be old (etcd#12359).
     """
-    free = request.term > state.term or state.vote in (NOBODY, request.source)
-    if request.term == state.term and not request.pre and state.vote == NOBODY:
+    free = request.term > state.term or state.vote in (NO_REPLICA, request.source)
+    if request.term == state.term and not request.pre and state.vote == NO_REPLICA:
         # Whoever knows this term's leader has no vote left to give in it.
-        free = state.leader in (NOBODY, request.source)
+        free = state.leader in (NO_REPLICA, request.source)
     return free and request.last.is_up_to_date_with(state.log.last)
 
 

@@ -9,7 +9,7 @@ nobody else has it.
 
 from typing import Final, Protocol
 
-KEPT: Final = 3 / 4
+EVICTION_TARGET: Final = 3 / 4
 """How much of the bound stays in use when room is made; else the next entry would need room again.
 """
 
@@ -66,7 +66,7 @@ class EntryCache:
         """If there is too much, have logs forget; call it too when entries became durable."""
         if self.used <= self.bytes_max:
             return
-        kept = int(self.bytes_max * KEPT)
+        kept = int(self.bytes_max * EVICTION_TARGET)
         for log in list(self._logs):
             log.forget(self.used - kept)
             if not log.cached_bytes and log is not self._latest:

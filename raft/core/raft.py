@@ -48,7 +48,7 @@ from raft.core.state import State
 from raft.core.status import RaftStatus
 from raft.errors import NotLeader
 from raft.types import (
-    NOBODY,
+    NO_REPLICA,
     EntryId,
     EntryKind,
     HardState,
@@ -140,9 +140,13 @@ class Raft(RaftStatus):
         self._now = now
         state = self._state
         leader = state.leader
-        if state.role is not Role.FOLLOWER or leader == NOBODY or not state.config.checks_quorum:
+        if (
+            state.role is not Role.FOLLOWER
+            or leader == NO_REPLICA
+            or not state.config.checks_quorum
+        ):
             return
-        self._become_follower(state.term, NOBODY, now)
+        self._become_follower(state.term, NO_REPLICA, now)
         state.failover = Failover(state.config, state.log.membership, state.id, leader, now)
         state.election_at = state.failover.first_attempt(now)
 
@@ -199,7 +203,7 @@ class Raft(RaftStatus):
             if isinstance(message, VoteReply) and message.pre and message.granted:
                 return True  # echoes the term asked about; nobody is in it yet
             # In replies too: a leader that never hears of its successor lives on (safeguard A16).
-            self._become_follower(message.term, NOBODY, now)
+            self._become_follower(message.term, NO_REPLICA, now)
             return True
         if isinstance(message, AppendEntries | Heartbeat | InstallSnapshot):
             # A deposed leader learns of the new term; so does one whose follower's term ran
@@ -221,7 +225,7 @@ class Raft(RaftStatus):
                 election.reject_vote_request(state, request)
             return
         if request.term > state.term and not request.pre:
-            self._become_follower(request.term, NOBODY, now)
+            self._become_follower(request.term, NO_REPLICA, now)
         if state.role is Role.LEADER and not request.pre:
             election.reject_vote_request(state, request)
             return
@@ -231,7 +235,7 @@ class Raft(RaftStatus):
             # The rival may win, so do not compete with it.
             state.election_at = max(state.election_at, failover.attempt_after_grant(now))
             if failover.yields_to(request, state.log.last):
-                self._become_follower(state.term, NOBODY, now)
+                self._become_follower(state.term, NO_REPLICA, now)
 
     def _on_vote_reply(self, reply: VoteReply, now: float) -> None:
         state, candidacy = self._state, self._candidacy
@@ -246,7 +250,7 @@ class Raft(RaftStatus):
                 else:
                     self._become_leader(now)
             case VoteResult.LOST:
-                self._become_follower(state.term, NOBODY, now)
+                self._become_follower(state.term, NO_REPLICA, now)
             case VoteResult.PENDING:
                 pass
 
@@ -255,7 +259,7 @@ class Raft(RaftStatus):
         state = self._state
         assert state.role is not Role.LEADER, "two leaders in one term (R1)"
         if state.role is not Role.FOLLOWER or state.leader != leader:
-            assert state.leader in (NOBODY, leader), "two leaders in one term (R1)"
+            assert state.leader in (NO_REPLICA, leader), "two leaders in one term (R1)"
             self._become_follower(state.term, leader, now)
         state.heard_at = now
         state.wait_for_leader(now)
@@ -446,13 +450,13 @@ class Raft(RaftStatus):
         led, self._leader = self._leader, None
         self._candidacy = None
         leader_before = state.leader
-        if state.failover is not None and (term > state.term or leader != NOBODY):
+        if state.failover is not None and (term > state.term or leader != NO_REPLICA):
             state.failover = None
             state.restart_election_timer(now)
         if term > state.term:
-            state.term, state.vote = term, NOBODY
+            state.term, state.vote = term, NO_REPLICA
         state.role, state.leader = Role.FOLLOWER, leader
-        if leader != NOBODY:
+        if leader != NO_REPLICA:
             state.led_term = term
         if led is not None:
             led.reads.refuse_all()
@@ -465,7 +469,7 @@ class Raft(RaftStatus):
         state = self._state
         self._forwarded.refuse_all()
         # Without a leader from here on: so this replica votes for others (openraft#1796).
-        state.role, state.leader = Role.PRE_CANDIDATE, NOBODY
+        state.role, state.leader = Role.PRE_CANDIDATE, NO_REPLICA
         state.restart_election_timer(now)
         if (failover := state.failover_at(now)) is not None:
             state.election_at = min(state.election_at, failover.next_attempt(now))
@@ -482,7 +486,7 @@ class Raft(RaftStatus):
         state.term = Term(state.term + 1)
         state.vote = state.id
         state.failover = None
-        state.role, state.leader = Role.CANDIDATE, NOBODY
+        state.role, state.leader = Role.CANDIDATE, NO_REPLICA
         state.restart_election_timer(now)
         self._candidacy = Candidacy(pre=False, transfer=transfer)
         election.request_votes(state, pre=False, transfer=transfer)
@@ -503,4 +507,4 @@ class Raft(RaftStatus):
 
     def _step_down_if_resigned(self) -> None:
         if self._leader is not None and self._leader.resigned is not None:
-            self._become_follower(self._state.term, NOBODY, self._now)
+            self._become_follower(self._state.term, NO_REPLICA, self._now)

@@ -27,9 +27,9 @@ from typing import Final, NamedTuple
 from raft.core.messages import ReadReply, ReadRequest
 from raft.core.ready import ReadState
 from raft.core.state import State
-from raft.types import NOBODY, Index, ReplicaId
+from raft.types import NO_REPLICA, Index, ReplicaId
 
-PATIENCE_HEARTBEATS: Final = 2
+RETRY_HEARTBEATS: Final = 2
 """After so many heartbeats without an answer a question to the leader is asked again."""
 
 
@@ -130,7 +130,7 @@ class ForwardedReads:
         """Ask the leader; refused at once when there is none, or too many wait."""
         state = self._state
         full = len(self._asked) >= state.config.reads_waiting_max
-        if state.leader == NOBODY or full:
+        if state.leader == NO_REPLICA or full:
             state.reads.append(ReadState(context, Index(0)))
             return
         self._asked[context] = now
@@ -141,7 +141,7 @@ class ForwardedReads:
         if self.patient:
             self._state.reads.append(ReadState(self.patient, Index(0)))
         self.patient = context
-        if self._state.leader == NOBODY:
+        if self._state.leader == NO_REPLICA:
             self.refuse_all()
 
     def ask_again(self, now: float) -> None:
@@ -151,7 +151,7 @@ class ForwardedReads:
         """
         state = self._state
         for context, asked_at in self._asked.items():
-            if asked_at <= now - PATIENCE_HEARTBEATS * state.config.heartbeat_seconds:
+            if asked_at <= now - RETRY_HEARTBEATS * state.config.heartbeat_seconds:
                 self._asked[context] = now
                 state.messages.append(ReadRequest(state.id, state.leader, state.term, context))
 

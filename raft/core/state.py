@@ -12,7 +12,7 @@ from raft.core.messages import AnyMessage, AppendEntries, Heartbeat
 from raft.core.quorum import VoterConfig
 from raft.core.ready import ReadState
 from raft.types import (
-    NOBODY,
+    NO_REPLICA,
     Entry,
     EntryId,
     HardState,
@@ -77,7 +77,7 @@ class State:
         self.term, self.vote = hard_state
         assert self.term >= log.last.term, "the log is ahead of the term: the promise was lost"
         self.role = Role.FOLLOWER
-        self.leader = NOBODY
+        self.leader = NO_REPLICA
         self.commit = applied
         self.emitted = applied
         self.applied = applied

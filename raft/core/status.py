@@ -8,7 +8,7 @@ from raft.core.log import Log
 from raft.core.membership import members
 from raft.core.progress import Progress
 from raft.core.state import NEVER, State
-from raft.types import NOBODY, Index, Membership, NodeId, ReplicaId, Role, Term
+from raft.types import NO_REPLICA, Index, Membership, NodeId, ReplicaId, Role, Term
 
 
 class RaftStatus:
@@ -105,7 +105,7 @@ class RaftStatus:
     def transfer_target(self) -> ReplicaId:
         """To whom the leadership is being handed; NOBODY outside a transfer."""
         transfer = self._leader.transfer if self._leader is not None else None
-        return transfer.to if transfer is not None else NOBODY
+        return transfer.to if transfer is not None else NO_REPLICA
 
     @property
     def deadline(self) -> float:

@@ -26,7 +26,7 @@ from raft.core.messages import (
 )
 from raft.core.raft import Raft
 from raft.core.ready import Ready
-from raft.types import NOBODY, Entry, EntryId, Member, Membership, ReplicaId, SnapshotMeta
+from raft.types import NO_REPLICA, Entry, EntryId, Member, Membership, ReplicaId, SnapshotMeta
 
 ENTRIES_SHOWN_MAX: Final = 8
 
@@ -50,7 +50,7 @@ def ready_lines(replica: ReplicaId, ready: Ready) -> Iterator[str]:
 
 def role_line(core: Raft) -> str:
     """Who this replica is now."""
-    leader = "" if core.leader in (NOBODY, core.id) else f" leader={core.leader}"
+    leader = "" if core.leader in (NO_REPLICA, core.id) else f" leader={core.leader}"
     return f"role  {core.id}: {core.role.value} term={core.term}{leader}"
 
 

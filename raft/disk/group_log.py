@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from raft.disk.records import (
+    DROPPED_RANGE,
     ENTRY,
-    GRAVE,
     HARD_STATE,
     REPLICA,
     START,
@@ -27,7 +27,7 @@ from raft.disk.records import (
     index_of,
 )
 from raft.ports import Disk
-from raft.types import NOBODY, Entry, GroupId, HardState, Index, ReplicaId
+from raft.types import NO_REPLICA, Entry, GroupId, HardState, Index, ReplicaId
 
 ENTRY_HEAD_BYTES: Final = 16  # what `LogStore.bytes` counts for an entry's term and index
 
@@ -116,7 +116,7 @@ def read_groups(disk: Disk) -> dict[GroupId, GroupLog]:
 def read_dropped_ranges(disk: Disk) -> dict[GroupId, DroppedLogRange]:
     """The graves that earlier processes of this node did not finish, in the order of the gids."""
     graves: dict[GroupId, DroppedLogRange] = {}
-    for key, raw in disk.range(GRAVE, bytes([GRAVE[0] + 1])):
+    for key, raw in disk.range(DROPPED_RANGE, bytes([DROPPED_RANGE[0] + 1])):
         gid = group_of(key)
         end = decode_number(f"log database, group {gid}, grave", key, raw)
         lo = end
@@ -131,5 +131,5 @@ def tombstone(disk: Disk, gid: GroupId) -> ReplicaId:
     key = group_key(TOMBSTONE, gid)
     raw = disk.get(key)
     if raw is None:
-        return NOBODY
+        return NO_REPLICA
     return ReplicaId(decode_number(f"log database, group {gid}, tombstone", key, raw))

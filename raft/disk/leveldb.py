@@ -582,7 +582,7 @@ class LevelDB:
                 settle(future, error)
         elif self._gathered:
             self._begin()
-        self._tell_closer()
+        self._notify_closer()
 
     # What gathered, in the thread
 
@@ -633,7 +633,7 @@ class LevelDB:
         if self.relief is not None and self._behind <= BUFFER_BEHIND_MAX // 2:
             relief, self.relief = self.relief, None
             settle(relief, None)
-        self._tell_closer()
+        self._notify_closer()
 
     def _flush_for_the_dead(self, least: int) -> None:
         """Flush if files with so many bytes wait for that to be deleted."""
@@ -683,14 +683,14 @@ class LevelDB:
             self._flush = following
             self._hand_over()
             self._worker.submit(lambda: self._job(self._compact), self._flushed)
-        self._tell_closer()
+        self._notify_closer()
 
     @property
     def _busy(self) -> bool:
         telling = bool(self._buffer.batches) and self._failed is None
         return bool(self._gathered or self._under_way or telling or self._flush is not None)
 
-    def _tell_closer(self) -> None:
+    def _notify_closer(self) -> None:
         if self._idle is not None and not self._busy:
             settle(self._idle, None)
 

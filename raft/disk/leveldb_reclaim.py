@@ -30,7 +30,7 @@ PIECE_BYTES: Final = 64 * MIB
 """How much `reclaim` compacts at a time: `close` waits until it is done."""
 RECLAIM_SHARE: Final = 0.1
 """The share of the time that `reclaim` may take at most."""
-RECLAIM_ROOM: Final = 384 * MIB
+RECLAIM_FREE_BYTES: Final = 384 * MIB
 """What must be free on the disk before `reclaim` compacts a piece; if all tables together are
 smaller, a quarter more than they take is enough. LevelDB writes tables anew before it deletes the
 old ones. With the first piece it writes all of the newest tables anew, whatever that piece is."""
@@ -156,7 +156,7 @@ class Reclaimer:
         self._writer.submit(lambda: None, begin)  # after what was handed over
 
     def _may_rewrite(self) -> bool:
-        needed = min(RECLAIM_ROOM, self.size(b"", LAST) * 5 // 4)
+        needed = min(RECLAIM_FREE_BYTES, self.size(b"", LAST) * 5 // 4)
         return not self.snapshots and shutil.disk_usage(self._path).free >= needed
 
     def _compact_all(self) -> None:

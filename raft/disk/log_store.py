@@ -46,8 +46,8 @@ from raft.disk.promise import (
 )
 from raft.disk.records import (
     BOOT_KEY,
+    DROPPED_RANGE,
     ENTRY,
-    GRAVE,
     HARD_STATE,
     IDENTITY_KEY,
     REPLICA,
@@ -85,7 +85,7 @@ from raft.disk.records import (
 from raft.errors import Compacted, DataUnusable, RaftError, StorageFailed
 from raft.ports import Disk, Slot, Write
 from raft.types import (
-    NOBODY,
+    NO_REPLICA,
     Entry,
     EntryId,
     EntryKind,
@@ -328,7 +328,7 @@ class LogStore:
         """
         group = self._groups.pop(gid)
         highest = self._dropped[gid] = max(group.record.replica, self.tombstone(gid))
-        key, grave = group_key(TOMBSTONE, gid), group_key(GRAVE, gid)
+        key, grave = group_key(TOMBSTONE, gid), group_key(DROPPED_RANGE, gid)
         end = group.tail.last.index + 1
         rows: list[Write] = [(key, encode_number(key, highest)), (grave, encode_number(grave, end))]
         rows += [(group_key(kind, gid), None) for kind in (REPLICA, HARD_STATE, START, TAIL)]
@@ -368,7 +368,7 @@ class LogStore:
             self._graves[gid] = DroppedLogRange(hi, end)
         else:
             del self._graves[gid]
-            rows.append((group_key(GRAVE, gid), None))
+            rows.append((group_key(DROPPED_RANGE, gid), None))
         return rows
 
     async def rebirth(self, record: ReplicaRecord, membership: Membership) -> None:
@@ -439,7 +439,7 @@ class LogStore:
         if hard_state is not None:
             old = group.hard_state
             assert hard_state.term > old.term or (
-                hard_state.term == old.term and old.vote in (NOBODY, hard_state.vote)
+                hard_state.term == old.term and old.vote in (NO_REPLICA, hard_state.vote)
             ), f"{old} -> {hard_state}: a term falls or a vote changes within one (R2, R12)"
             group.hard_state = hard_state
             rows.append((group_key(HARD_STATE, gid), encode_hard_state(gid, hard_state)))
@@ -465,7 +465,7 @@ class LogStore:
         rows.append((group_key(TAIL, gid), encode_tail(gid, group.tail)))
         raised = None
         if group.hard_state.term < start.last.term:
-            raised = group.hard_state = HardState(start.last.term, NOBODY)
+            raised = group.hard_state = HardState(start.last.term, NO_REPLICA)
             rows.append((group_key(HARD_STATE, gid), encode_hard_state(gid, raised)))
         self._sweep(group, rows)
         return self._sync(group, rows, raised)
@@ -676,7 +676,9 @@ class LogStore:
                 del group.pending[entry.index]
         self._keeper.synced(save.number)
         if save.hard_state is not None:
-            group.ticket = self._keeper.vow(group.record.gid, group.record.replica, save.hard_state)
+            group.ticket = self._keeper.record_vote(
+                group.record.gid, group.record.replica, save.hard_state
+            )
         elif save.dropped:
             group.ticket = self._keeper.forget(group.record.gid)
         if group.ticket <= self._keeper.written:
@@ -734,7 +736,7 @@ def _check_vows(disk: Disk, groups: dict[GroupId, GroupLog], promise: Promise) -
             )
         held = group.hard_state
         if held.term < vowed.term or (
-            held.term == vowed.term and vowed.vote not in (NOBODY, held.vote)
+            held.term == vowed.term and vowed.vote not in (NO_REPLICA, held.vote)
         ):
             raise damaged(
                 f"log database, group {gid}, term and vote",

@@ -30,7 +30,7 @@ from typing import Final
 
 log = logging.getLogger("raft.disk.log_room")
 
-ROOM_BYTES: Final = 256 * 1024
+PREALLOCATE_BYTES: Final = 256 * 1024
 """How many zeros are written ahead at a time."""
 RECORD_BYTES: Final = 64
 """An upper estimate of what a batch takes besides its rows, and a row besides its key and value. If
@@ -60,7 +60,7 @@ class WalPreallocator:
         """
         self._left -= size
         if self._left < 0 and self._works is not False:
-            self._left = ROOM_BYTES
+            self._left = PREALLOCATE_BYTES
             self._make()
 
     def give_back(self) -> None:
@@ -82,7 +82,7 @@ class WalPreallocator:
                 return
         handle = os.open(newest, os.O_WRONLY | os.O_CLOEXEC)
         try:
-            os.pwrite(handle, bytes(ROOM_BYTES), os.fstat(handle).st_size)
+            os.pwrite(handle, bytes(PREALLOCATE_BYTES), os.fstat(handle).st_size)
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
                 raise

@@ -23,7 +23,7 @@ from raft.disk.records import START_AGAIN
 from raft.errors import OutOfFiles, StorageFailed
 
 EXIT_STATUS: Final = StorageFailed.exit_status
-TELL_SECONDS: Final = 1.0
+EXIT_MESSAGE_SECONDS: Final = 1.0
 """How long the end of the process may wait until its reason is written."""
 
 OnFailure = Callable[[BaseException], None]
@@ -42,7 +42,7 @@ def abort_process(error: BaseException) -> NoReturn:
     with contextlib.suppress(RuntimeError):  # no thread can be started any more
         telling = Thread(target=tell, daemon=True)
         telling.start()
-        telling.join(TELL_SECONDS)
+        telling.join(EXIT_MESSAGE_SECONDS)
     os._exit(error.exit_status if isinstance(error, StorageFailed) else EXIT_STATUS)
 
 

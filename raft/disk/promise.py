@@ -38,7 +38,7 @@ FOLLOWS_SECONDS: Final = 0.1
 
 _HEAD: Final = Struct(">4sII")  # magic, length of the body, its checksum; the same in all formats
 _MAGIC: Final = b"vow\n"
-_VOW: Final = Struct(">4Q")  # gid, replica id, term, vote
+_REPLICA_PROMISE: Final = Struct(">4Q")  # gid, replica id, term, vote
 
 
 class ReplicaPromise(NamedTuple):
@@ -68,7 +68,7 @@ def encode_promise(
 
 
 def encode_vow(gid: GroupId, replica: ReplicaId, state: HardState) -> bytes:
-    return _VOW.pack(gid, replica, *state)
+    return _REPLICA_PROMISE.pack(gid, replica, *state)
 
 
 def decode_promise(raw: bytes) -> Promise | None:
@@ -96,7 +96,7 @@ def decode_promise(raw: bytes) -> Promise | None:
     types = (type(sequence), type(cluster), type(node), type(write_number), type(vows))
     if types != (int, bytes, str, int, bytes) or len(cluster) != CLUSTER_BYTES:
         return None
-    if len(vows) % _VOW.size or not (
+    if len(vows) % _REPLICA_PROMISE.size or not (
         0 < sequence <= NUMBER_MAX and 0 <= write_number <= NUMBER_MAX
     ):
         return None
@@ -106,7 +106,7 @@ def decode_promise(raw: bytes) -> Promise | None:
         write_number,
         tuple(
             ReplicaPromise(GroupId(gid), ReplicaId(replica), HardState(Term(term), ReplicaId(vote)))
-            for gid, replica, term, vote in _VOW.iter_unpack(vows)
+            for gid, replica, term, vote in _REPLICA_PROMISE.iter_unpack(vows)
         ),
     )
 
@@ -191,7 +191,7 @@ class PromiseWriter:
             loop = asyncio.get_running_loop()
             self._later = loop.call_later(FOLLOWS_SECONDS, self._begin)
 
-    def vow(self, gid: GroupId, replica: ReplicaId, state: HardState) -> int:
+    def record_vote(self, gid: GroupId, replica: ReplicaId, state: HardState) -> int:
         """Name a durable term and vote in the next promise; return its ticket."""
         self._vows[gid] = encode_vow(gid, replica, state)
         return self._next()

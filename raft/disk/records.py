@@ -80,8 +80,8 @@ IDENTITY_KEY: Final = b"i"
 BOOT_KEY: Final = b"b"
 WRITE_NUMBER_KEY: Final = b"n"
 REPLICA, TOMBSTONE, HARD_STATE, START, TAIL, ENTRY = b"r", b"t", b"h", b"s", b"l", b"e"
-GRAVE: Final = b"g"
-KEPT: Final = b"k"
+DROPPED_RANGE: Final = b"g"
+APPLICATION: Final = b"k"
 """Left to whoever uses the log, for what else has to be synced; nothing here reads such rows."""
 
 START_AGAIN: Final = (

@@ -36,7 +36,7 @@ from raft.host.tracing import EntryTracer
 from raft.mypyc_attributes import mypyc_attr
 from raft.ports import Disk, StateMachine
 from raft.types import (
-    NOBODY,
+    NO_REPLICA,
     Entry,
     GroupId,
     GroupUuid,
@@ -592,7 +592,7 @@ class Host:
         led = [
             replica
             for replica in self.replicas.values()
-            if replica.leads and replica.core.transfer_target == NOBODY
+            if replica.leads and replica.core.transfer_target == NO_REPLICA
         ]
         able = [(replica, replica.core.successors(now)) for replica in led]
         count = Counter(node for _, nodes in able for node in nodes)

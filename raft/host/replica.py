@@ -52,7 +52,7 @@ from raft.host.snapshot_transfers import SnapshotTransfers
 from raft.host.tracing import EntryTracer, Traces
 from raft.ports import Capture, StateMachine, StateStore
 from raft.types import (
-    NOBODY,
+    NO_REPLICA,
     Entry,
     EntryId,
     EntryKind,
@@ -167,14 +167,14 @@ class Replica:
     @property
     def leader(self) -> Member | None:
         """Who leads, as far as this replica knows."""
-        return self.member(self.core.leader) if self.core.leader != NOBODY else None
+        return self.member(self.core.leader) if self.core.leader != NO_REPLICA else None
 
     @property
     def hears_leader(self) -> bool:
         """Whether it leads, or has heard its leader lately. One that is no voter never gives its
         leader up by itself: it has nobody else to turn to."""
         core = self.core
-        if self.stopped_because is not None or core.leader == NOBODY:
+        if self.stopped_because is not None or core.leader == NO_REPLICA:
             return False
         silent_at = core.heard_at + SILENT_TIMEOUTS * core.config.election_seconds_max
         return core.role is Role.LEADER or self._loop.time() < silent_at

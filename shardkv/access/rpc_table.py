@@ -79,7 +79,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     views.PAGE: Rpc(AccessRule.USER, Startup.DEFERRED),
     ctrl.QUERY: Rpc(AccessRule.USER, Startup.DEFERRED),
     ctrl.WATCH: Rpc(AccessRule.USER, Startup.DEFERRED),
-    ctrl.NEWS: Rpc(AccessRule.USER, Startup.DEFERRED),
+    ctrl.WATCH_CHANGES: Rpc(AccessRule.USER, Startup.DEFERRED),
     ctrl.CHANGE: Rpc(AccessRule.OPERATE, Startup.DEFERRED, audited=True),
     ctrl.ACCESS: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     # Users

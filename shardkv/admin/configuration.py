@@ -132,7 +132,7 @@ async def join(
     await check_states()  # A drain that starts after this read sees the new groups.
     if few_copies:  # before they take part: from then on healing makes the copies wished for
         few = {wish.gid: len(wish.nodes) for wish in wishes}  # growth would make it COPIES
-        await client.wish_copies(
+        await client.set_replication_factor(
             lambda said: said._replace(
                 own={**said.own}
                 | {gid: n for gid, n in few.items() if n < (said.of(gid) or COPIES)}

@@ -190,7 +190,9 @@ class Relocation:
         if decide(found[1], self._wishes) == self._wishes:
             return
         left = max(self._deadline - asyncio.get_running_loop().time(), WISH_SECONDS)
-        self._wishes = await self._client.wish_copies(partial(decide, found[1]), timeout=left)
+        self._wishes = await self._client.set_replication_factor(
+            partial(decide, found[1]), timeout=left
+        )
         self._progress(f"{title(gid)}: {self._wishes.of(gid)} copies are wished for from now on")
 
     async def transfer(self, gid: int, node: str) -> None:

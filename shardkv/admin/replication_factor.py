@@ -125,7 +125,7 @@ async def remember_founding(
     if copies is None:
         return False
     founded = as_founded(copies, asked, founders)
-    await client.wish_copies(
+    await client.set_replication_factor(
         lambda said: said if said.every else ReplicationFactors(asked, {**founded.own, **said.own}),
         timeout=timeout,
     )

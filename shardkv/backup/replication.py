@@ -107,7 +107,7 @@ async def _attempt(plan: RestorePlan, client: ControllerClient, transport: Trans
         if gid not in running:
             raise Unfinished(f"waiting for {nodes[0]}, whose directory has the data of group {gid}")
     await operator.grow(groups, deadline=asyncio.get_running_loop().time() + ATTEMPT_SECONDS)
-    await client.wish_copies(
+    await client.set_replication_factor(
         lambda _: ReplicationFactors(plan.replication_factor), timeout=ATTEMPT_SECONDS
     )
     await client.let_grow(plan.grows, timeout=ATTEMPT_SECONDS)

@@ -279,7 +279,7 @@ def copies(request: Request, number: int | None, group: int | None, dry_run: boo
     async def work() -> tuple[ReplicationFactors, dict[int, int | None]]:
         async with controller(request, "ctl") as (client, reached):
             if number is not None and not dry_run:
-                await client.wish_copies(
+                await client.set_replication_factor(
                     lambda said: told(said, number, group), timeout=request.timeout
                 )
             view = await client.newest(timeout=request.timeout)

@@ -844,7 +844,7 @@ class Clerk:
             What `get` raises.
         """
         name = key_of(key)
-        row = await self._fine_ttl_client().living(name, timeout)
+        row = await self._fine_ttl_client().get_with_ttl(name, timeout)
         if is_head(row.value):
             raise IsAFile(name)
         left = None if row.left_ms is None else row.left_ms / 1000
@@ -1024,11 +1024,11 @@ class Clerk:
     def asked(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
         """As `get_with_ttl`, also where the key is a file, for gateways: they have many questions
         at once, and no task for each. The future must not be cancelled."""
-        return self._fine_ttl_client().ask_living(key_of(key))
+        return self._fine_ttl_client().submit_get_with_ttl(key_of(key))
 
     def asked_life(self, key: bytes) -> "asyncio.Future[TtlResult]":
         """The same for `life`."""
-        return self._ttl_client().ask_life(key_of(key))
+        return self._ttl_client().submit_get_ttl(key_of(key))
 
     def asked_put(self, key: bytes, value: bytes) -> "asyncio.Future[Version]":
         """The same for `put`."""
@@ -1071,7 +1071,7 @@ class Clerk:
 
     async def life(self, key: bytes | str, *, timeout: float | None = None) -> TtlResult:
         """The key's version, 0 if it is absent, and how many milliseconds it still lives."""
-        return await self._ttl_client().life(key_of(key), timeout)
+        return await self._ttl_client().get_ttl(key_of(key), timeout)
 
     async def prolong(
         self, keys: Mapping[bytes, Version], timeout: float | None = None
@@ -1103,7 +1103,7 @@ class Clerk:
         is_fine = ms is not None and 0 < ms < WHOLE_SECOND_MS
         client = self._fine_ttl_client() if is_fine else self._ttl_client()
         return await self._by_shard(
-            keys, at_once, timeout, lambda part, left: client.give_life(part, ms, left)
+            keys, at_once, timeout, lambda part, left: client.set_ttl(part, ms, left)
         )
 
     def trials(self, timeout: float | None) -> RetryPolicy:
@@ -1150,7 +1150,7 @@ class Clerk:
             return self._fine_ttl_client() if needs_fine_grained_ttl(writes) else self._ttl_client()
         self._operations.expect_open()
         if self._transactions is None:
-            self._transactions = self._operations.beside(Transactions)
+            self._transactions = self._operations.sibling_engine(Transactions)
         return self._transactions
 
     def _ttl_client(self) -> "TtlClient":
@@ -1159,7 +1159,7 @@ class Clerk:
         if self._ttl is None:
             from shardkv.client.txn.ttl_client import TtlClient  # few need it
 
-            self._ttl = self._operations.beside(TtlClient)
+            self._ttl = self._operations.sibling_engine(TtlClient)
         return self._ttl
 
     def _fine_ttl_client(self) -> "FineTtlClient":
@@ -1168,7 +1168,7 @@ class Clerk:
         if self._fine_ttl is None:
             from shardkv.client.txn.ttl_client import FineTtlClient
 
-            self._fine_ttl = self._operations.beside(FineTtlClient)
+            self._fine_ttl = self._operations.sibling_engine(FineTtlClient)
         return self._fine_ttl
 
     async def _write_one(

@@ -214,7 +214,7 @@ class WatchState:
             return heard.changes
         return [change for change in heard.changes if change.key not in known_already]
 
-    def is_news(self, key: bytes, version: Version) -> bool:
+    def is_change(self, key: bytes, version: Version) -> bool:
         """Whether that differs from what is known. Where it came without the key's value that is to
         be read, and `changed` told; then the next question is a CHECK (`read`)."""
         return self._shards[self._shard_of(key)].known.get(key, GONE) != version

@@ -151,7 +151,7 @@ class Feed:
         Args:
             until_listed: Return, too, when all keys that were there have been taken.
         """
-        while not self.has_news and not self._closed and not (until_listed and self._has_listed):
+        while not self.has_changes and not self._closed and not (until_listed and self._has_listed):
             if self.failure is not None:
                 raise self.failure
             self._news.clear()
@@ -191,10 +191,10 @@ class Feed:
         """Whether that is the key's last state that was told or found: any other will be told."""
         is_going = self.failure is None and not self._closed
         following = self._following
-        return is_going and following is not None and not following.is_news(key, version)
+        return is_going and following is not None and not following.is_change(key, version)
 
     @property
-    def has_news(self) -> bool:
+    def has_changes(self) -> bool:
         """Whether there are changes to take."""
         return self._taken < len(self._fresh) or bool(self._held)
 
@@ -233,7 +233,7 @@ class Feed:
 
     def _tell_at_once(self, changes: Sequence[Change]) -> None:
         """Hand these to the program, as they are if it has taken all that was told before."""
-        if self.has_news:
+        if self.has_changes:
             self._tell(changes)
         elif changes:
             self._fresh, self._taken = changes, 0
@@ -410,8 +410,8 @@ class Feed:
         """Tell what is news; what came without its value is read first."""
         self._tell_at_once(following.learn_all(heard))
         if heard.unread:
-            is_news = following.is_news
-            await self._read(following, [key for key, v in heard.unread if is_news(key, v)])
+            is_change = following.is_change
+            await self._read(following, [key for key, v in heard.unread if is_change(key, v)])
 
     async def _read(self, following: WatchState, keys: Sequence[bytes]) -> None:
         for at in range(0, len(keys), READS_MAX):

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from raft.core.codec import decode_membership
 from raft.disk.leveldb import LOG_OPTIONS, LevelDB
 from raft.disk.log_store import LogStore
-from raft.disk.records import KEPT
+from raft.disk.records import APPLICATION
 from raft.types import EntryKind, GroupId
 from shardkv.datadir import node_directory
 from shardkv.errors import ShardKVError
@@ -86,7 +86,7 @@ async def _read(copy: Path) -> tuple[bytes, tuple[SurvivingReplica, ...], int]:
         store = await LogStore.open(disk, promises.slots)
         found = tuple(_left(store, record.gid) for record in store.replicas())
         await store.close()
-        kept = sum(1 for _ in disk.range(KEPT, bytes([KEPT[0] + 1])))
+        kept = sum(1 for _ in disk.range(APPLICATION, bytes([APPLICATION[0] + 1])))
         return store.identity.cluster, found, kept
     finally:
         promises.close()

@@ -9,7 +9,7 @@ from labrpc.transport import Transport
 from raft.core.membership import members
 from raft.host.host import Host
 from raft.host.replica import Replica
-from raft.types import NOBODY, Member
+from raft.types import NO_REPLICA, Member
 from shardkv.protocol.admin import (
     BEAT,
     BEAT_2,
@@ -102,7 +102,7 @@ def beat(host: Host, own: LocalNodeState, moving: Callable[[int], bool]) -> Beat
 def _led(replica: Replica, moving: bool, now: float) -> LedGroup:
     core = replica.core
     membership = core.membership
-    settled = core.log.membership_index <= core.commit and core.transfer_target == NOBODY
+    settled = core.log.membership_index <= core.commit and core.transfer_target == NO_REPLICA
     nodes = {member.id: str(member.node) for member in members(membership).values()}
     return LedGroup(
         replica.gid,

@@ -19,7 +19,7 @@ from functools import partial
 from random import Random
 from typing import Final
 
-from raft.disk.records import KEPT
+from raft.disk.records import APPLICATION
 from raft.host.background import cancel_and_wait, start_background_task, start_supervised_task
 from raft.ports import Disk, Write
 from shardctrler.types import ShardId
@@ -83,7 +83,7 @@ class HintedWriteQueue:
     Args:
         node: This node's name.
         prefixes: The prefixes of the keys that take hinted writes.
-        disk: A disk that syncs every write. The keeper owns the rows that begin with `KEPT`.
+        disk: A disk that syncs every write. The keeper owns the rows that begin with `APPLICATION`.
         deliveries: Sends writes to their groups. The keeper closes it.
         clerk: Reads keys of which this node has no replica. The keeper closes it.
         routing: Maps a key to its shard.
@@ -406,7 +406,7 @@ class HintedWriteQueue:
             self._hold(key, held)
         elif key in self._turns:
             self._turns[key].handed_over.set()
-        row: Write = (KEPT + key, None if held is None else encoded(held))
+        row: Write = (APPLICATION + key, None if held is None else encoded(held))
         return self._disk.sync([row])
 
     def _hold(self, key: bytes, held: KeyHints) -> None:

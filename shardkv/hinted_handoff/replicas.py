@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from raft.host.replica import Replica
-from raft.types import NOBODY, GroupId
+from raft.types import NO_REPLICA, GroupId
 from shardkv.protocol import hinted_codec
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import NO_STAMP, Base, Stamp, TrackKeys
@@ -115,4 +115,4 @@ class Replicas:
         if core.is_failing_over(now):
             return True
         heard = now - core.heard_at < core.config.election_seconds_max
-        return core.leader != NOBODY and (replica.leads or heard)
+        return core.leader != NO_REPLICA and (replica.leads or heard)

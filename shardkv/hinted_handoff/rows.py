@@ -13,7 +13,7 @@ from zlib import crc32
 
 import msgpack
 
-from raft.disk.records import KEPT, USE_NEWER
+from raft.disk.records import APPLICATION, USE_NEWER
 from raft.errors import DataUnusable
 from raft.ports import Reader
 from shardkv.hinted_handoff.writes import DedupId, Hint, KeyHints
@@ -25,8 +25,8 @@ _CRC_BYTES: Final = 4
 
 def load_hints(disk: Reader) -> Iterator[tuple[bytes, KeyHints | None]]:
     """Yield each key that has hinted writes on a disk, with its queue; None if it is damaged."""
-    for row_key, row in disk.range(KEPT, bytes([KEPT[0] + 1])):
-        yield row_key[len(KEPT) :], decoded(row)
+    for row_key, row in disk.range(APPLICATION, bytes([APPLICATION[0] + 1])):
+        yield row_key[len(APPLICATION) :], decoded(row)
 
 
 def encoded(held: KeyHints) -> bytes:

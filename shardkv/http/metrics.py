@@ -19,7 +19,7 @@ from prometheus_client.registry import Collector
 
 from raft.histogram import BOUNDS_US, Histogram
 from raft.host.host import Host
-from raft.types import NOBODY
+from raft.types import NO_REPLICA
 from shardctrler.node_states import NodeState
 from shardkv.datadir.disk_space import space_of
 from shardkv.datadir.node_directory import NodeDatabases
@@ -358,7 +358,7 @@ def _raft(host: Host) -> Iterator[Family]:
         last = own.core.log.last.index
         for id_, progress in sorted(own.core.progress.items()):
             member = own.member(id_)
-            if id_ not in (NOBODY, own.id) and member is not None:
+            if id_ not in (NO_REPLICA, own.id) and member is not None:
                 behind.add_metric((str(gid), str(member.node)), last - progress.match)
     yield led
     yield behind

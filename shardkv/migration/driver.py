@@ -228,7 +228,7 @@ class MigrationDriver:
         if (
             isinstance(step, Pull)
             and step.source not in self._silent
-            and self._copies_under_way >= COPIES_MAX
+            and self._active_transfers >= COPIES_MAX
         ):
             return  # begun when one of them ends
         task = self._loop.create_task(self._run(shard, step))
@@ -236,7 +236,7 @@ class MigrationDriver:
         task.add_done_callback(lambda ended: self._ended(shard, ended))
 
     @property
-    def _copies_under_way(self) -> int:
+    def _active_transfers(self) -> int:
         """Without those that ask a silent group: it may be gone for good, and others must not wait
         for that."""
         return sum(
@@ -336,7 +336,7 @@ class MigrationDriver:
                 return False
             got = batch[-1]
             if got.code is Code.OLD:
-                return await self._begin_anew(pull)
+                return await self._start_over(pull)
             if got.end is None:
                 self._server.holds.end(pull.shard)
                 if not near and not self._server.takes_rows:  # its source serves on
@@ -421,7 +421,7 @@ class MigrationDriver:
         self._ahead[pull.shard] = (after, task)
         return True
 
-    async def _begin_anew(self, pull: Pull) -> bool:
+    async def _start_over(self, pull: Pull) -> bool:
         """The source has dropped what this group, which was recovered, has no entry of taking."""
         recovered = self._recovered()
         if recovered is None:
@@ -550,11 +550,11 @@ class MigrationDriver:
     async def _give_up(self) -> bool:
         machine = self._server.machine
         command = await what_to_propose(
-            machine.gid, machine.number, machine.unsettled, self._feed, self._stands_at
+            machine.gid, machine.number, machine.unsettled, self._feed, self._applied_config_of
         )
         return command is not None and await self._propose(encode(command))
 
-    async def _stands_at(self, gid: GroupId) -> int:
+    async def _applied_config_of(self, gid: GroupId) -> int:
         """The number of the configuration that another group has applied; 0 if none answers."""
         stands = await self._peers.settled(gid, ShardId(0), ConfigNumber(1))
         return 0 if stands is None else stands.config_number

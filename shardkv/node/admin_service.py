@@ -19,7 +19,7 @@ from raft.errors import MembershipBusy, MembershipRefused, NotLeader, TransferRe
 from raft.host.host import Host
 from raft.host.replica import Replica
 from raft.types import (
-    NOBODY,
+    NO_REPLICA,
     EntryId,
     GroupId,
     GroupUuid,
@@ -270,7 +270,7 @@ class AdminService:
         except TransferRefused as error:
             raise Refused("FAILED_PRECONDITION", str(error)) from None
         while replica.leads and replica.core.term == term:
-            if replica.core.transfer_target == NOBODY:
+            if replica.core.transfer_target == NO_REPLICA:
                 raise Refused("ABORTED", "the target did not take the leadership over in time")
             await asyncio.sleep(POLL_SECONDS)
         return Done()

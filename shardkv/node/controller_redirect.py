@@ -12,15 +12,15 @@ from shardctrler.client import ControllerClient
 from shardctrler.protocol import (
     ACCESS,
     CHANGE,
-    NEWS,
     QUERY,
     WATCH,
+    WATCH_CHANGES,
     Reply,
     Status,
     encode_reply,
 )
 
-METHODS: Final = (QUERY, CHANGE, WATCH, NEWS, ACCESS)
+METHODS: Final = (QUERY, CHANGE, WATCH, WATCH_CHANGES, ACCESS)
 
 
 class ControllerRedirect:

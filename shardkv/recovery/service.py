@@ -19,7 +19,7 @@ from raft.errors import StopReplica
 from raft.host.background import cancel_and_wait, start_background_task, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
-from raft.types import NOBODY, GroupId, GroupUuid
+from raft.types import NO_REPLICA, GroupId, GroupUuid
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, View
@@ -217,7 +217,7 @@ class RecoveryService:
             raise Refused("FAILED_PRECONDITION", f"it has stopped: {replica.stopped_because}")
         if replica.installing:
             raise Refused("ABORTED", "it is taking in a snapshot; look again")
-        if replica.stopped_because is None and (replica.leads or core.leader != NOBODY):
+        if replica.stopped_because is None and (replica.leads or core.leader != NO_REPLICA):
             raise Refused("FAILED_PRECONDITION", f"group {replica.gid} has a leader: it lives")
         if core.log.last != (command.last_index, command.last_term):
             raise Refused("ABORTED", "its log has changed since; look again")
@@ -307,7 +307,11 @@ class RecoveryService:
         while True:
             replica = self._host.replicas.get(CONTROLLER)
             runs = replica is not None and replica.stopped_because is None
-            if replica is not None and runs and (replica.leads or replica.core.leader == NOBODY):
+            if (
+                replica is not None
+                and runs
+                and (replica.leads or replica.core.leader == NO_REPLICA)
+            ):
                 nodes = self._client.endpoints
                 await asyncio.gather(*(self._heed(to, replica) for to in nodes))
             leads = replica is not None and replica.leads

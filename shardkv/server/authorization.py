@@ -153,7 +153,7 @@ class AuthorizingService:
         except BadFrame as error:
             handler = partial(self._kv, asker, method)
             return await answer_valid_part(method, body, str(error), handler)
-        said, open_, chunks = self._judge(asker, frame.operations)
+        said, open_, chunks = self._authorize(asker, frame.operations)
         if chunks:
             said |= await self._chunks(asker, chunks, ABSENT, FailureReason.BUSY)
         if not said and not open_:
@@ -174,7 +174,7 @@ class AuthorizingService:
                     operations[at] = Proposal(encode(owned), owned)
         return await self._others(method, frame._replace(operations=tuple(operations)), said)
 
-    def _judge(
+    def _authorize(
         self, asker: RestrictedCaller, operations: Sequence[Operation]
     ) -> tuple[dict[int, Result], dict[int, Asked], dict[int, bytes]]:
         """By their places: the results of those that are refused, the commands of which more has to

@@ -206,7 +206,7 @@ class ChangeFeed:
         """What was answered since the last batch: all who ask the same share it. Empty: there is
         nothing to tell yet."""
         self._by_epoch: dict[Shards, Sequence[tuple[Shards, int | Answer]]] = {}
-        server.rsm.listen(self._look_who_leads)
+        server.rsm.listen(self._check_leadership)
 
     # While the group's log is applied
 
@@ -264,7 +264,7 @@ class ChangeFeed:
         self._hurries += 1
         self._waiting.wake_all()
 
-    def _look_who_leads(self) -> None:
+    def _check_leadership(self) -> None:
         if self._memory is not None and not self.server.rsm.leads:
             self.end()
 
@@ -291,7 +291,7 @@ class ChangeFeed:
             if known:
                 return known
             if known is not None and self._loop.time() < until:
-                await self._news_for(question, until)
+                await self._wait_for_changes(question, until)
                 continue
             if len(self._answers) >= ANSWERS_MAX:
                 self._answers.clear()  # who waits looks again
@@ -304,7 +304,7 @@ class ChangeFeed:
             if len(marks) < len(question.places) or self._loop.time() >= until:
                 return encode_feed_reply(reply)
             self._answers[asked] = b""
-            await self._news_for(question, until)
+            await self._wait_for_changes(question, until)
         return self._elsewhere()
 
     def _elsewhere(self) -> bytes:
@@ -320,7 +320,7 @@ class ChangeFeed:
         self._remember()
         await self._wait(_Waiter(self._loop.create_future(), key, True, ()), until)
 
-    async def _news_for(self, question: NewsQuestion, until: float) -> None:
+    async def _wait_for_changes(self, question: NewsQuestion, until: float) -> None:
         """Return when there may be an answer, and at `until` at the latest."""
         shards = chain.from_iterable(place.shards for place in question.places)
         future = self._loop.create_future()
@@ -431,9 +431,9 @@ class ChangeFeedService:
         self._news: dict[GroupId, ChangeFeed] = {}
         self._waiting: SingleFlight[bytes, bytes] = SingleFlight()
         self._closed = False
-        transport.serve(CHANGE_FEED, self.news)
+        transport.serve(CHANGE_FEED, self.poll)
 
-    async def news(self, body: bytes) -> bytes:
+    async def poll(self, body: bytes) -> bytes:
         """Answer a watch."""
         try:
             question = _known(body) if len(body) <= KNOWN_BYTES_MAX else decode_feed_request(body)

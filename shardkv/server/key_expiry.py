@@ -111,7 +111,7 @@ class ShardClocks:
         return self._anchors
 
     @property
-    def may_tell(self) -> bool:
+    def can_advance_time(self) -> bool:
         """Whether this replica leads, and its first read barrier has passed."""
         return self._told is not None
 
@@ -253,8 +253,12 @@ class KeyExpirer:
     # Who may tell the time
 
     @property
-    def _may_tell(self) -> bool:
-        return self._clocks.may_tell and self._rsm.leads and self._term == self._replica.core.term
+    def _can_advance_time(self) -> bool:
+        return (
+            self._clocks.can_advance_time
+            and self._rsm.leads
+            and self._term == self._replica.core.term
+        )
 
     async def ready(self) -> None:
         """Return once this replica may tell the time.
@@ -262,7 +266,7 @@ class KeyExpirer:
         Raises:
             RaftError: it does not lead, or cannot know it.
         """
-        while not self._may_tell:
+        while not self._can_advance_time:
             if not self._rsm.leads:
                 raise NotLeader(self._replica.leader)
             if self._beginning is None or self._beginning.done():
@@ -270,7 +274,7 @@ class KeyExpirer:
                     self._begin(), "no key with a ttl is written or ends"
                 )
             await asyncio.shield(self._beginning)
-            if not self._may_tell:
+            if not self._can_advance_time:
                 raise NotLeader(self._replica.leader)
 
     async def _begin(self) -> None:
@@ -321,7 +325,7 @@ class KeyExpirer:
         """A command as it is logged: with the time, if it gives keys a ttl. As `time`."""
         command = proposal.command
         if isinstance(command, Finish):
-            shards = [command.shard] if self._machine.begins_lives(command) else []
+            shards = [command.shard] if self._machine.starts_ttls(command) else []
         else:
             shards = [each for each in timed_shards(command) if each < self._machine.nshards]
         if not shards:
@@ -335,20 +339,20 @@ class KeyExpirer:
         """End those of these keys whose time is over: whoever asks for a key's life shall not see
         it past its end. The log decides all the same, so everybody sees the same."""
         due: dict[ShardId, list[bytes]] = {}
-        if not self._may_tell:
+        if not self._can_advance_time:
             return
         for shard, key in keys:
-            found = self._machine.life(self._replica.store.reader, shard, key)
+            found = self._machine.row_with_ttl(self._replica.store.reader, shard, key)
             life = None if isinstance(found, Answer) else found[1]
             if life is not None and life.due <= self._over(shard) and self._is_calm(shard):
                 due.setdefault(shard, []).append(key)
-        while due and self._may_tell:
+        while due and self._can_advance_time:
             await self._expire({shard: keys[:PROLONG_KEYS_MAX] for shard, keys in due.items()}, 0)
             due = {shard: rest for shard, keys in due.items() if (rest := keys[PROLONG_KEYS_MAX:])}
 
     def left(self, shard: ShardId, key: bytes) -> TtlResult | Answer:
         """How long a key still lives, by what is applied here; or why this group cannot say."""
-        found = self._machine.life(self._replica.store.reader, shard, key)
+        found = self._machine.row_with_ttl(self._replica.store.reader, shard, key)
         if isinstance(found, Answer):
             return found
         row, life = found
@@ -357,13 +361,13 @@ class KeyExpirer:
         any_ends = lives.first != NEVER
         if life is None:
             return TtlResult(row.version, None, any_ends)
-        now = self._over(shard) if self._may_tell else lives.time
+        now = self._over(shard) if self._can_advance_time else lives.time
         return TtlResult(row.version, min(max(life.due - now, 0), life.ttl), any_ends)
 
     def passed(self, shard: ShardId, key: bytes) -> TtlElapsed | None:
         """How much of its life a key has behind it, by what is applied here; None: it stays, is
         absent, or is not served here. So whoever leads next goes on where this leader was."""
-        found = self._machine.life(self._replica.store.reader, shard, key)
+        found = self._machine.row_with_ttl(self._replica.store.reader, shard, key)
         life = None if isinstance(found, Answer) else found[1]
         if life is None:
             return None
@@ -387,7 +391,7 @@ class KeyExpirer:
         self._looked = now
         if not self._rsm.leads:
             return
-        if not self._may_tell:
+        if not self._can_advance_time:
             if self._beginning is None or self._beginning.done():
                 self._beginning = start_background_task(
                     self._begin(), "no key with a ttl is written or ends"
@@ -411,7 +415,7 @@ class KeyExpirer:
         return [shard for _, shard in sorted(waiting)[:SHARDS_AT_ONCE]]
 
     async def _end_due(self) -> None:
-        while self._may_tell and (shards := self._due()[: self._keys // SHARD_KEYS_MIN]):
+        while self._can_advance_time and (shards := self._due()[: self._keys // SHARD_KEYS_MIN]):
             begun, asked = self._rsm.ending_seconds, self._loop.time()
             self._rsm.times_ends = True
             try:
@@ -438,18 +442,22 @@ class KeyExpirer:
             for shard in self._clocks.shards
             if (lives := self._machine.lifetimes(shard)) is not None and lives.first != NEVER
         ]
-        if shards and self._may_tell:
+        if shards and self._can_advance_time:
             await self._expire(dict.fromkeys(shards, ()), 0)
 
     async def end_all(self, seconds: float) -> None:
         """End what is due, for so long at most: an embedded store does before it is open."""
         begun = self._loop.time()
-        while not self._may_tell and self._loop.time() - begun < seconds:
+        while not self._can_advance_time and self._loop.time() - begun < seconds:
             try:
                 await self.ready()
             except RaftError:  # it is about to lead: there is nobody else
                 await asyncio.sleep(BIRTH_LOOK_SECONDS)
-        while self._may_tell and self._loop.time() - begun < seconds and (shards := self._due()):
+        while (
+            self._can_advance_time
+            and self._loop.time() - begun < seconds
+            and (shards := self._due())
+        ):
             most = max(EXPIRE_KEYS_MAX // len(shards), 1)
             if not await self._expire(dict.fromkeys(shards, ()), most):
                 return

@@ -137,7 +137,7 @@ def locks_held(machine: StoreMachine, rows: Reader) -> Iterator[LockInfo]:
             continue
         queues: dict[bytes, list[Row]] = {}
         for key in [*lives.claims]:
-            found = machine.life(rows, shard, key)
+            found = machine.row_with_ttl(rows, shard, key)
             if isinstance(found, Answer):
                 continue
             row, life = found

@@ -679,7 +679,7 @@ class StoreMachine(OwnedShards):
         """The keys of a shard that transactions are about to write; for people."""
         return tuple(self._shards[shard].unfinished.written)
 
-    def begins_lives(self, command: Finish) -> bool:
+    def starts_ttls(self, command: Finish) -> bool:
         """Whether the time has to be said with a command: a part that it finishes gives keys a
         ttl."""
         if self.level < LATE_BIRTH_LEVEL or not command.done or command.shard >= self.nshards:
@@ -948,7 +948,7 @@ class StoreMachine(OwnedShards):
         held = self._shards[shard]
         return held.lifetimes if held.serves else None
 
-    def life(
+    def row_with_ttl(
         self, rows: Reader, shard: ShardId, key: bytes
     ) -> tuple[Row, TtlEntry | None] | Answer:
         """The key's row, and its life if it has one; or why this group cannot say. As `get`."""

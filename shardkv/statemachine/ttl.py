@@ -135,7 +135,7 @@ class TtlTable:
             due: When it ends, if its ttl began before it was written.
         """
         due = self.time + ttl if due is None else due
-        known = self._life(rows, key)
+        known = self._entry(rows, key)
         if known is not None and known.filed <= due:
             filed = known.filed
         else:
@@ -148,7 +148,7 @@ class TtlTable:
     def keep(self, rows: Rows, key: bytes, before: int, version: int) -> None:
         """Let a key that was just written, at `version`, end when it would have at the version
         before; it stays if it would have stayed, or was absent."""
-        life = self._life(rows, key)
+        life = self._entry(rows, key)
         if life is not None and life.version == before:
             self._put(rows, key, life._replace(version=version))
 
@@ -161,7 +161,7 @@ class TtlTable:
         """
         if not version:
             return self.give(rows, key, 0, None)
-        life = self._life(rows, key)
+        life = self._entry(rows, key)
         if life is None or life.version != version or self.version(rows, key) != version:
             return False
         self._put(rows, key, life._replace(due=self.time + life.ttl))
@@ -178,7 +178,7 @@ class TtlTable:
         Args:
             version: 0: whichever it has.
         """
-        life = self._life(rows, key)
+        life = self._entry(rows, key)
         if life is None or life.version != version:
             found = self.version(rows, key)
             if not found or version not in (0, found):
@@ -196,7 +196,7 @@ class TtlTable:
 
     def of(self, rows: Reader, key: bytes, version: int) -> TtlEntry | None:
         """The life of a key whose row has this version; None: it stays."""
-        life = self._life(rows, key)
+        life = self._entry(rows, key)
         return None if life is None or life.version != version else life
 
     # What is due
@@ -220,7 +220,7 @@ class TtlTable:
         """
         ended = 0
         for key in named:
-            life = self._life(rows, key)
+            life = self._entry(rows, key)
             if life is not None and life.due <= self.time:
                 ended += self._look(rows, key, life, is_locked, delete)[0]
         if self.first > self.time or not most:
@@ -239,7 +239,7 @@ class TtlTable:
             if size >= GARBAGE_BYTES_MAX:
                 self.first, self._front = filed, self._place(filed, key)
                 break
-            life = self._life(rows, key)
+            life = self._entry(rows, key)
             if life is None or life.filed != filed:  # never, by K3; and it is no reason to stop
                 rows.delete(self._place(filed, key))
                 continue
@@ -306,7 +306,7 @@ class TtlTable:
                 self.claims.popitem(last=False)
         rows.put(self._lives + key, _TTL_ROW.pack(_FORMAT, *life))
 
-    def _life(self, rows: Reader, key: bytes) -> TtlEntry | None:
+    def _entry(self, rows: Reader, key: bytes) -> TtlEntry | None:
         row = rows.get(self._lives + key)
         if row is None:
             return None

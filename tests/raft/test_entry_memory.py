@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from raft.core.entry_cache import KEPT, EntryCache
+from raft.core.entry_cache import EVICTION_TARGET, EntryCache
 from raft.core.log import ENTRY_OVERHEAD_BYTES, Log
 from raft.types import ZERO, Entry, EntryKind, Index, SnapshotMeta, Term
 from tests.support.builders import membership
@@ -63,7 +63,7 @@ def test_the_log_that_has_not_grown_for_longest_forgets_first() -> None:
 
     busy.grow(1)
 
-    assert idle.entries + busy.entries == int(30 * KEPT)
+    assert idle.entries + busy.entries == int(30 * EVICTION_TARGET)
     assert busy.entries == 21, "the idle one has enough to forget"
     busy.grow(30)
     assert idle.entries == 0
@@ -78,7 +78,7 @@ def test_a_log_that_grows_again_is_not_the_first_to_forget() -> None:
 
     one.grow(1)
 
-    assert (one.entries, other.entries) == (21, int(30 * KEPT) - 21)
+    assert (one.entries, other.entries) == (21, int(30 * EVICTION_TARGET) - 21)
 
 
 def test_the_oldest_entries_of_a_log_go_first_and_are_read_back() -> None:
@@ -103,7 +103,7 @@ def test_what_is_not_durable_is_kept_and_goes_when_it_is() -> None:
     kept.save()
 
     assert memory.used <= 10 * SIZE
-    assert kept.entries == int(10 * KEPT)
+    assert kept.entries == int(10 * EVICTION_TARGET)
 
 
 @pytest.mark.parametrize(

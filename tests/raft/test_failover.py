@@ -11,7 +11,7 @@ from labrpc.sim.network import HEALTHY
 from raft.core.config import RaftConfig
 from raft.disk.records import ReplicaRecord
 from raft.errors import NotLeader, Unavailable
-from raft.types import NOBODY, NodeId, Role
+from raft.types import NO_REPLICA, NodeId, Role
 from tests.support.hosts import GID, UUID, Node, World, ledger
 
 CONFIG = RaftConfig()
@@ -257,7 +257,7 @@ def test_a_message_from_the_leader_cancels_a_report() -> None:
         for node in followers * 3:
             assert node.host is not None
             node.host.peer_down(leader.address)
-            assert node.replica.core.leader == NOBODY
+            assert node.replica.core.leader == NO_REPLICA
             await asyncio.sleep(CONFIG.heartbeat_seconds + 0.005)
             assert node.replica.core.leader == leader.replica.id
             assert not node.replica.core.is_failing_over(asyncio.get_running_loop().time())

@@ -20,7 +20,7 @@ from raft.core.messages import (
 )
 from raft.core.raft import TERM_JUMP_MAX, Raft
 from raft.core.ready import Ready
-from raft.types import NOBODY, EntryId, HardState, Index, ReplicaId, Role, Term
+from raft.types import NO_REPLICA, EntryId, HardState, Index, ReplicaId, Role, Term
 from tests.support.builders import (
     LAB,
     N1,
@@ -94,7 +94,7 @@ def test_a_stale_leader_is_told_the_term_and_changes_nothing() -> None:
     replica.step(AppendEntries(N2, N1, T2, id_of(1, 1), (entry(2, 1),)), NOW)
 
     assert effects(replica) == Ready(messages=(AppendReply(N1, N2, T3),))
-    assert (replica.log.last, replica.leader) == (id_of(2, 2), NOBODY)
+    assert (replica.log.last, replica.leader) == (id_of(2, 2), NO_REPLICA)
 
 
 def test_a_term_that_no_cluster_reaches_is_dropped_and_counted() -> None:
@@ -122,7 +122,7 @@ def test_servers_start_as_followers() -> None:
     """Section 5.2."""
     replica = core(1)
 
-    assert (replica.role, replica.leader, effects(replica)) == (Role.FOLLOWER, NOBODY, Ready())
+    assert (replica.role, replica.leader, effects(replica)) == (Role.FOLLOWER, NO_REPLICA, Ready())
 
 
 def test_election_timeouts_are_drawn_from_the_interval_and_differ() -> None:
@@ -442,7 +442,7 @@ def test_entries_are_durable_before_they_are_acknowledged() -> None:
     ready = replica.ready()
 
     assert ready == Ready(
-        hard_state=HardState(T1, NOBODY),
+        hard_state=HardState(T1, NO_REPLICA),
         entries=entries("1 1"),
         messages=(AppendReply(N1, N2, T1, Index(2)),),
     )

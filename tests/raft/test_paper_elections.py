@@ -15,7 +15,7 @@ from raft.core.messages import (
     VoteReply,
 )
 from raft.core.ready import Ready
-from raft.types import NOBODY, HardState, Index, ReplicaId, Role, Term
+from raft.types import NO_REPLICA, HardState, Index, ReplicaId, Role, Term
 from tests.support.builders import (
     LAB,
     N1,
@@ -57,7 +57,7 @@ def test_a_pre_vote_changes_nothing_durable_anywhere() -> None:
             RequestVote(N1, N3, T2, id_of(2, 1), pre=True),
         )
     )
-    assert (replica.role, replica.term, replica.vote) == (Role.PRE_CANDIDATE, 1, NOBODY)
+    assert (replica.role, replica.term, replica.vote) == (Role.PRE_CANDIDATE, 1, NO_REPLICA)
 
 
 def test_a_voter_gives_a_pre_vote_without_giving_its_vote() -> None:
@@ -150,7 +150,7 @@ def test_a_pre_candidate_knows_no_leader_so_it_votes_for_others() -> None:
 
     replica.step(pre_vote(2, 2, 1, 1), NOW + 0.1)
 
-    assert replica.leader == NOBODY
+    assert replica.leader == NO_REPLICA
     assert said(replica) == [VoteReply(N1, N2, T2, True, pre=True)]
 
 
@@ -205,7 +205,7 @@ def test_who_follows_a_terms_leader_has_no_vote_left_in_that_term() -> None:
 
     replica.step(RequestVote(N3, N1, T2, id_of(9, 1)), NOW + 0.1)
     assert said(replica) == [VoteReply(N1, N3, T2, False)]
-    assert (replica.vote, replica.deadline) == (NOBODY, before)
+    assert (replica.vote, replica.deadline) == (NO_REPLICA, before)
     replica.step(RequestVote(N3, N1, T3, id_of(9, 1)), NOW + 0.1)
     assert said(replica) == [VoteReply(N1, N3, T3, True)]
 

@@ -14,7 +14,7 @@ from raft.core.messages import (
 )
 from raft.core.raft import Raft
 from raft.core.ready import ReadState, Ready
-from raft.types import NOBODY, Index, ReplicaId, Role, Term
+from raft.types import NO_REPLICA, Index, ReplicaId, Role, Term
 from tests.support.builders import (
     LAB,
     N1,
@@ -509,7 +509,7 @@ def test_a_follower_that_loses_its_leader_refuses_what_it_asked() -> None:
 
     replica.step(RequestVote(N3, N2, T2, id_of(9, 1), transfer=True), NOW)
 
-    assert (reads(replica), replica.leader) == ((ReadState(b"r", Index(0)),), NOBODY)
+    assert (reads(replica), replica.leader) == ((ReadState(b"r", Index(0)),), NO_REPLICA)
 
 
 def test_reads_that_wait_are_bounded() -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from raft.core.messages import AppendEntries, Heartbeat, RequestVote, TimeoutNow
 from raft.errors import NotLeader, TransferRefused
-from raft.types import NOBODY, HardState, Index, Role, Term
+from raft.types import NO_REPLICA, HardState, Index, Role, Term
 from tests.support.builders import (
     LAB,
     N1,
@@ -103,7 +103,7 @@ def test_a_transfer_ends_after_e_and_service_goes_on() -> None:
         assert replica.propose(b"x") is None
     replica.timeout(expires)
 
-    assert replica.transfer_target == NOBODY
+    assert replica.transfer_target == NO_REPLICA
     assert replica.propose(b"2/1") == id_of(2, 1)
 
 
@@ -115,11 +115,11 @@ def test_a_transfer_dies_with_the_leadership() -> None:
     effects(replica)
 
     replica.step(AppendEntries(N3, N1, T2, id_of(1, 1)), NOW + 10)
-    assert replica.transfer_target == NOBODY
+    assert replica.transfer_target == NO_REPLICA
     effects(replica)
     elect(replica, NOW + 20)
 
-    assert replica.transfer_target == NOBODY
+    assert replica.transfer_target == NO_REPLICA
     assert replica.propose(b"x") is not None
 
 

@@ -10,8 +10,8 @@ from labrpc.sim.loop import run
 from raft.errors import NotLeader, OutcomeUnknown, Overloaded, ReplicaStopped, StopReplica
 from raft.host.group_commit import HOLD_SECONDS
 from raft.host.rsm import (
-    GIVE_WAY_COMMANDS,
     HOLD_COMMANDS,
+    YIELD_COMMANDS,
     ReplicatedStateMachine,
     decode_entry,
     encode_entry,
@@ -268,7 +268,7 @@ async def test_a_follower_gives_way_while_it_applies_and_a_leader_does_not(_: Sc
     machine = Appender()
     rsm = ReplicatedStateMachine(machine, give_way=lambda: seen.append(len(machine.indexes)))
     replica = FakeReplica(rsm, MemoryRows())
-    commands = [b"%d" % n for n in range(2 * GIVE_WAY_COMMANDS + 1)]
+    commands = [b"%d" % n for n in range(2 * YIELD_COMMANDS + 1)]
     many = Entry(Index(1), Term(1), EntryKind.COMMAND, encode_entry(commands))
 
     rsm.leadership_changed(True)
@@ -278,7 +278,7 @@ async def test_a_follower_gives_way_while_it_applies_and_a_leader_does_not(_: Sc
     machine.indexes.clear()
     rsm.leadership_changed(False)
     rsm.apply([many], replica.rows)
-    assert seen == [GIVE_WAY_COMMANDS, 2 * GIVE_WAY_COMMANDS, len(commands)]
+    assert seen == [YIELD_COMMANDS, 2 * YIELD_COMMANDS, len(commands)]
     assert replica.rows.get(b"row") == b"".join(commands)
 
 

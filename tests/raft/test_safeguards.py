@@ -49,7 +49,7 @@ from raft.host.replica import Replica
 from raft.host.rsm import ReplicatedStateMachine, decode_entry
 from raft.host.snapshot_stream import SnapshotChunk
 from raft.types import (
-    NOBODY,
+    NO_REPLICA,
     Entry,
     EntryId,
     EntryKind,
@@ -157,7 +157,7 @@ def keep_a_raised_term_in_memory(patch: pytest.MonkeyPatch) -> None:
 
     def broken(self: Raft) -> Ready:
         told = ready(self)
-        unvoted = told.hard_state is not None and told.hard_state.vote == NOBODY
+        unvoted = told.hard_state is not None and told.hard_state.vote == NO_REPLICA
         return told._replace(hard_state=None) if unvoted else told
 
     patch.setattr(Raft, "ready", broken)
@@ -411,7 +411,9 @@ def promise_beside_the_sync(patch: pytest.MonkeyPatch) -> None:
         done = sync(self, group, rows, hard_state, *args, **kw)
         self._keeper.synced(self._number)
         if hard_state is not None:
-            group.ticket = self._keeper.vow(group.record.gid, group.record.replica, hard_state)
+            group.ticket = self._keeper.record_vote(
+                group.record.gid, group.record.replica, hard_state
+            )
         return done
 
     patch.setattr(LogStore, "_sync", broken)

@@ -11,7 +11,7 @@ from raft.core.log import Log
 from raft.core.messages import AppendEntries, AppendReply
 from raft.errors import RaftError
 from raft.host.host import CompactionConfig
-from raft.types import NOBODY, EntryId, Index, SnapshotMeta, Term
+from raft.types import NO_REPLICA, EntryId, Index, SnapshotMeta, Term
 from tests.support.builders import N1, N2, NOW, ack, core, effects, elect, entries, membership
 from tests.support.chaos import ChaosWorld, Knobs
 
@@ -83,7 +83,7 @@ def test_nobody_gives_a_leadership_away_where_all_disks_are_slow() -> None:
         for number in range(600):
             writes.append(asyncio.ensure_future(world.submit(led, b"0/%d" % number, 30)))
             await asyncio.sleep(0.1)
-            assert led.replica.leads and led.replica.core.transfer_target == NOBODY
+            assert led.replica.leads and led.replica.core.transfer_target == NO_REPLICA
         await asyncio.gather(*writes, return_exceptions=True)
         return led.replica.core.slow_disk_at
 

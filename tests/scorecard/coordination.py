@@ -123,7 +123,7 @@ def shorter_ttl_keeps_the_later_place(patch: pytest.MonkeyPatch) -> None:
         self: TtlTable, rows: Rows, key: bytes, version: int, ttl: int, due: int | None = None
     ) -> None:
         due = self.time + ttl if due is None else due
-        known = self._life(rows, key)
+        known = self._entry(rows, key)
         filed = due if known is None else known.filed
         if known is None:
             self._file(rows, filed, key)
@@ -196,7 +196,7 @@ def remembers_over_elections(patch: pytest.MonkeyPatch) -> None:
             self._answers.clear()
             self._waiting.wake_all()
 
-    patch.setattr(ChangeFeed, "_look_who_leads", look)
+    patch.setattr(ChangeFeed, "_check_leadership", look)
 
 
 def passes_over_what_leaves(patch: pytest.MonkeyPatch) -> None:

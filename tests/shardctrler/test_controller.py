@@ -25,9 +25,9 @@ from shardctrler.errors import (
 from shardctrler.protocol import (
     ACCESS,
     CHANGE,
-    NEWS,
     QUERY,
     WATCH,
+    WATCH_CHANGES,
     Status,
     Watch,
     decode_reply,
@@ -271,7 +271,7 @@ def test_a_server_that_does_not_know_the_call_for_news_is_asked_for_views() -> N
         admin, watcher = world.client(), world.client()
         await admin.join([group(1)])
         for node in world.nodes.values():
-            del world.network.process(node.address)._handlers[NEWS]
+            del world.network.process(node.address)._handlers[WATCH_CHANGES]
         seen = await watcher.newest()
 
         watch = asyncio.create_task(watcher.watch(seen))
@@ -375,7 +375,7 @@ def test_bytes_that_are_no_request_are_refused_at_the_door() -> None:
         transport = world.network.transport(Address("stranger"))
         last = leader.replica.core.log.last
 
-        for method in (QUERY, CHANGE, WATCH, NEWS, ACCESS):
+        for method in (QUERY, CHANGE, WATCH, WATCH_CHANGES, ACCESS):
             for body in (b"", b"\xff" * 9, b"\x93\x01\x63\x90", b"\x93\x02\x01\x90"):
                 with pytest.raises(Refused, match="INVALID_ARGUMENT"):
                     await transport.call(leader.address, method, body, timeout=1.0)

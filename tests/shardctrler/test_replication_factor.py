@@ -125,15 +125,15 @@ def test_a_client_writes_a_wish_once_and_looks_again_if_others_were_faster() -> 
             return before._replace(every=3)
 
         found = await asyncio.gather(
-            client.wish_copies(three),
-            other.wish_copies(lambda before: before._replace(own={**before.own, 1: 5})),
+            client.set_replication_factor(three),
+            other.set_replication_factor(lambda before: before._replace(own={**before.own, 1: 5})),
         )
 
         assert ReplicationFactors(3, {1: 5}) in found
         view = await client.newest()
         assert replication_factors_in(view.directory) == ReplicationFactors(3, {1: 5})
         asked.clear()
-        assert await client.wish_copies(three) == ReplicationFactors(3, {1: 5})
+        assert await client.set_replication_factor(three) == ReplicationFactors(3, {1: 5})
         assert (await client.newest(), len(asked)) == (view, 1), "nothing was written"
         await client.close()
         await other.close()

@@ -47,7 +47,7 @@ async def there_and_back(turns: int, keys: int) -> None:
         await asyncio.sleep(1.0)
     config = (await admin.newest()).config
     for server in servers:
-        cluster.oracle.judge_rest(server.machine, server.replica.store.reader, config)
+        cluster.oracle.check_at_rest(server.machine, server.replica.store.reader, config)
     await clerk.close()
     await admin.close()
 

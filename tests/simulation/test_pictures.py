@@ -57,11 +57,11 @@ def test_a_partition_is_told_once_and_only_when_it_is_whole() -> None:
     for one in (B, C):
         links.changed(1.0, A, one, False)
         links.changed(1.0, one, A, False)
-        assert links.news(1.0) is None
+        assert links.take_change(1.0) is None
     links.changed(1.0, A, Address("client1"), False)
 
-    assert links.news(1.5) == (1.0, "cut n1 | n2 n3")
-    assert links.news(2.0) is None
+    assert links.take_change(1.5) == (1.0, "cut n1 | n2 n3")
+    assert links.take_change(2.0) is None
 
 
 @pytest.mark.release

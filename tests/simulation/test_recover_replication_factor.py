@@ -20,7 +20,7 @@ def test_a_wish_does_not_pass_for_what_a_newly_born_controller_must_be_taught() 
     async def main() -> None:
         world = World(name)
         await world.start(G1, G2)
-        await world.admin.wish_copies(lambda _: ReplicationFactors(3))
+        await world.admin.set_replication_factor(lambda _: ReplicationFactors(3))
         await asyncio.sleep(1.0)
         leader = world.cluster.leader(GroupId(0))
         followers = [node for node in world.replicas(GroupId(0)) if node is not leader]

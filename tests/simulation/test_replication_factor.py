@@ -26,7 +26,7 @@ def counts(cluster: SimCluster) -> list[int]:
 
 async def wish(admin: ControllerClient, every: int, **own: int) -> None:
     told = {int(name.removeprefix("g")): copies for name, copies in own.items()}
-    await admin.wish_copies(lambda _: ReplicationFactors(every, told))
+    await admin.set_replication_factor(lambda _: ReplicationFactors(every, told))
 
 
 @pytest.mark.release

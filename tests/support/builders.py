@@ -14,7 +14,7 @@ from raft.core.raft import Raft
 from raft.core.ready import Ready
 from raft.host.quiescence import QuiescentRaft
 from raft.types import (
-    NOBODY,
+    NO_REPLICA,
     ZERO,
     Entry,
     EntryId,
@@ -108,7 +108,7 @@ def core(
     terms: str = "",
     *,
     term: int | None = None,
-    vote: int = NOBODY,
+    vote: int = NO_REPLICA,
     voters: Membership | None = None,
     config: RaftConfig = PRODUCTION,
     log: Log | None = None,

@@ -47,7 +47,7 @@ from raft.host.replica import Replica
 from raft.host.rsm import decode_entry
 from raft.host.snapshot_stream import ChunkReply, SnapshotChunk
 from raft.types import (
-    NOBODY,
+    NO_REPLICA,
     ZERO,
     Entry,
     EntryId,
@@ -77,7 +77,7 @@ class Durable:
         drive.watch(self._became_durable)
 
     def _forget(self) -> None:
-        self.replica = NOBODY
+        self.replica = NO_REPLICA
         self._incarnation: int | None = None
         self.hard_state = HardState()
         self.start = self.tail = ZERO
@@ -134,7 +134,7 @@ class Durable:
             old, self.hard_state = self.hard_state, decode_hard_state(gid, value)
             new = self.hard_state
             oracle.must(new.term >= old.term, "R12", f"{self.name}: term {old} -> {new}")
-            kept = new.term > old.term or old.vote in (NOBODY, new.vote)
+            kept = new.term > old.term or old.vote in (NO_REPLICA, new.vote)
             oracle.must(kept, "R2", f"{self.name}: vote {old} -> {new}")
         elif key == self._keys[START]:
             old_start, self.start = self.start, decode_start(gid, value).meta.last
@@ -448,7 +448,7 @@ class Oracle:
     def _look_at_transfer(self, life: _Life, now: float) -> None:
         core, name = life.replica.core, life.name
         target = core.transfer_target
-        if target == NOBODY:
+        if target == NO_REPLICA:
             life.transfer_since = None
         elif life.transfer_since is None or life.transfer_since[:2] != (core.term, target):
             life.transfer_since = (core.term, target, now)

@@ -43,11 +43,11 @@ SLOW_LINK_BYTES: Final = 64 * KIB
 """Patience may grow by a second more for this many bytes of a frame: a link may be as slow."""
 TRACE_BYTES: Final = 64
 """A traceparent and its place, rounded up."""
-ROOM_MAX: Final = FRAME_BYTES_MAX - FRAME_HEAD_BYTES - TRACES_MAX * TRACE_BYTES
-ROOM_MIN: Final = 16 * KIB
+PAYLOAD_BYTES_MAX: Final = FRAME_BYTES_MAX - FRAME_HEAD_BYTES - TRACES_MAX * TRACE_BYTES
+PAYLOAD_BYTES_MIN: Final = 16 * KIB
 """Bytes of operations in a frame, at most and when it is least. What was not answered may have been
 too much for the link: it is sent again in frames of half the size."""
-NO_ROOM_SECONDS: Final = 3.0
+DISK_FULL_WAIT_SECONDS: Final = 3.0
 """How long a write waits for the group to be led from a disk with room, before its caller is told.
 """
 FRAMES_MAX: Final = 8
@@ -110,7 +110,7 @@ class LeaderLink(Link[Pending]):
         self._patience = CALL_SECONDS
         self._fit = FRAME_OPERATIONS  # operations of a frame whose values had room in one reply
         self._frames = 0
-        self._room = ROOM_MAX
+        self._room = PAYLOAD_BYTES_MAX
         self._held_back = 0  # The number of batches that wait for free disk space.
 
     @property
@@ -151,7 +151,7 @@ class LeaderLink(Link[Pending]):
         frames_max = CROWDED_FRAMES_MAX if crowded else FRAMES_MAX
         if self._pause is not None or not self._members or self._frames >= frames_max:
             return False
-        return self._frames == 0 or crowded or self._leaves_beside()
+        return self._frames == 0 or crowded or self._may_pipeline()
 
     def _next_batch(self) -> list[Pending]:
         batch: list[Pending] = []
@@ -217,7 +217,7 @@ class LeaderLink(Link[Pending]):
         """Return how many seconds to wait for the reply to a frame."""
         if self._patience <= CALL_SECONDS:
             return self._patience
-        return min(self._patience, self._patience_max(batch, frame_bytes))
+        return min(self._patience, self._attempt_timeout_max(batch, frame_bytes))
 
     def decode(self, batch: Sequence[Pending], body: bytes) -> Reply:
         """Return the reply to a batch. Raises BadFrame."""
@@ -261,10 +261,10 @@ class LeaderLink(Link[Pending]):
             pending.doubtful = True
         if self._reads(batch) and self._patience > CALL_SECONDS:  # not the first in a row
             self._fit = max(1, len(batch) // 2)
-        self._patience = min(self._patience * 2, self._patience_max(batch, frame_bytes))
-        self._room = max(ROOM_MIN, min(self._room, frame_bytes) // 2)
+        self._patience = min(self._patience * 2, self._attempt_timeout_max(batch, frame_bytes))
+        self._room = max(PAYLOAD_BYTES_MIN, min(self._room, frame_bytes) // 2)
 
-    def _patience_max(self, batch: Sequence[Pending], frame_bytes: int) -> float:
+    def _attempt_timeout_max(self, batch: Sequence[Pending], frame_bytes: int) -> float:
         seconds = READ_SECONDS_MAX if self._reads(batch) else CALL_SECONDS_MAX
         return seconds + frame_bytes / SLOW_LINK_BYTES
 
@@ -282,7 +282,7 @@ class LeaderLink(Link[Pending]):
             case Status.ANSWERED:
                 self._patience = max(CALL_SECONDS, 2 * took)
                 self._answer_took(took)
-                self._room = min(2 * self._room, ROOM_MAX)
+                self._room = min(2 * self._room, PAYLOAD_BYTES_MAX)
                 self._on_results(to, batch, reply)
             case Status.NOT_LEADER:
                 self.trouble = f"{to}: group {self.gid} has another leader, or none"
@@ -309,7 +309,7 @@ class LeaderLink(Link[Pending]):
                 continue
             if result is FailureReason.NO_ROOM:
                 pending.no_room_since = pending.no_room_since or self._loop.time()
-                if self._loop.time() - pending.no_room_since > NO_ROOM_SECONDS:
+                if self._loop.time() - pending.no_room_since > DISK_FULL_WAIT_SECONDS:
                     self._answered(self.gid, pending, result)
                 else:
                     later.append(pending)
@@ -406,7 +406,7 @@ class LeaderLink(Link[Pending]):
             self._leader = None
             self._turn += 1  # also after a leader failed: who named it may know no better
             if members and self._turn % len(members) == 0:
-                self._tell_of_round()
+                self._report_failed_round()
         if self._quick_retries == QUICK_RETRIES:
             self._wait()
         elif self._pause is None:

@@ -142,7 +142,7 @@ class Link(Generic[P]):
             self._flushing = True
             self._loop.call_soon(self._flush)
 
-    def _leaves_beside(self) -> bool:
+    def _may_pipeline(self) -> bool:
         """Whether a frame may leave beside one that is away; if not, it is looked at again when it
         may."""
         many = max(EAGER_OPERATIONS, self._away)
@@ -209,7 +209,7 @@ class Link(Generic[P]):
         self._send_apart(to, batch[:middle])
         self._send_apart(to, batch[middle:])
 
-    def _tell_of_round(self) -> None:
+    def _report_failed_round(self) -> None:
         """Every member was asked in vain."""
         heard, self._heard = self._heard, False
         self._router.in_vain(self.gid, heard)

@@ -110,7 +110,7 @@ class Operations:
         nodes: Who may be asked for the configuration that it knows, when the controller does not
             answer and a stale read waits; and how it is, when no answer comes. None: nobody.
         tracer: Records a span for each operation; None: nothing is traced.
-        shared: The state of the client that this engine joins (see `beside`). It replaces
+        shared: The state of the client that this engine joins (see `sibling_engine`). It replaces
             `controller`, `routing`, `nodes` and `tracer`.
 
     Attributes:
@@ -168,7 +168,7 @@ class Operations:
         self._closed = False
         self._ending: list[asyncio.Task[None]] = []  # what still runs after `stop`
 
-    def beside(self, kind: type[Kind]) -> Kind:
+    def sibling_engine(self, kind: type[Kind]) -> Kind:
         """Create another engine of this client. It shares the `SharedState`, and has its own links
         and sessions, so that neither engine holds up the other. Close it before this one."""
         return kind(

@@ -118,7 +118,7 @@ class ReplicaLink(Link[ReadPending]):
     def _may_send(self) -> bool:
         """A frame is not sent beside another one, unless many operations wait or that one is slow.
         A frame costs the same whatever it carries, and each one makes a follower ask its leader."""
-        return self._pause is None and (not self._frames or self._leaves_beside())
+        return self._pause is None and (not self._frames or self._may_pipeline())
 
     def _next_member(self) -> Address | None:
         """The next member in turn that has room for a frame; those passed over come last."""
@@ -262,7 +262,7 @@ class ReplicaLink(Link[ReadPending]):
                 again.append(pending)
         self._again(again)
         if went_round:
-            self._tell_of_round()
+            self._report_failed_round()
             self._wait()
 
 

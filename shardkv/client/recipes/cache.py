@@ -192,7 +192,7 @@ class Cache:
                     break
             read = self._reads.get(name)
             if read is None:
-                return await self._read_anew(name, trials.left)
+                return await self._reload(name, trials.left)
             is_good = not read.is_spoiled and called <= read.until
             with suppress(TimeoutError):
                 async with asyncio.timeout(trials.left):
@@ -201,7 +201,7 @@ class Cache:
                 return read.row
         raise Unavailable("no answer in time")
 
-    async def _read_anew(self, name: bytes, seconds: float) -> Row:
+    async def _reload(self, name: bytes, seconds: float) -> Row:
         self._drop(name)
         until = self._clerk.clock() + self._max_age
         read = self._reads[name] = _Read(until, asyncio.Event())

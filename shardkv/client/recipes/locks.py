@@ -221,7 +221,7 @@ class Lock:
         try:
             async with asyncio.timeout(None) as patience:
                 claim.ends_with(patience)
-                if await self._is_told(claim, standing, until):
+                if await self._wait_until_first(claim, standing, until):
                     return True
                 return await self._comes_first(claim, until)
         except (Exception, asyncio.CancelledError) as error:
@@ -229,7 +229,7 @@ class Lock:
         finally:
             claim.ends_with(None)
 
-    async def _is_told(
+    async def _wait_until_first(
         self, claim: "Claim", standing: Awaitable[QueueStatus], until: float
     ) -> bool:
         """Wait until the leader says that the claim is the first; False if it will not, or the time

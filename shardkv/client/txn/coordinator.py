@@ -288,10 +288,10 @@ class Coordinator:
     def _prepare(
         self, number: AllocatedId, away: Sequence[ShardPart], tally: Tally
     ) -> "Generator[Step, Any, tuple[bool, ShardKVError | None]]":
-        """Have the shares in other groups' shards checked and locked. As `_judge`."""
+        """Have the shares in other groups' shards checked and locked. As `_check_prepared`."""
         seconds = min(PREPARE_SECONDS, self._left)
         replies = yield PrepareAll(number, tuple([share.part for share in away]), seconds)
-        return self._judge(away, replies, tally)
+        return self._check_prepared(away, replies, tally)
 
     def _look(
         self, here: Sequence[ShardPart]
@@ -324,7 +324,7 @@ class Coordinator:
         self._trouble = why  # they have come together meanwhile: the next attempt will see
         return None
 
-    def _judge(
+    def _check_prepared(
         self, away: Sequence[ShardPart], replies: Sequence[Reply], tally: Tally
     ) -> tuple[bool, ShardKVError | None]:
         """Whether all shards are prepared; if not, the error that ends it, if any does."""

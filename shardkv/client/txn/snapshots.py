@@ -222,7 +222,7 @@ class _WaitingCoordinator(Coordinator):
                 for share, reply in zip(left, replies, strict=True)
                 if share not in taken
             ]
-            is_ready, error = self._judge(
+            is_ready, error = self._check_prepared(
                 [share for share, _ in others], [reply for _, reply in others], tally
             )
             if not is_ready or not taken:

@@ -52,11 +52,11 @@ class TransactionLink(LeaderLink):
         """`held_up` if the group said so recently enough to explain a timeout, and "" otherwise."""
         return self.held_up if self._loop.time() - self._held_up_at < TROUBLE_SECONDS else ""
 
-    def _leaves_beside(self) -> bool:
+    def _may_pipeline(self) -> bool:
         """What others wait for must not be held up by whatever came before."""
         if self.method != KV_2 and self._frames < AT_ONCE:
             return True
-        return super()._leaves_beside()
+        return super()._may_pipeline()
 
     def _on_results(self, to: Address, batch: list[Pending], reply: Reply) -> None:
         if any(map(reveals_state, reply.results)):
@@ -163,7 +163,7 @@ class ControlLink(TransactionLink):
             return self._is_due(self._round_seconds) and super()._may_send()
         return super()._may_send()
 
-    def _leaves_beside(self) -> bool:
+    def _may_pipeline(self) -> bool:
         if self._frames == self._unheeded or len(self._queue) >= FRAME_OPERATIONS:
             return True
         return self._is_due(self._late_seconds)

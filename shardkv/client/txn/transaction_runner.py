@@ -348,9 +348,9 @@ class TransactionRunner:
 
     def _forget(self, home: ShardId) -> None:
         if ids := self._forgettable.pop(home, None):
-            self.begin(self._tell_home(Forget(home, tuple(ids))))
+            self.begin(self._notify_home(Forget(home, tuple(ids))))
 
-    async def _tell_home(self, forget: Forget) -> None:
+    async def _notify_home(self, forget: Forget) -> None:
         await self.ask([ControlPending(self.loop.create_future(), forget)], ASK_SECONDS)
 
     async def ask(self, pendings: Sequence[Pending], seconds: float) -> list[Any]:

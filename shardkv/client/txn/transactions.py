@@ -135,7 +135,7 @@ class Transactions(Operations):
 
     def _coordination(self) -> TransactionRunner:
         if self._runner is None:
-            errands = self.beside(ControlOperations)
+            errands = self.sibling_engine(ControlOperations)
             errands.method = max(KV_3, self._method)
             self._runner = TransactionRunner(errands, self._loop, self._budget)
         return self._runner

@@ -246,13 +246,13 @@ class TtlClient(Transactions):
         pending.marks = marks
         return await self.transact(pending, timeout)
 
-    async def life(self, key: bytes, timeout: object) -> TtlResult:
+    async def get_ttl(self, key: bytes, timeout: object) -> TtlResult:
         """The key's version, 0 if it is absent, and how many milliseconds it still lives."""
         life: TtlResult = await self.run(GetTtlPending(self._loop.create_future(), key), timeout)
         return life
 
-    def ask_life(self, key: bytes) -> "asyncio.Future[TtlResult]":
-        """As `life`; see `ask`."""
+    def submit_get_ttl(self, key: bytes) -> "asyncio.Future[TtlResult]":
+        """As `get_ttl`; see `ask`."""
         return self.ask(GetTtlPending(self._loop.create_future(), key), None)
 
     async def prolong(self, keys: Mapping[bytes, Version], timeout: object) -> Sequence[bytes]:
@@ -262,7 +262,7 @@ class TtlClient(Transactions):
         gone: Sequence[bytes] = await self.run(pending, timeout)
         return gone
 
-    async def give_life(
+    async def set_ttl(
         self, keys: Mapping[bytes, Version], ms: int | None, timeout: object
     ) -> Sequence[bytes]:
         """Let keys of one shard end after so many milliseconds, each if it still has this version.
@@ -322,13 +322,13 @@ class FineTtlClient(TtlClient):
 
     _method = KV_4
 
-    async def living(self, key: bytes, timeout: object) -> RowWithTtl:
+    async def get_with_ttl(self, key: bytes, timeout: object) -> RowWithTtl:
         """The key's value and version, and how many milliseconds it still lives."""
         row: RowWithTtl = await self.run(
             GetWithTtlPending(self._loop.create_future(), key), timeout
         )
         return row
 
-    def ask_living(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
-        """As `living`; see `ask`."""
+    def submit_get_with_ttl(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
+        """As `get_with_ttl`; see `ask`."""
         return self.ask(GetWithTtlPending(self._loop.create_future(), key), None)

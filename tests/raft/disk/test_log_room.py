@@ -9,12 +9,12 @@ import pytest
 
 from raft.disk import preallocation
 from raft.disk.leveldb import LOG_OPTIONS, LevelDB
-from raft.disk.preallocation import ROOM_BYTES, WalPreallocator, newest_log
+from raft.disk.preallocation import PREALLOCATE_BYTES, WalPreallocator, newest_log
 from tests.support.storage import rows_in
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("size", [1_000, 10_000, 100_000, 3 * ROOM_BYTES])
+@pytest.mark.parametrize("size", [1_000, 10_000, 100_000, 3 * PREALLOCATE_BYTES])
 def test_what_is_written_over_the_room_is_read_again(tmp_path: Path, size: int) -> None:
     """Past the end of the room, across blocks, into the next log: nothing is lost."""
     written = [(b"%06d" % number, os.urandom(size)) for number in range(20_000_000 // size // 10)]
@@ -67,7 +67,7 @@ def test_no_room_is_made_where_the_log_is_appended_to(
     os.close(handle)
 
     assert log.read_bytes().rstrip(b"\0") == b"record and another"
-    assert (log.stat().st_size > ROOM_BYTES) is works
+    assert (log.stat().st_size > PREALLOCATE_BYTES) is works
 
 
 def test_a_log_that_nobody_here_has_open_is_left_alone(tmp_path: Path) -> None:

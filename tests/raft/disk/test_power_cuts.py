@@ -282,7 +282,7 @@ def test_a_promise_beside_the_log_s_sync_makes_a_healthy_node_look_guilty(
     def beside(self: LogStore, group, rows, hard_state, entries=(), **more):  # type: ignore[no-untyped-def]
         self._keeper.synced(self._number + 1)
         if hard_state is not None:
-            self._keeper.vow(group.record.gid, group.record.replica, hard_state)
+            self._keeper.record_vote(group.record.gid, group.record.replica, hard_state)
         return sync(self, group, rows, hard_state, entries, **more)
 
     monkeypatch.setattr(LogStore, "_sync", beside)

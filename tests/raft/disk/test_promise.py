@@ -105,10 +105,10 @@ def test_a_vow_made_while_a_promise_is_written_waits_for_the_next_one() -> None:
         loop = asyncio.get_running_loop()
         done = [loop.create_future() for _ in range(3)]
 
-        keeper.when(keeper.vow(G1, ReplicaId(1), vote(1)), done[0])
+        keeper.when(keeper.record_vote(G1, ReplicaId(1), vote(1)), done[0])
         await asyncio.sleep(drive.sync_seconds / 2)
-        keeper.when(keeper.vow(G1, ReplicaId(1), vote(2)), done[1])
-        keeper.when(keeper.vow(G2, ReplicaId(1), vote(1)), done[2])
+        keeper.when(keeper.record_vote(G1, ReplicaId(1), vote(2)), done[1])
+        keeper.when(keeper.record_vote(G2, ReplicaId(1), vote(1)), done[2])
         await done[0]
         assert not done[1].done()
         assert not done[2].done()

@@ -20,7 +20,7 @@ from shardctrler.errors import OutcomeUnknown
 from shardctrler.protocol import Reply, Status, encode_reply
 from shardctrler.types import Directory, View, first_config
 from shardkv.client.clerk import Clerk
-from shardkv.client.engine.leader_link import NO_ROOM_SECONDS, ROOM_MAX
+from shardkv.client.engine.leader_link import DISK_FULL_WAIT_SECONDS, PAYLOAD_BYTES_MAX
 from shardkv.client.engine.link import LINGER_SECONDS
 from shardkv.client.engine.tracing import SpanTracer
 from shardkv.protocol.kv import OPERATION_OVERHEAD_BYTES, FailureReason, Frame, Proposal
@@ -137,7 +137,7 @@ def test_a_full_frame_has_room_for_its_traces() -> None:
         try:
             await clerk.put(KEY, b"v")
             count = 16
-            size = ROOM_MAX // count - OPERATION_OVERHEAD_BYTES - len(KEY) - 2
+            size = PAYLOAD_BYTES_MAX // count - OPERATION_OVERHEAD_BYTES - len(KEY) - 2
             keys = [b"%s%02d" % (KEY, at) for at in range(count)]
             return await asyncio.gather(*[clerk.put(key, bytes(size)) for key in keys])
         finally:
@@ -254,7 +254,7 @@ def test_another_groups_full_disk_is_waited_for_as_well() -> None:
         leaders = {gid: group.leader for gid, group in store.groups.items()}
         for group in store.groups.values():
             group.leader = ""  # nobody can be asked for a while
-        await asyncio.sleep(2 * NO_ROOM_SECONDS)
+        await asyncio.sleep(2 * DISK_FULL_WAIT_SECONDS)
         store.configure([3 - owner] * 4)
         for gid, group in store.groups.items():
             group.leader = leaders[gid]

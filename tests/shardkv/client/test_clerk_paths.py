@@ -19,7 +19,7 @@ from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardctrler.types import ConfigNumber, Directory, GroupMember, GroupRecord, View
 from shardkv.client.clerk import PARTS_AT_ONCE, Clerk
-from shardkv.client.engine.leader_link import CALL_SECONDS, NO_ROOM_SECONDS
+from shardkv.client.engine.leader_link import CALL_SECONDS, DISK_FULL_WAIT_SECONDS
 from shardkv.client.engine.link import EAGER_OPERATIONS, LINGER_SECONDS
 from shardkv.client.engine.operation import IDLE_SECONDS_MAX, SESSIONS_A_SHARD_MAX, ShardSessions
 from shardkv.client.engine.read_session import ReadSession
@@ -212,7 +212,7 @@ def test_a_full_disk_is_waited_for_a_while_and_told_then() -> None:
         with pytest.raises(DiskFull):
             await clerk.put(KEY, b"v")
 
-        assert NO_ROOM_SECONDS < loop.time() - began < NO_ROOM_SECONDS + 1.0
+        assert DISK_FULL_WAIT_SECONDS < loop.time() - began < DISK_FULL_WAIT_SECONDS + 1.0
 
     with_clerk(story, Answering(always(FailureReason.NO_ROOM)))
 

@@ -60,7 +60,7 @@ def test_what_is_left_of_a_former_group_keeps_nobody_waiting() -> None:
 def test_health_warns_while_there_are_fewer_copies_than_wished_for(tmp_path: Path) -> None:
     async def story(world: World) -> dict[str, Any]:
         admin = world.cluster.client()[1]
-        await admin.wish_copies(lambda _: ReplicationFactors(5))
+        await admin.set_replication_factor(lambda _: ReplicationFactors(5))
         await asyncio.sleep(1.0)
         answer = await world.http.get("/health")
         await admin.close()

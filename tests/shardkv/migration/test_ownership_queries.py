@@ -110,7 +110,7 @@ class CopySource:
         feed.start()
         await asyncio.sleep(0.01)
         migration = MigrationDriver(self, feed, self, Random(2), TransferThrottle(int))  # type: ignore[arg-type]
-        found = [await migration._stands_at(gid) for _ in range(times)]
+        found = [await migration._applied_config_of(gid) for _ in range(times)]
         await migration.close()
         await feed.close()
         return found

@@ -156,7 +156,7 @@ class World:
                     if replica is self.leader or self.rng.random() < 0.7:
                         self.catch_up(replica, self.committed)
             clocks = self.leader.clocks
-            if not clocks.may_tell and self.leader.applied >= self.first:
+            if not clocks.can_advance_time and self.leader.applied >= self.first:
                 clocks.lead()
             self.ask()
             self.disturb()

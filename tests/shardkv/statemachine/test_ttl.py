@@ -152,7 +152,7 @@ class BlindToVersions(TtlTable):
 
 class KeepsItsPlace(TtlTable):
     def begin(self, rows, key, version, ttl, due=None):  # type: ignore[no-untyped-def]
-        known = self._life(rows, key)
+        known = self._entry(rows, key)
         if known is None:
             super().begin(rows, key, version, ttl, due)
         else:
