@@ -137,7 +137,7 @@ one that is cut into storeys to keep it has to be put together again by each rea
 LONG: Final = frozenset({"kv_service"})
 """Functions from before the limit. The list only gets shorter."""
 FACES: Final = {"__main__": "cli"} | dict.fromkeys(
-    ("__init__", "aio", "filesystem", "sync", "tls"), "face"
+    ("__init__", "aio", "filesystem", "public_api", "sync", "tls"), "face"
 )
 
 
@@ -293,9 +293,12 @@ def test_rooms_import_from_the_floors_below() -> None:
     assert [b for path in rooms for b in climbing((ROOT / path).read_text(), path)] == []
 
 
-def test_a_client_loads_no_server() -> None:
-    """The package's public names are for clients, so loading all of them stays cheap."""
-    told = "from shardkv import *; import sys; print(*sys.modules)"
+@pytest.mark.parametrize(
+    ("names", "modules_max"), [("connect, open, aio, Put, FileInfo, ShardKVError", 105), ("*", 140)]
+)
+def test_a_client_loads_no_server(names: str, modules_max: int) -> None:
+    """The usual names are cheap to load. All names add the recipes and TLS, but no server."""
+    told = f"from shardkv import {names}; import sys; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", told], cwd=ROOT, capture_output=True, check=True)
     modules = [
         name for name in done.stdout.decode().split() if name.partition(".")[0] in MAY_IMPORT
@@ -304,7 +307,7 @@ def test_a_client_loads_no_server() -> None:
     rooms = {".".join(name.split(".")[:2]) for name in modules}
     assert "shardkv.client" in rooms
     assert not rooms & {"shardkv.statemachine", "shardkv.server", "shardkv.node", "raft.disk"}
-    assert len(modules) <= 105, "`import shardkv` is to stay quick"
+    assert len(modules) <= modules_max, "`import shardkv` is to stay quick"
 
 
 def reached(*files: str) -> set[str]:
