@@ -108,7 +108,7 @@ test-again: $(DEV_STAMP)  ## retry the process and socket tests that failed in t
 
 # Everything that the other targets check, one after the other; a table at the end tells of each.
 release-check:  ## everything there is: about two hours; then a table of what passed
-	.ci/run all
+	CI=true .ci/run all
 
 RELEASE_TESTS := $(LIMIT) $(RELEASE_SECONDS_MAX) $(BIN)/python -m pytest -q -m 'release and not real' --timeout 300 \
 	-o cache_dir=$(VENV)/release-cache
