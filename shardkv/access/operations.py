@@ -23,7 +23,7 @@ from collections.abc import Sequence
 from typing import assert_never
 
 from shardkv.access.permissions import READ, WRITE, KeyPermissions
-from shardkv.access.rules import expect, refusal
+from shardkv.access.rules import denial_message, require_permission
 from shardkv.file_errors import FileDamaged
 from shardkv.protocol.commands import (
     Addition,
@@ -48,20 +48,20 @@ from shardkv.protocol.files import decode_record, is_chunk_key, is_record_key
 from shardkv.protocol.kv import Get, Operation, Proposal
 
 
-def expect_operation(reach: KeyPermissions, operation: Operation) -> None:
+def authorize_operation(reach: KeyPermissions, operation: Operation) -> None:
     """Raise NotAllowed if a user lacks a right to one of its keys."""
     if isinstance(operation, Proposal):
         _expect_command(reach, operation.command)
     elif isinstance(operation, Get):
-        expect_read(reach, operation.key)
+        authorize_read(reach, operation.key)
     else:
-        expect(reach, READ, operation.key)
+        require_permission(reach, READ, operation.key)
 
 
-def expect_read(reach: KeyPermissions, key: bytes) -> None:
+def authorize_read(reach: KeyPermissions, key: bytes) -> None:
     """Raise NotAllowed if a user may not read a key, as far as can be said without a record."""
     if not (reach.reads and is_chunk_key(key)):
-        expect(reach, READ, key)
+        require_permission(reach, READ, key)
 
 
 def replaced_record(command: Asked) -> Mutation | None:
@@ -83,9 +83,9 @@ def _expect_command(reach: KeyPermissions, command: Asked) -> None:
     match command:
         case Mutation():
             if not _puts_record(reach, command):
-                expect(reach, WRITE, command.key)
+                require_permission(reach, WRITE, command.key)
         case HintedWrite():
-            expect(reach, WRITE, command.key)
+            require_permission(reach, WRITE, command.key)
         case Batch():
             _expect_part(reach, (), command.writes)
         case Commit():
@@ -98,13 +98,13 @@ def _expect_command(reach: KeyPermissions, command: Asked) -> None:
             for (key, _), ttl in zip(command.keys, ttls, strict=True):
                 keeps = reach.reads if ttl is None else ttl == 0 and reach.writes
                 if not (keeps and is_chunk_key(key)):
-                    expect(reach, WRITE, key)
+                    require_permission(reach, WRITE, key)
         case OpenSession() | OpenSessionFor() | Finish() | Settle() | Forget():
             pass  # no keys, but sessions: see `shardkv/server/authorization.py`
         case _:
             assert_never(command)
     if not reach.reads:  # who has no key puts nothing into a log
-        raise refusal(reach.name, "read or write any key")
+        raise denial_message(reach.name, "read or write any key")
 
 
 def _expect_part(
@@ -112,10 +112,10 @@ def _expect_part(
 ) -> None:
     for check in checks:
         if not (check.kind is CheckKind.VERSION and _is_of_a_file(check.key)):
-            expect(reach, READ, check.key)
+            require_permission(reach, READ, check.key)
     for write in writes:
         if not (reach.writes and _puts_chunk(write)):
-            expect(reach, WRITE, write.key)
+            require_permission(reach, WRITE, write.key)
 
 
 def _is_of_a_file(key: bytes) -> bool:

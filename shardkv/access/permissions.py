@@ -76,7 +76,7 @@ KEEP: Final = RequiredPermission(KeyPermissions.may_keep, "write")
 LIST: Final = RequiredPermission(KeyPermissions.may_list, "list keys that begin with")
 
 
-def plain(prefixes: tuple[bytes, ...]) -> tuple[bytes, ...]:
+def unrestricted_prefixes(prefixes: tuple[bytes, ...]) -> tuple[bytes, ...]:
     """Those that cover every key which begins with them: for most keys one look is enough."""
     return tuple(
         prefix

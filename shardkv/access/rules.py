@@ -43,7 +43,7 @@ def check(rule: AccessRule | None, user: User) -> None:
     ):
         raise NotLoggedIn
     if rule is None or rule is AccessRule.OPERATE:
-        raise refusal(user.name, "operate this cluster")
+        raise denial_message(user.name, "operate this cluster")
 
 
 def is_allowed(rule: AccessRule | None, user: User) -> bool:
@@ -55,13 +55,13 @@ def is_allowed(rule: AccessRule | None, user: User) -> bool:
     return True
 
 
-def expect(reach: KeyPermissions, need: RequiredPermission, key: bytes) -> None:
+def require_permission(reach: KeyPermissions, need: RequiredPermission, key: bytes) -> None:
     """Raise NotAllowed if a user lacks a right to a key, or to a prefix."""
     if not need.may(reach, key):
-        raise refusal(reach.name, need.what, key)
+        raise denial_message(reach.name, need.what, key)
 
 
-def refusal(user: str, what: str, key: bytes | None = None) -> NotAllowed:
+def denial_message(user: str, what: str, key: bytes | None = None) -> NotAllowed:
     """Why a user may not do something. It tells nothing that the request does not.
 
     Args:
@@ -78,7 +78,7 @@ _ASKED_WHO: Final = "UNAUTHENTICATED"
 _DENIED: Final = "PERMISSION_DENIED"
 
 
-def refused(error: ShardKVError, version: int) -> Refused:
+def to_rpc_refusal(error: ShardKVError, version: int) -> Refused:
     """How our own protocol refuses a whole call, or a partner.
 
     Args:
@@ -92,13 +92,13 @@ def refused(error: ShardKVError, version: int) -> Refused:
     return Refused(_DENIED, str(error))
 
 
-def denial_of(why: str) -> NotAllowed:
+def parse_denial(why: str) -> NotAllowed:
     """What a refusal was made of whose text alone has come."""
     known = (error for error in (NotLoggedIn(), WrongLogin()) if str(error) == why)
     return next(known, NotAllowed(why))
 
 
-def refusal_of(said: Refused) -> NotAllowed | None:
+def from_rpc_refusal(said: Refused) -> NotAllowed | None:
     """What `refused` was made of; None: it was refused for another reason."""
     if said.code == _DENIED:
         return NotAllowed(said.message)

@@ -134,7 +134,7 @@ class UserIndex:
         user = self._by_name.get(credential.name)
         # An unknown name takes as long as a wrong secret: neither tells which names there are.
         kept = user.secrets if user is not None and user.secrets else _NO_SECRETS
-        same = [tokens.is_same(secret.digest, credential.secret) for secret in kept]
+        same = [tokens.digest_matches(secret.digest, credential.secret) for secret in kept]
         return user if any(same) else None
 
     def named(self, certificate: Iterable[str]) -> User | None:

@@ -32,8 +32,8 @@ _SCRYPT: Final = {"n": 2**14, "r": 8, "p": 5}
 """One of the settings that OWASP recommends: 16 MiB, and a fifth of a second."""
 
 
-TOKEN_SHOWN: Final = b"t"
-NODE_SHOWN: Final = b"n"
+TOKEN_SCHEME: Final = b"t"
+NODE_SCHEME: Final = b"n"
 """What a credential begins with in the hello of our own protocol (`wire.proto`)."""
 
 
@@ -55,7 +55,7 @@ class Credential(NamedTuple):
     @property
     def shown(self) -> bytes:
         """As the hello of our own protocol has it."""
-        return TOKEN_SHOWN + self.token.encode()
+        return TOKEN_SCHEME + self.token.encode()
 
 
 NOBODY: Final = Credential("anybody", bytes(SECRET_BYTES))
@@ -85,7 +85,7 @@ def read_token(text: str) -> Credential | None:
     return Credential(name, secret) if len(secret) == SECRET_BYTES else None
 
 
-def why_no_token(text: str) -> str:
+def explain_invalid_token(text: str) -> str:
     """Explain why `read_token` refuses a text, without quoting it."""
     text = text.lstrip(BOM).strip()
     if text.startswith(f"{_MARK}."):
@@ -126,16 +126,16 @@ def node_secret_spellings(secret: bytes) -> tuple[bytes, ...]:
     return tuple(dict.fromkeys((secret, *saved))) if plain else (secret,)
 
 
-def node_shown(secret: bytes, cluster: bytes, sender: str, target: str) -> bytes:
+def node_proof(secret: bytes, cluster: bytes, sender: str, target: str) -> bytes:
     """What proves in a hello that its sender has the secret that the nodes of a cluster share.
 
     It is good for the address that is dialled alone, and does not tell the secret.
     """
     said = b"\0".join((b"shardkv node", cluster, sender.encode(), target.encode()))
-    return NODE_SHOWN + hmac.digest(secret, said, "sha256")
+    return NODE_SCHEME + hmac.digest(secret, said, "sha256")
 
 
-def of_password(name: str, password: str, salt: bytes) -> Credential:
+def derive_credential(name: str, password: str, salt: bytes) -> Credential:
     """The credential that a password stands for. Takes a fifth of a second of processor time.
 
     Args:
@@ -173,12 +173,12 @@ def digest_of(secret: bytes) -> bytes:
     return hashlib.sha256(secret).digest()
 
 
-def is_same(digest: bytes, secret: bytes) -> bool:
+def digest_matches(digest: bytes, secret: bytes) -> bool:
     """Whether `digest` was made of this secret, in a time that tells nothing."""
     return hmac.compare_digest(digest, digest_of(secret))
 
 
-def mark_of(secret: bytes) -> bytes:
+def secret_fingerprint(secret: bytes) -> bytes:
     """What tells whether two nodes have the same secret, and nothing else; empty: there is none."""
     if not secret:
         return b""

@@ -18,7 +18,7 @@ from labrpc.transport import Address, Transport
 from shardctrler.client import ControllerClient
 from shardctrler.errors import AccessChanged
 from shardkv.access import tokens
-from shardkv.access.rules import refusal_of
+from shardkv.access.rules import from_rpc_refusal
 from shardkv.access.table import ANYBODY, SecretKind, StoredSecret, User, UserTable, encode_table
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.access import TABLE
@@ -46,7 +46,7 @@ def admin_password(file: Path) -> str:
     raise ConfigError(f"admin_password_file: {secret_files.name_of(file)}: {why}")
 
 
-async def protect_new(
+async def enable_initial_auth(
     client: ControllerClient, file: Path | None, draw: Callable[[int], bytes], *, deadline: float
 ) -> None:
     """Let only `admin` in, with the password of the file. Does nothing without a file, or where
@@ -68,7 +68,9 @@ async def protect_new(
     salt = draw(tokens.SALT_BYTES)
     if invisible := secret_files.invisible_part(admin_password(file)):
         log.warning("admin_password_file: %s", invisible)
-    made = await loop.run_in_executor(None, tokens.of_password, ADMIN, admin_password(file), salt)
+    made = await loop.run_in_executor(
+        None, tokens.derive_credential, ADMIN, admin_password(file), salt
+    )
     stored = StoredSecret(SecretKind.PASSWORD, tokens.digest_of(made.secret))
     table = UserTable(salt, (User(ANYBODY), User(ADMIN, operates=True, secrets=(stored,))))
     with suppress(AccessChanged):  # an earlier attempt, whose answer was lost
@@ -93,5 +95,5 @@ async def check_joining(
     try:
         await transport.call(Address(address), TABLE, b"", timeout=ASK_SECONDS)
     except RpcError as error:
-        if isinstance(error, Refused) and refusal_of(error) is not None:
+        if isinstance(error, Refused) and from_rpc_refusal(error) is not None:
             raise ConfigError(f"{NO_NODE}; {address} does not take what this one has") from None

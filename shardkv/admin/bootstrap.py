@@ -19,7 +19,7 @@ from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen, leader_of
 from shardkv.util.text import name_of, named
 
 
-def too_few(voters: int, nodes: int) -> str:
+def too_few_voters_warning(voters: int, nodes: int) -> str:
     """What a group risks that has fewer voters than it could have; "" if it has enough.
 
     Args:
@@ -32,7 +32,7 @@ def too_few(voters: int, nodes: int) -> str:
     return f"it has {voters} copies: while one is away, nobody is served"
 
 
-def shortage(gid: int, copies: int, wished: int, nodes: int) -> str:
+def under_replication_warning(gid: int, copies: int, wished: int, nodes: int) -> str:
     """What a group lacks that has fewer copies than were wished for; "" if it has enough.
 
     Args:
@@ -146,13 +146,13 @@ def _sorted_out(
     return orphans, filling, missing
 
 
-def sets_of(nodes: int, replicas: int) -> int:
+def count_disjoint_groups(nodes: int, replicas: int) -> int:
     """How many groups can live on nodes of their own; at least one. More than that would share
     nodes, and each that is busy costs its own rounds of messages and syncs there."""
     return max(1, nodes // max(1, replicas))
 
 
-def spread(nodes: Sequence[str], groups: int, replicas: int) -> tuple[GroupSpec, ...]:
+def place_groups(nodes: Sequence[str], groups: int, replicas: int) -> tuple[GroupSpec, ...]:
     """Place the controller (gid 0) and `groups` groups evenly: no node holds two replicas more
     than another. The founders, who lead first, go round too; but groups of the same nodes have the
     same one, since what one node leads shares its syncs and messages.

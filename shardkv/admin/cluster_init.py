@@ -20,7 +20,7 @@ from raft.disk.process import holder
 from raft.errors import DataInUse, DataUnusable
 from shardctrler.types import CONTROLLER
 from shardkv import limits
-from shardkv.admin.bootstrap import GroupSpec, sets_of, spread
+from shardkv.admin.bootstrap import GroupSpec, count_disjoint_groups, place_groups
 from shardkv.datadir import cluster_file, node_directory, node_secret
 from shardkv.datadir.cluster_file import ClusterFile, NodeEntry
 from shardkv.settings import sources, values
@@ -56,7 +56,7 @@ class ClusterOptions:
     """The setting, for nodes that are made now."""
 
 
-def founding(plan: ClusterOptions, cluster: str) -> ClusterFile:
+def new_cluster_file(plan: ClusterOptions, cluster: str) -> ClusterFile:
     """The cluster that an empty directory gets. Pure.
 
     Raises:
@@ -70,8 +70,8 @@ def founding(plan: ClusterOptions, cluster: str) -> ClusterFile:
     if base_port + PORT_STEP * (nodes - 1) + 2 > 65535:
         raise ConfigError(f"--base-port {base_port} leaves no room for {nodes} nodes below 65536")
     names = [f"n{number}" for number in range(1, nodes + 1)]
-    groups = sets_of(nodes, replicas) if plan.groups is None else plan.groups
-    wishes = spread(names, groups, replicas)
+    groups = count_disjoint_groups(nodes, replicas) if plan.groups is None else plan.groups
+    wishes = place_groups(names, groups, replicas)
     places = {}
     for number, name in enumerate(names):
         port = base_port + PORT_STEP * number
@@ -93,7 +93,7 @@ def founding(plan: ClusterOptions, cluster: str) -> ClusterFile:
     )
 
 
-def foreseen(plan: ClusterOptions) -> ClusterFile:
+def preview_cluster(plan: ClusterOptions) -> ClusterFile:
     """The cluster that the directory has, or is to get. Nothing is made.
 
     Raises:
@@ -102,12 +102,12 @@ def foreseen(plan: ClusterOptions) -> ClusterFile:
     for name in (cluster_file.NAME, FOUNDING):
         if (plan.data / name).exists():
             found = cluster_file.read(plan.data / name)
-            check_against(plan, found)
+            check_options_match(plan, found)
             return found
-    return founding(plan, cluster="")
+    return new_cluster_file(plan, cluster="")
 
 
-def check_against(plan: ClusterOptions, found: ClusterFile) -> None:
+def check_options_match(plan: ClusterOptions, found: ClusterFile) -> None:
     """Refuse flags that contradict the cluster that is there.
 
     Raises:
@@ -129,7 +129,7 @@ def check_against(plan: ClusterOptions, found: ClusterFile) -> None:
             )
 
 
-def wishes_of(file: ClusterFile) -> tuple[GroupSpec, ...]:
+def group_specs(file: ClusterFile) -> tuple[GroupSpec, ...]:
     """The controller and the founding groups."""
     groups = [GroupSpec(gid, nodes) for gid, nodes in file.groups.items()]
     return (GroupSpec(CONTROLLER, file.controller), *groups)
@@ -164,8 +164,8 @@ def prepare(plan: ClusterOptions) -> ClusterFile:
     unfinished = plan.data / FOUNDING
     if existing.exists():
         found = cluster_file.read(existing)
-        check_against(plan, found)
-        check_keeping(plan, found)
+        check_options_match(plan, found)
+        check_hinted_handoff(plan, found)
         for name in found.nodes:
             if not node_directory.exists(plan.data / name):
                 raise DataUnusable(
@@ -174,18 +174,18 @@ def prepare(plan: ClusterOptions) -> ClusterFile:
                     f"again, and replace it (`shardkv init --join`, `shardkv ctl replace {name}`)"
                 )
             check_owner(plan.data / name, name, found.cluster)
-        here = where_it_listens(where_it_lies(found, plan.data))
+        here = with_actual_addresses(with_actual_directories(found, plan.data))
         check_ports(here)
-        give_secret(plan.data / name for name in found.nodes)
+        ensure_node_secret(plan.data / name for name in found.nodes)
         if here != found:  # moved, copied or set otherwise since
             here.write(plan.data)
         return here
     if unfinished.exists():
         wish = cluster_file.read(unfinished)
-        check_against(plan, wish)
+        check_options_match(plan, wish)
         check_ports(wish)
     else:
-        wish = founding(plan, secrets.token_hex(16))
+        wish = new_cluster_file(plan, secrets.token_hex(16))
         check_vacant(plan.data)
         check_ports(wish)
         cluster_file.replace_file(unfinished, wish.render())
@@ -197,7 +197,7 @@ def prepare(plan: ClusterOptions) -> ClusterFile:
     return wish
 
 
-def check_keeping(plan: ClusterOptions, found: ClusterFile) -> None:
+def check_hinted_handoff(plan: ClusterOptions, found: ClusterFile) -> None:
     """Refuse `--keep-writes` for nodes that were made with another. Raises ConfigError."""
     for name in found.nodes if plan.keep_writes else ():
         file = plan.data / name / node_directory.SETTINGS_FILE
@@ -232,7 +232,7 @@ def check_vacant(directory: Path) -> None:
         )
 
 
-def where_it_lies(found: ClusterFile, data: Path) -> ClusterFile:
+def with_actual_directories(found: ClusterFile, data: Path) -> ClusterFile:
     """The cluster of a directory, with its nodes' directories below that, wherever it was made."""
     nodes = {
         name: place
@@ -243,7 +243,7 @@ def where_it_lies(found: ClusterFile, data: Path) -> ClusterFile:
     return replace(found, nodes=nodes)
 
 
-def where_it_listens(found: ClusterFile) -> ClusterFile:
+def with_actual_addresses(found: ClusterFile) -> ClusterFile:
     """The cluster with the addresses that its nodes' own settings name by now."""
     return replace(found, nodes={name: _as_set(place) for name, place in found.nodes.items()})
 
@@ -276,7 +276,7 @@ def check_owner(directory: Path, name: str, cluster: str) -> None:
         )
 
 
-def give_secret(nodes: Iterable[Path]) -> None:
+def ensure_node_secret(nodes: Iterable[Path]) -> None:
     """Nodes of an older version lack what they are to know each other by."""
     directories = list(nodes)
     secret = node_secret.shared_by(directories)
@@ -321,7 +321,7 @@ def check_ports(file: ClusterFile) -> None:
         DataInUse: a node is just being started.
     """
     for place in file.nodes.values():
-        if node_directory.runner(Path(place.data)) is not None:
+        if node_directory.running_pid(Path(place.data)) is not None:
             continue
         for address in (place.client, place.peer, place.http):
             host, _, port = address.rpartition(":")

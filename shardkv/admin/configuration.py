@@ -22,7 +22,7 @@ from shardctrler.types import (
     ShardId,
     View,
 )
-from shardkv.admin.bootstrap import GroupSpec, too_few
+from shardkv.admin.bootstrap import GroupSpec, too_few_voters_warning
 from shardkv.admin.cordons import check_targets
 from shardkv.admin.operator import Operator
 from shardkv.admin.operator import UnknownNode as UnknownNode
@@ -61,7 +61,7 @@ class TooFewCopies(ShardKVError):
         )
 
 
-async def join_founders(
+async def join_initial_groups(
     client: ControllerClient, operator: Operator, founders: Sequence[GroupSpec], *, deadline: float
 ) -> None:
     """Let the founding groups take part, all in configuration 1. Does nothing if there is one
@@ -119,7 +119,7 @@ async def join(
     if not wishes:
         progress("it is so already")  # asked again, after it was cut off or its answer was lost
         return view.config.number
-    if thin := few_shards(len(view.config.shards), len(view.config.groups) + len(wishes)):
+    if thin := few_shards_warning(len(view.config.shards), len(view.config.groups) + len(wishes)):
         progress(thin)
     wished = {node: nodes[node] for wish in wishes for node in wish.nodes}
     operator = Operator(transport, wished)
@@ -168,7 +168,7 @@ async def leave(
     return await client.leave(groups, timeout=deadline - loop.time())
 
 
-def few_shards(shards: int, groups: int) -> str:
+def few_shards_warning(shards: int, groups: int) -> str:
     """What so few shards for so many groups mean; "" if there are enough. Groups own equally many,
     give or take one, which is much where each has few."""
     least, rest = divmod(shards, groups)
@@ -213,7 +213,7 @@ def check_join(wish: GroupSpec, view: View, nodes: Mapping[str, str], *, few_cop
             raise GroupIsElsewhere(wish.gid, there)
     if wish.gid not in view.config.groups:
         check_targets(view.directory, wish.nodes)
-    risk = too_few(len(wish.nodes), len(nodes))
+    risk = too_few_voters_warning(len(wish.nodes), len(nodes))
     if record is None and risk and not few_copies:
         raise TooFewCopies(wish.gid, risk)
 
@@ -229,7 +229,7 @@ def joining(wish: GroupSpec, seen: Seen, nodes: Mapping[str, str]) -> JoiningGro
     return JoiningGroup(GroupId(wish.gid), GroupUuid(found[1].uuid), members, version)
 
 
-def as_of_now(view: View) -> ShardConfig:
+def config_with_current_members(view: View) -> ShardConfig:
     """The newest configuration, its groups on the nodes that hold them now."""
     groups = {
         gid: GroupInfo(group.uuid, view.members(gid)) for gid, group in view.config.groups.items()
@@ -237,7 +237,7 @@ def as_of_now(view: View) -> ShardConfig:
     return replace(view.config, groups=groups)
 
 
-async def groups_complete(client: ControllerClient, operator: Operator, *, deadline: float) -> None:
+async def wait_for_groups(client: ControllerClient, operator: Operator, *, deadline: float) -> None:
     """Return once the cluster is whole (`incomplete`). Whatever is asked of any of the operator's
     nodes next is answered.
 
@@ -339,7 +339,7 @@ Moves = Mapping[tuple[GroupId, GroupId], tuple[ShardId, ...]]
 """The shards that move, ascending, by their former and next owner (0: nobody)."""
 
 
-def previewed(view: View, change: Change) -> ShardConfig:
+def preview_config(view: View, change: Change) -> ShardConfig:
     """The configuration that a change would lead to; the present one if it is so already.
 
     Raises:

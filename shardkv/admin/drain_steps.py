@@ -21,7 +21,7 @@ from shardkv.admin.replica_moves import (
     outline,
     title,
 )
-from shardkv.admin.replica_placement import Place, nearness
+from shardkv.admin.replica_placement import Place, added_closeness
 from shardkv.protocol.admin import ReplicaStatus, Seen, leader_of
 from shardkv.util.text import named
 
@@ -216,7 +216,7 @@ def _target(
     staying = [cluster.places.get(node, ()) for node in voters if node not in nodes]
 
     def near(node: str) -> int:
-        return nearness(cluster.places.get(node, ()), staying)
+        return added_closeness(cluster.places.get(node, ()), staying)
 
     eligible.sort(key=lambda node: (near(node), load[node], node))
     ready = [node for node in eligible if _is_running(node, cluster)]

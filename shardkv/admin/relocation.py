@@ -31,7 +31,7 @@ from shardkv.admin.operator import (
 from shardkv.admin.replica_moves import (
     MemberChange,
     Refuse,
-    fragile,
+    fragile_groups,
     groups_of,
     groups_on,
     next_step,
@@ -48,7 +48,7 @@ Say = Callable[[str], None]
 
 REPORTED_SECONDS: Final = 5.0
 """How long leaders may take to tell the controller who their members are."""
-WISH_SECONDS: Final = 2.0
+REPLICATION_FACTOR_SECONDS: Final = 2.0
 """The least time that the controller has to remember a wish."""
 LOOK_SECONDS: Final = 5.0
 """How long to look again for a group that no node has reported."""
@@ -144,7 +144,9 @@ class Relocation:
         operator stops it. A node that is down stays active, and is a spare if it returns."""
         seen = await self._operator.observe()
         if seen.get(node) is not None and not groups_on(node, seen):
-            left = max(self._deadline - asyncio.get_running_loop().time(), WISH_SECONDS)
+            left = max(
+                self._deadline - asyncio.get_running_loop().time(), REPLICATION_FACTOR_SECONDS
+            )
             await record_vacated(self._client, node, timeout=left)
 
     async def carry_out(self, changes: Sequence[MemberChange]) -> None:
@@ -158,7 +160,9 @@ class Relocation:
         avoid = out_of_service(self._directory)
         for change in changes:
             if not change.arriving:
-                await self._wish(change.gid, partial(replication_factor.before, change))
+                await self._wish(
+                    change.gid, partial(replication_factor.factors_before_change, change)
+                )
             await self._operator.pursue(
                 lambda seen, change=change: next_step(change, seen, avoid),  # type: ignore[misc]
                 deadline=self._deadline,
@@ -167,7 +171,7 @@ class Relocation:
             if not change.departing:
                 await self._wish(
                     change.gid,
-                    lambda group, wishes, gid=change.gid: replication_factor.after(  # type: ignore[misc]
+                    lambda group, wishes, gid=change.gid: replication_factor.factors_after_change(  # type: ignore[misc]
                         gid, len(group.voters), wishes
                     ),
                 )
@@ -189,7 +193,7 @@ class Relocation:
             await asyncio.sleep(PAUSE_SECONDS)
         if decide(found[1], self._wishes) == self._wishes:
             return
-        left = max(self._deadline - asyncio.get_running_loop().time(), WISH_SECONDS)
+        left = max(self._deadline - asyncio.get_running_loop().time(), REPLICATION_FACTOR_SECONDS)
         self._wishes = await self._client.set_replication_factor(
             partial(decide, found[1]), timeout=left
         )
@@ -267,12 +271,12 @@ class Relocation:
                     raise
                 await self._meet_new_nodes()
             else:
-                return fragile(await self._operator.observe())
+                return fragile_groups(await self._operator.observe())
 
     async def _meet_new_nodes(self) -> None:
         """While a cluster is founded, its nodes register after the controller's first answer."""
         try:
-            nodes = (await self._client.newest(timeout=WISH_SECONDS)).directory.nodes
+            nodes = (await self._client.newest(timeout=REPLICATION_FACTOR_SECONDS)).directory.nodes
         except ControllerUnavailable:
             return  # that is waited for, too
         self._operator = self._operator.with_nodes({str(n): at.client for n, at in nodes.items()})

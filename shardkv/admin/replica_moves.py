@@ -20,7 +20,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from raft.core.membership import VOTERS_MAX
 from shardctrler.types import CONTROLLER
-from shardkv.admin.bootstrap import Complete, RemoveLearners, Wait, too_few
+from shardkv.admin.bootstrap import Complete, RemoveLearners, Wait, too_few_voters_warning
 from shardkv.limits import COPIES
 from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus, Seen, leader_of
 from shardkv.util.text import named
@@ -174,7 +174,7 @@ def next_wait(seen: Seen) -> ReplicaMoveStep:
     return Complete()
 
 
-def fragile(seen: Seen) -> tuple[int, ...]:
+def fragile_groups(seen: Seen) -> tuple[int, ...]:
     """The groups of one or two voters: they stand still while one node is away,
     however whole they are."""
     led = ((gid, leader_of(gid, seen)) for gid in groups_of(seen))
@@ -200,17 +200,17 @@ def groups_of(seen: Seen) -> tuple[int, ...]:
     return tuple(sorted({replica.gid for replica in replicas if not replica.superseded}))
 
 
-def cost(voters: Sequence[MemberStatus], group: ReplicaStatus, seen: Seen) -> str:
+def check_quorum_risk(voters: Sequence[MemberStatus], group: ReplicaStatus, seen: Seen) -> str:
     """Why a group must not be left with these voters now; "" if it may be.
 
     Args:
         voters: Those that stay.
         group: Its leader's replica.
     """
-    return cost_of(len(voters), sum(_lives(member, group, seen) for member in voters))
+    return quorum_risk(len(voters), sum(_lives(member, group, seen) for member in voters))
 
 
-def cost_of(voters: int, alive: int) -> str:
+def quorum_risk(voters: int, alive: int) -> str:
     """Why a group must not be left with so many voters, so many of them alive; "" if it may be."""
     needed = voters // 2 + 1
     return "" if alive >= needed else f"would leave {alive} of {voters} alive, and {needed} decide"
@@ -285,11 +285,11 @@ def _impossible(change: MemberChange, group: ReplicaStatus, seen: Seen) -> Refus
     if count > VOTERS_MAX:
         return Refuse(f"{title(change.gid)} would have {count} replicas, {VOTERS_MAX} are allowed")
     alive = sum(_lives(member, group, seen) for member in staying)
-    reason = cost_of(count, alive + len(missing))  # newcomers have caught up before they count
+    reason = quorum_risk(count, alive + len(missing))  # newcomers have caught up before they count
     if reason:
         dead = [member.node for member in staying if not _lives(member, group, seen)]
         return Refuse(f"{reason} in {title(change.gid)}: {', '.join(dead)} must come back first")
-    risk = too_few(count, len(seen)) if count < len(group.voters) else ""
+    risk = too_few_voters_warning(count, len(seen)) if count < len(group.voters) else ""
     if risk and not change.few_copies:
         return Refuse(
             f"{title(change.gid)} as asked for: {risk}. `shardkv ctl replace` moves a replica "

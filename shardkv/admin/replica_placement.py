@@ -29,7 +29,7 @@ def place(location: str, machine: str) -> Place:
     return parts[-DEPTH_MAX:]
 
 
-def shared(one: Place, other: Place) -> int:
+def common_depth(one: Place, other: Place) -> int:
     """How many parts two places have in common, from the most general on."""
     for depth, (here, there) in enumerate(zip(one, other, strict=False)):
         if here != there:
@@ -43,33 +43,35 @@ _WEIGHTS: Final = tuple(
 """Of a pair, by how many parts it shares."""
 
 
-def nearness(one: Place, others: Iterable[Place]) -> int:
+def added_closeness(one: Place, others: Iterable[Place]) -> int:
     """What one more copy adds to `closeness`."""
-    return sum([_WEIGHTS[shared(one, other)] for other in others])
+    return sum([_WEIGHTS[common_depth(one, other)] for other in others])
 
 
 def closeness(places: Iterable[Place]) -> int:
     """The smaller, the better: 0 where no two places have anything in common."""
-    return sum([_WEIGHTS[shared(one, other)] for one, other in combinations(places, 2)])
+    return sum([_WEIGHTS[common_depth(one, other)] for one, other in combinations(places, 2)])
 
 
-def stopped_by(places: Sequence[Place], depth: int) -> Place:
+def fatal_failure_domain(places: Sequence[Place], depth: int) -> Place:
     """The place of so many parts whose loss takes a majority with it; () if there is none."""
     within = Counter([place[:depth] for place in places if len(place) >= depth])
     place, lost = max(within.items(), key=lambda found: found[1], default=((), 0))
     return place if 2 * (len(places) - lost) <= len(places) else ()
 
 
-def needless_risk(places: Sequence[Place], best: Sequence[Place]) -> Place:
+def avoidable_failure_domain(places: Sequence[Place], best: Sequence[Place]) -> Place:
     """The widest place whose loss would stop a group, though none of that width would if its copies
     were at `best`; () if there is none."""
     for depth in range(1, DEPTH_MAX + 1):
-        if (lost := stopped_by(places, depth)) and not stopped_by(best, depth):
+        if (lost := fatal_failure_domain(places, depth)) and not fatal_failure_domain(best, depth):
             return lost
     return ()
 
 
-def apart(nodes: Mapping[str, Place], count: int, beside: Sequence[Place] = ()) -> tuple[str, ...]:
+def pick_spread_nodes(
+    nodes: Mapping[str, Place], count: int, beside: Sequence[Place] = ()
+) -> tuple[str, ...]:
     """Nodes that are as far apart as can be; fewer if there are not so many.
 
     One after the other is chosen. Of several that are as far from those before, it is one of where
@@ -86,7 +88,9 @@ def apart(nodes: Mapping[str, Place], count: int, beside: Sequence[Place] = ()) 
         return [-crowds[within] for within in _around(place)]
 
     while left and len(chosen) < count:
-        best = min(left, key=lambda node: (nearness(left[node], there), lonely(left[node]), node))
+        best = min(
+            left, key=lambda node: (added_closeness(left[node], there), lonely(left[node]), node)
+        )
         chosen.append(best)
         there.append(left.pop(best))
     return tuple(chosen)

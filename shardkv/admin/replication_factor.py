@@ -11,7 +11,7 @@ copies (`healing/planner.py`). The number comes from whoever decides about copie
   a copy more than it was wished to have, which harms nobody.
 
 Where nobody has decided, as where an embedded store became a node and others joined it, a cluster
-that grows by itself is to have three copies (`wished_in`).
+that grows by itself is to have three copies (`desired_replication`).
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -24,7 +24,7 @@ from shardctrler.replication_factor import (
     replication_factors_in,
 )
 from shardctrler.types import CONTROLLER, Directory, View
-from shardkv.admin.bootstrap import shortage
+from shardkv.admin.bootstrap import under_replication_warning
 from shardkv.admin.cordons import out_of_service
 from shardkv.admin.operator import Operator
 from shardkv.admin.replica_moves import MemberChange
@@ -33,7 +33,7 @@ from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen, leader_of
 from shardkv.util.text import named
 
 
-def wished_in(directory: Directory) -> ReplicationFactors:
+def desired_replication(directory: Directory) -> ReplicationFactors:
     """How many copies groups are to have: what somebody said, or else what growth makes of it. One
     node alone is what somebody wanted who began so: nothing is missing there."""
     said = replication_factors_in(directory)
@@ -41,7 +41,9 @@ def wished_in(directory: Directory) -> ReplicationFactors:
     return said._replace(every=COPIES) if unsaid else said
 
 
-def shortages(view: View | None, statuses: Iterable[NodeStatus]) -> tuple[str, ...]:
+def under_replication_warnings(
+    view: View | None, statuses: Iterable[NodeStatus]
+) -> tuple[str, ...]:
     """A sentence for each group that has fewer copies than it was wished to have.
 
     Args:
@@ -51,23 +53,26 @@ def shortages(view: View | None, statuses: Iterable[NodeStatus]) -> tuple[str, .
     """
     if view is None:
         return ()
-    wishes, nodes = wished_in(view.directory), len(view.directory.nodes)
+    wishes, nodes = desired_replication(view.directory), len(view.directory.nodes)
     copies = {int(gid): len(view.members(gid)) for gid in view.config.groups}
     held = [replica for status in statuses for replica in status.replicas if not replica.superseded]
     for replica in sorted(held, key=lambda replica: replica.membership_at):
         if replica.gid in (CONTROLLER, *copies):  # the directory hears of it a moment later
             copies[replica.gid] = len(replica.voters)
     copies = dict(sorted(copies.items()))
-    found = (shortage(gid, count, wishes.of(gid), nodes) for gid, count in copies.items())
+    found = (
+        under_replication_warning(gid, count, wishes.of(gid), nodes)
+        for gid, count in copies.items()
+    )
     return tuple(filter(None, found))
 
 
-def spare(view: View | None, statuses: Sequence[NodeStatus]) -> str:
+def spare_node_advice(view: View | None, statuses: Sequence[NodeStatus]) -> str:
     """What to do with nodes that hold nothing and that no group lacks; "" if there are none.
 
     Nodes that are out of service are not spares.
     """
-    if view is None or shortages(view, statuses):
+    if view is None or under_replication_warnings(view, statuses):
         return ""
     excluded = out_of_service(view.directory)
     statuses = [one for one in statuses if one.node not in excluded]
@@ -90,7 +95,7 @@ def spare(view: View | None, statuses: Sequence[NodeStatus]) -> str:
     )
 
 
-def as_founded(copies: Mapping[int, int], asked: int, founders: int) -> ReplicationFactors:
+def initial_replication(copies: Mapping[int, int], asked: int, founders: int) -> ReplicationFactors:
     """What a cluster was wished to have that was founded by a version which did not remember it.
 
     Args:
@@ -104,7 +109,7 @@ def as_founded(copies: Mapping[int, int], asked: int, founders: int) -> Replicat
     return ReplicationFactors(asked, {gid: count for gid, count in copies.items() if count < given})
 
 
-async def remember_founding(
+async def record_initial_replication(
     client: ControllerClient, operator: Operator, *, asked: int, founders: int, timeout: float
 ) -> bool:
     """Have the controller remember how many copies the cluster was founded to have, if nobody has
@@ -121,10 +126,10 @@ async def remember_founding(
         return True
     nodes = {str(node): found.client for node, found in view.directory.nodes.items()}
     seen = await operator.with_nodes(nodes).observe()
-    copies = copies_of((CONTROLLER, *view.config.groups), seen)
+    copies = voter_counts((CONTROLLER, *view.config.groups), seen)
     if copies is None:
         return False
-    founded = as_founded(copies, asked, founders)
+    founded = initial_replication(copies, asked, founders)
     await client.set_replication_factor(
         lambda said: said if said.every else ReplicationFactors(asked, {**founded.own, **said.own}),
         timeout=timeout,
@@ -132,7 +137,7 @@ async def remember_founding(
     return True
 
 
-def copies_of(gids: Iterable[int], seen: Seen) -> dict[int, int] | None:
+def voter_counts(gids: Iterable[int], seen: Seen) -> dict[int, int] | None:
     """How many voters each group has; None while one has no leader or is changing."""
     copies = {}
     for gid in gids:
@@ -143,7 +148,7 @@ def copies_of(gids: Iterable[int], seen: Seen) -> dict[int, int] | None:
     return copies
 
 
-def before(
+def factors_before_change(
     change: MemberChange, group: ReplicaStatus, wishes: ReplicationFactors
 ) -> ReplicationFactors:
     """The wishes with which healing leaves alone what a change takes away."""
@@ -155,7 +160,7 @@ def before(
     return wishes if 0 < wishes.of(change.gid) <= left else _told(wishes, change.gid, left)
 
 
-def after(gid: int, copies: int, wishes: ReplicationFactors) -> ReplicationFactors:
+def factors_after_change(gid: int, copies: int, wishes: ReplicationFactors) -> ReplicationFactors:
     """The wishes once a group was given copies: no fewer than it has, and its own number is
     forgotten when it has what all are to have."""
     if not 0 < wishes.own.get(gid, 0) < copies:

@@ -19,7 +19,7 @@ from labrpc.transport import Transport
 from shardctrler.client import ControllerClient
 from shardctrler.errors import AccessChanged
 from shardkv.access import tokens
-from shardkv.access.rules import refusal_of
+from shardkv.access.rules import from_rpc_refusal
 from shardkv.access.table import (
     ALL,
     ANYBODY,
@@ -63,37 +63,37 @@ class UserPermissions(NamedTuple):
     writes: tuple[bytes, ...] = ()
 
 
-NO_RIGHTS: Final = UserPermissions()
-EVERYTHING: Final = UserPermissions(operates=True)
+NO_PERMISSIONS: Final = UserPermissions()
+ALL_PERMISSIONS: Final = UserPermissions(operates=True)
 ALL_KEYS: Final = UserPermissions(writes=(ALL,))
 
 
 # Edits
 
 
-def added(
+def with_new_user(
     table: UserTable,
     name: str,
-    rights: UserPermissions = NO_RIGHTS,
+    rights: UserPermissions = NO_PERMISSIONS,
     certificates: Iterable[str] = (),
 ) -> UserTable:
     """With a new user, who has no secret yet."""
     if table.user(tokens.check_name(name)) is not None:
         raise InvalidArgument(f"there is a user {name} already: `shardkv user set` changes rights")
     return with_certificates(
-        with_rights(table.with_user(User(name)), name, rights), name, certificates
+        with_permissions(table.with_user(User(name)), name, rights), name, certificates
     )
 
 
-def removed(table: UserTable, name: str) -> UserTable:
+def with_user_removed(table: UserTable, name: str) -> UserTable:
     if name == ANYBODY:
         raise InvalidArgument(
             f"{ANYBODY} is whoever shows nothing, and stays: `shardkv access on` takes its rights"
         )
-    return table.without_user(existing(table, name).name)
+    return table.without_user(require_user(table, name).name)
 
 
-def with_rights(table: UserTable, name: str, rights: UserPermissions) -> UserTable:
+def with_permissions(table: UserTable, name: str, rights: UserPermissions) -> UserTable:
     """With these rights for a user, instead of the former ones."""
     reads, writes = (tuple(dict.fromkeys(some)) for some in (rights.reads, rights.writes))
     if (most := max(len(reads), len(writes))) > PREFIXES_MAX:
@@ -102,7 +102,7 @@ def with_rights(table: UserTable, name: str, rights: UserPermissions) -> UserTab
         )
     if (longest := max(map(len, (*reads, *writes)), default=0)) > PREFIX_BYTES_MAX:
         raise InvalidArgument(f"a prefix has at most {PREFIX_BYTES_MAX} bytes, not {longest}")
-    user = existing(table, name)
+    user = require_user(table, name)
     return table.with_user(user._replace(operates=rights.operates, reads=reads, writes=writes))
 
 
@@ -113,18 +113,18 @@ def with_certificates(table: UserTable, name: str, certificates: Iterable[str]) 
         raise InvalidArgument(
             f"a user has at most {CERTIFICATE_NAMES_MAX} names in certificates, not {len(names)}"
         )
-    return table.with_user(existing(table, name)._replace(certificates=names))
+    return table.with_user(require_user(table, name)._replace(certificates=names))
 
 
 def with_token(table: UserTable, token: Credential) -> UserTable:
     """With one more token for its user. Those before it go on."""
-    user = existing(table, token.name)
+    user = require_user(table, token.name)
     return _with_secrets(table, user, (*user.secrets, _stored(SecretKind.TOKEN, token)))
 
 
 def without_old_tokens(table: UserTable, name: str, *, keep: int = 1) -> UserTable:
     """Without a user's tokens, but for the `keep` newest."""
-    user = existing(table, name)
+    user = require_user(table, name)
     held = [secret for secret in user.secrets if secret.kind is SecretKind.TOKEN]
     old = held[: max(0, len(held) - keep)]
     return _with_secrets(table, user, [secret for secret in user.secrets if secret not in old])
@@ -132,15 +132,15 @@ def without_old_tokens(table: UserTable, name: str, *, keep: int = 1) -> UserTab
 
 def with_password(table: UserTable, name: str, password: str | None) -> UserTable:
     """With this password for a user, instead of the former one; None: without any."""
-    user = existing(table, name)
+    user = require_user(table, name)
     kept = [secret for secret in user.secrets if secret.kind is not SecretKind.PASSWORD]
     if password is not None:
-        made = tokens.of_password(name, tokens.check_password(password), table.salt)
+        made = tokens.derive_credential(name, tokens.check_password(password), table.salt)
         kept.append(_stored(SecretKind.PASSWORD, made))
     return _with_secrets(table, user, kept)
 
 
-def existing(table: UserTable, name: str) -> User:
+def require_user(table: UserTable, name: str) -> User:
     user = table.user(name)
     if user is None:
         raise InvalidArgument(f"there is no user {quoted(name)}: see `shardkv user list`")
@@ -344,4 +344,4 @@ def _is_answer(said: Said) -> bool:
 
 
 def _is_refusal(said: Said) -> bool:
-    return isinstance(said, Refused) and refusal_of(said) is not None
+    return isinstance(said, Refused) and from_rpc_refusal(said) is not None

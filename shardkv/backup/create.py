@@ -58,7 +58,7 @@ from shardkv.util.backoff import RateLimit
 CALL_SECONDS: Final = 5.0
 CLOSE_SECONDS: Final = 1.0
 PAUSE_SECONDS: Final = 0.1
-STILL_SECONDS: Final = 2.0
+TRANSACTION_PAUSE_SECONDS: Final = 2.0
 """For so long groups begin no transactions over several groups, unless they may go on sooner."""
 LEVEL_OVER_GROUPS: Final = 3
 """Groups below this level have no transactions over several groups."""
@@ -152,7 +152,7 @@ class BackupCreator:
             try:
                 view = await self._controller.newest()
                 seen = await self._observe(view)
-                stood = await self._stand_still(view, seen, STILL_SECONDS)
+                stood = await self._stand_still(view, seen, TRANSACTION_PAUSE_SECONDS)
                 self._whole = any(one.level >= LEVEL_OVER_GROUPS for one in stood.values())
                 await self._open_all(view, seen, sources)
                 self._check_settled(view, sources)

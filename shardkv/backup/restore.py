@@ -77,9 +77,9 @@ from shardkv.admin.cluster_init import (
     NODES_MAX,
     REPLICAS_DEFAULT,
     ClusterOptions,
-    founding,
+    group_specs,
     make_node,
-    wishes_of,
+    new_cluster_file,
 )
 from shardkv.backup import files
 from shardkv.backup.create import BackupFailed
@@ -110,7 +110,7 @@ from shardkv.statemachine.rows import (
 from shardkv.util.text import quoted, shown
 
 RESTORING: Final = "restoring.lock"
-FOUNDER: Final = ReplicaId(1)
+BOOTSTRAP_NODE: Final = ReplicaId(1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,7 +160,7 @@ def restore_to(
     lock = _made_aside(aside)
     try:
         _fill(directory, manifest, file, aside, settings, progress)
-        plan = RestorePlan(wishes_of(file), file.copies, auto_grow_enabled(old))
+        plan = RestorePlan(group_specs(file), file.copies, auto_grow_enabled(old))
         plan.write(aside / file.controller[0])
         if access.version:
             for name in file.nodes:
@@ -234,10 +234,10 @@ def _planned(
         shards=manifest.nshards,
         base_port=shape.base_port,
     )
-    file = founding(plan, secrets.token_hex(16))
+    file = new_cluster_file(plan, secrets.token_hex(16))
     name_of = dict(zip(file.nodes, names, strict=True))
     members = {}
-    for group, planned in zip(manifest.groups, wishes_of(file), strict=True):
+    for group, planned in zip(manifest.groups, group_specs(file), strict=True):
         nodes = [name_of[node] for node in planned.nodes]
         # A group that was given more voters than the replication factor keeps that number.
         extra = 0 if shape.replicas else max(0, len(group.nodes) - len(nodes))
@@ -358,8 +358,10 @@ def _fill(
 
 
 def _birth(gid: GroupId, node: str, file: ClusterFile) -> GroupBootstrap:
-    record = ReplicaRecord(gid, GroupUuid(secrets.token_bytes(16)), FOUNDER, secrets.randbits(63))
-    return GroupBootstrap(record, Member(FOUNDER, NodeId(node), file.nodes[node].peer))
+    record = ReplicaRecord(
+        gid, GroupUuid(secrets.token_bytes(16)), BOOTSTRAP_NODE, secrets.randbits(63)
+    )
+    return GroupBootstrap(record, Member(BOOTSTRAP_NODE, NodeId(node), file.nodes[node].peer))
 
 
 def _founder_as_member(birth: GroupBootstrap, file: ClusterFile) -> GroupMember:
@@ -379,12 +381,14 @@ async def _plant_in(
     try:
         last = EntryId(Index(group.index), Term(group.term))
         term = Term(max(group.newest_term, group.term) + 1)
-        await plant(databases.log_store, databases.data_disk, birth, last, term, chunks, rewrite)
+        await create_first_replica(
+            databases.log_store, databases.data_disk, birth, last, term, chunks, rewrite
+        )
     finally:
         await databases.close()
 
 
-async def plant(
+async def create_first_replica(
     log_store: LogStore,
     data_disk: Disk,
     birth: GroupBootstrap,

@@ -10,7 +10,7 @@ from typing import Final
 from shardkv.protocol.backup import LeaderState, PendingParticipant
 from shardkv.server.group import GroupServer
 
-PARTS_SECONDS: Final = 1.0
+PARTICIPANTS_SECONDS: Final = 1.0
 """So long a group waits for the parts that it has. They are finished in milliseconds, unless a
 client died."""
 LOOK_SECONDS: Final = 0.01
@@ -24,7 +24,7 @@ async def stand_still(server: GroupServer, seconds: float) -> LeaderState | None
         RaftError: nobody confirmed that this one still leads.
     """
     loop = asyncio.get_running_loop()
-    until = loop.time() + PARTS_SECONDS
+    until = loop.time() + PARTICIPANTS_SECONDS
     server.door.stand_still(seconds)
     while True:
         await server.rsm.read()

@@ -16,7 +16,7 @@ from shardctrler.types import CONTROLLER, ConfigNumber, ShardConfig, ShardId, Vi
 from shardkv.admin import configuration
 from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.configuration import GID_MAX
-from shardkv.admin.replication_factor import wished_in
+from shardkv.admin.replication_factor import desired_replication
 from shardkv.cli.connection import controller
 from shardkv.cli.options import Switch
 from shardkv.cli.request import (
@@ -167,7 +167,9 @@ def query(request: Request, number: int | None) -> None:
         async with controller(request, "ctl") as (client, _):
             if number is not None:
                 return await client.config(ConfigNumber(number), timeout=request.timeout)
-            return configuration.as_of_now(await client.newest(timeout=request.timeout))
+            return configuration.config_with_current_members(
+                await client.newest(timeout=request.timeout)
+            )
 
     config = run(work())
     if request.as_json:
@@ -186,7 +188,7 @@ def _preview(request: Request, change: Callable[[View], Change]) -> None:
     async def work() -> tuple[ShardConfig, ShardConfig]:
         async with controller(request, "ctl") as (client, _):
             view = await client.newest(timeout=request.timeout)
-            return view.config, configuration.previewed(view, change(view))
+            return view.config, configuration.preview_config(view, change(view))
 
     before, after = run(work())
     moved = configuration.moves(before, after)
@@ -284,7 +286,7 @@ def copies(request: Request, number: int | None, group: int | None, dry_run: boo
                 )
             view = await client.newest(timeout=request.timeout)
             if number is None:
-                wishes = wished_in(view.directory)
+                wishes = desired_replication(view.directory)
             else:
                 wishes = told(
                     replication_factors_in(view.directory), number, group

@@ -19,7 +19,7 @@ from labrpc.transport import Address
 from shardctrler.client import ControllerClient
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
 from shardctrler.errors import Unavailable as ControllerUnavailable
-from shardkv.access.rules import refusal, refusal_of
+from shardkv.access.rules import denial_message, from_rpc_refusal
 from shardkv.cli.request import Request, all_down, known_homes
 from shardkv.client.credentials import Login, credential_for, fetch_identity, with_stored_spelling
 from shardkv.client.discovery import find_cluster
@@ -48,7 +48,7 @@ class ClusterConnection:
         """Refuse at once who would be refused in the middle of the work, where that looks like a
         node that is not well. The nodes judge in any case. Raises NotAllowed."""
         if self.who is not None and not self.who.operates:
-            raise refusal(self.who.name, "operate this cluster")
+            raise denial_message(self.who.name, "operate this cluster")
 
     async def survey(self) -> Survey:
         """Ask all nodes once how they are. Raises NotAllowed: see `check_let_in`."""
@@ -72,7 +72,7 @@ def check_let_in(answers: Iterable[object]) -> None:
         NotAllowed: the asker has lost its rights since it connected.
     """
     for said in answers:
-        if isinstance(said, Refused) and (error := refusal_of(said)) is not None:
+        if isinstance(said, Refused) and (error := from_rpc_refusal(said)) is not None:
             raise error
 
 

@@ -17,7 +17,7 @@ import click
 from labrpc.transport import Transport
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId
-from shardkv.admin.replication_factor import spare
+from shardkv.admin.replication_factor import spare_node_advice
 from shardkv.cli.connection import controller, reach
 from shardkv.cli.request import Request, print_json, run, talks
 from shardkv.diagnosis.ask_nodes import ask
@@ -461,7 +461,9 @@ def plan(request: Request) -> None:
     if request.as_json:
         print_json({**health_json(report), "not_served": faults})
     else:
-        idle = spare(found.view, [status for status in found.seen.values() if status is not None])
+        idle = spare_node_advice(
+            found.view, [status for status in found.seen.values() if status is not None]
+        )
         lines = [*faults, _plan_text(report).rstrip("\n"), *([idle] if idle else [])]
         sys.stdout.write("\n".join(lines) + "\n")
 

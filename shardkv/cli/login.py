@@ -13,7 +13,7 @@ from typing import Final
 import click
 
 from shardkv.access.table import ALL, ANYBODY, User
-from shardkv.access.tokens import Credential, check_name, of_password, read_token
+from shardkv.access.tokens import Credential, check_name, derive_credential, read_token
 from shardkv.cli.connection import find, reach
 from shardkv.cli.failures import misused, refused
 from shardkv.cli.request import Request, run, say_done, talks
@@ -75,7 +75,9 @@ def login(request: Request, name: str | None) -> None:
         if (token := read_token(typed.text)) is not None:
             tokens = [token]
         else:
-            tokens = [of_password(name, spelling, found.salt) for spelling in dict.fromkeys(typed)]
+            tokens = [
+                derive_credential(name, spelling, found.salt) for spelling in dict.fromkeys(typed)
+            ]
     if name not in (None, tokens[0].name):
         raise misused(f"that is a token of {tokens[0].name}")
     token, who = _accepted(request, tokens)

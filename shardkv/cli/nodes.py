@@ -25,7 +25,7 @@ from shardkv.admin.cluster_init import (
     REPLICAS_MAX,
     SHARDS_DEFAULT,
     ClusterOptions,
-    foreseen,
+    preview_cluster,
 )
 from shardkv.cli.options import ports_chosen
 from shardkv.cli.request import (
@@ -316,7 +316,7 @@ def up(
     )
 
     with location_check.unusable(data):
-        count = len(foreseen(plan).nodes)
+        count = len(preview_cluster(plan).nodes)
     click.echo(f"starting {count} node{'s'[: count > 1]} in {short(str(data))} ...", err=True)
 
     from shardkv.process.up import up as launch  # it takes a moment: what is said comes first
@@ -411,7 +411,7 @@ def init(
         return _addresses(node, client or by_others(node, known), peer, http)
 
     def secret_of(cluster: bytes) -> bytes:
-        return told or node_directory.secret_beside(data, cluster)
+        return told or node_directory.secret_from_sibling_node(data, cluster)
 
     found, addresses = run(_ask(request, settings, placed, secret_of))
     node_directory.create(

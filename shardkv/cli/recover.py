@@ -24,7 +24,12 @@ from shardkv.protocol.recovery import SurvivingReplica
 from shardkv.recovery import controller_history, lost_shards
 from shardkv.recovery.abandon_group import Abandoner
 from shardkv.recovery.abandoned_shards import Losses
-from shardkv.recovery.assessment import Assessment, RecoveryRefused, choice_of, explained
+from shardkv.recovery.assessment import (
+    Assessment,
+    RecoveryRefused,
+    choose_survivor,
+    describe_assessment,
+)
 from shardkv.recovery.controller_history import MissedChanges
 from shardkv.recovery.lost_shards import ForgottenShard, ShardOutcomes
 from shardkv.recovery.recover_group import Recoverer, check_history
@@ -262,7 +267,7 @@ def _foretell(
             leader = _leader(planned.found)
             if names and leader:
                 return [_growth(gid, leader, names)]
-            choice = choice_of(planned.found, although_former=although_former)
+            choice = choose_survivor(planned.found, although_former=although_former)
             grown = [_growth(gid, choice.node, names)] if names else []
             if gid == CONTROLLER:
                 check_history(choice, planned.missed)
@@ -482,12 +487,12 @@ async def _lost_with(reached: ReachableCluster, gid: int) -> Losses | None:
 def _lines(planned: RecoveryPreview) -> list[str]:
     """A plan in words. The last line says what to type next."""
     found, fates, missed, lost = planned
-    lines = explained(found)
+    lines = describe_assessment(found)
     choice = found.choice
     if missed is not None:
-        lines[-1:-1] = controller_history.explained(missed)
+        lines[-1:-1] = controller_history.describe_missed_changes(missed)
     if fates is not None:
-        lines[-1:-1] = lost_shards.explained(fates)
+        lines[-1:-1] = lost_shards.describe_shard_outcomes(fates)
     elif choice is not None and not found.alive and found.gid != CONTROLLER:
         lines[-1:-1] = [
             f"NOT KNOWN: {choice.node} does not say how its shards stand; some may begin anew, "

@@ -90,7 +90,7 @@ def _file_of(addresses: Sequence[str]) -> "ClusterFile | None":
 def all_down(addresses: Sequence[str], error: Unavailable) -> Unavailable:
     """The error if no node answers: where `shardkv up` made the cluster, it says what starts it."""
     file = _file_of(addresses)
-    from shardkv.diagnosis.quorum_loss import silence  # seldom needed
+    from shardkv.diagnosis.quorum_loss import describe_no_response  # seldom needed
 
     closed = all(why.endswith("Connection refused") for why in error.silent.values())
     if file is None or not closed:  # else a certificate may be wrong, say
@@ -101,7 +101,7 @@ def all_down(addresses: Sequence[str], error: Unavailable) -> Unavailable:
         command = " & ".join(home.command for home in homes)
     else:
         command = shlex.join(["shardkv", "up", "--data", short(str(data))])
-    return unavailable(silence(len(homes), command))
+    return unavailable(describe_no_response(len(homes), command))
 
 
 def _is_up(data: Path) -> bool:

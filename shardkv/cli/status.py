@@ -23,7 +23,7 @@ from rich.text import Text
 from labrpc.errors import Refused
 from shardctrler.node_states import NodeState, states_in
 from shardctrler.types import CONTROLLER
-from shardkv.admin.replication_factor import shortages, spare
+from shardkv.admin.replication_factor import spare_node_advice, under_replication_warnings
 from shardkv.cli.connection import ClusterConnection, loads, reach
 from shardkv.cli.explain import disk_words, health_json, health_report
 from shardkv.cli.hinted_writes import kept_by, prefixes_of, unlike
@@ -324,8 +324,13 @@ class StatusView:
         at_risk = report.at_risk if report is not None else ()
         self.kept = kept
         keeping = [line for about in kept.values() for line in about.sentences]
-        self.warnings = (*shortages(found.view, answered), *at_risk, *keeping, *unlike(kept))
-        self.spare = spare(found.view, answered)
+        self.warnings = (
+            *under_replication_warnings(found.view, answered),
+            *at_risk,
+            *keeping,
+            *unlike(kept),
+        )
+        self.spare = spare_node_advice(found.view, answered)
         self.view = found.view
         self.states = {} if found.view is None else states_in(found.view.directory)
         self.totals = totals(told)

@@ -27,7 +27,7 @@ from shardkv.cli.connection import ClusterConnection, check_let_in, controller, 
 from shardkv.cli.explain import health_report
 from shardkv.cli.node_health import ALIVE, DEAD, SUSPECT
 from shardkv.cli.request import Request, Seconds, known_homes, print_json, run, talks
-from shardkv.diagnosis.ask_nodes import ask_around
+from shardkv.diagnosis.ask_nodes import fetch_newest_view
 from shardkv.healing.planner import Health
 from shardkv.http.cluster import Sample, cluster_document
 from shardkv.protocol.admin import NodeLoad, NodeStatus
@@ -416,4 +416,4 @@ class _Poller:
             if self._view is not None:
                 return None
             nodes = [Address(at) for at in self._reached.addresses]
-            return await ask_around(self._reached.transport, nodes)
+            return await fetch_newest_view(self._reached.transport, nodes)

@@ -198,7 +198,7 @@ def add(
     token, typed = _new_token(name), None
 
     def edit(table: UserTable) -> UserTable:
-        table = edits.added(table, name, rights, certificates)
+        table = edits.with_new_user(table, name, rights, certificates)
         table = edits.with_token(table, token) if file is not None else table
         return edits.with_password(table, name, typed)
 
@@ -245,7 +245,7 @@ def set_(
 
     def edit(table: UserTable) -> UserTable:
         if any(rights) or no_rights:
-            table = edits.with_rights(table, name, rights)
+            table = edits.with_permissions(table, name, rights)
         if certificates or no_cert:
             table = edits.with_certificates(table, name, certificates)
         return table
@@ -302,7 +302,7 @@ def password(request: Request, name: str, drop: bool) -> None:
     """
     typed = None
     if not drop:
-        _rehearse(request, lambda table: table.with_user(edits.existing(table, name)))
+        _rehearse(request, lambda table: table.with_user(edits.require_user(table, name)))
         typed = _new_password(name)
     done = _change(request, lambda table: edits.with_password(table, name, typed))
     lines = _log_in(request, done, name, typed) if typed is not None else []
@@ -314,7 +314,7 @@ def password(request: Request, name: str, drop: bool) -> None:
 @operates
 def remove(request: Request, name: str) -> None:
     """Remove a user. Its connections, watches and downloads end. Its keys stay."""
-    done = _change(request, lambda table: edits.removed(table, name))
+    done = _change(request, lambda table: edits.with_user_removed(table, name))
     _finish(request, done, {"user": name, "removed": True}, [f"{name} is removed"])
 
 
@@ -351,10 +351,10 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
     It needs an operator who can log in, and an answer from every node. It shows who may operate,
     since until now anybody could have made a user, and asks for a yes.
     """
-    rights = edits.ALL_KEYS if keep_keys else edits.NO_RIGHTS
+    rights = edits.ALL_KEYS if keep_keys else edits.NO_PERMISSIONS
 
     def closed(table: UserTable) -> UserTable:
-        return edits.with_rights(table, ANYBODY, rights)
+        return edits.with_permissions(table, ANYBODY, rights)
 
     async def look() -> tuple[UserTable, list[tuple[str, ConnectedClient]]]:
         async with controller(request, SENDER) as (client, reached):
@@ -389,7 +389,9 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
 @operates
 def off(request: Request) -> None:
     """Let `anybody` do everything again. The users stay, and their tokens hold."""
-    done = _change(request, lambda table: edits.with_rights(table, ANYBODY, edits.EVERYTHING))
+    done = _change(
+        request, lambda table: edits.with_permissions(table, ANYBODY, edits.ALL_PERMISSIONS)
+    )
     _finish(request, done, {"access": "off"}, ["access is off: everybody may do everything"])
 
 
@@ -520,7 +522,7 @@ def _report(
     of_secrets: bool = False,
 ) -> None:
     known = done.changed.users
-    one = edits.existing(known.table, name)
+    one = edits.require_user(known.table, name)
     first = (
         f"{name} is known by {_known_by(one)}" if of_secrets else f"{name} may {rights_text(one)}"
     )
@@ -580,10 +582,10 @@ def _log_in(request: Request, done: _AppliedChange, name: str, typed: str) -> li
     except ConfigError:
         was_kept = False
     was_nobody = done.by_anybody or request.as_node is not None
-    if not was_kept and not (was_nobody and edits.existing(table, name).operates):
+    if not was_kept and not (was_nobody and edits.require_user(table, name).operates):
         return []
     try:
-        keep(done.cluster, tokens.of_password(name, typed, table.salt))
+        keep(done.cluster, tokens.derive_credential(name, typed, table.salt))
     except OSError as error:
         _warn(f"you are not logged in: {file}: {error.strerror}")
         return []

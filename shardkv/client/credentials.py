@@ -23,14 +23,14 @@ from labrpc.errors import Refused, RpcError
 from labrpc.grpc.discovery import ClusterInfo
 from labrpc.grpc.tls import Tls
 from labrpc.transport import Transport
-from shardkv.access.rules import refusal_of, refused
+from shardkv.access.rules import from_rpc_refusal, to_rpc_refusal
 from shardkv.access.tokens import (
     Credential,
     check_name,
-    of_password,
+    derive_credential,
+    explain_invalid_token,
     password_spellings,
     read_token,
-    why_no_token,
 )
 from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.errors import InvalidArgument, NotLoggedIn
@@ -106,7 +106,7 @@ class Login:
         def show(to: str) -> bytes:
             nonlocal credential
             if not self._may_go(to, tls):
-                raise refused(NotLoggedIn(f"{to}: {_IN_THE_CLEAR}"), _VERSION)
+                raise to_rpc_refusal(NotLoggedIn(f"{to}: {_IN_THE_CLEAR}"), _VERSION)
             if file is not None:
                 with suppress(ConfigError):  # it is being exchanged: the former one may still hold
                     credential = read_file(file)
@@ -118,7 +118,7 @@ class Login:
 @lru_cache(maxsize=16)
 def _made(login: Login, salt: bytes) -> Credential:
     """Once a process: it takes a fifth of a second."""
-    return of_password(login.name, login.password, salt)
+    return derive_credential(login.name, login.password, salt)
 
 
 async def with_stored_spelling(
@@ -182,7 +182,7 @@ async def fetch_identity(
         try:
             return await answer_of(transport, address, WHO, Identity, seconds=seconds)
         except Refused as said:
-            if error := refusal_of(said):
+            if error := from_rpc_refusal(said):
                 raise error from None
             return None  # it is starting, or of an older version
         except (RpcError, BadAdmin):
@@ -203,7 +203,7 @@ def read_file(file: Path) -> Credential:
     line = secret_files.read_line(file, "token file")
     if (found := read_token(line)) is not None:
         return found
-    why = why_no_token(line)
+    why = explain_invalid_token(line)
     del line
     raise ConfigError(f"{secret_files.name_of(file)} has no token: {why}")
 
@@ -253,7 +253,7 @@ def given(
                 return Login(file=Path(token).absolute(), may_be_seen=clear_login)
             if (found := read_token(token)) is None:
                 raise InvalidArgument(
-                    f"token= takes a token or the Path of its file: {why_no_token(token)}"
+                    f"token= takes a token or the Path of its file: {explain_invalid_token(token)}"
                 )
             return Login(found, may_be_seen=clear_login)
         if user is None and password is None:

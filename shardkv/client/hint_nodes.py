@@ -15,7 +15,7 @@ from typing import Final
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.transport import Address, Transport
 from raft.host.background import cancel_and_wait, start_background_task
-from shardkv.access.rules import refusal_of
+from shardkv.access.rules import from_rpc_refusal
 from shardkv.client.own_writes import OwnWrite, OwnWrites
 from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.errors import InvalidArgument, OutcomeUnknown, Unavailable
@@ -106,7 +106,7 @@ class HintNodes:
                     continue
                 if refusal.code == "INTERNAL" and act is not HintedOp.GET:
                     raise OutcomeUnknown(f"{home} failed: {refusal.message}") from None
-                raise refusal_of(refusal) or InvalidArgument(refusal.message) from None
+                raise from_rpc_refusal(refusal) or InvalidArgument(refusal.message) from None
             self._heard_at = self._loop.time()
             if _checked(told) is None:
                 return None
@@ -140,7 +140,7 @@ class HintNodes:
                 return await self._call(to, KEEP_2, question, seconds)
             except Refused as refusal:
                 # A 0.3.0 node denies an unknown method to a user who is not an operator.
-                if refusal.code != "UNIMPLEMENTED" and refusal_of(refusal) is None:
+                if refusal.code != "UNIMPLEMENTED" and from_rpc_refusal(refusal) is None:
                     raise
         told = await self._call(to, KEEP, question, seconds)
         if self._loop.time() > self._old_until:

@@ -29,7 +29,7 @@ from labrpc.errors import Refused, RpcError
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ShardId, View
-from shardkv.access.rules import refusal_of as denial_of
+from shardkv.access.rules import from_rpc_refusal as denial_of
 from shardkv.client.engine.arguments import invalid_timeout_error, seconds_of
 from shardkv.client.engine.group_calls import Network, Route
 from shardkv.client.engine.read_session import ReadSession, seal, unseal

@@ -35,7 +35,7 @@ from labrpc.errors import Refused, RpcError
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.types import ShardId, View
-from shardkv.access.rules import refusal_of
+from shardkv.access.rules import from_rpc_refusal
 from shardkv.client.blocking import LoopCaller
 from shardkv.client.change_feed import ChangeFeedPoller, FeedResponse
 from shardkv.client.engine.arguments import invalid_timeout_error, key_of, octets, seconds_of
@@ -468,7 +468,7 @@ class Feed:
                 await self._in_vain(view, gid, shards, to, members)
             return None
         except (RpcError, BadFrame) as error:
-            if isinstance(error, Refused) and (denied := refusal_of(error)):
+            if isinstance(error, Refused) and (denied := from_rpc_refusal(error)):
                 raise denied from None
             if isinstance(error, Refused) and error.code == "INVALID_ARGUMENT":
                 raise InvalidArgument(error.message) from None

@@ -55,7 +55,7 @@ OPENING_BYTES: Final = 64 * MIB
 PLENTY: Final = DiskUsage(1 << 40, 1 << 40)
 
 
-def space_of(directory: Path) -> DiskUsage:
+def disk_usage(directory: Path) -> DiskUsage:
     """The volume that a directory is on. Room that only root may use does not count as free."""
     found = shutil.disk_usage(directory)
     return DiskUsage(found.free, found.total)
@@ -200,7 +200,7 @@ def make_ballast(directory: Path, size: int, space: DiskUsage, percent_min: floa
     return size
 
 
-def give_up_ballast(directory: Path) -> int:
+def release_ballast(directory: Path) -> int:
     """Delete the ballast; returns how many bytes that freed, 0 if there was none."""
     path = directory / BALLAST_FILE
     try:

@@ -56,7 +56,7 @@ AUDIT_FILE: Final = "audit.log"
 LOCK_FILE: Final = "LOCK"
 LOCK_TRIES: Final = 3
 LOCK_PAUSE_SECONDS: Final = 0.005
-"""The pause between tries: `runner`, which only looks whether a node runs,
+"""The pause between tries: `running_pid`, which only looks whether a node runs,
 locks it for a moment."""
 ENDPOINTS_FILE: Final = "endpoints"
 RESTARTS_FILE: Final = "restarts"
@@ -72,7 +72,7 @@ NEW_NODE: Final = "remove the directory and give the cluster a new node"
 MAKING: Final = ".shardkv-making"
 """How the name of a directory ends that is not whole yet."""
 MAKING_SECONDS_MAX: Final = 30.0
-ROWS_A_LOOK: Final = 16
+ROWS_PER_CHECK: Final = 16
 TURN_SECONDS: Final = 0.02
 PROGRESS_SECONDS: Final = 5.0
 PROMISES: Final = ("promise-a", "promise-b")
@@ -91,13 +91,13 @@ def exists(directory: Path) -> bool:
         raise DataUnusable(f"{directory}: cannot be read: {error.strerror}{whose}") from error
 
 
-def drew(directory: Path) -> bool:
+def generated_cluster_id(directory: Path) -> bool:
     """Whether the cluster's id was drawn for this very directory
     (`process/cluster_formation.py`)."""
     return (directory / FOUNDER_FILE).exists()
 
 
-def secret_beside(directory: Path, cluster: bytes) -> bytes:
+def secret_from_sibling_node(directory: Path, cluster: bytes) -> bytes:
     """Return the cluster's node secret from a neighbouring node directory, or nothing.
 
     For `DIR/kv-1/node`, which need not exist yet, the neighbours are `DIR/kv-1/*` and `DIR/*/node`.
@@ -355,7 +355,7 @@ class NodeLock:
         release_lock(self._handle)
 
 
-def runner(directory: Path) -> int | None:
+def running_pid(directory: Path) -> int | None:
     """The number of the process that runs on a node's directory; None if none does.
 
     Raises:
@@ -423,7 +423,7 @@ class NodeDatabases:
             await self.log_disk.close()
 
 
-async def read_through(disk: LevelDB) -> None:
+async def verify_all_rows(disk: LevelDB) -> None:
     """Read every row once, so that a damaged table is found now, and not in a month by whoever asks
     for a row in it. LevelDB checks each block as it is read, and ends the process if one is bad.
 
@@ -436,7 +436,7 @@ async def read_through(disk: LevelDB) -> None:
     rows = 0
     for _ in disk.range(b"", LAST_KEY):
         rows += 1
-        if rows % ROWS_A_LOOK == 0 and (now := loop.time()) > turn_ends:
+        if rows % ROWS_PER_CHECK == 0 and (now := loop.time()) > turn_ends:
             if now - told > PROGRESS_SECONDS:
                 told = now
                 log.info("reading the data through", extra={"rows": rows})
@@ -498,7 +498,7 @@ async def open_databases(
         if data_disk.has_large_values:
             await log_store.put_up_sign(SIGN_LARGE)
         data_disk.when_large = log_store.sign_large
-        await read_through(data_disk)
+        await verify_all_rows(data_disk)
     except BaseException:
         if data_disk is not None:
             await data_disk.close()

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
-from shardkv.access.tokens import node_shown
+from shardkv.access.tokens import node_proof
 from shardkv.datadir.cluster_file import replace_file
 from shardkv.settings import secret_files
 from shardkv.settings.values import ConfigError
@@ -63,4 +63,4 @@ def write(directory: Path, secret: bytes) -> None:
 
 def proof(secret: bytes, cluster: bytes, sender: str) -> Callable[[str], bytes] | None:
     """What `sender` shows at an address to be taken for a node; None: it cannot."""
-    return (lambda to: node_shown(secret, cluster, sender, to)) if secret else None
+    return (lambda to: node_proof(secret, cluster, sender, to)) if secret else None

@@ -60,7 +60,7 @@ async def ask(
         return None
 
 
-async def ask_around(transport: Transport, nodes: Sequence[Address]) -> View | None:
+async def fetch_newest_view(transport: Transport, nodes: Sequence[Address]) -> View | None:
     """The newest view that any of these nodes knows; None if none answers with one."""
     found = await views_of(transport, nodes)
     return max(found, key=lambda view: (view.config.number, view.directory.version), default=None)

@@ -128,7 +128,7 @@ def _voice_of_node(node: str, seen: Seen) -> VoterState:
     return VoterState.STARTS if status.state == "starting" else VoterState.STOPPED
 
 
-def sentence(
+def describe_outages(
     found: Sequence[Outage], commands: Mapping[str, str], groups: Iterable[int] = ()
 ) -> str:
     """What is wrong with these groups, and what to do; "" if there is none.
@@ -145,7 +145,7 @@ def sentence(
     return "; ".join(f"{_names(gids)}: {text}" for text, gids in told.items())
 
 
-def silence(nodes: int, command: str) -> str:
+def describe_no_response(nodes: int, command: str) -> str:
     """What to say if none of the nodes answers that a cluster had when it was founded.
 
     Args:
@@ -162,7 +162,7 @@ def _names(gids: Sequence[int]) -> str:
     if len(stores) == 1:
         names.append(name_of(stores[0]))
     elif stores:
-        names.append(f"groups {listed([str(gid) for gid in stores], 'and')}")
+        names.append(f"groups {join_names([str(gid) for gid in stores], 'and')}")
     return " and ".join(names)
 
 
@@ -182,8 +182,8 @@ def _trouble(outage: Outage, commands: Mapping[str, str]) -> str:
         )
     if unasked := outage.nodes(VoterState.UNASKED):
         return (
-            f"{needed} of its nodes {listed([node for node, _ in voters], 'and')} must run and "
-            f"reach each other; where {listed(unasked, 'and')} "
+            f"{needed} of its nodes {join_names([node for node, _ in voters], 'and')} must run and "
+            f"reach each other; where {join_names(unasked, 'and')} "
             f"{'is' if len(unasked) == 1 else 'are'} is not known here"
         )
     return _shortage(outage, commands)
@@ -201,12 +201,14 @@ def _shortage(outage: Outage, commands: Mapping[str, str]) -> str:
     words = [f"{count}, {outage.needed} {'is' if outage.needed == 1 else 'are'} needed"]
     advice = []
     if starting:
-        advice.append(f"{listed(starting, 'and')} {'is' if len(starting) == 1 else 'are'} starting")
+        advice.append(
+            f"{join_names(starting, 'and')} {'is' if len(starting) == 1 else 'are'} starting"
+        )
     if silent and len(starting) < missing:
         advice.append(_start(silent, missing - len(starting), commands))
     if len(starting) + len(silent) < missing:
         advice.append(
-            f"the replica on {listed(stopped, 'and')} does not run (`shardkv status` says why)"
+            f"the replica on {join_names(stopped, 'and')} does not run (`shardkv status` says why)"
         )
     return f"{words[0]}: {'; '.join(advice)}"
 
@@ -214,11 +216,11 @@ def _shortage(outage: Outage, commands: Mapping[str, str]) -> str:
 def _start(silent: Sequence[str], missing: int, commands: Mapping[str, str]) -> str:
     """Which nodes to start, and how."""
     if missing >= len(silent):
-        which, wanted = listed(silent, "and"), len(silent)
+        which, wanted = join_names(silent, "and"), len(silent)
     elif missing == 1:
-        which, wanted = listed(silent, "or"), 1
+        which, wanted = join_names(silent, "or"), 1
     else:
-        which, wanted = f"{missing} of {listed(silent, 'and')}", missing
+        which, wanted = f"{missing} of {join_names(silent, 'and')}", missing
     known = [commands[node] for node in silent if node in commands]
     if not known:
         return f"start {which}"
@@ -233,7 +235,7 @@ def _count(answering: int, total: int) -> str:
     return f"{answering} of {total} nodes {'answers' if answering == 1 else 'answer'}"
 
 
-def listed(names: Sequence[str], word: str) -> str:
+def join_names(names: Sequence[str], word: str) -> str:
     """`n1`, `n1 or n2`, `n1, n2 or n3`; many are cut."""
     names = [shown(name) for name in names]
     if len(names) > NAMED_MAX:

@@ -37,7 +37,7 @@ def reasons_not_ready(
         owed: Groups that should have a replica here and have none; see `Parts.owed`.
         well: Groups whose replica here was up to date once since the node started.
     """
-    tolerated = [replica.gid for replica in deserted_replicas(status, well)]
+    tolerated = [replica.gid for replica in leaderless_replicas(status, well)]
     reasons = []
     if status.state != "running":
         reasons.append(f"the node is {status.state}")
@@ -61,7 +61,7 @@ def reasons_not_ready(
     return reasons
 
 
-def deserted_replicas(status: NodeStatus, well: Collection[int]) -> list[ReplicaStatus]:
+def leaderless_replicas(status: NodeStatus, well: Collection[int]) -> list[ReplicaStatus]:
     """The replicas that lost their leader through no fault of this node, if others have one."""
     living = [one for one in status.replicas if not one.stopped]
     if not any(one.leader for one in living):

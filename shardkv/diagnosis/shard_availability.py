@@ -16,7 +16,7 @@ from labrpc.errors import Refused, RpcError
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardConfig
-from shardkv.diagnosis.quorum_loss import listed
+from shardkv.diagnosis.quorum_loss import join_names
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen, leader_of
 from shardkv.protocol.kv import (
     KV,
@@ -82,7 +82,9 @@ async def not_served(transport: Transport, config: ShardConfig | None, seen: See
     missing = unserved(config, seen)
     told = []
     for gid, shards in missing.items():
-        which = f"shard{'s'[: len(shards) > 1]} {listed([str(shard) for shard in shards], 'and')}"
+        which = (
+            f"shard{'s'[: len(shards) > 1]} {join_names([str(shard) for shard in shards], 'and')}"
+        )
         found = leader_of(gid, seen)
         assert found is not None, "only groups with a leader are in it"
         told.append(f"group {gid}, led by {found[0]}, does not serve {which}")

@@ -14,8 +14,8 @@ from labrpc.errors import RpcError, Unknown, Unreachable
 from labrpc.transport import Address, Transport
 from raft.types import NodeId
 from shardctrler.types import CONTROLLER, ShardConfig, View
-from shardkv.diagnosis.ask_nodes import answer_of, ask_around
-from shardkv.diagnosis.quorum_loss import Outage, outages, sentence
+from shardkv.diagnosis.ask_nodes import answer_of, fetch_newest_view
+from shardkv.diagnosis.quorum_loss import Outage, describe_outages, outages
 from shardkv.protocol import admin
 from shardkv.protocol.admin import BadAdmin, NodeStatus, Seen
 from shardkv.protocol.data_directories import HOMES, NodeLocation, NodeLocations
@@ -57,8 +57,10 @@ class Survey(NamedTuple):
         found = self.outages
         commands = {home.node: home.command for home in self.homes if home.directory}
         if gid is not None:
-            return sentence([outage for outage in found if outage.gid == gid], commands, (gid,))
-        return sentence(found, commands, {CONTROLLER, *members_of(self.view)})
+            return describe_outages(
+                [outage for outage in found if outage.gid == gid], commands, (gid,)
+            )
+        return describe_outages(found, commands, {CONTROLLER, *members_of(self.view)})
 
 
 def members_of(view: View | None) -> Mapping[int, Sequence[str]]:
@@ -85,7 +87,7 @@ async def survey(
     up = [status.client for status in answers.values() if isinstance(status, NodeStatus)]
     told, view = await asyncio.gather(
         ask_all(transport, up, HOMES, NodeLocations),
-        ask_around(transport, [Address(at) for at in up]),
+        fetch_newest_view(transport, [Address(at) for at in up]),
     )
     for home in [
         home for found in told.values() if isinstance(found, NodeLocations) for home in found.nodes
@@ -103,10 +105,10 @@ async def survey(
     }
     others = sorted(names.keys() - answers.keys())
     answers |= await ask_all(transport, others, admin.STATUS, NodeStatus)
-    return sorted_out(answers, names, view, tuple(known.values()))
+    return build_survey(answers, names, view, tuple(known.values()))
 
 
-def sorted_out(
+def build_survey(
     answers: Mapping[str, NodeStatus | RpcError],
     names: Mapping[str, str],
     view: View | None,

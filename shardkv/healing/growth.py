@@ -21,7 +21,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from shardkv.admin.bootstrap import GroupSpec
-from shardkv.admin.replica_placement import Place, apart, nearness, needless_risk
+from shardkv.admin.replica_placement import (
+    Place,
+    added_closeness,
+    avoidable_failure_domain,
+    pick_spread_nodes,
+)
 from shardkv.healing.leader_placement import FULL
 
 FULL_DISK: Final = 0.6
@@ -67,13 +72,13 @@ def next_groups(
             if not set(group.nodes) <= set(free):
                 continue  # it lives among others: somebody wanted it so
             there = [free.pop(node) for node in group.nodes]
-            home = (*group.nodes, *apart(free, copies - len(group.nodes), there))
+            home = (*group.nodes, *pick_spread_nodes(free, copies - len(group.nodes), there))
             free = {node: place for node, place in free.items() if node not in home}
             sets.append((home, []))
         next(gids for nodes, gids in sets if nodes == home).append(group.gid)
     while len(free) >= copies:
-        home = apart(free, copies)
-        if best and needless_risk([free[node] for node in home], best):
+        home = pick_spread_nodes(free, copies)
+        if best and avoidable_failure_domain([free[node] for node in home], best):
             break
         free = {node: place for node, place in free.items() if node not in home}
         sets.append((home, []))
@@ -151,7 +156,7 @@ def shared_groups(
             if not free:
                 return ()
             there.append(
-                min(free, key=lambda node: (nearness(places[node], near), count[node], node))
+                min(free, key=lambda node: (added_closeness(places[node], near), count[node], node))
             )
         for node in there:
             count[node] += 1

@@ -39,11 +39,11 @@ from shardctrler.replication_factor import is_metadata_record
 from shardctrler.types import CONTROLLER, Directory, View
 from shardkv.admin.cordons import migrating, out_of_service
 from shardkv.admin.operator import is_mismatch
-from shardkv.admin.replication_factor import wished_in
+from shardkv.admin.replication_factor import desired_replication
 from shardkv.diagnosis.ask_nodes import answer_of, ask
 from shardkv.errors import ShardKVError
 from shardkv.healing import planner
-from shardkv.healing.heartbeats import LocalNodeState, full_beat, serve_beats
+from shardkv.healing.heartbeats import LocalNodeState, full_heartbeat, serve_heartbeats
 from shardkv.healing.observations import BEAT_SECONDS, ClusterObserver, StartedChange
 from shardkv.healing.planner import (
     AbortChange,
@@ -62,7 +62,7 @@ from shardkv.healing.planner import (
     gids_of,
 )
 from shardkv.healing.state_updates import state_updates
-from shardkv.healing.steps import carry_out
+from shardkv.healing.steps import execute_step
 from shardkv.limits import COPIES
 from shardkv.protocol.admin import (
     BEAT,
@@ -136,7 +136,7 @@ class Healer:
         self._told_at = float("-inf")  # when this node told the others, or was told
         self._told = SilentNodes(())
         """What it was told last, until it looks itself."""
-        serve_beats(transport, host, own, moving)
+        serve_heartbeats(transport, host, own, moving)
         transport.serve(HEALTH, rpc_handler(Nothing, self._report))
         transport.serve(SILENT, rpc_handler(SilentNodes, self._hear))
 
@@ -200,7 +200,7 @@ class Healer:
             for member in (*led.voters, *led.outgoing, *led.learners):
                 beats.setdefault(member.node, None)  # it died before it could register
         known = {int(gid): bytes(record.uuid) for gid, record in directory.groups.items()}
-        wishes = wished_in(directory)
+        wishes = desired_replication(directory)
         wished = {gid: wishes.of(gid) for gid in (CONTROLLER, *view.config.groups)}
         growth = _growth(view, wishes.every) if auto_grow_enabled(directory) else None
         emptied = [name for name, found in full.items() if not (found.new or found.beat.replicas)]
@@ -238,7 +238,7 @@ class Healer:
             watch.shunned_at[step.blamed] = now
         clients = {str(node): addresses.client for node, addresses in nodes.items()}
         try:
-            await carry_out(
+            await execute_step(
                 step, self._transport, clients, self._controller, out_of_service(directory)
             )
             self._done.append(describe(step))
@@ -321,7 +321,7 @@ class Healer:
     async def _ask(self, node: str, client: str) -> Beat | FullBeat | None:
         """A node's beat; None: it is silent."""
         if node == self._host.node:
-            return full_beat(self._host, self._own(), self._moving)
+            return full_heartbeat(self._host, self._own(), self._moving)
         found: Beat | FullBeat
         try:
             found = await self._beat_of(client)
@@ -367,7 +367,7 @@ class Healer:
         if watch is None or not self.leads:
             return HealthReport(0, int(policy.heal), grace_ms, 0, (), "", (), tuple(self._done))
         now = asyncio.get_running_loop().time()
-        led = planner.led(seen)
+        led = planner.leader_counts(seen)
         return HealthReport(
             1,
             int(policy.heal),

@@ -35,7 +35,7 @@ REST_GROWTH: Final = 4
 REST_SECONDS_MAX: Final = 1800.0
 
 
-def rest_seconds(restarts: int) -> float:
+def restart_backoff_seconds(restarts: int) -> float:
     """For how long a node rests that was started again so many times lately; 0: it was not."""
     if not restarts:
         return 0.0
@@ -55,7 +55,7 @@ class LocalNodeState(NamedTuple):
     filled: float = 0.0  # the share of its disk that is taken
 
 
-def serve_beats(
+def serve_heartbeats(
     transport: Transport,
     host: Host,
     own: Callable[[], LocalNodeState],
@@ -68,22 +68,22 @@ def serve_beats(
     """
 
     async def answer(_: Nothing) -> Beat:
-        return beat(host, own(), moving)
+        return make_heartbeat(host, own(), moving)
 
     async def answer_in_full(_: Nothing) -> FullBeat:
-        return full_beat(host, own(), moving)
+        return full_heartbeat(host, own(), moving)
 
     transport.serve(BEAT, rpc_handler(Nothing, answer))
     transport.serve(BEAT_2, rpc_handler(Nothing, answer_in_full))
 
 
-def full_beat(host: Host, own: LocalNodeState, moving: Callable[[int], bool]) -> FullBeat:
+def full_heartbeat(host: Host, own: LocalNodeState, moving: Callable[[int], bool]) -> FullBeat:
     """The same, how busy the node is, and where."""
     filled = round(1000 * own.filled)
-    return FullBeat(beat(host, own, moving), own.work, int(own.new), own.location, filled)
+    return FullBeat(make_heartbeat(host, own, moving), own.work, int(own.new), own.location, filled)
 
 
-def beat(host: Host, own: LocalNodeState, moving: Callable[[int], bool]) -> Beat:
+def make_heartbeat(host: Host, own: LocalNodeState, moving: Callable[[int], bool]) -> Beat:
     """A node's sign of life, from what it knows by itself."""
     now = asyncio.get_running_loop().time()
     replicas = [replica for _, replica in sorted(host.replicas.items())]

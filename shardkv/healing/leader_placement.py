@@ -69,7 +69,7 @@ class LeaderTransfers(NamedTuple):
     reason: str
 
 
-def next_hand_over(
+def next_leader_transfers(
     groups: Sequence[LedGroup], loops: Mapping[str, LoopLoad]
 ) -> LeaderTransfers | None:
     """What is to be handed on next; None if everything is where it should be, or cannot go there.

@@ -85,7 +85,7 @@ def _thousandths(share: float) -> int:
     return min(1000, round(1000 * share))
 
 
-def spent_here() -> ThreadTimes:
+def current_thread_times() -> ThreadTimes:
     """What the thread that asks has spent."""
     try:
         computing, waiting, _ = _SCHEDULED.read_text().split()
@@ -94,7 +94,7 @@ def spent_here() -> ThreadTimes:
     return ThreadTimes(int(computing) / 1e9, int(waiting) / 1e9)
 
 
-def this_machine() -> str:
+def machine_id() -> str:
     """The same in every process of this machine, in containers too; "" where nothing tells."""
     try:
         return _BOOT.read_text().strip()

@@ -150,7 +150,7 @@ class ClusterObserver:
             self.crowded_since = None
         elif self.crowded_since is None:
             self.crowded_since = now
-        close = planner.too_close(view, policy)
+        close = planner.poorly_spread_group(view, policy)
         if close != self.too_close[0]:
             self.too_close = close, now
         return replace(

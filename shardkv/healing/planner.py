@@ -54,15 +54,15 @@ from typing import NamedTuple, TypeAlias
 
 from shardctrler.node_states import NodeState
 from shardctrler.types import CONTROLLER
-from shardkv.admin.bootstrap import GroupSpec, shortage, too_few
+from shardkv.admin.bootstrap import GroupSpec, too_few_voters_warning, under_replication_warning
 from shardkv.admin.configuration import SHARDS_OF_GROUP
 from shardkv.admin.replica_placement import (
     Place,
-    apart,
+    added_closeness,
+    avoidable_failure_domain,
     closeness,
-    nearness,
-    needless_risk,
-    shared,
+    common_depth,
+    pick_spread_nodes,
 )
 from shardkv.healing.growth import (
     FULL_DISK,
@@ -72,7 +72,7 @@ from shardkv.healing.growth import (
     next_groups,
     shared_groups,
 )
-from shardkv.healing.leader_placement import LedGroup, LoopLoad, next_hand_over
+from shardkv.healing.leader_placement import LedGroup, LoopLoad, next_leader_transfers
 from shardkv.limits import COPIES
 from shardkv.protocol.admin import IT_WILL, STOPS_IF, MemberStatus
 from shardkv.util.text import name_of, named
@@ -206,7 +206,7 @@ class ClusterView:
     growth: GrowthView | None = None  # None: only an operator founds groups
     new_seconds: float = 0.0  # for how long `newcomers` has named the same nodes
     crowded_seconds: float | None = None  # for how long `crowded` has been so; None: it is not
-    close_seconds: float = 0.0  # for how long `too_close` has named the same move
+    close_seconds: float = 0.0  # for how long `poorly_spread_group` has named the same move
 
     def node(self, name: str) -> NodeView | None:
         return next((node for node in self.nodes if node.node == name), None)
@@ -347,13 +347,13 @@ def crowded(view: ClusterView, policy: HealPolicy, *, before: bool) -> bool:
     return _Planner(view, policy).crowded(before=before)
 
 
-def too_close(view: ClusterView, policy: HealPolicy) -> tuple[int, str, str]:
+def poorly_spread_group(view: ClusterView, policy: HealPolicy) -> tuple[int, str, str]:
     """The group whose copies could be further apart, and from where to where one should go."""
     step = _Planner(view, policy).farther()
     return (0, "", "") if step is None else (step.gid, step.away, step.to)
 
 
-def led(view: ClusterView) -> dict[str, int]:
+def leader_counts(view: ClusterView) -> dict[str, int]:
     """How many groups each node leads."""
     counts = dict.fromkeys((node.node for node in view.nodes), 0)
     for group in view.groups:
@@ -391,7 +391,7 @@ class _Planner:
         self._view, self._policy = view, policy
         self._nodes: Mapping[str, NodeView] = {node.node: node for node in view.nodes}
         self._health = {node.node: health(node, view, policy) for node in view.nodes}
-        self._led = led(view)
+        self._led = leader_counts(view)
         # Wire format: `shardkv explain` matches the group or node name that a line starts with, and
         # node names as whole words anywhere in a line.
         self._why: list[str] = []
@@ -503,9 +503,9 @@ class _Planner:
                 return
             if group.wished:
                 places = len(voters.union(self._free(group)))
-                lack = shortage(group.gid, len(voters), group.wished, places)
+                lack = under_replication_warning(group.gid, len(voters), group.wished, places)
                 self._why.append(lack.partition(": `")[0])  # what is done about it is said here
-            elif risk := too_few(len(voters), len(voters.union(self._active))):
+            elif risk := too_few_voters_warning(len(voters), len(voters.union(self._active))):
                 more = self._least_loaded(group) or "NODE"
                 self._why.append(f"{name}: {risk}; `shardkv ctl add-replica {group.gid} {more}`")
 
@@ -523,7 +523,9 @@ class _Planner:
     def _risk(self, nodes: Sequence[str]) -> tuple[str, list[str]] | None:
         """The place whose loss would stop a group on these nodes needlessly, and who is there."""
         there = [self._place(node) for node in nodes]
-        if not all(there) or not (lost := needless_risk(there, self._farthest(len(there)))):
+        if not all(there) or not (
+            lost := avoidable_failure_domain(there, self._farthest(len(there)))
+        ):
             return None
         within = [node for node in nodes if self._place(node)[: len(lost)] == lost]
         alone = lost[-1] == self._nodes[within[0]].machine
@@ -534,7 +536,7 @@ class _Planner:
         if count not in self._best:
             usable = [node for node in self._living if self._held[node] or self._is_active(node)]
             where = {node: place for node in usable if (place := self._place(node))}
-            self._best[count] = [where[node] for node in apart(where, count)]
+            self._best[count] = [where[node] for node in pick_spread_nodes(where, count)]
         return self._best[count]
 
     # What is under way
@@ -704,7 +706,7 @@ class _Planner:
             free,
             key=lambda node: (
                 self._held[node] > many,
-                nearness(self._place(node), there),
+                added_closeness(self._place(node), there),
                 self._held[node],
                 self._led[node],
             ),
@@ -750,10 +752,12 @@ class _Planner:
         members = [member.node for member in group.members]
         staying = [self._place(node) for node in members if not self._state(node).must_be_empty]
         free = [node for node in self._free(group, away) if self._is_active(node)]
-        to = min(free, key=lambda node: nearness(self._place(node), staying), default=None)
+        to = min(free, key=lambda node: added_closeness(self._place(node), staying), default=None)
         restarting = self._restarting(members)
         if to is not None:
-            closer = nearness(self._place(to), staying) > nearness(self._place(away), staying)
+            closer = added_closeness(self._place(to), staying) > added_closeness(
+                self._place(away), staying
+            )
             if not (closer and restarting):
                 return to
         why = f"no active node with free space can take it; {self._remedy(group)}"
@@ -831,7 +835,9 @@ class _Planner:
             for node in self._view.nodes
             if self._alive(node.node)
         }
-        found = next_hand_over([self._led_by(group, ready) for group in self._groups()], loops)
+        found = next_leader_transfers(
+            [self._led_by(group, ready) for group in self._groups()], loops
+        )
         if found is None:
             return None
         transfers = tuple(
@@ -910,14 +916,14 @@ class _Planner:
             # The leader last: it would have to hand the group over first.
             for member in sorted(group.voters, key=lambda member: member.node == group.leader):
                 rest = [place for node, place in there.items() if node != member.node]
-                before = nearness(there[member.node], rest)
+                before = added_closeness(there[member.node], rest)
                 for to in self._free(group, member.node):
                     if not self._is_active(to) or (unasked and to in group.left):
                         continue
                     takes_it = self._held[to] <= self._held[member.node] or (
                         is_at_risk and self._nodes[to].filled < FULL_DISK
                     )
-                    if takes_it and places[to] and nearness(places[to], rest) < before:
+                    if takes_it and places[to] and added_closeness(places[to], rest) < before:
                         why = self._too_near(member.node, to, there)
                         return MoveReplica(
                             group.gid, group.leader, member.node, member.replica, to, why
@@ -949,9 +955,9 @@ class _Planner:
         """What a copy shares with another one, and would not share if it were on `to`."""
         here = there[node]
         others = {name: place for name, place in there.items() if name != node}
-        other = max(others, key=lambda name: shared(here, others[name]))
-        left = max(shared(self._place(to), place) for place in others.values())
-        common = here[: min(shared(here, others[other]), left + 1)]
+        other = max(others, key=lambda name: common_depth(here, others[name]))
+        left = max(common_depth(self._place(to), place) for place in others.values())
+        common = here[: min(common_depth(here, others[other]), left + 1)]
         if common[-1] == self._nodes[node].machine:
             return f"{other} is on the same machine"
         return f"{other} is in {'/'.join(common)}, too"
@@ -1108,7 +1114,7 @@ class _Planner:
                     f"`shardkv ctl join {gid}={','.join(nodes)}`"
                 )
                 return
-        if len(new) >= copies and (risk := self._risk(apart(new, copies))):
+        if len(new) >= copies and (risk := self._risk(pick_spread_nodes(new, copies))):
             self._why.append(
                 f"{named(list(new), 'stays', 'stay')} spare: a group on them would not survive the "
                 f"loss of {risk[0]}"

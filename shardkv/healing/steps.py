@@ -38,7 +38,7 @@ FOUNDING_SECONDS: Final = 10.0
 """The same for groups that are founded. What was cut off is finished the next time."""
 
 
-async def carry_out(
+async def execute_step(
     step: planner.HealingStep,
     transport: Transport,
     nodes: Mapping[str, str],

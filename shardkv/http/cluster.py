@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from raft.histogram import BOUNDS_US
 from shardctrler.node_states import state_of
 from shardctrler.types import NO_GROUP, View
-from shardkv.diagnosis.quorum_loss import outages, sentence
+from shardkv.diagnosis.quorum_loss import describe_outages, outages
 from shardkv.diagnosis.survey import members_of
 from shardkv.protocol.admin import (
     HealthReport,
@@ -68,7 +68,7 @@ def cluster_document(
     commands = {home.node: home.command for home in homes if home.directory}
     groups = [
         _group(gid, now)
-        | {"needs": sentence([missing[gid]], commands, (gid,)) if gid in missing else None}
+        | {"needs": describe_outages([missing[gid]], commands, (gid,)) if gid in missing else None}
         for gid in _gids(view, now)
     ]
     return {
@@ -80,7 +80,7 @@ def cluster_document(
             "shards": len(view.config.shards) if view is not None else 0,
             "groups": [int(gid) for gid in view.config.groups] if view is not None else [],
         },
-        "outage": sentence(tuple(missing.values()), commands, _gids(view, now)) or None,
+        "outage": describe_outages(tuple(missing.values()), commands, _gids(view, now)) or None,
         "warnings": [
             *(now.health.at_risk if now.health is not None else ()),
             *(line for about in now.kept.values() if about is not None for line in about.sentences),

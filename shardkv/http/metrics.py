@@ -21,7 +21,7 @@ from raft.histogram import BOUNDS_US, Histogram
 from raft.host.host import Host
 from raft.types import NO_REPLICA
 from shardctrler.node_states import NodeState
-from shardkv.datadir.disk_space import space_of
+from shardkv.datadir.disk_space import disk_usage
 from shardkv.datadir.node_directory import NodeDatabases
 from shardkv.diagnosis.readiness import reasons_not_ready
 from shardkv.hinted_handoff.queue import HintedWriteQueue
@@ -503,7 +503,7 @@ def _disk(node: StartingNode, database_bytes: Mapping[str, int]) -> Iterator[Fam
         "1 while less than free_percent_min of the disk is free: clients' writes are refused.",
         int(not node.roomy()),
     )
-    space = space_of(node.directory)
+    space = disk_usage(node.directory)
     yield _gauge("shardkv_disk_free_bytes", "Free where the node keeps its data.", space.free)
     yield _gauge("shardkv_disk_total_bytes", "All that this volume holds.", space.total)
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from labrpc.transport import Transport
 from raft.host.host import Host
 from shardctrler.types import CONTROLLER, View
-from shardkv.admin.replication_factor import shortages, wished_in
+from shardkv.admin.replication_factor import desired_replication, under_replication_warnings
 from shardkv.client.clerk import Clerk
 from shardkv.datadir.node_directory import NodeDatabases
 from shardkv.diagnosis.events import EventLog, LocalGroupView
@@ -116,7 +116,7 @@ class RunningNode(NamedTuple):
             if shards
         ]
         outage = survey.why() if survey is not None else ""
-        few = shortages(self.view, [self.start.status()])
+        few = under_replication_warnings(self.view, [self.start.status()])
         kept = self.kept()
         return (*few, *missing, *([outage] if outage else []), *(kept.sentences if kept else ()))
 
@@ -129,7 +129,7 @@ class RunningNode(NamedTuple):
         """How many copies a group is to have; 0: nobody has said."""
         view = self.view
         takes_part = view is not None and gid in (CONTROLLER, *view.config.groups)
-        return wished_in(view.directory).of(gid) if view is not None and takes_part else 0
+        return desired_replication(view.directory).of(gid) if view is not None and takes_part else 0
 
     def _replicas(self) -> Iterable[LocalGroupView]:
         for gid, replica in sorted(self.host.replicas.items()):

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any, Final
 
 from shardkv.access.rules import AccessRule, is_allowed
-from shardkv.diagnosis.readiness import deserted_replicas, reasons_not_ready
+from shardkv.diagnosis.readiness import leaderless_replicas, reasons_not_ready
 from shardkv.http.cluster_events import ClusterMonitor
 from shardkv.http.limits import STREAMS_MAX
 from shardkv.http.load_history import LoadHistory
@@ -25,7 +25,7 @@ def health_document(
 ) -> dict[str, Any]:
     """The body of `/health` and `/readyz`. `warnings` do not make the node unready."""
     reasons = reasons_not_ready(status, owed, well)
-    deserted = [f"group {one.gid} has no leader" for one in deserted_replicas(status, well)]
+    deserted = [f"group {one.gid} has no leader" for one in leaderless_replicas(status, well)]
     former = [
         f"it keeps a replica of the former group {replica.gid}, which `shardkv ctl retire "
         f"{replica.gid} {status.node}` deletes"

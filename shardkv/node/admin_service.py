@@ -29,7 +29,7 @@ from raft.types import (
 )
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER
-from shardkv.admin.replica_moves import cost_of
+from shardkv.admin.replica_moves import quorum_risk
 from shardkv.node.placement_guard import check_placement
 from shardkv.protocol import admin
 from shardkv.protocol.admin import (
@@ -240,8 +240,8 @@ class AdminService:
             if progress.heard >= lived_since and not progress.lost:
                 heard[id] = progress.token > 0
         count = len(staying) + adding
-        reason = cost_of(count, sum(heard.get(id, False) for id in staying) + adding)
-        if reason and not cost_of(count, sum(id in heard for id in staying) + adding):
+        reason = quorum_risk(count, sum(heard.get(id, False) for id in staying) + adding)
+        if reason and not quorum_risk(count, sum(id in heard for id in staying) + adding):
             raise Refused("ABORTED", "this leader is new, and has yet to hear who is alive")
         if reason:
             raise Refused("FAILED_PRECONDITION", f"{reason} in group {replica.gid}")

@@ -47,7 +47,7 @@ from shardkv.protocol.backup import LeaderState, MigratingShard
 from shardkv.protocol.locks import LockInfo
 from shardkv.protocol.recovery import ShardState, ShardStates
 from shardkv.protocol.views import Page
-from shardkv.recovery.replay import concerns_shards, foreseen
+from shardkv.recovery.replay import concerns_shards, replay_log
 from shardkv.recovery.service import RecoveryService
 from shardkv.routing import Routing, SlotRouting
 from shardkv.server.abandoned_transactions import TransactionResolver
@@ -428,7 +428,7 @@ class GroupServices:
         if gid == CONTROLLER:
             number = self.stands_at(gid)
             if whole:
-                machine = await foreseen(replica, ControllerMachine(self.nshards))
+                machine = await replay_log(replica, ControllerMachine(self.nshards))
                 number = machine.view.config.number
             return ShardStates(*named, number, ())
         group = self.groups.get(gid)
@@ -436,7 +436,7 @@ class GroupServices:
             return None
         shards = group.server.machine
         if whole:
-            shards = await foreseen(replica, StoreMachine(gid, self.nshards), concerns_shards)
+            shards = await replay_log(replica, StoreMachine(gid, self.nshards), concerns_shards)
         records = enumerate(shards.facts.records)
         known = [(shard, record) for shard, record in records if record != ABSENT_RECORD]
         return ShardStates(

@@ -37,7 +37,7 @@ from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, GroupMember, NodeAddresses
 from shardkv.client.clerk import TIMEOUT_SECONDS, Clerk
 from shardkv.datadir import node_directory, shard_count
-from shardkv.datadir.disk_space import space_of
+from shardkv.datadir.disk_space import disk_usage
 from shardkv.datadir.reopen_reserve import ReopenReserve
 from shardkv.errors import DataUnusable, InvalidArgument, StoreInUse, Unavailable
 from shardkv.limits import SHARDS_DEFAULT, SHARDS_MAX
@@ -204,7 +204,7 @@ async def _opened(directory: Path, shards: int | None, timeout: float) -> AsyncI
             closing.push_async_callback(databases.close)
             nshards = await _count_shards(directory, settings, databases, shards)
             clock = asyncio.get_running_loop().time
-            roomy = ReopenReserve(directory, lambda: space_of(directory), clock)
+            roomy = ReopenReserve(directory, lambda: disk_usage(directory), clock)
             storage = _Storage(identity, databases.log_store, databases.data_disk, nshards, roomy)
             clerk = await _start(storage, timeout, end, closing)
         yield clerk

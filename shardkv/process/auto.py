@@ -32,11 +32,11 @@ from raft.errors import DataInUse
 from raft.host.background import cancel_and_wait
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
-from shardkv.admin.auth_setup import admin_password, check_joining, protect_new
+from shardkv.admin.auth_setup import admin_password, check_joining, enable_initial_auth
 from shardkv.admin.bootstrap import Wait
-from shardkv.admin.configuration import endpoints_of, join_founders
+from shardkv.admin.configuration import endpoints_of, join_initial_groups
 from shardkv.admin.operator import Operator
-from shardkv.admin.replication_factor import remember_founding
+from shardkv.admin.replication_factor import record_initial_replication
 from shardkv.datadir import location_check, node_directory, node_secret
 from shardkv.datadir.shard_count import agreed
 from shardkv.diagnosis.ask_nodes import answer_of
@@ -344,7 +344,7 @@ class _UninitializedNode:
     def _secret(self, cluster: bytes) -> bytes:
         """What the nodes of a cluster share; empty: this one is not told."""
         given = node_secret.read(self._directory, self._config.node_secret_file)
-        return given or node_directory.secret_beside(self._directory, cluster)
+        return given or node_directory.secret_from_sibling_node(self._directory, cluster)
 
     def _dialling(self, cluster: bytes) -> GrpcTransport:
         shown = node_secret.proof(self._secret(cluster), cluster, self._config.node)
@@ -483,7 +483,7 @@ class _Bootstrapper:
         the other copies are made as nodes come."""
         while True:
             try:
-                if await remember_founding(
+                if await record_initial_replication(
                     client,
                     Operator(transport, {}),
                     asked=self._founding.replicas,
@@ -519,7 +519,7 @@ class _Bootstrapper:
             seeds,
             seen,
             answers=answers,
-            drew=node_directory.drew(self._directory),
+            drew=node_directory.generated_cluster_id(self._directory),
             groups=self._founding.groups,
             replicas=self._founding.replicas,
         )
@@ -532,8 +532,8 @@ class _Bootstrapper:
         try:
             await operator.grow([controller], deadline=deadline)
             password_file = self._settings.admin_password_file
-            await protect_new(client, password_file, secrets.token_bytes, deadline=deadline)
-            await join_founders(client, operator, founders, deadline=deadline)
+            await enable_initial_auth(client, password_file, secrets.token_bytes, deadline=deadline)
+            await join_initial_groups(client, operator, founders, deadline=deadline)
         except (ShardKVError, ShardCtrlerError, RpcError, ConfigError) as error:
             return str(error)
         log.info("the cluster is founded", extra={"groups": len(founders), "nodes": len(names)})

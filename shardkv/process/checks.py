@@ -6,7 +6,7 @@ from pathlib import Path
 
 from raft.disk.records import NodeIdentity
 from raft.errors import DataUnusable
-from shardkv.datadir.disk_space import OPENING_BYTES, give_up_ballast
+from shardkv.datadir.disk_space import OPENING_BYTES, release_ballast
 from shardkv.node import open_files
 from shardkv.settings.table import ConfigError, NodeConfig
 
@@ -40,7 +40,7 @@ def check_resources(directory: Path) -> None:
             f"`ulimit -n {open_files.FILES_WANTED}` before it is started"
         )
     free = shutil.disk_usage(directory).free
-    if free < OPENING_BYTES and (given := give_up_ballast(directory)):
+    if free < OPENING_BYTES and (given := release_ballast(directory)):
         log.warning("the disk is full: the ballast of %d bytes was given up", given)
         free = shutil.disk_usage(directory).free
     if free < OPENING_BYTES:

@@ -16,8 +16,8 @@ does it, and looks again. So it may be cut off anywhere, and whoever is started 
    out of date: it would say nothing about that seed.
 3. The first seed, once it runs, gives birth to the controller's group and the founding groups, lets
    them grow over the seeds, and joins the groups in configuration 1 (`admin/bootstrap.py`,
-   `configuration.join_founders`). From configuration 1 on the cluster is founded, for ever, and
-   none of this is done again: a cluster whose controller is lost is mended by `shardkv ctl
+   `configuration.join_initial_groups`). From configuration 1 on the cluster is founded, for ever,
+   and none of this is done again: a cluster whose controller is lost is mended by `shardkv ctl
    recover`, never born anew.
 
 Why no second controller is born beside the first. All replicas may have moved off the seeds since
@@ -32,7 +32,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
 from shardctrler.types import CONTROLLER
-from shardkv.admin.bootstrap import GroupSpec, Wait, sets_of, spread
+from shardkv.admin.bootstrap import GroupSpec, Wait, count_disjoint_groups, place_groups
 from shardkv.protocol.admin import NodeStatus
 
 
@@ -181,4 +181,6 @@ def next_for_founder(
             "founded, nothing is in it: delete the directories of all nodes, and start them again"
         )
     copies = min(replicas, len(names))
-    return spread(names, sets_of(len(names), copies) if groups is None else groups, copies)
+    return place_groups(
+        names, count_disjoint_groups(len(names), copies) if groups is None else groups, copies
+    )

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from labrpc.transport import Transport
 from shardkv import __version__
-from shardkv.access.tokens import mark_of
+from shardkv.access.tokens import secret_fingerprint
 from shardkv.admin.auth_setup import NO_NODE
 from shardkv.datadir.disk_space import DatabaseSizes, DiskSpace
 from shardkv.node.auth.access_feed import AccessFeed
@@ -28,7 +28,7 @@ from shardkv.protocol.data_directories import HOMES, NodeLocations
 from shardkv.protocol.locks import LOCKS, NAMED_MAX, Locks
 from shardkv.server.request_metrics import node_load
 from shardkv.settings import values
-from shardkv.settings.backup_settings import carried_by
+from shardkv.settings.backup_settings import settings_for_backup
 from shardkv.settings.sources import Settings
 from shardkv.settings.table import PROTECT, NodeConfig
 
@@ -86,7 +86,7 @@ class StatusReporter:
         transport.serve(HOMES, _handler(lambda: NodeLocations(self._peer_directories.known())))
         transport.serve(TROUBLES, _handler(self._alarms))
         transport.serve(LOCKS, _handler(self._held_locks))
-        backup_settings = backups.NodeSettings(tuple(carried_by(self._config).items()))
+        backup_settings = backups.NodeSettings(tuple(settings_for_backup(self._config).items()))
         transport.serve(backups.SETTINGS, _handler(lambda: backup_settings))
         transport.serve(access_protocol.VERSION, _handler(self._auth_status))
         transport.serve(admin.STATUS, _handler(self.node_status))
@@ -186,7 +186,7 @@ class StatusReporter:
         return access_protocol.AccessStatus(
             self._users_version(),
             int(self._access.age * 1000),
-            mark_of(self._secret),
+            secret_fingerprint(self._secret),
             int(self._tls is not None and self._config.tls_client_auth),
         )
 

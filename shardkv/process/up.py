@@ -41,7 +41,7 @@ from raft.errors import DataInUse
 from raft.host.background import cancel_and_wait
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
-from shardkv.admin.auth_setup import admin_password, protect_new
+from shardkv.admin.auth_setup import admin_password, enable_initial_auth
 from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.cluster_init import (
     FOUNDED,
@@ -49,12 +49,12 @@ from shardkv.admin.cluster_init import (
     ClusterOptions,
     DirectoryLock,
     check_vacant,
+    group_specs,
     prepare,
-    wishes_of,
 )
-from shardkv.admin.configuration import endpoints_of, groups_complete, join_founders
+from shardkv.admin.configuration import endpoints_of, join_initial_groups, wait_for_groups
 from shardkv.admin.operator import Operator
-from shardkv.admin.replication_factor import remember_founding
+from shardkv.admin.replication_factor import record_initial_replication
 from shardkv.backup.replication import complete_restore
 from shardkv.client.credentials import without_logins
 from shardkv.datadir import access_file, cluster_file, location_check, node_directory, node_secret
@@ -138,7 +138,7 @@ class ExternalProcess(NodeProcess):
         # The node locks its directory while it runs. Unlike a probe by signal, the lock is not
         # fooled by a zombie or a reused process ID.
         try:
-            return node_directory.runner(Path(self.place.data)) == self._pid
+            return node_directory.running_pid(Path(self.place.data)) == self._pid
         except DataInUse:  # another process is starting there
             return False
 
@@ -276,7 +276,7 @@ class Launcher:
 
     def _found(self, name: str, place: NodeEntry) -> ExternalProcess | None:
         """The process that runs on the node's directory already; None if there is none."""
-        pid = node_directory.runner(Path(place.data))
+        pid = node_directory.running_pid(Path(place.data))
         if pid is None:
             return None
         try:
@@ -342,7 +342,7 @@ class Launcher:
         nodes = {name: place.client for name, place in self._file.nodes.items()}
         operator = Operator(transport, nodes)
         await self._introduce(operator, deadline)
-        controller, *founders = wishes_of(self._file)
+        controller, *founders = group_specs(self._file)
         directory = Path(next(iter(self._file.nodes.values())).data).parent
         founded = directory / FOUNDED
         self._waits_for = "the controller"
@@ -355,15 +355,17 @@ class Launcher:
         try:
             if not founded.exists():
                 password_file = _common(self._shared).admin_password_file
-                await protect_new(client, password_file, secrets.token_bytes, deadline=deadline)
+                await enable_initial_auth(
+                    client, password_file, secrets.token_bytes, deadline=deadline
+                )
                 finish = partial(complete_restore, client=client, transport=transport)
                 await self._grow_restored(operator, founders, finish)
                 deadline = asyncio.get_running_loop().time() + START_SECONDS  # it may take long
-                await join_founders(client, operator, founders, deadline=deadline)
+                await join_initial_groups(client, operator, founders, deadline=deadline)
                 await self._until_users_are_known(deadline)
                 cluster_file.replace_file(founded, "Step 4 of `shardkv up` is done.\n")
-            await groups_complete(client, operator, deadline=deadline)
-            await remember_founding(
+            await wait_for_groups(client, operator, deadline=deadline)
+            await record_initial_replication(
                 client,
                 operator,
                 asked=self._file.copies_asked,

@@ -51,5 +51,5 @@ class AccessStatus(NamedTuple):
 
     version: int  # 0: there is none, or the node has yet to hear
     age_ms: int  # for so long it may have missed a change
-    secret_mark: bytes  # `shardkv.access.tokens.mark_of` the nodes' secret
+    secret_mark: bytes  # `shardkv.access.tokens.secret_fingerprint` the nodes' secret
     asks_certificates: int  # 1: whoever connects shows one

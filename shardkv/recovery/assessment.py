@@ -88,7 +88,7 @@ def _quorum(voters: Sequence[Voter]) -> int:
     return len(voters) // 2 + 1
 
 
-def way_out(gid: int) -> str:
+def total_loss_advice(gid: int) -> str:
     """What to do if nothing is left of a group. Without the controller nobody can go on, since only
     it knows the history, and which numbers were given."""
     if gid:
@@ -99,14 +99,14 @@ def way_out(gid: int) -> str:
     )
 
 
-def explained(found: Assessment) -> list[str]:
+def describe_assessment(found: Assessment) -> list[str]:
     """The assessment in words, a line each. What may be gone is said as it is."""
     gid = found.gid
     if not found.left:
         asked = f"; no answer from {', '.join(found.silent)}" if found.silent else ""
         return [
             f"group {gid}: nothing is left of it on the nodes that answer{asked}",
-            f"if it is gone for good: {way_out(gid)}",
+            f"if it is gone for good: {total_loss_advice(gid)}",
         ]
     voters = [voter.replica for voter in (*found.left[0].voters, *found.left[0].outgoing)]
     lines = [
@@ -175,7 +175,7 @@ def _line(one: SurvivingReplica) -> str:
     )
 
 
-def of_the_latest(found: Iterable[SurvivingReplica]) -> list[SurvivingReplica]:
+def latest_controller_replicas(found: Iterable[SurvivingReplica]) -> list[SurvivingReplica]:
     """The replicas of the controller that are of no former group, as far as any of them tells."""
     every = list(found)
     return [
@@ -193,7 +193,7 @@ def decided_survivor(
     return next((one for one in left if one.node == node and one.lives), None)
 
 
-def choice_of(found: Assessment, *, although_former: bool = False) -> SurvivingReplica:
+def choose_survivor(found: Assessment, *, although_former: bool = False) -> SurvivingReplica:
     """The survivor that a group goes on from. Raises RecoveryRefused: from none, and why."""
     if found.alive:
         leader = next((one.node for one in found.left if one.leads), "")
@@ -202,7 +202,7 @@ def choice_of(found: Assessment, *, although_former: bool = False) -> SurvivingR
     if found.choice is None:
         raise RecoveryRefused(
             f"no running node holds group {found.gid}: start one that does; if it is gone for "
-            f"good: {way_out(found.gid)}"
+            f"good: {total_loss_advice(found.gid)}"
         )
     longer = found.longer
     if longer is not None:

@@ -50,8 +50,10 @@ class MissedChanges(NamedTuple):
     """Configurations between the two that no node that answers has."""
 
 
-async def missed(transport: Transport, nodes: Iterable[Address], stands_at: int) -> MissedChanges:
-    """Ask the nodes. Once it is decided, `lacking` asks them once more."""
+async def find_missed_changes(
+    transport: Transport, nodes: Iterable[Address], stands_at: int
+) -> MissedChanges:
+    """Ask the nodes. Once it is decided, `find_missing_history` asks them once more."""
     asked = tuple(dict.fromkeys(nodes))
     pages = await pages_of(transport, asked, ConfigNumber(stands_at))
     newest = max((page.newest for page in pages), default=0)
@@ -63,7 +65,7 @@ async def missed(transport: Transport, nodes: Iterable[Address], stands_at: int)
     return MissedChanges(stands_at, newest, tuple(nowhere))
 
 
-def explained(what: MissedChanges) -> list[str]:
+def describe_missed_changes(what: MissedChanges) -> list[str]:
     """In words, a line each."""
     stands_at, newest, nowhere = what
     if newest <= stands_at:
@@ -93,7 +95,9 @@ async def newest_users(transport: Transport, nodes: Iterable[Address]) -> Access
     return max(found, key=lambda access: access.version, default=NO_ACCESS)
 
 
-async def lacking(transport: Transport, nodes: Iterable[Address], survivor: View) -> MissingHistory:
+async def find_missing_history(
+    transport: Transport, nodes: Iterable[Address], survivor: View
+) -> MissingHistory:
     """Ask the nodes what the controller lacks.
 
     Args:

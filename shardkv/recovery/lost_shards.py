@@ -49,7 +49,7 @@ class ShardOutcomes(NamedTuple):
     """Shards that may begin anew, each with the group that would know and does not answer."""
 
 
-def fates(
+def shard_outcomes(
     gid: GroupId, survivor: ShardStates, history: Sequence[ShardConfig], others: Others
 ) -> ShardOutcomes:
     """What becomes of each shard that the survivor does not know to have come.
@@ -146,7 +146,7 @@ class _Walk:
         return stands.get(self._shard, ShardState(self._shard, Phase.ABSENT, 0, 0, 0))
 
 
-def explained(found: ShardOutcomes) -> list[str]:
+def describe_shard_outcomes(found: ShardOutcomes) -> list[str]:
     """In words: a line for each configuration and source from which forgotten shards had come."""
     lines = []
     if found.stands_at < found.newest:

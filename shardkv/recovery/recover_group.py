@@ -39,8 +39,13 @@ from shardkv.protocol.recovery import (
     Retired,
     SurvivingReplica,
 )
-from shardkv.recovery.assessment import RecoveryRefused, choice_of, decided_survivor, sole_leader
-from shardkv.recovery.controller_history import MissedChanges, lacking, newest_users
+from shardkv.recovery.assessment import (
+    RecoveryRefused,
+    choose_survivor,
+    decided_survivor,
+    sole_leader,
+)
+from shardkv.recovery.controller_history import MissedChanges, find_missing_history, newest_users
 from shardkv.recovery.survivors import ASK_SECONDS, PAUSE_SECONDS, STEP_SECONDS, Survivors
 from shardkv.util.text import quoted
 
@@ -101,7 +106,7 @@ class Recoverer(Survivors):
         found = await self.plan(gid, record, directories)
         decided = decided_survivor(found.left, record)
         if decided is None:
-            choice = choice_of(found, although_former=although_former)
+            choice = choose_survivor(found, although_former=although_former)
             uuid = GroupUuid(self._rng.randbytes(UUID_BYTES))
             member = GroupMember(NodeId(choice.node), self._nodes[choice.node])
             number = await client.change(
@@ -134,7 +139,7 @@ class Recoverer(Survivors):
         leader = next((one.node for one in found.left if one.leads), "")
         if leader and await self.caught_up(client):
             return leader
-        choice = choice_of(found, although_former=although_former)
+        choice = choose_survivor(found, although_former=although_former)
         check_history(choice, await self.missed(found))
         uuid = GroupUuid(self._rng.randbytes(UUID_BYTES))
         await self._be_born(choice, uuid)
@@ -167,7 +172,7 @@ class Recoverer(Survivors):
             leader: Of a group that may have been told before; None: the group was born just now.
         """
         view = await client.newest()
-        lacks = await lacking(self._transport, self._addresses, view)
+        lacks = await find_missing_history(self._transport, self._addresses, view)
         born = leader or sole_leader(CONTROLLER, (await self.left(CONTROLLER))[0])
         # A group that has given a thousand ids by itself may be told once too often: it skips more.
         births = born.replica // IDS_SKIPPED if born is not None else 0

@@ -43,7 +43,7 @@ class ReplicaAdvanced(Exception):
     """The replica has applied or received something meanwhile: ask again."""
 
 
-async def foreseen(
+async def replay_log(
     replica: Replica, machine: M, wanted: Callable[[bytes], bool] = lambda _: True
 ) -> M:
     """`machine`, a new one, brought to where the replica's log ends.

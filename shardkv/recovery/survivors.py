@@ -26,9 +26,14 @@ from shardkv.protocol.recovery import (
     ShardStates,
     SurvivingReplica,
 )
-from shardkv.recovery.assessment import Assessment, assess, decided_survivor, of_the_latest
-from shardkv.recovery.controller_history import MissedChanges, missed
-from shardkv.recovery.lost_shards import ShardOutcomes, fates
+from shardkv.recovery.assessment import (
+    Assessment,
+    assess,
+    decided_survivor,
+    latest_controller_replicas,
+)
+from shardkv.recovery.controller_history import MissedChanges, find_missed_changes
+from shardkv.recovery.lost_shards import ShardOutcomes, shard_outcomes
 
 ASK_SECONDS: Final = 2.0
 STEP_SECONDS: Final = 15.0
@@ -87,7 +92,7 @@ class Survivors:
         running = {one.node for one in found}
         found += [one for one in directories if one.gid == gid and one.node not in running]
         if record is None:
-            latest = of_the_latest(found)
+            latest = latest_controller_replicas(found)
             # One that fell silent speaks for all of its uuid: others have yet to ask, or are down.
             superseded = {one.uuid for one in latest if one.stopped == SUPERSEDED}
             former = all(one.uuid in superseded for one in latest)
@@ -125,7 +130,7 @@ class Survivors:
                 others[gid] = (
                     await self._stands(leader[0], gid) if leader is not None and meant else None
                 )
-        return fates(GroupId(found.gid), survivor, history, others)
+        return shard_outcomes(GroupId(found.gid), survivor, history, others)
 
     async def missed(self, found: Assessment) -> MissedChanges | None:
         """What the survivor of the controller's group has missed. None for any other group, if
@@ -136,7 +141,7 @@ class Survivors:
         survivor = await self._stands(choice.node, CONTROLLER, whole=True)
         if survivor is None or survivor.uuid != choice.uuid:
             return None
-        return await missed(self._transport, self._addresses, survivor.config_number)
+        return await find_missed_changes(self._transport, self._addresses, survivor.config_number)
 
     @property
     def _addresses(self) -> list[Address]:

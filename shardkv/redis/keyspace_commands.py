@@ -11,7 +11,7 @@ from typing import Final
 
 import msgpack
 
-from shardkv.access.rules import refusal
+from shardkv.access.rules import denial_message
 from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown, Overloaded, Unavailable
 from shardkv.limits import KEY_BYTES_MAX, MIB, PAGE_ROWS_MAX
@@ -188,7 +188,7 @@ def check_rights(command: str, db: int, who: Identity) -> None:
     if command in ("flushdb", "flushall") and not who.operates:
         begins = name_of(b"", db if command == "flushdb" else 0)
         if not begins.startswith(who.writes):
-            raise refusal(who.name, "write every key")
+            raise denial_message(who.name, "write every key")
 
 
 def _check_flush(args: Sequence[bytes]) -> None:

@@ -31,9 +31,14 @@ from labrpc.transport import CallHandler
 from raft.errors import RaftError
 from shardctrler.types import ShardId
 from shardkv.access import permissions as needs
-from shardkv.access.operations import expect_operation, expect_read, may_write_file, replaced_record
-from shardkv.access.permissions import KeyPermissions, plain
-from shardkv.access.rules import expect, refusal, refused
+from shardkv.access.operations import (
+    authorize_operation,
+    authorize_read,
+    may_write_file,
+    replaced_record,
+)
+from shardkv.access.permissions import KeyPermissions, unrestricted_prefixes
+from shardkv.access.rules import denial_message, require_permission, to_rpc_refusal
 from shardkv.errors import NotAllowed
 from shardkv.protocol.change_feed import CHANGE_FEED, decode_feed_request
 from shardkv.protocol.command_codec import encode
@@ -113,7 +118,10 @@ class RestrictedCaller:
         self, reach: KeyPermissions, version: int, tell: Callable[[NotAllowed], None]
     ) -> None:
         self.reach = reach
-        self.reads, self.writes = plain(reach.reads), plain(reach.writes)
+        self.reads, self.writes = (
+            unrestricted_prefixes(reach.reads),
+            unrestricted_prefixes(reach.writes),
+        )
         self._version, self._tell = version, tell
 
     def denied(self, error: NotAllowed) -> Denied:
@@ -124,7 +132,7 @@ class RestrictedCaller:
         """
         self._tell(error)
         if self._version < 2:
-            raise refused(error, self._version) from None
+            raise to_rpc_refusal(error, self._version) from None
         return Denied(str(error))
 
 
@@ -196,7 +204,7 @@ class AuthorizingService:
             elif operation.key.startswith(reads):
                 continue
             try:
-                expect_operation(asker.reach, operation)
+                authorize_operation(asker.reach, operation)
             except NotAllowed as error:
                 said[at] = asker.denied(error)
                 continue
@@ -225,7 +233,7 @@ class AuthorizingService:
             if not file:
                 said[at] = absent if file == NO_FILE else later
             elif not asker.reach.may_read(file):
-                said[at] = asker.denied(refusal(asker.reach.name, "read this file"))
+                said[at] = asker.denied(denial_message(asker.reach.name, "read this file"))
         return said
 
     async def _look(
@@ -330,22 +338,22 @@ def filter_reply(asker: RestrictedCaller, method: str, body: bytes, answer: byte
 def _expect_question(reach: KeyPermissions, method: str, body: bytes) -> None:
     """Raise NotAllowed if a call that is about a prefix, or waits for a key, is not allowed."""
     if method == LIST:
-        expect(reach, needs.LIST, _decoded(decode_list, body).prefix)
+        require_permission(reach, needs.LIST, _decoded(decode_list, body).prefix)
     elif method == CHANGE_FEED:
         question = _decoded(decode_feed_request, body)
-        expect(reach, needs.READ if question.whole else needs.LIST, question.prefix)
+        require_permission(reach, needs.READ if question.whole else needs.LIST, question.prefix)
     elif method == QUEUE:
-        expect(reach, needs.LIST, _decoded(decode_queue, body).prefix)
+        require_permission(reach, needs.LIST, _decoded(decode_queue, body).prefix)
     elif method in (KEEP, KEEP_2):
         asked = _decoded(partial(decode_question, method=method), body)
-        expect(reach, needs.READ if asked.act in _READS else needs.KEEP, asked.key)
+        require_permission(reach, needs.READ if asked.act in _READS else needs.KEEP, asked.key)
     else:  # nobody has said where its keys are
-        raise refusal(reach.name, "write every key")
+        raise denial_message(reach.name, "write every key")
 
 
 def _may_read(asker: RestrictedCaller, key: bytes) -> bool:
     try:
-        expect_read(asker.reach, key)
+        authorize_read(asker.reach, key)
     except NotAllowed:
         return False
     return True
@@ -356,7 +364,7 @@ def _unreadable(asker: RestrictedCaller, frame: ReadFrame) -> dict[int, Denied]:
     for at, (key, _) in enumerate(frame.questions):
         if not key.startswith(asker.reads):
             try:
-                expect_read(asker.reach, key)
+                authorize_read(asker.reach, key)
             except NotAllowed as error:
                 said[at] = asker.denied(error)
     return said
@@ -401,7 +409,7 @@ def _record_refusal(asker: RestrictedCaller, server: GroupServer, put: Mutation)
     if row.version < put.if_version:  # another's record may get that version on its way to the log
         return Answer(Code.VERSION_MISMATCH, (row.version,))
     if not may_write_file(asker.reach, row.value or b""):
-        return asker.denied(refusal(asker.reach.name, "write", put.key))
+        return asker.denied(denial_message(asker.reach.name, "write", put.key))
     return None
 
 

@@ -32,7 +32,7 @@ Carried: TypeAlias = Mapping[str, tuple[str, ...]]
 """Settings that differ from their defaults, as text. Only a list has more than one item."""
 
 
-def carried_by(config: NodeConfig) -> Carried:
+def settings_for_backup(config: NodeConfig) -> Carried:
     """Return the settings of one node that a backup records."""
     found = {}
     for key in CARRIED:

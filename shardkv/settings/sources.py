@@ -23,7 +23,7 @@ from shardkv.settings.table import (
     Key,
     NodeConfig,
     names_of,
-    quotation,
+    quote_value,
 )
 from shardkv.settings.values import OFF, did_you_mean
 from shardkv.settings.values import ConfigError as ConfigError
@@ -138,7 +138,7 @@ def _read(key: Key, given: RawValue) -> Any:
         text = given.text if isinstance(given.text, str) else ",".join(given.text)
         if key.kind is SECRET_FILE:  # the text may be the secret itself
             raise ConfigError(f"{given.where}: the path {error}") from None
-        raise ConfigError(f"{given.where}: {quotation(text)} {error}") from error
+        raise ConfigError(f"{given.where}: {quote_value(text)} {error}") from error
 
 
 def read_file(file: Path) -> dict[str, RawValue]:

@@ -395,6 +395,6 @@ def names_of(key: str) -> tuple[str, ...]:
 KEY_BY_NAME: Final[Mapping[str, str]] = {name: key for key in TABLE for name in names_of(key)}
 
 
-def quotation(text: str) -> str:
+def quote_value(text: str) -> str:
     """A setting's value for a message: quoted, unless it might be a key that was given as text."""
     return HIDDEN if is_text(text) else quoted(text)

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from labrpc.grpc.tls import Material, Tls
 from shardkv.settings import tls_contexts, tls_reading
 from shardkv.settings.sources import variable
-from shardkv.settings.table import ConfigError, pem_or_off, quotation
+from shardkv.settings.table import ConfigError, pem_or_off, quote_value
 from shardkv.settings.values import host_of
 from shardkv.util import pem
 from shardkv.util.pem import Source
@@ -61,15 +61,15 @@ class TlsFiles(NamedTuple):
         Raises:
             ConfigError: as `read`.
         """
-        return tls_contexts.dialling(self.read())
+        return tls_contexts.client_context(self.read())
 
     def server_context(self, *, ask: bool) -> ssl.SSLContext:
-        """For a port, see `tls_contexts.listening`.
+        """For a port, see `tls_contexts.server_context`.
 
         Raises:
             ConfigError: as `read`.
         """
-        return tls_contexts.listening(self.read(), ask=ask)
+        return tls_contexts.server_context(self.read(), ask=ask)
 
     def dialling(self, clock: Callable[[], float] = lambda: 0.0) -> Tls:
         """For a process that only dials. Without a clock the files are read once.
@@ -139,7 +139,7 @@ def of_texts(given: Mapping[str, str | None], named: Callable[[str], str]) -> Tl
         try:
             paths[key] = None if text is None else pem_or_off(text)
         except ValueError as error:
-            raise ConfigError(f"{named(key)}: {quotation(text or '')} {error}") from error
+            raise ConfigError(f"{named(key)}: {quote_value(text or '')} {error}") from error
     ca, certificate, key_file = (paths[key] for key in ("tls_ca", "tls_cert", "tls_key"))
     if ca is None:
         if certificate is not None or key_file is not None:
@@ -202,11 +202,11 @@ class CertificateReloader:
 
     def context(self) -> ssl.SSLContext:
         """For the end that dials, with what is in use."""
-        return tls_contexts.dialling(self.current())
+        return tls_contexts.client_context(self.current())
 
     def port_context(self, *, ask: bool) -> ssl.SSLContext:
         """For a port, with what is in use."""
-        return tls_contexts.listening(self.current(), ask=ask)
+        return tls_contexts.server_context(self.current(), ask=ask)
 
     def flaw(self) -> str:
         """What others will find wrong with the certificate in use."""

@@ -19,17 +19,17 @@ X509_V_FLAG_NO_CHECK_TIME: Final = 0x200000
 HANDSHAKE_TURNS: Final = 3
 
 
-def dialling(material: Material) -> ssl.SSLContext:
+def client_context(material: Material) -> ssl.SSLContext:
     """For the end that dials: checks the port's certificate, and shows its own if it has one."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(cadata=material.ca.decode())
     if material.certificate:
-        add_own(context, material)
+        load_own_certificate(context, material)
     context.set_alpn_protocols(["h2"])
     return context
 
 
-def listening(material: Material, *, ask: bool) -> ssl.SSLContext:
+def server_context(material: Material, *, ask: bool) -> ssl.SSLContext:
     """For a port. With `ask` it asks for a certificate but also takes connections without one:
     whoever listens decides what those may do."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -39,12 +39,12 @@ def listening(material: Material, *, ask: bool) -> ssl.SSLContext:
     context.num_tickets = 0
     context.load_verify_locations(cadata=material.ca.decode())
     if material.certificate:
-        add_own(context, material)
+        load_own_certificate(context, material)
     context.verify_mode = ssl.CERT_OPTIONAL if ask else ssl.CERT_NONE
     return context
 
 
-def add_own(context: ssl.SSLContext, material: Material) -> None:
+def load_own_certificate(context: ssl.SSLContext, material: Material) -> None:
     """Have a context show the process's own certificate. Raises SSLError: it does not fit."""
     with private_file(material.certificate + material.key) as name:  # `ssl` only takes a path
         context.load_cert_chain(name, password="")
@@ -55,7 +55,7 @@ def flaw(material: Material) -> str:
     It is found out by a handshake of this end with itself, in memory."""
     if not material.certificate:
         return "it asks for a certificate, and this end shows none"
-    judge = dialling(material)
+    judge = client_context(material)
     judge.check_hostname = False
     try:
         _shown_to(judge, material)
@@ -121,7 +121,7 @@ def _own(material: Material) -> dict[str, Any] | None:
     """This end's certificate, whichever CA signed it, and whenever it is valid."""
     if not material.certificate:
         return None
-    judge = dialling(material)
+    judge = client_context(material)
     judge.check_hostname = False
     judge.load_verify_locations(cadata=material.certificate.decode())
     judge.verify_flags |= X509_V_FLAG_NO_CHECK_TIME | ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -132,7 +132,7 @@ def _own(material: Material) -> dict[str, Any] | None:
 
 def _shown_to(judge: ssl.SSLContext, material: Material) -> dict[str, Any] | None:
     """This end's certificate as `judge`, another end, sees it. Raises SSLError."""
-    shows = listening(material, ask=False)
+    shows = server_context(material, ask=False)
     to_judge, to_shower = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = (
         judge.wrap_bio(to_judge, to_shower),

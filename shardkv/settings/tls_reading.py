@@ -14,7 +14,7 @@ from typing import Final
 from labrpc.grpc.tls import Material
 from shardkv.settings import secret_files
 from shardkv.settings.table import ConfigError
-from shardkv.settings.tls_contexts import add_own
+from shardkv.settings.tls_contexts import load_own_certificate
 from shardkv.util import pem, text_files
 from shardkv.util.pem import Source
 from shardkv.util.text import one_line
@@ -162,7 +162,7 @@ def _check_pair(material: Material, chain: list[str], certificate: Source, key: 
 
 def _fault(material: Material) -> ssl.SSLError | None:
     try:
-        add_own(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), material)
+        load_own_certificate(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), material)
     except ssl.SSLError as error:
         return error
     return None

@@ -151,7 +151,7 @@ def boolean(text: str) -> bool | None:
     return _BOOLEANS.get(text.strip().lower())
 
 
-def truth(text: str) -> bool:
+def parse_boolean(text: str) -> bool:
     """Parse a boolean. Raises ValueError."""
     value = boolean(text)
     if value is None:
@@ -202,7 +202,7 @@ URL_OR_OFF: Final = ValueType("URL or off", url_or_off)
 HOST_OR_OFF: Final = ValueType("host or off", host_or_off)
 PATH: Final = ValueType("path", path)
 PATH_OR_OFF: Final = ValueType("path or off", path_or_off)
-TRUTH: Final = ValueType("true or false", truth)
+TRUTH: Final = ValueType("true or false", parse_boolean)
 WORD: Final = ValueType("word", _word)
 
 

@@ -2,7 +2,7 @@
 
 Every member is told to hold its state at the next mark in the group's log, the leader puts the mark
 there, and each answers with a digest a shard (`service.py` says why these must be equal).
-`judge` compares them.
+`compare_digests` compares them.
 
 Which replica is wrong? Nothing in a state says so. Each follows from the same entries by the same
 rules, so one that differs has met a fault of its own: a setting, a bad disk, a defect of a version.
@@ -101,7 +101,7 @@ class Comparison:
 
     @property
     def verdict(self) -> Verdict:
-        return judge(self.group.voters, self.held)
+        return compare_digests(self.group.voters, self.held)
 
     @property
     def shards(self) -> int:
@@ -109,7 +109,7 @@ class Comparison:
         return len({shard for digests in self.held.values() for shard in digests})
 
 
-def judge(voters: Collection[str], held: Mapping[str, Mapping[int, bytes]]) -> Verdict:
+def compare_digests(voters: Collection[str], held: Mapping[str, Mapping[int, bytes]]) -> Verdict:
     """Say who differs. Pure.
 
     Args:

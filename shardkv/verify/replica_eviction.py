@@ -29,7 +29,9 @@ COMMIT_SECONDS: Final = 1.0
 """How long the others have to commit the entry. If that is too short, they are asked again."""
 
 
-async def goes_on(transport: Transport, places: Mapping[str, str], gid: int, uuid: bytes) -> bool:
+async def can_still_commit(
+    transport: Transport, places: Mapping[str, str], gid: int, uuid: bytes
+) -> bool:
     """Whether the others of a group commit what comes now.
 
     Args:

@@ -56,7 +56,7 @@ from shardkv.protocol.verify import (
     VerifyProgress,
 )
 from shardkv.verify.digests import Digest, digests
-from shardkv.verify.replica_eviction import goes_on
+from shardkv.verify.replica_eviction import can_still_commit
 
 log = logging.getLogger("shardkv.verify_service")
 
@@ -233,7 +233,7 @@ class VerifyService:
         gid, uuid = replica.gid, replica.record.uuid
         while self._host.replicas.get(gid) is replica:
             await asyncio.sleep(DROP_SECONDS)
-            if not await goes_on(self._transport, places, gid, uuid):
+            if not await can_still_commit(self._transport, places, gid, uuid):
                 log.info(
                     "group %d: the data of replica %d stays: the others need it", gid, replica.id
                 )

@@ -17,7 +17,7 @@ from shardkv.backup.restore import RestoreOptions, restore_to
 from shardkv.backup.rows import BackupDamaged
 from shardkv.process.restored import inherited_settings
 from shardkv.settings import sources
-from shardkv.settings.backup_settings import Carried, carried_by, merged
+from shardkv.settings.backup_settings import Carried, merged, settings_for_backup
 from shardkv.settings.table import ConfigError, NodeConfig
 from tests.support.versions import extract
 
@@ -56,7 +56,7 @@ def test_a_backup_restores_with_its_names_replication_factor_and_settings(
     file = restore_to(backup, new, RestoreOptions(), said.append)
 
     assert list(file.nodes) == NODES
-    assert [carried_by(settings_of(new / node)) for node in NODES] == [settings] * 3
+    assert [settings_for_backup(settings_of(new / node)) for node in NODES] == [settings] * 3
     assert any("does not record the nodes' settings" in line for line in said) == (not settings)
     assert (new / "kv-0" / PLAN_FILE).read_text() == (HERE / "restore-plan-1.json").read_text()
     groups = ((0, tuple(NODES)), (1, tuple(NODES)))
@@ -111,7 +111,10 @@ def test_any_prefixes_are_restored_and_survive_a_shared_settings_file(
     shared.write_text("node: kv-0\nheal_grace_seconds: 88\n")
 
     restore_to(
-        with_settings(carried_by(old), tmp_path), tmp_path / "new", RestoreOptions(nodes=1), print
+        with_settings(settings_for_backup(old), tmp_path),
+        tmp_path / "new",
+        RestoreOptions(nodes=1),
+        print,
     )
 
     loaded = sources.load(file=shared, fallback=inherited_settings(tmp_path / "new" / "kv-0"))

@@ -60,14 +60,16 @@ WRONG_LOGIN = "no user has this name and secret"
 
 
 def test_a_node_sends_the_authentication_texts() -> None:
-    assert str(rules.refusal(ANYBODY, "write", b"key")) == NOT_LOGGED_IN
-    assert rules.refused(errors.WrongLogin(), 2).message == WRONG_LOGIN
+    assert str(rules.denial_message(ANYBODY, "write", b"key")) == NOT_LOGGED_IN
+    assert rules.to_rpc_refusal(errors.WrongLogin(), 2).message == WRONG_LOGIN
 
 
 def test_a_client_chooses_its_exception_by_the_authentication_texts() -> None:
-    assert type(rules.denial_of(NOT_LOGGED_IN)) is errors.NotLoggedIn
-    assert type(rules.denial_of(WRONG_LOGIN)) is errors.WrongLogin
-    assert type(rules.refusal_of(Refused("UNAUTHENTICATED", WRONG_LOGIN))) is errors.WrongLogin
+    assert type(rules.parse_denial(NOT_LOGGED_IN)) is errors.NotLoggedIn
+    assert type(rules.parse_denial(WRONG_LOGIN)) is errors.WrongLogin
+    assert (
+        type(rules.from_rpc_refusal(Refused("UNAUTHENTICATED", WRONG_LOGIN))) is errors.WrongLogin
+    )
 
 
 # Handshake

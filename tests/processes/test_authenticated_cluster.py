@@ -19,7 +19,7 @@ import pytest
 
 from labrpc.grpc import kv_pb2 as kv
 from shardkv import aio
-from shardkv.access.tokens import Credential, of_password
+from shardkv.access.tokens import Credential, derive_credential
 from shardkv.client.credentials import read_file
 from shardkv.client.discovery import find_cluster
 from shardkv.errors import NotAllowed
@@ -163,7 +163,7 @@ def hunt(cluster: Cluster, spans: list[bytes]) -> None:
     places |= {str(path): path.read_bytes() for path in kept if path.name != "node.secret"}
     secrets = [
         *(text.encode() for text in (PASSWORD, mistyped, misplaced)),
-        *(web.secret, wrong.secret, of_password("admin", PASSWORD, salt).secret),
+        *(web.secret, wrong.secret, derive_credential("admin", PASSWORD, salt).secret),
         (cluster.nodes["n1"].data / "node.secret").read_bytes().strip(),
     ]
 

@@ -47,7 +47,7 @@ def test_a_node_takes_the_secret_of_its_own_cluster_and_user_only(
         node_directory.create(place, cluster=mark * 16, settings={"node": name}, secret=mark * 32)
     joining = tmp_path / "kv-1" / "node"
 
-    assert node_directory.secret_beside(joining, b"b" * 16) == b"b" * 32
-    assert node_directory.secret_beside(joining, b"c" * 16) == b""
+    assert node_directory.secret_from_sibling_node(joining, b"b" * 16) == b"b" * 32
+    assert node_directory.secret_from_sibling_node(joining, b"c" * 16) == b""
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
-    assert node_directory.secret_beside(joining, b"b" * 16) == b""
+    assert node_directory.secret_from_sibling_node(joining, b"b" * 16) == b""

@@ -409,7 +409,7 @@ def late_backups() -> Iterator[Trial]:
 
     def play(seed: int) -> None:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(create, "STILL_SECONDS", 0.001)
+            patch.setattr(create, "TRANSACTION_PAUSE_SECONDS", 0.001)
             whole.taken(seed, 12)
 
     for seed in range(6):

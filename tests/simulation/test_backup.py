@@ -17,7 +17,7 @@ from shardctrler.errors import ChangeRefused, ShardCtrlerError
 from shardctrler.types import ShardId
 from shardkv.backup.create import BackupCreator, BackupFailed, ConsistentCut
 from shardkv.backup.manifest import GroupFile, Manifest, decode, encode
-from shardkv.backup.restore import GroupBootstrap, plant
+from shardkv.backup.restore import GroupBootstrap, create_first_replica
 from shardkv.backup.rows import BackupDamaged, RowReader, check_cut
 from shardkv.healing.planner import HealPolicy
 from shardkv.protocol import admin as messages
@@ -225,7 +225,9 @@ def test_a_new_group_has_its_state_before_it_has_a_log() -> None:
             rows.put(b"rewritten", b"new")
 
         data_disk, chunks = target.drive.disk("data"), capture.chunks(1000)
-        await plant(store, data_disk, birth, entry_id(5, 2), Term(3), chunks, rewrite)
+        await create_first_replica(
+            store, data_disk, birth, entry_id(5, 2), Term(3), chunks, rewrite
+        )
         store = await target.crash(store)
 
         data = target.data()

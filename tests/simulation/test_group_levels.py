@@ -15,7 +15,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.feature_level import cluster_level
 from shardctrler.types import CONTROLLER, NodeAddresses
 from shardkv.admin.bootstrap import GroupSpec
-from shardkv.admin.configuration import join_founders
+from shardkv.admin.configuration import join_initial_groups
 from shardkv.admin.operator import Operator
 from shardkv.client.clerk import Clerk
 from shardkv.diagnosis.ask_nodes import answer_of
@@ -76,7 +76,7 @@ def test_every_feature_works_if_a_node_dies_as_the_bootstrap_ends(lost: str) -> 
         )
         wishes = [GroupSpec(gid, tuple(FIRST_NODES)) for gid in (ONE, TWO)]
         deadline = asyncio.get_running_loop().time() + 30.0
-        await join_founders(admin, operator, wishes, deadline=deadline)
+        await join_initial_groups(admin, operator, wishes, deadline=deadline)
         cluster.nodes[lost].crash()
 
         await use_every_feature(clerk)

@@ -20,7 +20,7 @@ from shardkv.errors import Unavailable
 from shardkv.protocol import admin
 from shardkv.protocol.access import TABLE
 from shardkv.protocol.recovery import REBIRTH, SUPERSEDED, Rebirth
-from shardkv.recovery.assessment import RecoveryRefused, explained
+from shardkv.recovery.assessment import RecoveryRefused, describe_assessment
 from shardkv.recovery.controller_history import MissedChanges
 from shardkv.routing import SlotRouting
 from simulator.history import Kind
@@ -63,7 +63,7 @@ def test_a_group_goes_on_from_its_leader_and_nothing_is_lost(seed: int) -> None:
         view = await world.admin.newest()
         plan = await world.recoverer.plan(1, view.directory.groups[G1])
         assert plan.choice is not None and plan.choice.node == leader.name
-        assert any("MAY BE GONE" in line for line in explained(plan))
+        assert any("MAY BE GONE" in line for line in describe_assessment(plan))
 
         now = asyncio.get_running_loop().time()
         node, number = await world.recoverer.apply(world.admin, 1, deadline=now + 20)

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from shardkv.access.table import ANYBODY, SecretKind, StoredSecret, User, UserTable
-from shardkv.access.tokens import Credential, digest_of, of_password
+from shardkv.access.tokens import Credential, derive_credential, digest_of
 
 SALT: Final = bytes(range(16))
 PASSWORD: Final = "correct horse battery"
@@ -23,7 +23,7 @@ def user(
 
 
 def with_password(one: User, password: str = PASSWORD) -> User:
-    digest = digest_of(of_password(one.name, password, SALT).secret)
+    digest = digest_of(derive_credential(one.name, password, SALT).secret)
     return one._replace(secrets=(*one.secrets, StoredSecret(SecretKind.PASSWORD, digest)))
 
 

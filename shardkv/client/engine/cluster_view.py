@@ -16,8 +16,8 @@ from raft.types import GroupId
 from shardctrler.errors import NotAllowed as ControllerRefused
 from shardctrler.errors import Rejected, ShardCtrlerError
 from shardctrler.types import CONTROLLER, ShardConfig, View
-from shardkv.access.rules import denial_of
-from shardkv.diagnosis.ask_nodes import GRACE_SECONDS, ask_around
+from shardkv.access.rules import parse_denial
+from shardkv.diagnosis.ask_nodes import GRACE_SECONDS, fetch_newest_view
 from shardkv.diagnosis.missing_nodes import Diagnosis
 from shardkv.errors import Closed, IncompatibleCluster, ShardKVError, Unavailable, unavailable
 from shardkv.routing import Routing, SlotRouting
@@ -161,7 +161,7 @@ class ClusterView:
             return IncompatibleCluster(str(error))
         # A client that has a view learns about missing permissions from the groups.
         is_final = isinstance(error, ControllerRefused) and self.view is None
-        return denial_of(str(error)) if is_final else None
+        return parse_denial(str(error)) if is_final else None
 
     def _learnt(self, task: "asyncio.Task[None]") -> None:
         self._refreshing = None
@@ -178,7 +178,7 @@ class ClusterView:
     async def _ask_around(self, nodes: Callable[[], Sequence[Address]]) -> None:
         while self.view is None and self._waiting:
             await asyncio.sleep(GRACE_SECONDS)
-            view = await ask_around(self._transport, nodes())
+            view = await fetch_newest_view(self._transport, nodes())
             if view is not None:
                 self.adopt(view)
         self._looking_around = None
@@ -195,7 +195,7 @@ class ClusterView:
         if self._closed:
             raise Closed()
         if stale and self.view is None and self.nodes is not None:
-            view = await ask_around(self._transport, self.nodes())
+            view = await fetch_newest_view(self._transport, self.nodes())
             if view is not None:
                 self.adopt(view)
         if refresh or self.view is None:

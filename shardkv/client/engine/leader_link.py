@@ -12,7 +12,7 @@ from labrpc.errors import Refused, RpcError, Unreachable
 from labrpc.transport import Address, Transport
 from raft.host.tracing import TRACES_MAX
 from raft.types import GroupId
-from shardkv.access.rules import refusal_of
+from shardkv.access.rules import from_rpc_refusal
 from shardkv.client.engine.link import FRAME_HEAD_BYTES, Link, Router
 from shardkv.client.engine.operation import Pending
 from shardkv.errors import OF_A_TRANSACTION, OF_AN_OPERATION, InvalidArgument
@@ -370,7 +370,7 @@ class LeaderLink(Link[Pending]):
             for pending in batch:
                 self._router.refused(pending, refusal.message)
             return
-        if error := refusal_of(refusal):
+        if error := from_rpc_refusal(refusal):
             for pending in batch:
                 self._router.denied(pending, error)
             return

@@ -40,7 +40,7 @@ from labrpc.transport import Address, Transport
 from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId, View
-from shardkv.access.rules import denial_of
+from shardkv.access.rules import parse_denial
 from shardkv.client.engine.arguments import invalid_timeout_error, seconds_of
 from shardkv.client.engine.cluster_view import ClusterView, Controller, Subscriber, members_of
 from shardkv.client.engine.group_calls import Network
@@ -500,7 +500,7 @@ class Operations:
             self._no_room(gid, pending)
             return
         if isinstance(result, Denied):
-            self._denied(pending, denial_of(result.why))
+            self._denied(pending, parse_denial(result.why))
             return
         assert isinstance(result, Answer), "a link keeps what met trouble"
         match result.code:

@@ -15,7 +15,7 @@ from typing import Any, Final
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
-from shardkv.access.rules import refusal_of
+from shardkv.access.rules import from_rpc_refusal
 from shardkv.client.engine.link import EAGER_OPERATIONS, FRAME_HEAD_BYTES, Link, Router
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.read_session import ReadSession
@@ -187,7 +187,7 @@ class ReplicaLink(Link[ReadPending]):
             if refusal.code == "INVALID_ARGUMENT":
                 self._isolate(to, batch, refusal.message)
                 return
-            if error := refusal_of(refusal):
+            if error := from_rpc_refusal(refusal):
                 for pending in batch:
                     self._router.denied(pending, error)
                 return

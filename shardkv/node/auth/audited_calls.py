@@ -20,7 +20,7 @@ from shardctrler.errors import error_of
 from shardctrler.node_states import states_set_by
 from shardkv.access.rpc_table import AUDITED, RPCS
 from shardkv.access.table import ANYBODY, OPEN, User, UserTable, decode_table
-from shardkv.access.tokens import TOKEN_SHOWN, read_token
+from shardkv.access.tokens import TOKEN_SCHEME, read_token
 from shardkv.errors import InvalidArgument, NotAllowed
 from shardkv.node.auth.audit import OK, AuditEvent, Door
 from shardkv.node.auth.authenticator import Authenticator
@@ -79,7 +79,7 @@ class AuditedCalls:
         if not self._keeper.is_heard:
             return ANYBODY
         users = self._keeper.users
-        if not partner.credential.startswith(TOKEN_SHOWN):
+        if not partner.credential.startswith(TOKEN_SCHEME):
             return (users.named(partner.names) or users.table.anybody).name
         token = read_token(partner.credential[1:].decode(errors="replace"))
         if users.is_open:  # a wrong secret is let in here, but not under the name that it claims

@@ -19,7 +19,7 @@ from shardkv.access.permissions import (
     KeyPermissions,
     RequiredPermission,
 )
-from shardkv.access.rules import expect, refusal
+from shardkv.access.rules import denial_message, require_permission
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.arguments import octets
 from shardkv.client.engine.read_session import ReadSession
@@ -82,14 +82,14 @@ class AuthorizedClerk:
                 read always is: any read may wait.
         """
         name = key if type(key) is bytes else octets(key, "key")
-        expect(self.reach, need, name)
+        require_permission(self.reach, need, name)
         if lasting or need is READ or need is LIST:
             self._lasting[need, name] = None
 
     def still(self) -> None:
         """Raise NotAllowed if the user may no longer do what goes on."""
         for need, name in self._lasting:
-            expect(self.reach, need, name)
+            require_permission(self.reach, need, name)
 
     get_row = _of_key(READ)(Clerk.get_row)
     get_with_ttl = _of_key(READ)(Clerk.get_with_ttl)
@@ -213,7 +213,7 @@ class AuthorizedFiles:
         if ALL not in self._store.reach.reads:
             key = await reader.written_as()
             if key is None or not self._store.reach.may_read(key):
-                raise refusal(self._store.reach.name, "read this file")
+                raise denial_message(self._store.reach.name, "read this file")
         return reader
 
     def list(self, prefix: bytes | str = b"", **how: Any) -> AsyncIterator[FileInfo]:

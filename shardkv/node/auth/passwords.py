@@ -171,7 +171,7 @@ class PasswordChecker:
 
     async def _hash(self, tag: bytes, name: str, password: str, salt: bytes) -> Credential:
         async with self._turn:
-            credential = await self._aside(lambda: tokens.of_password(name, password, salt))
+            credential = await self._aside(lambda: tokens.derive_credential(name, password, salt))
         _store(self._unconfirmed, tag, credential, CACHED_MAX)
         return credential
 

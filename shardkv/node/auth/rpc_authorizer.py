@@ -21,7 +21,7 @@ from labrpc.grpc.authorization import Caller, PeerInfo
 from labrpc.transport import CallHandler
 from shardkv.access import tokens
 from shardkv.access.rpc_table import METHODS
-from shardkv.access.rules import AccessRule, check, refused
+from shardkv.access.rules import AccessRule, check, to_rpc_refusal
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.access.tokens import Credential, read_token
 from shardkv.errors import NotAllowed, Unavailable, WrongLogin
@@ -65,10 +65,10 @@ class RestrictedCalls:
             if rule is not AccessRule.KEYS or self._asker is None:
                 return usual
             if (keys := self._keys()) is None:
-                raise refused(Unavailable("the node is starting"), self._version)
+                raise to_rpc_refusal(Unavailable("the node is starting"), self._version)
             return keys.handler(self._asker, method, body, usual)
         except NotAllowed as error:
-            raise refused(error, self._version) from None
+            raise to_rpc_refusal(error, self._version) from None
 
     def still(self, method: str, body: bytes, answer: bytes) -> bytes:
         if METHODS.get(method) is not AccessRule.KEYS or self._asker is None:
@@ -76,7 +76,7 @@ class RestrictedCalls:
         try:
             return filter_reply(self._asker, method, body, answer)
         except NotAllowed as error:
-            raise refused(error, self._version) from None
+            raise to_rpc_refusal(error, self._version) from None
 
 
 class RpcAuthorizer:
@@ -115,7 +115,7 @@ class RpcAuthorizer:
             try:
                 user = self._user(partner)
             except (NotAllowed, Unavailable) as error:
-                raise refused(error, partner.version) from None
+                raise to_rpc_refusal(error, partner.version) from None
             return Identity(user.name, int(user.operates), user.reads, user.writes)
 
         async def all_(_: Nothing) -> ConnectedClients:
@@ -142,13 +142,13 @@ class RpcAuthorizer:
         return self._doorkeeper.known(_shown(partner), partner.names)
 
     async def meet(self, partner: PeerInfo) -> None:
-        shown = partner.credential.startswith(tokens.TOKEN_SHOWN)
+        shown = partner.credential.startswith(tokens.TOKEN_SCHEME)
         if self._only_nodes or not shown or self._doorkeeper.is_founding:
             return  # nobody needs to be asked about this one
         try:
             await self._doorkeeper.who(_shown(partner), partner.names)
         except (NotAllowed, Unavailable) as error:
-            raise refused(error, partner.version) from None
+            raise to_rpc_refusal(error, partner.version) from None
 
     def caller(self, partner: PeerInfo) -> Caller | None:
         guard = None
@@ -160,14 +160,14 @@ class RpcAuthorizer:
             if self._only_nodes:
                 self._refuse_strangers(partner)
                 return None
-            if self._secret and partner.credential.startswith(tokens.NODE_SHOWN):
+            if self._secret and partner.credential.startswith(tokens.NODE_SCHEME):
                 self._refuse_strangers(partner)  # it has another secret, and is told so
             user = self._user(partner)
             if user.operates or self._doorkeeper.users.is_open:
                 return guard
             check(AccessRule.USER, user)
         except (NotAllowed, Unavailable) as error:
-            raise refused(error, partner.version) from None
+            raise to_rpc_refusal(error, partner.version) from None
         return RestrictedCalls(user, partner.version, self._keys, partial(self.denied, partner))
 
     def _refuse_strangers(self, partner: PeerInfo) -> None:
@@ -182,11 +182,11 @@ class RpcAuthorizer:
     def is_node(self, partner: PeerInfo) -> bool:
         """Whether a partner has proved to be a node."""
         shown = partner.credential
-        if shown.startswith(tokens.TOKEN_SHOWN):
+        if shown.startswith(tokens.TOKEN_SCHEME):
             return False  # who shows a secret is judged by that alone
-        if self._secret and shown.startswith(tokens.NODE_SHOWN):
+        if self._secret and shown.startswith(tokens.NODE_SCHEME):
             of = self._cluster, partner.sender, partner.target
-            proofs = (tokens.node_shown(secret, *of) for secret in self._spellings)
+            proofs = (tokens.node_proof(secret, *of) for secret in self._spellings)
             if any(hmac.compare_digest(shown, proof) for proof in proofs):
                 return True
         return self._known is not None and is_node(partner.sender, partner.names, self._known)
@@ -194,7 +194,7 @@ class RpcAuthorizer:
 
 def _shown(partner: PeerInfo) -> Credential | None:
     """The token that a partner has shown, if it has shown anything. Raises WrongLogin."""
-    if not partner.credential.startswith(tokens.TOKEN_SHOWN):
+    if not partner.credential.startswith(tokens.TOKEN_SCHEME):
         return None
     token = read_token(partner.credential[1:].decode(errors="replace"))
     if token is None:

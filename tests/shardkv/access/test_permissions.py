@@ -60,12 +60,12 @@ def test_a_password_gives_one_secret_a_user_and_cluster() -> None:
     composed, taken_apart = "\u00fcber die Br\u00fccke", "u\u0308ber die Bru\u0308cke"
 
     made = {
-        tokens.of_password(name, composed, salt).secret
+        tokens.derive_credential(name, composed, salt).secret
         for name, salt in product(("ops", "web"), (SALT, bytes(16)))
     }
 
     assert len(made) == 4
-    assert tokens.of_password("ops", taken_apart, SALT).secret in made
+    assert tokens.derive_credential("ops", taken_apart, SALT).secret in made
 
 
 def test_who_shows_a_secret_is_its_user_and_nobody_else() -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.access.rules import AccessRule, check, refusal
+from shardkv.access.rules import AccessRule, check, denial_message
 from shardkv.access.table import ANYBODY, User
 from shardkv.errors import NotAllowed, NotLoggedIn, ShardKVError
 from shardkv.http.routes import ROUTES
@@ -42,11 +42,11 @@ def test_who_may_do_what(rule: AccessRule | None, refused: dict[User, type[Shard
 
 
 def test_a_refusal_is_made_of_the_request_alone() -> None:
-    assert str(refusal("web", "write", b"billing/7\n")) == (
+    assert str(denial_message("web", "write", b"billing/7\n")) == (
         r"user web may not write 'billing/7\n'; `shardkv whoami` shows what it may"
     )
-    assert len(str(refusal("web", "write", b"k" * 4096))) < 160
-    assert type(refusal(ANYBODY, "read", b"k")) is NotLoggedIn
+    assert len(str(denial_message("web", "write", b"k" * 4096))) < 160
+    assert type(denial_message(ANYBODY, "read", b"k")) is NotLoggedIn
 
 
 def test_the_page_on_security_says_what_each_route_needs() -> None:

@@ -14,9 +14,9 @@ from shardkv.admin.bootstrap import (
     GroupSpec,
     RemoveLearners,
     Wait,
+    count_disjoint_groups,
     next_step,
-    sets_of,
-    spread,
+    place_groups,
 )
 from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus, Seen
 
@@ -223,7 +223,7 @@ def test_replicas_are_spread_evenly(nodes: int, groups: int, replicas: int) -> N
     names = [f"n{i}" for i in range(1, nodes + 1)]
     if replicas > nodes:
         return
-    wishes = spread(names, groups, replicas)
+    wishes = place_groups(names, groups, replicas)
 
     assert [wish.gid for wish in wishes] == list(range(groups + 1))
     assert all(len(set(wish.nodes)) == replicas for wish in wishes)
@@ -233,14 +233,14 @@ def test_replicas_are_spread_evenly(nodes: int, groups: int, replicas: int) -> N
 
 def test_groups_of_the_same_nodes_have_the_same_founder() -> None:
     """So they are born where one node leads them all."""
-    three, six = [spread([f"n{at + 1}" for at in range(nodes)], 4, 3) for nodes in (3, 6)]
+    three, six = [place_groups([f"n{at + 1}" for at in range(nodes)], 4, 3) for nodes in (3, 6)]
 
     assert [wish.nodes[0] for wish in three] == ["n1"] * 5
     assert [wish.nodes[0] for wish in six] == ["n1", "n4", "n1", "n4", "n1"]
 
 
 def test_groups_that_overlap_have_founders_of_their_own() -> None:
-    wishes = spread(["n1", "n2", "n3", "n4"], 3, 3)
+    wishes = place_groups(["n1", "n2", "n3", "n4"], 3, 3)
 
     assert len({wish.nodes[0] for wish in wishes}) == 4
 
@@ -252,4 +252,4 @@ def test_groups_that_overlap_have_founders_of_their_own() -> None:
 def test_there_are_as_many_groups_as_have_nodes_of_their_own(
     nodes: int, replicas: int, sets: int
 ) -> None:
-    assert sets_of(nodes, replicas) == sets
+    assert count_disjoint_groups(nodes, replicas) == sets

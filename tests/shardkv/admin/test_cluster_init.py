@@ -11,7 +11,13 @@ import pytest
 from labrpc.errors import AddressInUse
 from raft.errors import DataInUse, DataUnusable
 from shardkv.admin import cluster_init as admin_founding
-from shardkv.admin.cluster_init import ClusterOptions, DirectoryLock, founding, prepare, wishes_of
+from shardkv.admin.cluster_init import (
+    ClusterOptions,
+    DirectoryLock,
+    group_specs,
+    new_cluster_file,
+    prepare,
+)
 from shardkv.datadir import cluster_file, node_directory, node_secret
 from shardkv.settings.table import ConfigError
 
@@ -37,7 +43,7 @@ def resumed(data: Path, **flags: int) -> ClusterOptions:
 
 
 def test_the_default_cluster() -> None:
-    file = founding(ClusterOptions(data=Path("/data")), "ab" * 16)
+    file = new_cluster_file(ClusterOptions(data=Path("/data")), "ab" * 16)
 
     assert file.shards == 64
     assert list(file.nodes) == ["n1", "n2", "n3"]
@@ -46,9 +52,9 @@ def test_the_default_cluster() -> None:
     ]  # fmt: skip
     assert file.nodes["n3"].peer == "127.0.0.1:7421"
     assert file.nodes["n3"].http == "127.0.0.1:7422"
-    assert [wish.gid for wish in wishes_of(file)] == [0, 1]
-    assert [wish.nodes for wish in wishes_of(file)] == [("n1", "n2", "n3")] * 2
-    assert len(founding(ClusterOptions(data=Path("/data"), nodes=6), "ab" * 16).groups) == 2
+    assert [wish.gid for wish in group_specs(file)] == [0, 1]
+    assert [wish.nodes for wish in group_specs(file)] == [("n1", "n2", "n3")] * 2
+    assert len(new_cluster_file(ClusterOptions(data=Path("/data"), nodes=6), "ab" * 16).groups) == 2
 
 
 def test_a_copy_of_a_cluster_is_run_where_it_lies(tmp_path: Path) -> None:
@@ -88,11 +94,11 @@ def test_a_node_is_looked_for_where_its_settings_have_it_listen(tmp_path: Path) 
 
 
 def test_one_node_is_a_cluster_of_single_voters() -> None:
-    file = founding(ClusterOptions(data=Path("/data"), nodes=1), "ab" * 16)
+    file = new_cluster_file(ClusterOptions(data=Path("/data"), nodes=1), "ab" * 16)
     assert file.copies == 3, "the others are made when nodes join"
-    assert founding(ClusterOptions(data=Path("/data"), replicas=1), "ab" * 16).copies == 1
+    assert new_cluster_file(ClusterOptions(data=Path("/data"), replicas=1), "ab" * 16).copies == 1
 
-    assert [wish.nodes for wish in wishes_of(file)] == [("n1",)] * 2
+    assert [wish.nodes for wish in group_specs(file)] == [("n1",)] * 2
 
 
 @pytest.mark.parametrize(
@@ -104,7 +110,7 @@ def test_one_node_is_a_cluster_of_single_voters() -> None:
 )
 def test_flags_that_do_not_fit_together_are_refused(flags: dict[str, int], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
-        founding(ClusterOptions(data=Path("/data"), **flags), "")
+        new_cluster_file(ClusterOptions(data=Path("/data"), **flags), "")
 
 
 def test_an_empty_directory_gets_a_cluster_and_the_same_one_is_resumed(tmp_path: Path) -> None:

@@ -9,10 +9,10 @@ from shardctrler.types import NodeAddresses, ShardId
 from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.configuration import (
     TooFewCopies,
-    few_shards,
+    few_shards_warning,
     joined,
     moves,
-    previewed,
+    preview_config,
     remaining,
 )
 from tests.support.controller_machine import Controller
@@ -36,7 +36,7 @@ def controller() -> Controller:
 def test_it_is_what_the_controller_does(controller: Controller, change: Change) -> None:
     view = controller.machine.view
 
-    seen = previewed(view, change)
+    seen = preview_config(view, change)
 
     assert controller.machine.view == view, "nothing is changed"
     controller.ask(change)
@@ -56,7 +56,7 @@ def test_it_refuses_what_the_controller_refuses(
     controller: Controller, change: Change, says: str
 ) -> None:
     with pytest.raises(ChangeRefused, match=says):
-        previewed(controller.machine.view, change)
+        preview_config(controller.machine.view, change)
 
 
 def test_what_is_so_already_is_no_error(controller: Controller) -> None:
@@ -67,23 +67,23 @@ def test_what_is_so_already_is_no_error(controller: Controller) -> None:
     view = controller.machine.view
 
     assert joined(view, [GroupSpec(1, ("s1a", "s1b", "s1c"))]) == Join(())
-    assert previewed(view, Join(())) == view.config
+    assert preview_config(view, Join(())) == view.config
     assert remaining([2], view) == []
     assert remaining([1, 2, 7], view) == [1, 7], "the controller says that there is no group 7"
 
 
 def test_too_few_shards_for_the_groups_are_told_of() -> None:
-    assert few_shards(64, 12) == ""
-    assert few_shards(64, 50).startswith(
+    assert few_shards_warning(64, 12) == ""
+    assert few_shards_warning(64, 50).startswith(
         "64 shards for 50 groups are few: each owns 1 to 2, so the fullest has 1.56 times the mean."
     )
-    assert "each owns 4, and one group more makes that uneven." in few_shards(64, 16)
+    assert "each owns 4, and one group more makes that uneven." in few_shards_warning(64, 16)
 
 
 def test_moves_are_told_by_former_and_next_owner(controller: Controller) -> None:
     before = controller.machine.config()
 
-    after = previewed(controller.machine.view, Leave((G1,)))
+    after = preview_config(controller.machine.view, Leave((G1,)))
 
     assert moves(before, after) == {(G1, G2): before.shards_of(G1)}
 
@@ -92,7 +92,7 @@ def test_a_group_that_is_not_born_yet_can_be_looked_at(controller: Controller) -
     controller.ask(RegisterNode(NodeId("s9"), NodeAddresses("s9:1", "s9:2")))
     view = controller.machine.view
 
-    after = previewed(view, joined(view, [GroupSpec(3, ("s9",))]))
+    after = preview_config(view, joined(view, [GroupSpec(3, ("s9",))]))
 
     assert sorted(len(after.shards_of(gid)) for gid in (G1, G2, G3)) == [3, 3, 4]
 

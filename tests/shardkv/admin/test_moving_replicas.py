@@ -15,7 +15,7 @@ from shardkv.admin.replica_moves import (
     MoveLeader,
     Refuse,
     ReplicaMoveStep,
-    fragile,
+    fragile_groups,
     groups_on,
     next_step,
     next_transfer,
@@ -178,8 +178,8 @@ def test_a_copy_fewer_is_for_who_says_so() -> None:
     fewer = MemberChange(1, (), ("n2",), few_copies=True)
 
     assert next_step(fewer, seen()) == BeginChange(1, "n1", (), (2,))
-    assert fragile(seen("1:n1 3:n3")) == (1,)
-    assert fragile(seen()) == ()
+    assert fragile_groups(seen("1:n1 3:n3")) == (1,)
+    assert fragile_groups(seen()) == ()
 
 
 def test_what_a_former_group_left_is_not_waited_for() -> None:

@@ -19,13 +19,13 @@ from shardctrler.types import (
 )
 from shardkv.admin.replica_moves import MemberChange
 from shardkv.admin.replication_factor import (
-    after,
-    as_founded,
-    before,
-    copies_of,
-    shortages,
-    spare,
-    wished_in,
+    desired_replication,
+    factors_after_change,
+    factors_before_change,
+    initial_replication,
+    spare_node_advice,
+    under_replication_warnings,
+    voter_counts,
 )
 from shardkv.cli.configuration import told
 from tests.support.node_reports import members, node, replica, seen
@@ -54,29 +54,36 @@ CONTROLLER = node("n1", replica(1, gid=0, voters=members("1:n1")))
 
 
 def test_each_group_that_lacks_copies_is_named_with_the_true_numbers() -> None:
-    assert shortages(view(ReplicationFactors(3), {1: "n1", 2: "n1"}, "n1"), [CONTROLLER]) == (
+    assert under_replication_warnings(
+        view(ReplicationFactors(3), {1: "n1", 2: "n1"}, "n1"), [CONTROLLER]
+    ) == (
         "the controller's group has 1 of 3 copies: add 2 nodes",
         "group 1 has 1 of 3 copies: add 2 nodes",
         "group 2 has 1 of 3 copies: add 2 nodes",
     )
-    assert shortages(view(ReplicationFactors(3), {1: "n1 n2 n3", 2: "n1 n2"}, "n1 n2 n3"), []) == (
-        "group 2 has 2 of 3 copies: `shardkv ctl plan` says what is done about it",
-    )
+    assert under_replication_warnings(
+        view(ReplicationFactors(3), {1: "n1 n2 n3", 2: "n1 n2"}, "n1 n2 n3"), []
+    ) == ("group 2 has 2 of 3 copies: `shardkv ctl plan` says what is done about it",)
 
 
 def test_who_has_what_was_wished_for_is_not_warned() -> None:
-    assert shortages(view(ReplicationFactors(1), {1: "n1"}, "n1 n2 n3"), [CONTROLLER]) == ()
     assert (
-        shortages(view(ReplicationFactors(3, {0: 1, 1: 1}), {1: "n1"}, "n1 n2 n3"), [CONTROLLER])
+        under_replication_warnings(view(ReplicationFactors(1), {1: "n1"}, "n1 n2 n3"), [CONTROLLER])
         == ()
     )
-    assert shortages(view(ReplicationFactors(), {1: "n1"}, "n1"), [CONTROLLER]) == (), (
-        "there is one node"
+    assert (
+        under_replication_warnings(
+            view(ReplicationFactors(3, {0: 1, 1: 1}), {1: "n1"}, "n1 n2 n3"), [CONTROLLER]
+        )
+        == ()
     )
-    assert shortages(view(ReplicationFactors(), {1: "n1"}, "n1 n2 n3"), []) == (
+    assert (
+        under_replication_warnings(view(ReplicationFactors(), {1: "n1"}, "n1"), [CONTROLLER]) == ()
+    ), "there is one node"
+    assert under_replication_warnings(view(ReplicationFactors(), {1: "n1"}, "n1 n2 n3"), []) == (
         "group 1 has 1 of 3 copies, since nobody has said how many: `shardkv ctl copies 3`",
     )
-    assert shortages(None, [CONTROLLER]) == ()
+    assert under_replication_warnings(None, [CONTROLLER]) == ()
 
 
 @pytest.mark.parametrize(
@@ -96,40 +103,48 @@ def test_who_has_what_was_wished_for_is_not_warned() -> None:
 def test_a_cluster_of_an_older_version_keeps_what_operators_chose(
     copies: Mapping[int, int], asked: int, founders: int, wishes: ReplicationFactors
 ) -> None:
-    assert as_founded(copies, asked, founders) == wishes
+    assert initial_replication(copies, asked, founders) == wishes
 
 
 def test_copies_are_not_counted_while_they_change() -> None:
-    assert copies_of([1], seen()) == {1: 3}
-    assert copies_of([1, 2], seen()) is None
-    assert copies_of([1], seen(learners=members("4:n7"), promote=(4,))) is None
+    assert voter_counts([1], seen()) == {1: 3}
+    assert voter_counts([1, 2], seen()) is None
+    assert voter_counts([1], seen(learners=members("4:n7"), promote=(4,))) is None
 
 
 def test_healing_is_told_before_a_copy_is_taken_away() -> None:
     group = replica(1, voters=members("1:n1 2:n2 3:n3"), learners=members("4:n4"), promote=(4,))
     wishes = ReplicationFactors(3, {2: 5})
 
-    assert before(MemberChange(1, (), ("n3",)), group, wishes) == ReplicationFactors(
+    assert factors_before_change(MemberChange(1, (), ("n3",)), group, wishes) == ReplicationFactors(
         3, {2: 5, 1: 2}
     )
-    assert before(MemberChange(1, (), ("n7",)), group, wishes) == wishes, "it holds none"
-    assert before(MemberChange(1, ("n7",), ("n3",)), group, wishes) == wishes, "as many as before"
-    assert before(MemberChange(2, (), ("n4",)), group, wishes) == ReplicationFactors(3, {2: 3}), (
-        "it was to come in"
+    assert factors_before_change(MemberChange(1, (), ("n7",)), group, wishes) == wishes, (
+        "it holds none"
     )
-    assert before(MemberChange(1, (), ("n3",)), group, ReplicationFactors(2)) == ReplicationFactors(
-        2
-    ), "two are enough"
-    assert before(MemberChange(1, (), ("n3",)), group, ReplicationFactors()) == ReplicationFactors(
-        0, {1: 2}
-    ), "growth might"
+    assert factors_before_change(MemberChange(1, ("n7",), ("n3",)), group, wishes) == wishes, (
+        "as many as before"
+    )
+    assert factors_before_change(MemberChange(2, (), ("n4",)), group, wishes) == ReplicationFactors(
+        3, {2: 3}
+    ), "it was to come in"
+    assert factors_before_change(
+        MemberChange(1, (), ("n3",)), group, ReplicationFactors(2)
+    ) == ReplicationFactors(2), "two are enough"
+    assert factors_before_change(
+        MemberChange(1, (), ("n3",)), group, ReplicationFactors()
+    ) == ReplicationFactors(0, {1: 2}), "growth might"
 
 
 def test_a_copy_that_is_given_back_counts_again() -> None:
-    assert after(1, 3, ReplicationFactors(3, {1: 2})) == ReplicationFactors(3)
-    assert after(1, 3, ReplicationFactors(5, {1: 2})) == ReplicationFactors(5, {1: 3})
-    assert after(1, 4, ReplicationFactors(3)) == ReplicationFactors(3)
-    assert after(1, 2, ReplicationFactors(3, {1: 2})) == ReplicationFactors(3, {1: 2})
+    assert factors_after_change(1, 3, ReplicationFactors(3, {1: 2})) == ReplicationFactors(3)
+    assert factors_after_change(1, 3, ReplicationFactors(5, {1: 2})) == ReplicationFactors(
+        5, {1: 3}
+    )
+    assert factors_after_change(1, 4, ReplicationFactors(3)) == ReplicationFactors(3)
+    assert factors_after_change(1, 2, ReplicationFactors(3, {1: 2})) == ReplicationFactors(
+        3, {1: 2}
+    )
 
 
 def test_where_nobody_has_said_a_number_growth_makes_it_three() -> None:
@@ -138,7 +153,7 @@ def test_where_nobody_has_said_a_number_growth_makes_it_three() -> None:
     ) -> ReplicationFactors:
         there = view(wishes, {1: "n1"}, nodes)
         change = set_auto_grow_command(there, by_itself)
-        return wished_in(there.directory if change is None else change.view.directory)
+        return desired_replication(there.directory if change is None else change.view.directory)
 
     assert wished(ReplicationFactors(), "n1 n2") == ReplicationFactors(3)
     assert wished(ReplicationFactors(), "n1") == ReplicationFactors(), "somebody wanted one node"
@@ -162,10 +177,10 @@ def test_a_node_that_holds_nothing_is_named_with_what_gives_it_work() -> None:
     ]
     whole = view(ReplicationFactors(3), {1: "n1 n2 n3"}, "n1 n2 n3 n4")
 
-    assert spare(whole, nodes) == ""
-    assert spare(whole, [*nodes, node("n4")]) == (
+    assert spare_node_advice(whole, nodes) == ""
+    assert spare_node_advice(whole, [*nodes, node("n4")]) == (
         "n4 holds nothing, and will take the place of a node that dies; "
         "`shardkv ctl join 2=n2,n3,n4` gives work at once"
     )
     lacking = view(ReplicationFactors(5), {1: "n1 n2 n3"}, "n1 n2 n3 n4")
-    assert spare(lacking, [*nodes, node("n4")]) == "", "it is waited for by the group"
+    assert spare_node_advice(lacking, [*nodes, node("n4")]) == "", "it is waited for by the group"

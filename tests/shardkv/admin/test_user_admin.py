@@ -9,7 +9,7 @@ import pytest
 from labrpc.errors import Refused, Unreachable
 from labrpc.sim.loop import run
 from labrpc.transport import Address
-from shardkv.access.rules import refused
+from shardkv.access.rules import to_rpc_refusal
 from shardkv.access.table import ANYBODY, OPEN, User, UserIndex, UserTable
 from shardkv.access.tokens import Credential
 from shardkv.admin import users
@@ -23,7 +23,7 @@ from tests.support.users import OPS, TABLE, WRITER, secret
 SAME, OTHER, NONE = (AccessStatus(0, 0, mark, 0) for mark in (b"same", b"other", b""))
 CERTIFIED = AccessStatus(0, 0, b"", 1)
 OLDER = Refused("UNIMPLEMENTED", "no such method")
-SHUT_OUT = refused(WrongLogin(), 2)
+SHUT_OUT = to_rpc_refusal(WrongLogin(), 2)
 
 
 class Cluster(ControllerWorld):
@@ -58,7 +58,10 @@ def test_changes_at_the_same_time_all_hold() -> None:
         admins = await Cluster(1).admins(6)
 
         done = await asyncio.gather(
-            *(one.change(partial(users.added, name=f"u{n}")) for n, one in enumerate(admins))
+            *(
+                one.change(partial(users.with_new_user, name=f"u{n}"))
+                for n, one in enumerate(admins)
+            )
         )
 
         table = (await admins[0].users()).table
@@ -74,11 +77,15 @@ def test_no_table_reaches_the_controller_beside_an_older_node_or_without_an_oper
         (ops,) = await cluster.admins(1)
 
         with pytest.raises(InvalidArgument, match="nobody could operate"):
-            await ops.change(partial(users.with_rights, name=ANYBODY, rights=users.NO_RIGHTS))
+            await ops.change(
+                partial(users.with_permissions, name=ANYBODY, rights=users.NO_PERMISSIONS)
+            )
         cluster.says["n3"] = OLDER
         with pytest.raises(InvalidArgument, match="n3 runs an older version: upgrade it first"):
-            await ops.change(partial(users.added, name="web"))
-        await ops.change(partial(users.with_rights, name=ANYBODY, rights=users.EVERYTHING))
+            await ops.change(partial(users.with_new_user, name="web"))
+        await ops.change(
+            partial(users.with_permissions, name=ANYBODY, rights=users.ALL_PERMISSIONS)
+        )
 
         assert (await ops.users()).version == 0
 
@@ -100,10 +107,10 @@ def test_a_change_is_made_and_names_who_lags(
     async def main() -> None:
         cluster = Cluster(3)
         (ops,) = await cluster.admins(1)
-        await ops.change(partial(users.added, name="web"))
+        await ops.change(partial(users.with_new_user, name="web"))
         cluster.says = says
 
-        done = await ops.change(partial(users.removed, name="web"))
+        done = await ops.change(partial(users.with_user_removed, name="web"))
 
         assert done.lagging == lagging
         assert (await ops.users()).called("web") is None
@@ -146,21 +153,24 @@ def test_a_token_is_exchanged_in_two_steps_and_the_password_stays() -> None:
 
     assert [bool(UserIndex(1, table).shown(one)) for one in (old, new)] == [True, True]
     assert [bool(UserIndex(1, after).shown(one)) for one in (old, new)] == [False, True]
-    assert len(users.existing(after, "writer").secrets) == 2
+    assert len(users.require_user(after, "writer").secrets) == 2
 
 
 @pytest.mark.parametrize(
     ("edit", "words"),
     [
-        (partial(users.added, name=OPS.name), "there is a user ops already"),
-        (partial(users.added, name="Ops"), "a user's name has"),
-        (partial(users.removed, name=ANYBODY), "`shardkv access on`"),
-        (partial(users.removed, name="nobody"), "there is no user 'nobody'"),
+        (partial(users.with_new_user, name=OPS.name), "there is a user ops already"),
+        (partial(users.with_new_user, name="Ops"), "a user's name has"),
+        (partial(users.with_user_removed, name=ANYBODY), "`shardkv access on`"),
+        (partial(users.with_user_removed, name="nobody"), "there is no user 'nobody'"),
         (partial(users.with_password, name=WRITER.name, password="short"), "12 to 1024"),
-        (partial(users.added, name="a", rights=UserPermissions(reads=(b"x" * 257,))), "256 bytes"),
+        (
+            partial(users.with_new_user, name="a", rights=UserPermissions(reads=(b"x" * 257,))),
+            "256 bytes",
+        ),
         (
             partial(
-                users.added,
+                users.with_new_user,
                 name="a",
                 rights=UserPermissions(writes=tuple(map(bytes, range(1, 18)))),
             ),

@@ -16,7 +16,7 @@ import pytest
 
 from labrpc.errors import AddressInUse, CannotListen
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
-from shardkv.admin.cluster_init import ClusterOptions, founding
+from shardkv.admin.cluster_init import ClusterOptions, new_cluster_file
 from shardkv.cli.failures import Exit, told
 from shardkv.cli.main import COMMANDS, run, shardkv
 from shardkv.cli.nodes import by_others
@@ -482,7 +482,9 @@ def test_the_list_that_nodes_are_started_with_leads_commands_to_them_too(
     assert status == 3
     assert DEAD in err
 
-    made = founding(ClusterOptions(data=Path("data").absolute(), base_port=2000), cluster="0" * 32)
+    made = new_cluster_file(
+        ClusterOptions(data=Path("data").absolute(), base_port=2000), cluster="0" * 32
+    )
     Path("data").mkdir()
     made.write(Path("data"))
     assert "none of 3 nodes answers" in said(capsys, "get", "k", "--timeout", "1")[2]
@@ -632,7 +634,7 @@ def test_who_made_the_cluster_is_told_how_to_start_it(
     """Beside the data and inside it. It was asked whether these are its nodes' ports."""
     data = tmp_path / "data"
     data.mkdir()
-    founding(ClusterOptions(data=data, base_port=1024), cluster="ab" * 16).write(data)
+    new_cluster_file(ClusterOptions(data=data, base_port=1024), cluster="ab" * 16).write(data)
     monkeypatch.chdir(tmp_path / here)
 
     assert run(["get", "k", "--timeout", "2"]) == Exit.UNKNOWN

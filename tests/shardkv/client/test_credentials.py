@@ -13,7 +13,7 @@ from labrpc.errors import Refused
 from labrpc.grpc.discovery import ClusterInfo
 from labrpc.grpc.tls import Material, Tls
 from shardkv import aio
-from shardkv.access.tokens import Credential, of_password
+from shardkv.access.tokens import Credential, derive_credential
 from shardkv.client.credentials import (
     Login,
     credential_for,
@@ -48,7 +48,7 @@ def shown(login: Login | None, to: str = NEAR, tls: Tls | None = None) -> bytes:
 def test_arguments_come_before_the_environment_and_each_says_it_in_its_way(tmp_path: Path) -> None:
     file = tmp_path / "web.token"
     file.write_text(WEB.token + "\n")
-    secret = of_password("web", PASSWORD, SALT).shown
+    secret = derive_credential("web", PASSWORD, SALT).shown
 
     assert shown(given(token=WEB.token)) == WEB.shown
     assert shown(given(token=file)) == WEB.shown

@@ -14,9 +14,9 @@ from shardkv.datadir.disk_space import (
     DatabaseSizes,
     DiskSpace,
     DiskUsage,
-    give_up_ballast,
+    disk_usage,
     make_ballast,
-    space_of,
+    release_ballast,
 )
 from shardkv.limits import MIB
 from shardkv.protocol.commands import Batch, BatchWrite, Mutation, Op, OpenSession
@@ -98,7 +98,7 @@ def test_a_look_that_fails_changes_nothing() -> None:
 
 
 def test_the_volume_of_a_directory(tmp_path: Path) -> None:
-    found = space_of(tmp_path)
+    found = disk_usage(tmp_path)
 
     assert 0 < found.free < found.total
     assert 0.0 < found.percent < 100.0
@@ -151,8 +151,8 @@ def test_switched_off_it_is_taken_away(tmp_path: Path) -> None:
 def test_giving_it_up_says_what_that_freed(tmp_path: Path) -> None:
     make_ballast(tmp_path, MIB, WIDE, 5.0)
 
-    assert give_up_ballast(tmp_path) == MIB
-    assert give_up_ballast(tmp_path) == 0, "there is none any more"
+    assert release_ballast(tmp_path) == MIB
+    assert release_ballast(tmp_path) == 0, "there is none any more"
 
 
 def test_a_disk_without_room_for_it_is_no_reason_not_to_start(

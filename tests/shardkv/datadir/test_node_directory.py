@@ -18,7 +18,7 @@ from raft.errors import DataInUse, DataUnusable, StorageFailed
 from raft.types import NodeId
 from shardkv.datadir import node_directory
 from shardkv.datadir.node_directory import NodeLock
-from shardkv.healing.heartbeats import rest_seconds
+from shardkv.healing.heartbeats import restart_backoff_seconds
 from shardkv.process.checks import check_identity
 from shardkv.process.run import run
 from shardkv.settings.sources import load
@@ -37,7 +37,7 @@ def made(tmp_path: Path) -> Path:
 def test_a_node_that_is_started_again_and_again_rests_for_longer(made: Path) -> None:
     """Before it is handed a leadership; until an hour went well."""
     restarts = [node_directory.count_restart(made) for _ in range(6)]
-    assert [rest_seconds(count) for count in restarts] == [0, 20, 80, 320, 1280, 1800]
+    assert [restart_backoff_seconds(count) for count in restarts] == [0, 20, 80, 320, 1280, 1800]
 
     an_hour_ago = time.time() - 3700
     os.utime(made / node_directory.RESTARTS_FILE, (an_hour_ago, an_hour_ago))
@@ -158,15 +158,15 @@ def test_one_process_at_a_time(made: Path) -> None:
 
 
 def test_who_runs_on_a_directory_is_known_without_disturbing_him(made: Path) -> None:
-    assert node_directory.runner(made) is None, "it has never run"
+    assert node_directory.running_pid(made) is None, "it has never run"
     lock = NodeLock(made)
 
-    assert node_directory.runner(made) == os.getpid()
+    assert node_directory.running_pid(made) == os.getpid()
     with pytest.raises(DataInUse):
         NodeLock(made)
 
     lock.release()
-    assert node_directory.runner(made) is None
+    assert node_directory.running_pid(made) is None
     NodeLock(made).release()
 
 

@@ -11,7 +11,7 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address, CallHandler
 from raft.types import NodeId
 from shardctrler.types import Directory, NodeAddresses, View, first_config
-from shardkv.admin.cluster_init import ClusterOptions, founding
+from shardkv.admin.cluster_init import ClusterOptions, new_cluster_file
 from shardkv.cli.status import merged
 from shardkv.diagnosis.events import EventLog, LocalGroupView, local_events
 from shardkv.healing.planner import NodeView
@@ -206,7 +206,7 @@ def test_a_node_knows_the_others_before_it_has_heard_the_controller(tmp_path: Pa
     data = tmp_path / "data"
     data.mkdir()
     (data / "n1").mkdir()
-    file = founding(ClusterOptions(data=data, base_port=1024), cluster="ab" * 16)
+    file = new_cluster_file(ClusterOptions(data=data, base_port=1024), cluster="ab" * 16)
     own = NodeLocation("n1", "127.0.0.1:1024", str(data / "n1"))
     (data / "n1" / NODES_FILE).write_text("n1 127.0.0.1:1024 x:1\nn7 kv-7:7400 kv-7:7401\n")
 

@@ -6,8 +6,8 @@ import pytest
 
 from labrpc.errors import Refused, Unreachable
 from shardkv.cli.explain import unplanned
-from shardkv.diagnosis.quorum_loss import outages, sentence, silence
-from shardkv.diagnosis.survey import Survey, sorted_out
+from shardkv.diagnosis.quorum_loss import describe_no_response, describe_outages, outages
+from shardkv.diagnosis.survey import Survey, build_survey
 from shardkv.protocol.admin import SUPERSEDED, MemberStatus, NodeStatus, ReplicaStatus, Seen
 
 UUID = b"u" * 16
@@ -39,7 +39,7 @@ def node(name: str, *replicas: ReplicaStatus, state: str = "running") -> NodeSta
 def said(seen: Seen, groups: Mapping[int, tuple[str, ...]] | None = None) -> str:
     known = {0: (), 1: ()} if groups is None else groups
     commands = {name: f"shardkv node --data ./data/{name}" for name in ("n1", "n3")}
-    return sentence(outages(seen, groups or {}), commands, known)
+    return describe_outages(outages(seen, groups or {}), commands, known)
 
 
 def both(name: str, **more: object) -> NodeStatus:
@@ -150,7 +150,7 @@ def test_groups_with_the_same_trouble_share_a_sentence() -> None:
 
 
 def test_if_nobody_answers_all_are_to_be_started() -> None:
-    assert silence(3, "shardkv up --data ./data") == (
+    assert describe_no_response(3, "shardkv up --data ./data") == (
         "none of 3 nodes answers: start them (shardkv up --data ./data)"
     )
 
@@ -177,7 +177,7 @@ def test_who_was_started_alone_tells_who_is_missing_by_their_hosts() -> None:
     n2 = both("n2", voters=voters)._replace(client="kv-2:7400")
     gone = Unreachable("Connection refused")
 
-    found = sorted_out({"kv-1:7400": gone, "kv-2:7400": n2, "kv-3:7400": gone}, {}, None, ())
+    found = build_survey({"kv-1:7400": gone, "kv-2:7400": n2, "kv-3:7400": gone}, {}, None, ())
 
     assert found.seen == {"n1": None, "n2": n2, "n3": None}
     assert found.why() == "1 of 3 nodes answers, 2 are needed: start n1 or n3"

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from shardctrler.node_states import NodeState
-from shardkv.admin.bootstrap import GroupSpec, sets_of, spread
-from shardkv.admin.replica_placement import Place, apart, closeness, place
+from shardkv.admin.bootstrap import GroupSpec, count_disjoint_groups, place_groups
+from shardkv.admin.replica_placement import Place, closeness, pick_spread_nodes, place
 from shardkv.healing.growth import NodeUsage, UnjoinedGroup, is_crowded, next_groups, shared_groups
 from shardkv.healing.planner import (
     AbortChange,
@@ -261,7 +261,7 @@ def test_copies_are_as_far_apart_as_three_zones_allow(counts: tuple[int, ...]) -
         for at in range(count)
     }
 
-    found = apart(nodes, 3)
+    found = pick_spread_nodes(nodes, 3)
 
     best = min(closeness([nodes[name] for name in three]) for three in combinations(nodes, 3))
     assert closeness([nodes[name] for name in found]) == best
@@ -327,7 +327,7 @@ def test_copies_come_apart_and_to_rest(seed: int) -> None:
 
     held = Counter(name for names in zones.voters for name in names)
     for names in zones.voters:
-        best = closeness([zones.at[name] for name in apart(zones.at, len(names))])
+        best = closeness([zones.at[name] for name in pick_spread_nodes(zones.at, len(names))])
         free = [name for name in zones.at if name not in names]
         assert closeness([zones.at[name] for name in names]) == best or any(
             held[name] > min(held[mine] for mine in names) for name in free
@@ -492,7 +492,7 @@ def test_every_group_survives_any_zone_however_many_nodes_each_has(counts: tuple
         f"{zone}{at}" for zone, count in zip("abc", counts, strict=True) for at in range(count)
     ]
     for seeds in (names, sorted(names, key=lambda name: name[::-1])):
-        founded = spread(seeds, sets_of(len(seeds), 3), 3)
+        founded = place_groups(seeds, count_disjoint_groups(len(seeds), 3), 3)
         played = Played(" ".join(seeds), {wish.gid: list(wish.nodes) for wish in founded})
 
         played.rest()

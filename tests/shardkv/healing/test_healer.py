@@ -433,7 +433,7 @@ def carrying_out(monkeypatch: pytest.MonkeyPatch, work: Callable[[], Awaitable[N
     async def carry_out(*_: object) -> None:
         await work()
 
-    monkeypatch.setattr("shardkv.healing.healer.carry_out", carry_out)
+    monkeypatch.setattr("shardkv.healing.healer.execute_step", carry_out)
     return Watching(Nodes({"n2": led_by_n2(), "n3": ALIVE._replace(replicas=((1, 3),))}))
 
 

@@ -6,8 +6,8 @@ from shardkv.healing.load_meter import (
     WINDOW_SECONDS,
     LoadMeter,
     ThreadTimes,
-    spent_here,
-    this_machine,
+    current_thread_times,
+    machine_id,
 )
 from shardkv.protocol.admin import GroupWork, Work
 
@@ -71,13 +71,13 @@ def test_a_group_that_is_here_again_has_counted_anew() -> None:
 
 
 def test_this_thread_s_own_time_is_read() -> None:
-    before = spent_here()
+    before = current_thread_times()
     ends = time.thread_time() + 0.02
     while time.thread_time() < ends:
         pass
 
-    after = spent_here()
+    after = current_thread_times()
 
     assert 0.01 < after.computing - before.computing < 1.0
     assert after.waiting >= before.waiting
-    assert this_machine() == this_machine()
+    assert machine_id() == machine_id()

@@ -39,7 +39,7 @@ from raft.types import (
 from shardctrler.client import ControllerClient
 from shardkv import aio
 from shardkv.admin.bootstrap import GroupSpec
-from shardkv.admin.configuration import join_founders
+from shardkv.admin.configuration import join_initial_groups
 from shardkv.admin.operator import Operator
 from shardkv.datadir import node_directory
 from shardkv.http.app import App
@@ -111,7 +111,7 @@ async def three_nodes(directory: Path, recorder: Recorder) -> AsyncIterator[list
         operator = Operator(transport, addresses)
         founders = [GroupSpec(1, NAMES)]
         await operator.grow([GroupSpec(0, NAMES[:1]), *founders], deadline=deadline)
-        await join_founders(client, operator, founders, deadline=deadline)
+        await join_initial_groups(client, operator, founders, deadline=deadline)
         yield list(addresses.values())
     finally:
         await client.close()

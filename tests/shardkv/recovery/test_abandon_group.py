@@ -9,7 +9,7 @@ from shardctrler.types import ShardConfig
 from shardkv.protocol.admin import ReplicaStatus, ShardStatus
 from shardkv.protocol.recovery import SUPERSEDED, SurvivingReplica, Voter
 from shardkv.recovery.abandoned_shards import losses
-from shardkv.recovery.assessment import assess, explained
+from shardkv.recovery.assessment import assess, describe_assessment
 from tests.support.stores import History
 
 THREE = ("n1", "n2", "n3")
@@ -58,8 +58,8 @@ def test_nothing_is_gone_where_every_majority_has_a_survivor(
     found = assess(1, [left(n, voters=voters, outgoing=outgoing) for n in nodes], [])
 
     assert found.safe is safe
-    assert any("MAY BE GONE" in line for line in explained(found)) is not safe
-    assert any("may be gone: nothing" in line for line in explained(found)) is safe
+    assert any("MAY BE GONE" in line for line in describe_assessment(found)) is not safe
+    assert any("may be gone: nothing" in line for line in describe_assessment(found)) is safe
 
 
 def test_a_majority_or_a_leader_that_lives_needs_no_recovery() -> None:
@@ -81,7 +81,9 @@ def test_a_replica_in_the_place_of_a_lost_one_is_no_majority() -> None:
 
     assert not found.alive and not found.safe
     assert found.choice is not None and found.choice.node == "n1"
-    assert any(line.startswith("n2") and "does not vote" in line for line in explained(found))
+    assert any(
+        line.startswith("n2") and "does not vote" in line for line in describe_assessment(found)
+    )
 
 
 def test_a_directory_counts_and_is_never_chosen() -> None:
@@ -90,7 +92,7 @@ def test_a_directory_counts_and_is_never_chosen() -> None:
     assert found.choice is not None and found.choice.node == "n1"
     assert found.longer is not None and found.longer.node == "n2"
     assert not found.safe, "what n2 holds beyond is lost unless it is started"
-    assert any("start that node first" in line for line in explained(found))
+    assert any("start that node first" in line for line in describe_assessment(found))
 
 
 def test_a_node_whose_directory_was_read_is_not_called_silent() -> None:
@@ -111,14 +113,14 @@ def test_replicas_of_a_former_group_tell_nothing_of_the_later_one() -> None:
     found = assess(1, held, ["n4"], former=True)
 
     assert not found.safe
-    lines = explained(found)
+    lines = describe_assessment(found)
     assert "GONE: everything that was written since group 1 was recovered" in "\n".join(lines)
     assert not any("may be gone: nothing" in line for line in lines)
     assert lines[-1].endswith("apply 1 --cluster ID --although-former")
 
 
 def test_what_is_certain_kept_and_gone_is_said() -> None:
-    lines = explained(assess(1, [left("n1", (2, 10), commit=8)], ["n2"]))
+    lines = describe_assessment(assess(1, [left("n1", (2, 10), commit=8)], ["n2"]))
 
     assert lines == [
         "n1: replica 1 of 75757575, entry 10 of term 2, commit 8; runs",
@@ -140,7 +142,7 @@ def test_what_only_another_holds_is_not_called_kept() -> None:
     """n1 wrote entries 7 to 12 as a leader whom nobody heard; a later one committed others, and n2,
     which does not run, has those up to 9 in a snapshot."""
     away = left("n2", (3, 10), boot=0, commit=9)
-    lines = explained(assess(1, [left("n1", (2, 12), commit=6), away], ["n3"]))
+    lines = describe_assessment(assess(1, [left("n1", (2, 12), commit=6), away], ["n3"]))
 
     assert "certain: entries up to 6 were committed, and are kept" in lines
     assert any(line.startswith("kept: entries 7 to 12 of n1; ") for line in lines)
@@ -148,8 +150,8 @@ def test_what_only_another_holds_is_not_called_kept() -> None:
 
 
 def test_versions_are_spoken_of_where_there_are_any() -> None:
-    certain = explained(assess(1, [left("n1", (2, 10), commit=10)], ["n2"]))
-    controller = explained(assess(0, [left("n1", (2, 10))], ["n2"]))
+    certain = describe_assessment(assess(1, [left("n1", (2, 10), commit=10)], ["n2"]))
+    controller = describe_assessment(assess(0, [left("n1", (2, 10))], ["n2"]))
 
     (line,) = [line for line in certain if line.startswith("versions: ")]
     assert line.endswith("comes again for another value"), "no entry is kept that may be another's"
@@ -157,8 +159,10 @@ def test_versions_are_spoken_of_where_there_are_any() -> None:
 
 
 def test_nothing_left_points_to_the_way_out() -> None:
-    assert "shardkv ctl abandon 1" in explained(assess(1, [], ["n1"]))[-1]
-    assert "shardkv restore" in explained(assess(0, [], ["n1"]))[-1], "0 cannot be given up"
+    assert "shardkv ctl abandon 1" in describe_assessment(assess(1, [], ["n1"]))[-1]
+    assert "shardkv restore" in describe_assessment(assess(0, [], ["n1"]))[-1], (
+        "0 cannot be given up"
+    )
 
 
 # What becomes of shards

@@ -22,9 +22,9 @@ from shardkv.recovery.controller_history import (
     HistoryParted,
     MissedChanges,
     MissingHistory,
-    explained,
-    lacking,
-    missed,
+    describe_missed_changes,
+    find_missed_changes,
+    find_missing_history,
 )
 from tests.support.stores import A, B, History
 
@@ -65,7 +65,9 @@ class Network:
 
 def ask(survivor: View, **nodes: Node | None) -> MissingHistory:
     network = Network(**nodes)
-    return run(lacking(cast(Any, network), [Address(name) for name in nodes], survivor))
+    return run(
+        find_missing_history(cast(Any, network), [Address(name) for name in nodes], survivor)
+    )
 
 
 def test_pages_come_from_whoever_has_them() -> None:
@@ -86,8 +88,8 @@ def test_a_plan_says_what_would_be_taken_over_and_what_nobody_has() -> None:
     def plan(stands_at: int, **nodes: Node | None) -> tuple[MissedChanges, list[str]]:
         network = Network(**nodes)
         addresses = [Address(name) for name in nodes]
-        found = run(missed(cast(Any, network), addresses, stands_at))
-        return found, explained(found)
+        found = run(find_missed_changes(cast(Any, network), addresses, stands_at))
+        return found, describe_missed_changes(found)
 
     found, lines = plan(1, n1=Node(ONE, TWO, THREE), n2=Node(), n3=None)
     assert found == MissedChanges(1, 3, ())

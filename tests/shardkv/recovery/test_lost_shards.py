@@ -4,7 +4,12 @@ import pytest
 
 from shardctrler.types import NO_GROUP, ConfigNumber, ShardConfig
 from shardkv.protocol.recovery import ShardState, ShardStates
-from shardkv.recovery.lost_shards import ForgottenShard, ShardOutcomes, explained, fates
+from shardkv.recovery.lost_shards import (
+    ForgottenShard,
+    ShardOutcomes,
+    describe_shard_outcomes,
+    shard_outcomes,
+)
 from shardkv.statemachine.phases import Phase
 from tests.support.stores import S0, S1, A, B, C, History
 
@@ -31,7 +36,7 @@ def told(
 ) -> ShardOutcomes:
     named = {"B": B, "C": C}
     missed = [config for config in configs if config.number > survivor.config_number]
-    return fates(A, survivor, missed, {named[gid]: it for gid, it in others.items()})
+    return shard_outcomes(A, survivor, missed, {named[gid]: it for gid, it in others.items()})
 
 
 def anew(
@@ -49,7 +54,7 @@ def test_a_survivor_that_missed_nothing_forgot_nothing() -> None:
     found = told(survivor, configs, B=stands(2, (1, ABSENT, 2, 1, 0)))
 
     assert found == ShardOutcomes("n1", 2, 2, (), ())
-    assert explained(found) == []
+    assert describe_shard_outcomes(found) == []
 
 
 def test_what_came_by_a_missed_configuration_begins_anew_once_its_source_has_dropped_it() -> None:
@@ -133,7 +138,7 @@ def test_the_words_name_each_shard_and_what_is_gone() -> None:
         ((ForgottenShard(S1, N3, C), C),),
     )  # fmt: skip
 
-    assert explained(found) == [
+    assert describe_shard_outcomes(found) == [
         "n2 was left behind: its log ends in configuration 1, the newest is 4",
         "BEGIN ANEW, EMPTY: shards 0, 1, which had come from group 2 by configuration 2, in "
         "entries that nobody who is left has; group 2 has dropped them since: every acknowledged "

@@ -24,7 +24,7 @@ from shardkv.protocol.recovery import (
 )
 from shardkv.protocol.views import PAGE, Page, encode_page
 from shardkv.recovery.abandon_group import Abandoner
-from shardkv.recovery.assessment import Assessment, RecoveryRefused, choice_of
+from shardkv.recovery.assessment import Assessment, RecoveryRefused, choose_survivor
 from shardkv.recovery.recover_group import Recoverer
 from tests.support.controller_machine import Controller
 from tests.support.controllers import group
@@ -74,7 +74,7 @@ def test_one_silenced_replica_tells_that_the_others_are_former_ones_too() -> Non
     for found in (run(planned(Nodes(silenced, other))), run(planned(Nodes(silenced), other))):
         assert found.former and not found.safe
         with pytest.raises(RecoveryRefused, match="as it was before it was recovered"):
-            choice_of(found)
+            choose_survivor(found)
 
 
 @pytest.mark.parametrize(

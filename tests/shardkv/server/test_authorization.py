@@ -10,7 +10,7 @@ import pytest
 
 from labrpc.errors import Refused
 from shardkv import NotAllowed, NotLoggedIn
-from shardkv.access.permissions import CHANNELS, KeyPermissions, plain
+from shardkv.access.permissions import CHANNELS, KeyPermissions, unrestricted_prefixes
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.client.clerk import Clerk
 from shardkv.client.hint_nodes import HintNodes
@@ -97,7 +97,7 @@ def test_a_list_that_is_allowed_has_no_key_that_is_not() -> None:
         for prefix in (*keys, b"{web}/", b"{web}/l", b"{{web}}/", b"{web/}/"):
             if reach.may_list(prefix):
                 assert all(reach.may_read(prefix + ending) for ending in endings), prefix
-            if prefix.startswith(plain(reach.reads)):
+            if prefix.startswith(unrestricted_prefixes(reach.reads)):
                 assert reach.may_read(prefix), prefix
     assert all(map(WEB.may_list, (b"web/", b"{web/jobs}/lock/", CHANNELS + b"web/", b"\0\1")))
 

@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.cli.main import run
 from shardkv.settings import sources
-from shardkv.settings.backup_settings import carried_by, checked
+from shardkv.settings.backup_settings import checked, settings_for_backup
 from shardkv.settings.table import ConfigError
 
 NEW, OLD = "hinted_handoff_prefixes", "keep_writes"
@@ -62,7 +62,7 @@ def test_precedence_does_not_depend_on_the_name(
 
 
 def test_backups_and_restored_nodes_store_the_name_that_older_releases_read() -> None:
-    recorded = carried_by(sources.load(flags={"node": "n1", NEW: "a/"}).config)
+    recorded = settings_for_backup(sources.load(flags={"node": "n1", NEW: "a/"}).config)
 
     assert recorded == {OLD: ("a/",)}
     assert sources.render(checked(recorded), "Restored.") == '# Restored.\nkeep_writes: ["a/"]\n'

@@ -10,7 +10,7 @@ import pytest
 
 import shardkv
 from shardkv.access import tokens
-from shardkv.access.tokens import mark_of
+from shardkv.access.tokens import secret_fingerprint
 from shardkv.admin.auth_setup import admin_password
 from shardkv.cli.main import run
 from shardkv.client.credentials import Login, login_from_environment, read_file
@@ -92,7 +92,7 @@ def test_nodes_agree_on_a_secret_however_each_file_was_saved(mine: Save, tmp_pat
     assert read(mine) == mine(NODE_SECRET).strip(), "a 0.3.0 node accepts only these bytes"
     for theirs in FORMS.values():
         assert read(theirs) in accepted
-        assert mark_of(read(theirs)) == mark_of(read(mine))
+        assert secret_fingerprint(read(theirs)) == secret_fingerprint(read(mine))
         assert read(theirs, NODE_SECRET[::-1]) not in accepted
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.admin.cluster_init import ClusterOptions, founding
+from shardkv.admin.cluster_init import ClusterOptions, new_cluster_file
 from shardkv.cli.main import run
 from shardkv.process.up import ChildProcess
 from shardkv.settings import sources
@@ -91,7 +91,7 @@ def test_up_hands_the_file_to_its_nodes(
     """And to whoever starts one of them again."""
     started: list[list[str]] = []
     monkeypatch.setattr("subprocess.Popen", lambda words, **_: started.append(words))
-    place = founding(ClusterOptions(data=tmp_path, nodes=1), "").nodes["n1"]
+    place = new_cluster_file(ClusterOptions(data=tmp_path, nodes=1), "").nodes["n1"]
 
     node = ChildProcess("n1", place, shared, 7)
 

@@ -36,9 +36,16 @@ from shardkv.protocol.verify import (
     VerifyProgress,
 )
 from shardkv.verify import comparison, digests
-from shardkv.verify.comparison import Comparison, DivergentReplica, Group, Verdict, Verifier, judge
+from shardkv.verify.comparison import (
+    Comparison,
+    DivergentReplica,
+    Group,
+    Verdict,
+    Verifier,
+    compare_digests,
+)
 from shardkv.verify.digests import Digest
-from shardkv.verify.replica_eviction import goes_on
+from shardkv.verify.replica_eviction import can_still_commit
 from shardkv.verify.scrubber import Scrubber
 from tests.support import stores
 from tests.support.memory_rows import MemoryRows
@@ -69,7 +76,9 @@ def test_who_differs_from_most_voters_is_wrong_and_nobody_else(count: int) -> No
             odd, right = expected(voters, said)
             differ = len(set(said.values())) > 1
 
-            verdict = judge(voters, {node: {7: d} if d else {} for node, d in said.items()})
+            verdict = compare_digests(
+                voters, {node: {7: d} if d else {} for node, d in said.items()}
+            )
 
             assert verdict == Verdict(
                 tuple(DivergentReplica(node, (7,)) for node in said if node in odd),
@@ -85,7 +94,11 @@ def test_each_shard_is_judged_by_itself() -> None:
         "n3": {1: b"b", 2: b"b", 3: b"c", 4: b"a"},
     }
 
-    assert judge(NODES[:3], held) == ((("n3", (1,)), ("n1", (2,))), (3,), {1: b"a", 2: b"b"})
+    assert compare_digests(NODES[:3], held) == (
+        (("n3", (1,)), ("n1", (2,))),
+        (3,),
+        {1: b"a", 2: b"b"},
+    )
 
 
 # What a leader does about it
@@ -346,7 +359,7 @@ def test_data_goes_only_when_an_entry_that_came_later_is_committed() -> None:
                 return admin.encode(answer)
 
             transport: Any = SimpleNamespace(call=call)
-            went_on = await goes_on(transport, {"n1": "n1"}, 1, UUID)
+            went_on = await can_still_commit(transport, {"n1": "n1"}, 1, UUID)
 
             leads = first is before[1] and mark is marks[0] and then is not None
             assert went_on == (

@@ -165,7 +165,7 @@ def test_only_a_replica_that_differs_is_stopped(monkeypatch: pytest.MonkeyPatch)
         asked.append((places, gid, uuid, asyncio.get_running_loop().time()))
         return answers[len(asked) - 1]
 
-    monkeypatch.setattr(service, "goes_on", goes_on)
+    monkeypatch.setattr(service, "can_still_commit", goes_on)
 
     async def story(verify: VerifyService, replica: Replica) -> None:
         ticket = (await verify.begin(BEGIN)).ticket

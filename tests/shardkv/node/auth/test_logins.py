@@ -8,7 +8,7 @@ import pytest
 
 from labrpc.sim.loop import run
 from shardkv.access.table import OPEN, UserIndex
-from shardkv.access.tokens import Credential, of_password
+from shardkv.access.tokens import Credential, derive_credential
 from shardkv.errors import InvalidArgument, NotLoggedIn, Overloaded, TooManyLogins, WrongLogin
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import CredentialVerifier
@@ -16,7 +16,7 @@ from shardkv.node.auth.passwords import GUESS_SECONDS, GUESSES_MAX, WAITING_MAX
 from tests.support.users import OPS, PASSWORD, SALT, TABLE, secret, with_password
 
 HERE, THERE = "10.0.0.7", "10.0.0.8"
-RIGHT = of_password("ops", PASSWORD, SALT)
+RIGHT = derive_credential("ops", PASSWORD, SALT)
 USERS = UserIndex(1, TABLE.with_user(with_password(OPS)))
 WRONG = "wrong horse battery"
 
@@ -59,7 +59,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
         assert salt == SALT
         return RIGHT if (name, password) == ("ops", PASSWORD) else Credential(name, bytes(32))
 
-    monkeypatch.setattr("shardkv.access.tokens.of_password", computed)
+    monkeypatch.setattr("shardkv.access.tokens.derive_credential", computed)
 
 
 def test_secrets_from_a_file_with_a_bom_and_crlf_are_accepted() -> None:

@@ -84,7 +84,7 @@ Play = Callable[[Callable[[Server], Awaitable[None]]], None]
 
 @pytest.fixture(params=["node", "gateway"])
 def play(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Play:
-    monkeypatch.setattr("shardkv.access.tokens.of_password", quick_hash)
+    monkeypatch.setattr("shardkv.access.tokens.derive_credential", quick_hash)
 
     async def main(story: Callable[[Server], Awaitable[None]]) -> None:
         server = Server(request.param)

@@ -12,7 +12,7 @@ from shardkv.access.rpc_table import METHODS
 from shardkv.access.rules import AccessRule
 from shardkv.access.table import ALL, ANYBODY, OPEN, StoredSecret, User, UserIndex, UserTable
 from shardkv.access.table import SecretKind as Kind
-from shardkv.access.tokens import Credential, digest_of, node_shown
+from shardkv.access.tokens import Credential, digest_of, node_proof
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.peer_admission import KnownNodes, NodeGuard
 from shardkv.node.auth.rpc_authorizer import RpcAuthorizer
@@ -52,7 +52,7 @@ def refusal(ask: Callable[[], object]) -> str:
 
 
 def test_no_call_is_looked_at_of_those_who_may_do_everything() -> None:
-    node = node_shown(SECRET, CLUSTER, "n2", "n1:7400")
+    node = node_proof(SECRET, CLUSTER, "n2", "n1:7400")
 
     assert callers(UserIndex(0, OPEN)).caller(partner()) is None
     assert callers(UserIndex(1, OPEN)).caller(partner(WEB.shown)) is None
@@ -64,7 +64,7 @@ def test_no_call_is_looked_at_of_those_who_may_do_everything() -> None:
 
 
 def test_whoever_shows_nothing_or_something_wrong_is_sent_away() -> None:
-    node = node_shown(SECRET, CLUSTER, "n2", "n1:7400")
+    node = node_proof(SECRET, CLUSTER, "n2", "n1:7400")
     stored = digest_of(WEB.secret)  # it opens nothing: planted bug 9
 
     asks = "UNAUTHENTICATED: this cluster asks who you are: `shar"
@@ -74,7 +74,7 @@ def test_whoever_shows_nothing_or_something_wrong_is_sent_away() -> None:
         partner(
             node, sender="n3"
         ): "PERMISSION_DENIED: 'n3' did not prove to be a node of t",  # another's proof
-        partner(node_shown(b"guessed", CLUSTER, "n2", "n1:7400"), sender="n2"): (
+        partner(node_proof(b"guessed", CLUSTER, "n2", "n1:7400"), sender="n2"): (
             "PERMISSION_DENIED: 'n2' did not prove to be a node of t"
         ),
         partner(b"t" + b"web"): wrong,
@@ -89,7 +89,7 @@ def test_whoever_shows_nothing_or_something_wrong_is_sent_away() -> None:
 
 
 def test_at_the_peers_port_only_nodes_speak_once_there_are_users() -> None:
-    node = partner(node_shown(SECRET, CLUSTER, "n2", "n1:7400"), sender="n2")
+    node = partner(node_proof(SECRET, CLUSTER, "n2", "n1:7400"), sender="n2")
     for users in (UserIndex(0, OPEN), UserIndex(1, OPEN), PROTECTED, None):
         assert callers(users, only_nodes=True).caller(node) is None
 
