@@ -104,9 +104,9 @@ def _limits() -> list[str]:
         "a client that takes nothing of its answer": f"cut off after {limits.SEND_SECONDS:g} s; "
         "a slow one is not",
         "a client that pauses while it sends a file": f"cut off after {limits.FILE_SECONDS:g} s",
-        "a refused client that sends on": f"cut off after {limits.PARTING_SECONDS:g} s",
+        "a refused client that sends on": f"cut off after {limits.LINGER_SECONDS:g} s",
         "an idle connection": f"closed after {limits.KEEP_ALIVE_SECONDS} s; after "
-        f"{limits.GIVES_WAY_SECONDS} s, if a new one finds no room",
+        f"{limits.EVICTABLE_AFTER_SECONDS} s, if a new one finds no room",
         "connections of a node": f"{limits.CONNECTIONS_MAX}",
         "bodies being read at a time": f"{limits.BODIES_BYTES_MAX} bytes",
         "readers of `/events`": f"{limits.STREAMS_MAX}",

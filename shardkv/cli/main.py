@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 import click
 
 from shardkv.cli import hints, output, spellings
-from shardkv.process.startup import heed_sigterm, reduce_garbage_collection, silence_grpc
+from shardkv.process.startup import reduce_garbage_collection, restore_sigterm, silence_grpc
 from shardkv.settings.env import environment
 from shardkv.settings.values import boolean
 from shardkv.version import __version__
@@ -242,7 +242,7 @@ ACCESS_COMMANDS: Final = {
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run a command line, and exit with its status."""
-    heed_sigterm()
+    restore_sigterm()
     output.take_over()
     arguments = sys.argv[1:] if arguments is None else arguments
     if _command_in(arguments) not in SERVERS:

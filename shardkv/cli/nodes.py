@@ -45,7 +45,7 @@ from shardkv.datadir import cluster_file as datadir_cluster_file
 from shardkv.datadir import location_check, node_directory, node_secret
 from shardkv.datadir.node_directory import SETTINGS_FILE
 from shardkv.errors import Unavailable
-from shardkv.process.standard_streams import never_wait
+from shardkv.process.standard_streams import make_streams_nonblocking
 from shardkv.protocol.admin import NodeStatus
 from shardkv.settings import sources, table, values
 from shardkv.settings.shared import check_for_all, own_settings
@@ -121,7 +121,7 @@ def node(data: Path, file: Path | None, lifeline: int | None, **flags: str | Non
     from shardkv.process.run import run
 
     location_check.check(data, new=False)
-    never_wait()
+    make_streams_nonblocking()
     given = {key: text for key, text in flags.items() if text is not None}
     if file is not None:
         own = data / node_directory.SETTINGS_FILE
@@ -208,7 +208,7 @@ def auto(
     from shardkv.process.auto import BootstrapOptions, run
 
     location_check.check(data, new=not node_directory.exists(data))
-    never_wait()
+    make_streams_nonblocking()
     given = {key: text for key, text in flags.items() if text is not None}
     if processes > 1:
         from shardkv.process import machine
@@ -303,7 +303,7 @@ def up(
     with location_check.unusable(data):
         is_new = not (data / datadir_cluster_file.NAME).exists()
     location_check.check(data, new=is_new)
-    never_wait()
+    make_streams_nonblocking()
     plan = ClusterOptions(
         data=data.absolute(),
         nodes=nodes,

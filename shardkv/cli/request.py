@@ -70,12 +70,15 @@ def nodes_here() -> tuple[str, ...]:
 
 def known_homes(addresses: Sequence[str]) -> tuple["NodeLocation", ...]:
     """The nodes of the cluster file in this directory, if it is about these addresses."""
-    from shardkv.node.peer_directories import homes_in
+    from shardkv.node.peer_directories import locations_in_cluster_file
 
     file = _file_of(addresses)
     if file is None:
         return ()
-    return tuple(home._replace(directory=short(home.directory)) for home in homes_in(file).nodes)
+    return tuple(
+        home._replace(directory=short(home.directory))
+        for home in locations_in_cluster_file(file).nodes
+    )
 
 
 def _file_of(addresses: Sequence[str]) -> "ClusterFile | None":

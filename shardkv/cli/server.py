@@ -15,7 +15,7 @@ from shardkv.admin.cluster_init import REPLICAS_DEFAULT, REPLICAS_MAX
 from shardkv.cli.options import ports_chosen
 from shardkv.cli.request import PathType, WholeNumber, parse_endpoints, short
 from shardkv.datadir import cluster_file, location_check, node_directory
-from shardkv.process.standard_streams import never_wait
+from shardkv.process.standard_streams import make_streams_nonblocking
 from shardkv.settings import sources, values
 from shardkv.settings.table import ConfigError, names_of
 
@@ -119,7 +119,7 @@ def server(
         run,
     )
 
-    never_wait()
+    make_streams_nonblocking()
     at = "" if values.is_off(place["http"]) else f", page http://{place['http']}/"
     for line in (f"clients at {address}{at}, data and log in {short(str(data_dir))}", *notes):
         click.echo(f"{node_id}: {line}", err=True)

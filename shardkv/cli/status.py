@@ -45,7 +45,7 @@ from shardkv.cli.request import Request, print_json, run, talks
 from shardkv.diagnosis.events import ASPECTS, ONCE
 from shardkv.diagnosis.shard_availability import SERVED, not_served
 from shardkv.diagnosis.survey import Survey, ask_all
-from shardkv.http.cluster import kept_json, placement_of, storage_json
+from shardkv.http.cluster import hinted_writes_json, placement_of, storage_json
 from shardkv.protocol.admin import (
     STORAGE,
     HealthReport,
@@ -419,7 +419,7 @@ class StatusView:
                     "peer": node.peer,
                     "http": node.http,
                     **storage_json(self.stored.get(node.client)),
-                    "kept": kept_json(self.kept.get(node.node)),
+                    "kept": hinted_writes_json(self.kept.get(node.node)),
                 }
                 for node in self.nodes
             ],

@@ -34,9 +34,9 @@ from shardkv.http.requests import (
     RequestContext,
     expect_json,
     json_flag,
+    json_integer,
     json_of,
     json_text,
-    json_whole,
     query_of,
 )
 from shardkv.settings.table import ConfigError
@@ -62,22 +62,22 @@ class ActionHandlers:
 
     async def join(self, asked: RequestContext) -> Reply:
         """Let groups take part; new ones are born on their nodes."""
-        fields = {"groups": _groups, "few_copies": json_flag, "expect": json_whole}
+        fields = {"groups": _groups, "few_copies": json_flag, "expect": json_integer}
         return await self._carry_out(asked, "join", self._join, fields, "groups")
 
     async def leave(self, asked: RequestContext) -> Reply:
         """Let groups take part no more."""
-        fields = {"gids": _gids, "expect": json_whole}
+        fields = {"gids": _gids, "expect": json_integer}
         return await self._carry_out(asked, "leave", self._leave, fields, "gids")
 
     async def move(self, asked: RequestContext) -> Reply:
         """Give one shard to one group."""
-        fields = {"shard": json_whole, "gid": _gid, "expect": json_whole}
+        fields = {"shard": json_integer, "gid": _gid, "expect": json_integer}
         return await self._carry_out(asked, "move", self._move, fields, "shard", "gid")
 
     async def transfer(self, asked: RequestContext) -> Reply:
         """Let a node lead a group."""
-        fields = {"gid": json_whole, "node": json_text}
+        fields = {"gid": json_integer, "node": json_text}
         return await self._carry_out(asked, "transfer", self._transfer, fields, "gid", "node")
 
     async def _carry_out(
@@ -153,7 +153,7 @@ def _expect(given: Fields) -> ConfigNumber | None:
 
 
 def _gid(value: object, what: str) -> int:
-    gid = json_whole(value, what)
+    gid = json_integer(value, what)
     if not 1 <= gid <= GID_MAX:
         raise BadRequest(f"field '{what}' must be a group's id from 1 to {GID_MAX}")
     return gid

@@ -17,12 +17,12 @@ from shardkv.http.authentication import RequestAuthenticator
 from shardkv.http.browser_origin import (
     SAFE_METHODS,
     UnknownOrigin,
+    accepts_html,
     check_host,
     check_known_page,
     check_not_embedded,
     check_same_origin,
-    may_be_of_browser,
-    shows_pages,
+    may_be_from_browser,
     unknown_page_reply,
 )
 from shardkv.http.conditions import check_any, check_write
@@ -37,10 +37,10 @@ from shardkv.http.replies import (
     LINES,
     Reply,
     StreamingReply,
-    events_later,
+    event_stream_retry_reply,
     problem_reply,
 )
-from shardkv.http.requests import Body, BodyBudget, RequestContext, staying
+from shardkv.http.requests import Body, BodyBudget, RequestContext, while_connected
 from shardkv.node.auth.audit import OK
 from shardkv.node.auth.principal import Principal
 
@@ -61,7 +61,7 @@ async def send_streamed(streamed: StreamingReply, request: Request) -> None:
     try:
         connection.start_stream(request, streamed.status, _stream_headers(streamed))
         if request.method != "HEAD":
-            async with staying(request):
+            async with while_connected(request):
                 async for piece in pieces:
                     await connection.write_stream(request, piece)
         connection.end_stream(request)
@@ -243,11 +243,11 @@ class App:
             by.failed(error)
             if isinstance(error, Problem) and error.status == 403:  # its words may quote headers
                 by.audit.refusal(by.deed, error.name)
-            if isinstance(error, UnknownOrigin) and shows_pages(request.headers):
+            if isinstance(error, UnknownOrigin) and accepts_html(request.headers):
                 return unknown_page_reply()
-            answer = refusal(error)
+            answer = error_reply(error)
             if answer.status in (429, 503) and _is_event_source(request.headers):
-                return events_later(answer)
+                return event_stream_retry_reply(answer)
             return answer
         except ClientGone:
             raise
@@ -271,7 +271,7 @@ class App:
             check_host(headers, self._host)
         reads = request.method in SAFE_METHODS and request.path != b"/set"
         check_any(headers, reads=reads)
-        if not may_be_of_browser(headers):
+        if not may_be_from_browser(headers):
             return
         if not reads:
             check_same_origin(headers)
@@ -300,7 +300,7 @@ async def _noted(route: "Route", asked: RequestContext) -> Reply | StreamingRepl
 
 def _is_event_source(headers: Headers) -> bool:
     """Whether a browser asks for a stream of events. Programs look at the status of an answer."""
-    return (b"accept", EVENT_STREAM.encode()) in headers and may_be_of_browser(headers)
+    return (b"accept", EVENT_STREAM.encode()) in headers and may_be_from_browser(headers)
 
 
 def _about(request: Request) -> dict[str, str | int]:
@@ -318,7 +318,7 @@ def _about(request: Request) -> dict[str, str | int]:
     return about
 
 
-def refusal(error: Exception) -> Reply:
+def error_reply(error: Exception) -> Reply:
     """The answer that an error stands for."""
     if isinstance(error, Problem):
         return problem_reply(error)

@@ -30,7 +30,7 @@ from typing import Final
 from shardkv.http.message import Headers
 from shardkv.http.problems import BadRequest, Problem
 from shardkv.http.replies import Reply
-from shardkv.http.requests import header, listed, qualities
+from shardkv.http.requests import header, list_header, qualities
 from shardkv.util.text import quoted
 
 PAGE: Final = b"shardkv-page"
@@ -94,7 +94,7 @@ def _is_ours(value: bytes, own: str) -> bool:
 _TELLING: Final = frozenset({b"accept-language", b"origin", b"sec-fetch-site"})
 
 
-def may_be_of_browser(headers: Headers) -> bool:
+def may_be_from_browser(headers: Headers) -> bool:
     """Whether a browser may have sent it. Else no page has asked, and there is no more to check.
 
     Every browser sends at least one of these headers, and no page can keep it from that.
@@ -181,7 +181,7 @@ _TYPED: Final = (b"curl/", b"wget/", b"httpie/")
 """Clients that people type a URL to. No page, document or mail can have them load one."""
 
 
-def is_typed(headers: Headers, client: str) -> bool:
+def is_local_command_line(headers: Headers, client: str) -> bool:
     """Whether somebody at a prompt of this machine asks: then a GET may write.
 
     Else whatever follows links would write. A browser is never taken for that. A page can name its
@@ -258,9 +258,9 @@ _PAGE: Final = b"""<!doctype html><html lang=en><meta charset=utf-8>
 """
 
 
-def shows_pages(headers: Headers) -> bool:
+def accepts_html(headers: Headers) -> bool:
     """Whether the client would show a page."""
-    return "text/html" in dict(qualities(listed(headers, b"accept") or b""))
+    return "text/html" in dict(qualities(list_header(headers, b"accept") or b""))
 
 
 def unknown_page_reply() -> Reply:

@@ -110,7 +110,7 @@ def _node(name: str, view: View | None, before: Sample | None, now: Sample) -> d
         "http": status and (status.http or None),
         "uptime_seconds": status and status.uptime_ms // 1000,
         "leads": [r.gid for r in status.replicas if r.leads] if status is not None else [],
-        "kept": kept_json(now.kept.get(name)),
+        "kept": hinted_writes_json(now.kept.get(name)),
     }
     return (
         document
@@ -136,7 +136,7 @@ def storage_json(stored: NodeStorage | None) -> dict[str, Any]:
     }
 
 
-def kept_json(about: HintQueueStatus | None) -> dict[str, Any] | None:
+def hinted_writes_json(about: HintQueueStatus | None) -> dict[str, Any] | None:
     """The writes that a node has yet to hand over, and of which keys it keeps any."""
     return about and {
         "prefixes": list(about.prefixes),

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from shardkv.http.message import Headers
 from shardkv.http.problems import BadRequest, Problem
-from shardkv.http.requests import header, listed
+from shardkv.http.requests import header, list_header
 from shardkv.limits import INTEGER_MAX
 from shardkv.util.text import quoted
 
@@ -173,7 +173,7 @@ def condition_of(headers: Headers, *, reads: bool = False) -> Condition:
 def _tags(headers: Headers, name: bytes, words: str) -> EntityTags:
     """The tags that a header names. `If-None-Match` compares weakly, so `W/"3"` is `"3"` there. In
     `If-Match` it is nothing's (section 13.1)."""
-    value = (listed(headers, name) or b"").strip()
+    value = (list_header(headers, name) or b"").strip()
     if value == b"*":
         return _EVERY
     if b'"' not in value or _TAG.sub(b"", value).strip(b", \t"):
@@ -198,7 +198,7 @@ def date_of(value: bytes) -> int | None:
         return None
 
 
-def takes_part(headers: Headers, there: ResourceState, now: float) -> bool:
+def if_range_matches(headers: Headers, there: ResourceState, now: float) -> bool:
     """Whether a range of what is there is wanted: `If-Range` names it, or is not given.
 
     A date says less than a tag: within the second that it names there may be another content yet.
@@ -241,7 +241,7 @@ _DEMANDS: Final[Mapping[bytes, str]] = {
 _CHECKED: Final = frozenset({*_DEMANDS, b"content-encoding"})
 
 
-def taken(spec: Mapping[str, Any]) -> frozenset[bytes]:
+def accepted_headers(spec: Mapping[str, Any]) -> frozenset[bytes]:
     """The headers that a route takes, by what the document says of it."""
     parameters = spec.get("parameters", ())
     return frozenset([p["name"].lower().encode() for p in parameters if p["in"] == "header"])
@@ -267,7 +267,7 @@ def check_write(headers: Headers, takes: frozenset[bytes], instead: str) -> None
             words = instead or _DEMANDS.get(name, "")
             raise BadRequest(f"this route does not take {_shown(name)}{words and f': {words}'}")
         if name == b"content-encoding":
-            check_unpacked(headers)
+            check_not_compressed(headers)
 
 
 def check_any(headers: Headers, *, reads: bool) -> None:
@@ -299,7 +299,7 @@ def _may_have_ours(headers: Headers) -> bool:
     return b" ".join(headers.by_name).find(OURS) >= 0
 
 
-def check_unpacked(headers: Headers) -> None:
+def check_not_compressed(headers: Headers) -> None:
     """Raises Problem if the body is compressed."""
     encoding = header(headers, b"content-encoding")
     if encoding is not None and encoding.strip().lower() not in {b"identity", b""}:

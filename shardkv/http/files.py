@@ -20,11 +20,11 @@ from shardkv.http.conditions import (
     ResourceState,
     Verdict,
     condition_of,
-    takes_part,
+    if_range_matches,
 )
-from shardkv.http.idempotency_key import IdempotencyHeader, name_of
+from shardkv.http.idempotency_key import IdempotencyHeader, parse_idempotency_key
 from shardkv.http.limits import JSON_BODY_BYTES_MAX, STREAMS_MAX
-from shardkv.http.listing import shown
+from shardkv.http.listing import bytes_field
 from shardkv.http.message import ClientGone
 from shardkv.http.message import Headers as RequestHeaders
 from shardkv.http.problems import Problem, retry_after
@@ -34,8 +34,8 @@ from shardkv.http.requests import (
     RequestContext,
     header,
     key_of,
+    query_integer,
     query_of,
-    query_whole,
     timeout_of,
 )
 from shardkv.limits import INTEGER_MAX, KIB, PAGE_ROWS_MAX
@@ -98,7 +98,11 @@ class FileHandlers:
         if asked.method == "HEAD":  # `Range` is for GET alone (section 14.2)
             nothing = _pieces(source, b"", 0)
             return StreamingReply(OCTETS, nothing, lambda: None, 200, _long(about, info.size))
-        part = part_of(asked.headers, info.size) if takes_part(asked.headers, there, now) else None
+        part = (
+            parse_range(asked.headers, info.size)
+            if if_range_matches(asked.headers, there, now)
+            else None
+        )
         size = info.size if part is None else part.end - part.begin
         headers = _long(about, size)
         if part is not None:
@@ -123,7 +127,7 @@ class FileHandlers:
     async def put(self, asked: RequestContext) -> Reply:
         """`PUT /files/{key}`: the body is the file."""
         key, seconds = key_of(asked.rest), _seconds(asked, "timeout")
-        condition, name = condition_of(asked.headers), name_of(asked.headers)
+        condition, name = condition_of(asked.headers), parse_idempotency_key(asked.headers)
         clerk = self._clerk(asked.by)
 
         async def allowed() -> Version:
@@ -185,7 +189,7 @@ class FileHandlers:
         found = self._clerk(asked.by).files.list(
             query.get("prefix", b""),
             after=query.get("after"),
-            limit=query_whole(query, "limit", PAGE_ROWS_MAX, 1, PAGE_ROWS_MAX),
+            limit=query_integer(query, "limit", PAGE_ROWS_MAX, 1, PAGE_ROWS_MAX),
             timeout=timeout_of(query),
         )
         return json_reply({"files": [_document(info) async for info in found]})
@@ -260,7 +264,7 @@ def _seconds(asked: RequestContext, *known: str) -> float:
 
 def _document(info: FileInfo) -> dict[str, object]:
     about = {"size": info.size, "modified": info.modified, "etag": info.etag}
-    return {**shown("key", info.key), **about, "version": info.version}
+    return {**bytes_field("key", info.key), **about, "version": info.version}
 
 
 def _tag(there: ResourceState) -> bytes:
@@ -295,7 +299,7 @@ async def _pieces(source: FileReader, first: bytes, size: int) -> AsyncIterator[
         await source.close()
 
 
-def part_of(headers: RequestHeaders, size: int) -> ByteRange | None:
+def parse_range(headers: RequestHeaders, size: int) -> ByteRange | None:
     """What `Range` asks for of a file of `size` bytes; None: everything, also where it asks for
     several parts, or for a part of an empty file (RFC 9110, section 14.2, allows both).
 

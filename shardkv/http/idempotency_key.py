@@ -70,7 +70,7 @@ class IdempotencyHeader(NamedTuple):
         raise AssertionError(f"a key at version {_NEVER}")
 
 
-def name_of(headers: Headers) -> IdempotencyHeader | None:
+def parse_idempotency_key(headers: Headers) -> IdempotencyHeader | None:
     """The name in a request's headers; None if the client gave it none.
 
     Raises:

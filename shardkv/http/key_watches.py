@@ -16,7 +16,7 @@ from shardkv.coordination import Change
 from shardkv.errors import ShardKVError
 from shardkv.http.conditions import Condition
 from shardkv.http.limits import STREAMS_MAX
-from shardkv.http.listing import row_document, truth
+from shardkv.http.listing import query_flag, row_document
 from shardkv.http.problems import BadRequest, Problem, problem_of, retry_after
 from shardkv.http.replies import EVENT_STREAM, RETRY_MS, StreamingReply
 from shardkv.http.requests import RequestContext, query_of, timeout_of
@@ -45,7 +45,7 @@ class KeyWatches:
     async def watch(self, asked: RequestContext) -> StreamingReply:
         """`GET /watch?prefix=`, or `?key=`."""
         query = query_of(asked.query, "prefix", "key", "existing", "timeout")
-        existing = truth(query, "existing")
+        existing = query_flag(query, "existing")
         timeout = timeout_of(query)
         prefix, key = query.get("prefix", b""), query.get("key")
         if key is not None and prefix:

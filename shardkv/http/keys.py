@@ -12,7 +12,7 @@ from typing import Final, Protocol, TypeVar
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.consistency import ONE, allows_hinted_write
 from shardkv.errors import ShardKVError, VersionMismatch
-from shardkv.http.browser_origin import is_typed
+from shardkv.http.browser_origin import is_local_command_line
 from shardkv.http.conditions import (
     ALWAYS,
     Condition,
@@ -20,7 +20,7 @@ from shardkv.http.conditions import (
     at_version,
     condition_of,
 )
-from shardkv.http.idempotency_key import Deadline, IdempotencyHeader, name_of
+from shardkv.http.idempotency_key import Deadline, IdempotencyHeader, parse_idempotency_key
 from shardkv.http.limits import (
     JSON_BODY_BYTES_MAX,
     RAW_BODY_BYTES_MAX,
@@ -35,10 +35,10 @@ from shardkv.http.replies import (
     STORED,
     Reply,
     etag,
+    hinted_write_reply,
     key_text,
-    living_reply,
     row_reply,
-    taken_reply,
+    row_with_ttl_reply,
     text_reply,
     written_reply,
 )
@@ -48,16 +48,16 @@ from shardkv.http.requests import (
     SETS_TTL,
     RequestContext,
     header,
-    how_of,
     key_of,
     media_type,
+    negotiate_media_type,
+    parse_read_options,
     put_value,
     query_of,
     seconds_in,
     text_of,
     timeout_of,
     ttl_of,
-    wanted,
 )
 from shardkv.node.auth.authorized_store import Store
 from shardkv.node.auth.principal import ClerkOf
@@ -101,8 +101,8 @@ class KeyHandlers:
         """`GET /kv/{key}`."""
         key = key_of(asked.rest)
         query = query_of(asked.query, "consistency", "max_age", "timeout", "ttl", "wait")
-        how = how_of(query)
-        form = wanted(asked.headers, JSON, OCTETS)
+        how = parse_read_options(query)
+        form = negotiate_media_type(asked.headers, JSON, OCTETS)
         condition = condition_of(asked.headers, reads=True)
         asked.by.lasts = "wait" in query
         clerk = self._clerk(asked.by)
@@ -110,13 +110,13 @@ class KeyHandlers:
         if "ttl" in query and _wants_life(query, session):
             living = await clerk.get_with_ttl(key, timeout=how.timeout)
             row = Row(living.value, living.version)
-            return _as_known(row, condition) or living_reply(key, living, form)
+            return _as_known(row, condition) or row_with_ttl_reply(key, living, form)
         if "wait" in query:
             seconds = _wait_of(query, condition, session)
             async with asked.body.staying(), asked.by.waiting():
                 row = await self._another(clerk, key, condition, seconds, how.timeout)
             return _as_known(row, condition) or row_reply(key, row, form)
-        with marked_too(session):
+        with session_token_on_errors(session):
             row = await clerk.get_row(
                 key,
                 consistency=how.consistency,
@@ -125,12 +125,12 @@ class KeyHandlers:
                 timeout=how.timeout,
             )
             reply = _as_known(row, condition) or row_reply(key, row, form)
-            return marked(reply, session)
+            return with_session_token(reply, session)
 
     async def put(self, asked: RequestContext) -> Reply:
         """`PUT /kv/{key}`: JSON `{"value": TEXT}`, or raw bytes."""
         key, timeout, condition, is_one = _write_of(asked, "consistency")
-        name, ttl = name_of(asked.headers), ttl_of(asked.headers)
+        name, ttl = parse_idempotency_key(asked.headers), ttl_of(asked.headers)
         value, sent = await value_of(asked)
         form = _write_form(asked.headers, sent)
         if form == JSON:
@@ -140,7 +140,7 @@ class KeyHandlers:
         shown = value if sent == JSON else None
         if is_one and condition is ALWAYS and allows_hinted_write(ONE, name, ttl, session):
             taken = await clerk.write_or_keep(key, value, timeout=timeout)
-            return taken_reply(key, form, taken, STORED, shown)
+            return hinted_write_reply(key, form, taken, STORED, shown)
 
         async def write(if_version: int | None, once: IdempotencyKey | None, timeout: float) -> int:
             return await clerk.put(
@@ -148,14 +148,14 @@ class KeyHandlers:
                 timeout=timeout,
             )  # fmt: skip
 
-        with marked_too(session):
+        with session_token_on_errors(session):
             version = await _carried_out(clerk, key, condition, name, timeout, write)
-        return marked(written_reply(key, form, version, STORED, shown), session)
+        return with_session_token(written_reply(key, form, version, STORED, shown), session)
 
     async def append(self, asked: RequestContext) -> Reply:
         """`POST /append/{key}`: the body goes to the end of the value."""
         key, timeout, condition, _ = _write_of(asked)
-        name, ttl = name_of(asked.headers), ttl_of(asked.headers)
+        name, ttl = parse_idempotency_key(asked.headers), ttl_of(asked.headers)
         value, sent = await value_of(asked)
         form = _write_form(asked.headers, sent)
         if form == JSON:
@@ -168,15 +168,15 @@ class KeyHandlers:
                 key, value, ttl=ttl, session=session, once=once, timeout=timeout
             )
 
-        with marked_too(session):
+        with session_token_on_errors(session):
             version = await _carried_out(clerk, key, condition, name, timeout, write)
-        return marked(written_reply(key, form, version, APPENDED, None), session)
+        return with_session_token(written_reply(key, form, version, APPENDED, None), session)
 
     async def delete(self, asked: RequestContext) -> Reply:
         """`DELETE /kv/{key}`. An absent key is a success, too, unless there is an `If-Match`."""
         key, timeout, condition, is_one = _write_of(asked, "consistency")
-        name = name_of(asked.headers)
-        form = wanted(asked.headers, JSON, OCTETS)
+        name = parse_idempotency_key(asked.headers)
+        form = negotiate_media_type(asked.headers, JSON, OCTETS)
         if form == JSON:
             key_text(key)
         await asked.body.read(JSON_BODY_BYTES_MAX)  # unused, but a broken one spoils the request
@@ -184,7 +184,7 @@ class KeyHandlers:
         session = session_of(clerk, asked.headers)
         if is_one and condition is ALWAYS and allows_hinted_write(ONE, name, session):
             taken = await clerk.write_or_keep(key, None, timeout=timeout)
-            return taken_reply(key, form, taken, DELETED, None)
+            return hinted_write_reply(key, form, taken, DELETED, None)
 
         async def write(
             if_version: int | None, once: IdempotencyKey | None, timeout: float
@@ -193,18 +193,18 @@ class KeyHandlers:
                 key, if_version=if_version, session=session, once=once, timeout=timeout
             )
 
-        with marked_too(session):
+        with session_token_on_errors(session):
             await _carried_out(clerk, key, condition, name, timeout, write)
-        return marked(written_reply(key, form, 0, DELETED, None), session)
+        return with_session_token(written_reply(key, form, 0, DELETED, None), session)
 
     async def old_get(self, asked: RequestContext) -> Reply:
         """`GET /get?key=`: the value, as text."""
         query = query_of(asked.query, "key", "consistency", "max_age", "timeout")
-        key, how = _query_key(query), how_of(query)
+        key, how = _query_key(query), parse_read_options(query)
         condition = condition_of(asked.headers, reads=True)
         clerk = self._clerk(asked.by)
         session = session_of(clerk, asked.headers)
-        with marked_too(session):
+        with session_token_on_errors(session):
             row = await clerk.get_row(
                 key,
                 consistency=how.consistency,
@@ -215,14 +215,15 @@ class KeyHandlers:
             if row.value is None:
                 raise Problem(404, "key-not-found", "the key is absent")
             if (known := _as_known(row, condition)) is not None:
-                return marked(known, session)
+                return with_session_token(known, session)
             text_or_406(row.value)
-            return marked(text_reply(row.value, etag(row.version)), session)
+            return with_session_token(text_reply(row.value, etag(row.version)), session)
 
     async def old_set(self, asked: RequestContext) -> Reply:
         """`POST /set?key=&value=`; `GET` too, where it is typed or the configuration allows it."""
         if asked.method != "POST" and not (
-            asked.method == "GET" and (self._get_writes or is_typed(asked.headers, asked.client))
+            asked.method == "GET"
+            and (self._get_writes or is_local_command_line(asked.headers, asked.client))
         ):
             raise Problem(
                 403,
@@ -240,9 +241,9 @@ class KeyHandlers:
         await asked.body.read(JSON_BODY_BYTES_MAX)
         clerk = self._clerk(asked.by)
         session = session_of(clerk, asked.headers)
-        with marked_too(session):
+        with session_token_on_errors(session):
             version = await clerk.put(key, value, ttl=ttl, session=session, timeout=timeout)
-        return marked(text_reply(b"OK\n", etag(version)), session)
+        return with_session_token(text_reply(b"OK\n", etag(version)), session)
 
 
 def _wait_of(
@@ -403,7 +404,7 @@ def _unsupported(reason: str) -> Problem:
 def _write_form(headers: Headers, sent: str) -> str:
     """The media type to answer a write in: that of its value, unless the client prefers another."""
     other = OCTETS if sent == JSON else JSON
-    return wanted(headers, sent, other)
+    return negotiate_media_type(headers, sent, other)
 
 
 def _query_key(query: dict[str, bytes]) -> bytes:
@@ -432,14 +433,14 @@ def session_of(clerk: Store, headers: Headers) -> ReadSession | None:
     return clerk.session(None if token == b"new" else text_of(token, "the session's token"))
 
 
-def marked(reply: Reply, session: ReadSession | None) -> Reply:
+def with_session_token(reply: Reply, session: ReadSession | None) -> Reply:
     """The reply with the session's token as it is now."""
     if session is None:
         return reply
     return reply._replace(headers=(*reply.headers, (SESSION, str(session).encode())))
 
 
-def marked_too(session: ReadSession | None) -> AbstractContextManager[None]:
+def session_token_on_errors(session: ReadSession | None) -> AbstractContextManager[None]:
     """Return a context that adds the session's token to errors.
 
     An error also reveals what a key holds, or that it is absent, and later reads of the session

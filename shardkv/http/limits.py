@@ -32,13 +32,13 @@ SEND_SECONDS: Final = 20.0
 """How long a client may take nothing of an answer that waits for it. Then it is cut off."""
 GONE_SECONDS: Final = 10.0
 """The same, for a client whose machine says nothing any more."""
-PARTING_SECONDS: Final = 10.0
+LINGER_SECONDS: Final = 10.0
 """How long a client whose request was refused may go on sending it. Then it is cut off."""
 KEEP_ALIVE_SECONDS: Final = 4200
 """An idle connection is closed after this long. Whoever keeps connections for others must close
 them first, or a request may meet the end of its connection: Google's load balancers keep theirs for
 10 minutes, Envoy for an hour, AWS's for 4,000 s at most."""
-GIVES_WAY_SECONDS: Final = 75
+EVICTABLE_AFTER_SECONDS: Final = 75
 """A connection that was idle for this long is closed earlier, if a new one finds no room."""
 STOP_SECONDS: Final = 1.0
 """How long requests may still take when the node stops."""

@@ -20,11 +20,11 @@ from shardkv.http.requests import (
     JSON,
     RequestContext,
     header,
-    how_of,
+    negotiate_media_type,
+    parse_read_options,
+    query_integer,
     query_of,
-    query_whole,
     text_of,
-    wanted,
 )
 from shardkv.limits import INTEGER_MAX, PAGE_ROWS_MAX
 from shardkv.node.auth.principal import ClerkOf
@@ -47,9 +47,9 @@ class ListHandler:
             *("prefix", "after", "limit", "token", "values"),
             *("consistency", "max_age", "timeout"),
         )
-        how = how_of(query)
-        values = truth(query, "values")
-        form = wanted(asked.headers, JSON, LINES)
+        how = parse_read_options(query)
+        values = query_flag(query, "values")
+        form = negotiate_media_type(asked.headers, JSON, LINES)
         if header(asked.headers, SESSION) is not None:
             raise BadRequest("a list takes no session over HTTP")
         prefix, after = query.get("prefix", b""), query.get("after")
@@ -57,7 +57,7 @@ class ListHandler:
         if form == LINES:
             if "token" in query:
                 raise BadRequest("a stream takes after=KEY instead of a token")
-            limit = query_whole(query, "limit", 0, 1, INTEGER_MAX) or None
+            limit = query_integer(query, "limit", 0, 1, INTEGER_MAX) or None
             rows = clerk.list(
                 prefix,
                 after=after,
@@ -73,7 +73,7 @@ class ListHandler:
             prefix,
             after=after,
             token=None if token is None else text_of(token, "token"),
-            limit=min(query_whole(query, "limit", PAGE_ROWS_MAX, 1, INTEGER_MAX), PAGE_ROWS_MAX),
+            limit=min(query_integer(query, "limit", PAGE_ROWS_MAX, 1, INTEGER_MAX), PAGE_ROWS_MAX),
             values=values,
             consistency=how.consistency,
             max_age=how.max_age,
@@ -127,13 +127,13 @@ class ListHandler:
 
 def row_document(row: Listed) -> dict[str, Any]:
     """One row of a list, as JSON."""
-    document: dict[str, Any] = {**shown("key", row.key), "version": row.version}
+    document: dict[str, Any] = {**bytes_field("key", row.key), "version": row.version}
     if row.value is not None:
-        document |= shown("value", row.value)
+        document |= bytes_field("value", row.value)
     return document
 
 
-def shown(name: str, data: bytes) -> dict[str, str]:
+def bytes_field(name: str, data: bytes) -> dict[str, str]:
     """A field of JSON for bytes."""
     try:
         return {name: data.decode()}
@@ -145,7 +145,7 @@ def _line(document: dict[str, Any]) -> bytes:
     return json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
 
 
-def truth(query: Mapping[str, bytes], name: str) -> bool:
+def query_flag(query: Mapping[str, bytes], name: str) -> bool:
     """A query parameter that is a flag; false where it is absent."""
     raw = query.get(name, b"false").lower()
     if raw not in {b"true", b"false"}:

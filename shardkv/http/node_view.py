@@ -16,7 +16,7 @@ from shardkv.diagnosis.shard_availability import missing_here
 from shardkv.http.cluster_events import MonitorContext
 from shardkv.node.assembly import GroupServices
 from shardkv.node.auth.audit import Door
-from shardkv.node.event_log import EventRecorder, owed
+from shardkv.node.event_log import EventRecorder, missing_replicas
 from shardkv.protocol.admin import NodeLoad, NodeStatus, NodeStorage
 from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.hinted_handoff import HintQueueStatus
@@ -99,8 +99,8 @@ class RunningNode(NamedTuple):
         return None if self.assembly.keeper is None else self.assembly.keeper.about()
 
     def owed(self) -> list[int]:
-        """See `shardkv.node.event_log.owed`."""
-        return [] if self.view is None else owed(self.start.node, self.host, self.view)
+        """See `shardkv.node.event_log.missing_replicas`."""
+        return [] if self.view is None else missing_replicas(self.start.node, self.host, self.view)
 
     def well(self) -> Collection[int]:
         """Groups whose replica here was up to date once since the node started."""

@@ -63,7 +63,7 @@ WHY: Final[Mapping[int, str]] = {
     505: "Neither HTTP/1.1 nor HTTP/1.0.",
     507: "The disk that leads the key's group is full; nothing was written.",
 }
-AT_THE_DOOR: Final = (400, 401, 403, 421, 429, 503)
+COMMON_PROBLEMS: Final = (400, 401, 403, 421, 429, 503)
 """The statuses that the door may answer on any route, before its handler is called."""
 
 
@@ -74,7 +74,7 @@ def problems(*statuses: int) -> Spec:
             "description": f"{TITLES[status]}. {WHY[status]}",
             "content": {MEDIA_TYPE: {"schema": schema("Problem")}},
         }
-        for status in sorted({*AT_THE_DOOR, *statuses})
+        for status in sorted({*COMMON_PROBLEMS, *statuses})
     }
 
 
@@ -166,7 +166,7 @@ TTL: Final = parameter(
         ]
     },
 )
-LIFE: Final = parameter(
+WITH_TTL: Final = parameter(
     "query",
     "ttl",
     "`true`: tell with the value how many seconds the key still lives (`ttl`, `Shardkv-Ttl`)",
@@ -235,7 +235,7 @@ WAIT: Final = parameter(
     {"type": "number", "minimum": 0, "maximum": TIMEOUT_SECONDS_MAX},
 )
 GET_KEY: Final[Spec] = {
-    "parameters": [KEY, CONSISTENCY, MAX_AGE, TIMEOUT, SESSION, IF_MATCH, KNOWN, WAIT, LIFE],
+    "parameters": [KEY, CONSISTENCY, MAX_AGE, TIMEOUT, SESSION, IF_MATCH, KNOWN, WAIT, WITH_TTL],
     "responses": {
         **done("Pair", "The key's value.", raw="200"),
         "304": {"description": "The client has this version."},
@@ -244,7 +244,7 @@ GET_KEY: Final[Spec] = {
 }
 
 
-def leading_on(responses: Spec) -> Spec:
+def with_links(responses: Spec) -> Spec:
     """The answers of a write, with what a client may do next with the key and the version."""
     key = {"key": "$request.path.key"}
     at_version = {**key, "header.If-Match": "$response.header.ETag"}
@@ -263,12 +263,12 @@ _KEPT: Final = document(
 PUT_KEY: Final[Spec] = {
     "parameters": [KEY, KEEPING, TIMEOUT, SESSION, IF_MATCH, IF_NONE_MATCH, IDEMPOTENCY_KEY, TTL],
     "requestBody": value_body(),
-    "responses": {**leading_on(done("PutAnswer", "Written.")), **_KEPT, **problems(*_WRITE, 409)},
+    "responses": {**with_links(done("PutAnswer", "Written.")), **_KEPT, **problems(*_WRITE, 409)},
 }
 APPEND_KEY: Final[Spec] = {
     "parameters": [KEY, TIMEOUT, SESSION, IDEMPOTENCY_KEY, TTL],
     "requestBody": value_body(),
-    "responses": {**leading_on(done("KeyAnswer", "Appended.")), **problems(*_WRITE, 409)},
+    "responses": {**with_links(done("KeyAnswer", "Appended.")), **problems(*_WRITE, 409)},
 }
 DELETE_KEY: Final[Spec] = {
     "parameters": [KEY, KEEPING, TIMEOUT, SESSION, IF_MATCH, IF_NONE_MATCH, IDEMPOTENCY_KEY],
@@ -851,7 +851,7 @@ def document_of(routes: Iterable["Route"]) -> dict[str, Any]:
             "security": [{}]
             if route.rule is AccessRule.OPEN
             else [{"token": []}, {"password": []}, {}],
-            # Links between operations go by it (`leading_on`), and so do programs.
+            # Links between operations go by it (`with_links`), and so do programs.
             "operationId": route.method.lower() + name.replace("/", "_"),
             **route.spec,
         }

@@ -19,7 +19,7 @@ from shardkv.http.conditions import ResourceState, Verdict, condition_of
 from shardkv.http.message import Headers as RequestHeaders
 from shardkv.http.problems import Problem, no_such_path
 from shardkv.http.replies import Headers, Reply
-from shardkv.http.requests import RequestContext, takes_gzip
+from shardkv.http.requests import RequestContext, accepts_gzip
 
 STATIC: Final = Path(__file__).parent / "static"
 INDEX: Final = "index.html"
@@ -55,7 +55,7 @@ class Asset(NamedTuple):
     zipped_tag: bytes  # another one, since these are other bytes (RFC 9110, section 8.8.3.3)
 
 
-def shipped() -> dict[str, bytes]:
+def bundled_assets() -> dict[str, bytes]:
     """The built files by their path, such as `index.html`; empty if none were built."""
     return {
         path.relative_to(STATIC).as_posix(): path.read_bytes()
@@ -71,7 +71,7 @@ class Page:
         files: Reads all files; called once, when the first of them is asked for.
     """
 
-    def __init__(self, files: Callable[[], Mapping[str, bytes]] = shipped) -> None:
+    def __init__(self, files: Callable[[], Mapping[str, bytes]] = bundled_assets) -> None:
         self._files = files
         self._contents: Mapping[str, bytes] | None = None
         self._assets: dict[str, Asset] = {}
@@ -95,7 +95,7 @@ class Page:
         asset = self._asset(name)
         if asset is None:
             raise no_such_path()
-        is_zipped = takes_gzip(headers)
+        is_zipped = accepts_gzip(headers)
         tag = asset.zipped_tag if is_zipped else asset.tag
         sent = (*asset.headers, (b"etag", tag), *_ALWAYS)
         match condition_of(headers, reads=True).judge(

@@ -67,7 +67,7 @@ def json_reply(document: object, status: int = 200, headers: Headers = ()) -> Re
     return Reply(status, _ENCODER.encode(document).encode(), (*_JSON_HEADERS, *headers))
 
 
-def events_later(refusal: Reply) -> Reply:
+def event_stream_retry_reply(refusal: Reply) -> Reply:
     """What a browser's `EventSource` is told in the place of a refusal for the moment.
 
     After any status but 200 it never connects again (HTML standard, section 9.2.3). After a stream
@@ -128,7 +128,7 @@ def row_reply(key: bytes, row: Row, form: str) -> Reply:
     return Reply(200, body.encode(), (*_JSON_HEADERS, *etag(row.version), BY_FORM))
 
 
-def living_reply(key: bytes, living: Living, form: str) -> Reply:
+def row_with_ttl_reply(key: bytes, living: Living, form: str) -> Reply:
     """As `row_reply`, with how many seconds the key still lives: in the header `Shardkv-Ttl`, which
     is absent if it stays, and in JSON as `ttl`."""
     reply = row_reply(key, Row(living.value, living.version), form)
@@ -158,7 +158,7 @@ def written_reply(key: bytes, form: str, version: int, message: str, value: byte
     return Reply(200, f'{body},"message":{_quoted(message)}}}'.encode(), (*_JSON_HEADERS, *tag))
 
 
-def taken_reply(
+def hinted_write_reply(
     key: bytes, form: str, taken: HintedWriteResult, message: str, value: bytes | None
 ) -> Reply:
     """The answer to a write that needs no majority: as ever if it is done, 202 if it is kept."""

@@ -157,7 +157,7 @@ def seconds_in(raw: bytes, what: str) -> float:
     return float(text)
 
 
-def how_of(query: Mapping[str, bytes]) -> ReadOptions:
+def parse_read_options(query: Mapping[str, bytes]) -> ReadOptions:
     """The parameters `consistency`, `max_age` and `timeout` of a read."""
     if not query:
         return _PLAIN
@@ -186,7 +186,7 @@ def header(headers: Headers, name: bytes) -> bytes | None:
     return headers.by_name.get(name)
 
 
-def listed(headers: Headers, name: bytes) -> bytes | None:
+def list_header(headers: Headers, name: bytes) -> bytes | None:
     """The value of a header that is a list; None when it is absent. Its items may stand in several
     lines, which mean the same as one (RFC 9110, section 5.3)."""
     if headers.has_repeats and name in headers.by_name:
@@ -213,13 +213,13 @@ def _media_type(value: bytes) -> str:
     return name.strip().lower()
 
 
-def wanted(headers: Headers, *offered: str) -> str:
+def negotiate_media_type(headers: Headers, *offered: str) -> str:
     """The offered media type that the client likes best; the first one if it does not say.
 
     Raises:
         Problem: the client accepts none of them.
     """
-    value = listed(headers, b"accept")
+    value = list_header(headers, b"accept")
     return offered[0] if value is None else _best_offer(value, offered)
 
 
@@ -237,9 +237,9 @@ def _best_offer(value: bytes, offered: tuple[str, ...]) -> str:
     return best
 
 
-def takes_gzip(headers: Headers) -> bool:
+def accepts_gzip(headers: Headers) -> bool:
     """Whether the client takes an answer that is packed by gzip (RFC 9110, section 12.5.3)."""
-    given = dict(qualities(listed(headers, b"accept-encoding") or b""))
+    given = dict(qualities(list_header(headers, b"accept-encoding") or b""))
     return given.get("gzip", given.get("x-gzip", given.get("*", 0.0))) > 0
 
 
@@ -339,7 +339,7 @@ def json_text(value: object, what: str) -> str:
     return value
 
 
-def json_whole(value: object, what: str) -> int:
+def json_integer(value: object, what: str) -> int:
     """A field that must be a whole number from 0 to 2^63 - 1."""
     if type(value) is not int or not 0 <= value <= INTEGER_MAX:
         raise BadRequest(f"field {quoted(what)} must be a whole number from 0 to 2^63 - 1")
@@ -363,7 +363,9 @@ def put_value(body: bytes) -> bytes:
     return value.encode()
 
 
-def query_whole(query: Mapping[str, bytes], name: str, default: int, least: int, most: int) -> int:
+def query_integer(
+    query: Mapping[str, bytes], name: str, default: int, least: int, most: int
+) -> int:
     """A query parameter that must be a whole number from `least` to `most`."""
     raw = query.get(name)
     if raw is None:
@@ -377,7 +379,7 @@ def query_whole(query: Mapping[str, bytes], name: str, default: int, least: int,
 
 
 @asynccontextmanager
-async def staying(request: Request) -> AsyncIterator[None]:
+async def while_connected(request: Request) -> AsyncIterator[None]:
     """Do what is inside for as long as the client stays; what it still sends is ignored.
 
     It ends at once, and not when there is something to tell: others wait for the place.
@@ -483,7 +485,7 @@ class Body:
 
     def staying(self) -> AbstractAsyncContextManager[None]:
         """See `staying`. The body is not read any more."""
-        return staying(self._request)
+        return while_connected(self._request)
 
     def close(self) -> None:
         if self._taken:
@@ -536,10 +538,10 @@ def ttl_of(headers: Headers) -> float | Keep | None:
 
 def json_ttl(value: object, what: str) -> float | Keep:
     """The field `ttl` of an operation. Raises BadRequest."""
-    return KEEP if value == KEEP.value else json_life(value, what)
+    return KEEP if value == KEEP.value else json_new_ttl(value, what)
 
 
-def json_life(value: object, what: str) -> float:
+def json_new_ttl(value: object, what: str) -> float:
     """How many seconds a key that is there shall live. Raises BadRequest."""
     if type(value) not in (int, float):
         raise BadRequest(f"field {quoted(what)} must be a number of seconds")

@@ -8,7 +8,7 @@ from typing import Any, Final
 from shardkv.access.rules import AccessRule
 from shardkv.http import openapi
 from shardkv.http.actions import ActionHandlers
-from shardkv.http.conditions import taken
+from shardkv.http.conditions import accepted_headers
 from shardkv.http.files import FileHandlers
 from shardkv.http.key_watches import KeyWatches
 from shardkv.http.keys import KeyHandlers
@@ -47,7 +47,7 @@ class Route:
     def takes(self) -> frozenset[bytes] | None:
         """The headers that a write takes; None: it only reads."""
         is_read = self.method == "GET" and self.kind != "put"  # `GET /set` writes
-        return None if is_read else taken(self.spec or {})
+        return None if is_read else accepted_headers(self.spec or {})
 
 
 _OPEN, _USER, _KEYS, _OPERATE = (
@@ -231,7 +231,7 @@ ROUTES: Final = (
 )  # fmt: skip
 
 
-def bound(routes: Iterable[Route], owners: Iterable[object]) -> list[Route]:
+def bind_routes(routes: Iterable[Route], owners: Iterable[object]) -> list[Route]:
     """The routes with the methods of these objects in the place of those of their classes."""
     methods = {
         function: function.__get__(owner)

@@ -39,13 +39,13 @@ from labrpc.grpc.tls_port import TlsPort
 from shardkv.http.app import PROBES
 from shardkv.http.limits import (
     CONNECTIONS_MAX,
-    GIVES_WAY_SECONDS,
+    EVICTABLE_AFTER_SECONDS,
     GONE_SECONDS,
     HEADERS_BYTES_MAX,
     HEADERS_MAX,
     HEADERS_SECONDS,
     KEEP_ALIVE_SECONDS,
-    PARTING_SECONDS,
+    LINGER_SECONDS,
     PIPELINE_MAX,
     SEND_SECONDS,
     STOP_SECONDS,
@@ -53,8 +53,8 @@ from shardkv.http.limits import (
 )
 from shardkv.http.message import CLOSE, Application, Header, Headers, Peer, Request
 from shardkv.http.problems import MEDIA_TYPE, Problem, internal, retry_after
-from shardkv.node.auth.node_tls import has_certificate, names_shown
-from shardkv.node.open_files import allowed, shares
+from shardkv.node.auth.node_tls import has_certificate, peer_certificate_names
+from shardkv.node.open_files import connection_limits, open_file_limit
 
 log = logging.getLogger("shardkv.http.wire")
 app_log = logging.getLogger("uvicorn.error")
@@ -72,7 +72,7 @@ ASK_SECONDS: Final = 5
 SPARE_CONNECTIONS: Final = 32
 """Past `CONNECTIONS_MAX` this many more connections may ask whether the node lives. If a probe got
 no answer, the node would be killed, and all its clients would go to the next one."""
-STRANGERS_PART: Final = 8
+UNAUTHENTICATED_SHARE_DIVISOR: Final = 8
 """Where users are asked for, connections on which none has shown itself are sure of one place in so
 many. They may have more, until the port is full: at first every connection is a stranger's."""
 _NO_UPGRADE: Final = Problem(
@@ -598,7 +598,7 @@ def _peer_of(transport: asyncio.Transport) -> Peer:
         server[:2] if server else None,
         "https" if transport.get_extra_info("sslcontext") else "http",
         has_certificate(transport),
-        names_shown(transport),
+        peer_certificate_names(transport),
         client[0] if client else "",
     )
 
@@ -635,7 +635,7 @@ class LingeringTransport:
         self._end_output()
         self._transport.resume_reading()
         loop = asyncio.get_running_loop()
-        self._end = loop.call_later(PARTING_SECONDS, self._transport.close)
+        self._end = loop.call_later(LINGER_SECONDS, self._transport.close)
 
     def closed(self) -> None:
         """Stop waiting for the client to close, since the connection is lost."""
@@ -656,7 +656,9 @@ class _State:
         self._date_line = b""
         self._looks = False
         self.connections: dict[HttpConnection, None] = {}
-        self.connections_max = min(CONNECTIONS_MAX, shares(allowed(), tls=False).http)
+        self.connections_max = min(
+            CONNECTIONS_MAX, connection_limits(open_file_limit(), tls=False).http
+        )
         self.strangers: dict[HttpConnection, None] = {}
         """The connections on which no user has logged in, oldest first."""
         self.tasks: dict[asyncio.Task[None], None] = {}
@@ -675,8 +677,12 @@ class _State:
 
     def make_room(self) -> None:
         """Close the oldest unauthenticated connection if those exceed their share. Otherwise close
-        the connection that has been idle the longest, if that is `GIVES_WAY_SECONDS` or more."""
-        if len(self.strangers) > self.connections_max // STRANGERS_PART and self.is_protected():
+        the connection that has been idle the longest, if that is `EVICTABLE_AFTER_SECONDS` or
+        more."""
+        if (
+            len(self.strangers) > self.connections_max // UNAUTHENTICATED_SHARE_DIVISOR
+            and self.is_protected()
+        ):
             stranger = next(iter(self.strangers))
             del self.strangers[stranger]
             self.connections.pop(stranger, None)
@@ -686,7 +692,7 @@ class _State:
         idle = {each: each.idle_since for each in self.connections if each.idle_since is not None}
         if idle:
             oldest = min(idle, key=idle.__getitem__)
-            if self._loop.time() - idle[oldest] >= GIVES_WAY_SECONDS:
+            if self._loop.time() - idle[oldest] >= EVICTABLE_AFTER_SECONDS:
                 del self.connections[oldest]
                 oldest.close()
 

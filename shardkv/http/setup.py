@@ -24,7 +24,7 @@ from shardkv.http.node_view import RunningNode, StartingNode
 from shardkv.http.openapi import OpenApiHandlers
 from shardkv.http.page import Page
 from shardkv.http.problems import not_ready
-from shardkv.http.routes import ROUTES, bound
+from shardkv.http.routes import ROUTES, bind_routes
 from shardkv.http.server import HttpServer
 from shardkv.http.siblings import SiblingHandlers
 from shardkv.http.status import StatusHandlers, Warnings, no_warnings
@@ -126,7 +126,7 @@ class NodeHttp:
             pages,
         )
         self.app = App(
-            bound(ROUTES, handlers),
+            bind_routes(ROUTES, handlers),
             self.measures,
             RequestAuthenticator(logins, pages),
             host=None if config.any_host else config.host,

@@ -6,17 +6,17 @@ from typing import Final
 from shardkv.client.siblings import merge_seen, siblings
 from shardkv.http.keys import value_of
 from shardkv.http.limits import JSON_BODY_BYTES_MAX
-from shardkv.http.listing import row_document, shown
+from shardkv.http.listing import bytes_field, row_document
 from shardkv.http.problems import BadRequest
 from shardkv.http.replies import Reply, json_reply
 from shardkv.http.requests import (
     JSON,
     RequestContext,
     key_of,
+    negotiate_media_type,
     query_of,
     text_of,
     timeout_of,
-    wanted,
 )
 from shardkv.limits import PAGE_ROWS_MAX
 from shardkv.node.auth.principal import ClerkOf
@@ -39,15 +39,15 @@ class SiblingHandlers:
         """`GET /copies?prefix=`: the keys that have any."""
         query = query_of(asked.query, "prefix", "timeout")
         timeout = timeout_of(query)
-        wanted(asked.headers, JSON)
+        negotiate_media_type(asked.headers, JSON)
         keys = await self._clerk(asked.by).with_copies(query.get("prefix", b""), timeout=timeout)
-        some = [shown("key", key) for key in keys[:PAGE_ROWS_MAX]]
+        some = [bytes_field("key", key) for key in keys[:PAGE_ROWS_MAX]]
         return json_reply({"keys": some, "count": len(keys)})
 
     async def get(self, asked: RequestContext) -> Reply:
         """`GET /copies/{key}`: the key, and its copies."""
         key, timeout = key_of(asked.rest), timeout_of(query_of(asked.query, "timeout"))
-        wanted(asked.headers, JSON)
+        negotiate_media_type(asked.headers, JSON)
         found = await siblings(self._clerk(asked.by), key, timeout)
         own = row_document(Listed(key=key, version=found.row.version, value=found.row.value))
         copies = [
@@ -71,7 +71,7 @@ class SiblingHandlers:
 
 def _merge_of(asked: RequestContext) -> tuple[bytes, str, float]:
     key, query = key_of(asked.rest), query_of(asked.query, "seen", "timeout")
-    wanted(asked.headers, JSON)
+    negotiate_media_type(asked.headers, JSON)
     if "seen" not in query:
         raise BadRequest(_NOT_SEEN)
     return key, text_of(query["seen"], "seen"), timeout_of(query)

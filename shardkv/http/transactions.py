@@ -21,8 +21,8 @@ from base64 import b64decode
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from shardkv.http.idempotency_key import Deadline, name_of
-from shardkv.http.keys import marked, marked_too, session_of
+from shardkv.http.idempotency_key import Deadline, parse_idempotency_key
+from shardkv.http.keys import session_of, session_token_on_errors, with_session_token
 from shardkv.http.limits import BATCH_BODY_BYTES_MAX, JSON_BODY_BYTES_MAX
 from shardkv.http.listing import row_document
 from shardkv.http.problems import BadRequest
@@ -32,13 +32,13 @@ from shardkv.http.requests import (
     RequestContext,
     expect_json,
     json_fields,
+    json_integer,
     json_of,
     json_text,
     json_ttl,
-    json_whole,
+    negotiate_media_type,
     query_of,
     timeout_of,
-    wanted,
 )
 from shardkv.limits import BATCH_OPERATIONS_MAX, INTEGER_MAX, TRANSACTION_OPERATIONS_MAX
 from shardkv.node.auth.principal import ClerkOf
@@ -74,19 +74,19 @@ def operation(at: int, value: object) -> BatchOperation:
             raise BadRequest("it must be an object")
         given = json_fields(value, _FIELDS)
         op, if_version, ttl = given.get("op"), given.get("if_version"), given.get("ttl")
-        key = either(given, "key")
+        key = bytes_from_field(given, "key")
         if op == "delete":
             if "value" in given or "value_base64" in given or "ttl" in given:
                 raise BadRequest("a delete has no value, and no ttl")
             return Delete(key, if_version)
         if op not in _WRITES:
             raise BadRequest('field "op" must be "put", "append" or "delete"')
-        return _WRITES[op](key, either(given, "value"), if_version, ttl)
+        return _WRITES[op](key, bytes_from_field(given, "value"), if_version, ttl)
     except BadRequest as error:
         raise BadRequest(f"operation {at} of the batch: {error.detail}", operation=at) from None
 
 
-def either(given: Mapping[str, Any], name: str) -> bytes:
+def bytes_from_field(given: Mapping[str, Any], name: str) -> bytes:
     """Bytes, from the field `name` or from its base64 form: there must be exactly one of them."""
     both = f"{name}_base64"
     if (name in given) == (both in given):
@@ -115,7 +115,7 @@ _FIELDS: Final[Mapping[str, Callable[[object, str], Any]]] = {
     **KEY_FIELDS,
     "value": _text,
     "value_base64": _base64,
-    "if_version": json_whole,
+    "if_version": json_integer,
     "ttl": json_ttl,
 }
 _WRITES: Final[Mapping[Any, type[Put] | type[Append]]] = {"put": Put, "append": Append}
@@ -134,19 +134,19 @@ class TransactionHandlers:
     async def batch(self, asked: RequestContext) -> Reply:
         """`POST /batch`: writes to any keys, all done or none (`transactions.py`)."""
         timeout = timeout_of(query_of(asked.query, "timeout"))
-        name = name_of(asked.headers)
-        wanted(asked.headers, JSON)
+        name = parse_idempotency_key(asked.headers)
+        negotiate_media_type(asked.headers, JSON)
         expect_json(asked.headers)
         operations = operations_of(await asked.body.read(BATCH_BODY_BYTES_MAX))
         clerk = self._clerk(asked.by)
         session = session_of(clerk, asked.headers)
         deadline = Deadline(timeout)
-        with marked_too(session):
+        with session_token_on_errors(session):
             once = None if name is None else await name.token(clerk, operations, timeout)
             versions = await clerk.batch(
                 operations, session=session, once=once, timeout=deadline.left
             )
-        return marked(json_reply({"versions": versions}), session)
+        return with_session_token(json_reply({"versions": versions}), session)
 
     async def txn(self, asked: RequestContext) -> Reply:
         """`POST /txn`: if all checks are true all writes are done, else nothing."""
@@ -157,23 +157,25 @@ class TransactionHandlers:
         checks, writes = fields.get("if", ()), fields.get("then", ())
         clerk = self._clerk(asked.by)
         session = session_of(clerk, asked.headers)
-        with marked_too(session):
+        with session_token_on_errors(session):
             done = await clerk.txn(checks, writes, session=session, timeout=timeout)
-        return marked(json_reply({"versions": done.versions, "numbers": done.numbers}), session)
+        return with_session_token(
+            json_reply({"versions": done.versions, "numbers": done.numbers}), session
+        )
 
     async def add(self, asked: RequestContext) -> Reply:
         """`POST /add`: the sum of the number that the key's value is, and this one."""
         timeout = _timeout_of(asked)
         known = {**KEY_FIELDS, "number": _signed, "ttl": json_ttl}
         fields = json_of(await asked.body.read(JSON_BODY_BYTES_MAX), known)
-        key, number = either(fields, "key"), fields.get("number", 1)
+        key, number = bytes_from_field(fields, "key"), fields.get("number", 1)
         clerk = self._clerk(asked.by)
         session = session_of(clerk, asked.headers)
-        with marked_too(session):
+        with session_token_on_errors(session):
             one = Add(key, number, ttl=fields.get("ttl"))
             done = await clerk.txn((), [one], session=session, timeout=timeout)
         (total,), (version,) = done.numbers, done.versions
-        return marked(json_reply({"number": total, "version": version}), session)
+        return with_session_token(json_reply({"number": total, "version": version}), session)
 
     async def snapshot(self, asked: RequestContext) -> Reply:
         """`POST /snapshot`: rows as they are at one instant."""
@@ -188,7 +190,7 @@ class TransactionHandlers:
 def _timeout_of(asked: RequestContext) -> float:
     """The seconds that it may take."""
     timeout = timeout_of(query_of(asked.query, "timeout"))
-    wanted(asked.headers, JSON)
+    negotiate_media_type(asked.headers, JSON)
     expect_json(asked.headers)
     return timeout
 
@@ -203,7 +205,7 @@ def _check(at: int, value: object) -> Checked:
         if type(value) is not dict:
             raise BadRequest("it must be an object")
         given = json_fields(value, _CHECK_FIELDS)
-        key = either(given, "key")
+        key = bytes_from_field(given, "key")
         (kind, *more) = [name for name in given if name not in KEY_FIELDS] or [""]
         if more:
             raise BadRequest(f'it has both "{kind}" and "{more[0]}": a check is one of them')
@@ -229,7 +231,7 @@ def _write(at: int, value: object) -> Written:
         return operation(at, value)
     try:
         given = json_fields(value, _ADD_FIELDS)
-        key, number = either(given, "key"), given.get("number", 1)
+        key, number = bytes_from_field(given, "key"), given.get("number", 1)
         return Add(key, number, given.get("if_version"), given.get("ttl"))
     except BadRequest as error:
         raise BadRequest(f"operation {at} of the batch: {error.detail}", operation=at) from None
@@ -242,7 +244,7 @@ def _keys(value: object, what: str) -> tuple[bytes, ...]:
         if type(one) is str:
             keys.append(KEY_FIELDS["key"](one, f"key {at}"))
         elif type(one) is dict:
-            keys.append(either(json_fields(one, KEY_FIELDS), "key"))
+            keys.append(bytes_from_field(json_fields(one, KEY_FIELDS), "key"))
         else:
             raise BadRequest(f"key {at} must be a string, or an object with key_base64")
     return tuple(keys)
@@ -263,7 +265,7 @@ def _signed(value: object, what: str) -> int:
 
 _CHECK_FIELDS: Final[Mapping[str, Callable[[object, str], Any]]] = {
     **KEY_FIELDS,
-    "version": json_whole,
+    "version": json_integer,
     "at_least": _signed,
     "value": KEY_FIELDS["key"],
     "value_base64": KEY_FIELDS["key_base64"],
@@ -272,6 +274,6 @@ _ADD_FIELDS: Final[Mapping[str, Callable[[object, str], Any]]] = {
     "op": lambda value, _: value,
     **KEY_FIELDS,
     "number": _signed,
-    "if_version": json_whole,
+    "if_version": json_integer,
     "ttl": json_ttl,
 }

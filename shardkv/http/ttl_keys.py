@@ -21,15 +21,15 @@ from shardkv.http.requests import (
     RequestContext,
     expect_json,
     json_fields,
-    json_life,
+    json_integer,
+    json_new_ttl,
     json_of,
-    json_whole,
     key_of,
+    negotiate_media_type,
     query_of,
     timeout_of,
-    wanted,
 )
-from shardkv.http.transactions import KEY_FIELDS, either
+from shardkv.http.transactions import KEY_FIELDS, bytes_from_field
 from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.commands import check_key
 from shardkv.types import Version
@@ -64,7 +64,7 @@ class TtlHandlers:
         """Let the key end after so many seconds, whatever life it had."""
         key, timeout = _key_of(asked)
         expect_json(asked.headers)
-        fields = json_of(await asked.body.read(JSON_BODY_BYTES_MAX), {"ttl": json_life}, "ttl")
+        fields = json_of(await asked.body.read(JSON_BODY_BYTES_MAX), {"ttl": json_new_ttl}, "ttl")
         ttl: float = fields["ttl"]
         if not await self._clerk(asked.by).expire(key, ttl, timeout=timeout):
             raise Problem(404, "key-not-found", ABSENT)
@@ -81,7 +81,7 @@ class TtlHandlers:
     async def renew(self, asked: RequestContext) -> Reply:
         """Let keys live for their whole ttl again."""
         timeout = timeout_of(query_of(asked.query, "timeout"))
-        wanted(asked.headers, JSON)
+        negotiate_media_type(asked.headers, JSON)
         expect_json(asked.headers)
         fields = json_of(await asked.body.read(BATCH_BODY_BYTES_MAX), {"keys": _keys}, "keys")
         keys: dict[bytes, Version] = fields["keys"]
@@ -91,7 +91,7 @@ class TtlHandlers:
 
 def _key_of(asked: RequestContext) -> tuple[bytes, float]:
     key, timeout = key_of(asked.rest), timeout_of(query_of(asked.query, "timeout"))
-    wanted(asked.headers, JSON)
+    negotiate_media_type(asked.headers, JSON)
     return key, timeout
 
 
@@ -108,7 +108,7 @@ def _keys(value: object, what: str) -> dict[bytes, Version]:
             raise BadRequest(f"key {at} must come with its version, as in [KEY, 3]")
         name, version = pair
         if type(name) is dict:  # bytes that are no text
-            key = either(json_fields(name, KEY_FIELDS), "key")
+            key = bytes_from_field(json_fields(name, KEY_FIELDS), "key")
         else:
             key = KEY_FIELDS["key"](name, f"key {at}")
         try:
@@ -117,7 +117,7 @@ def _keys(value: object, what: str) -> dict[bytes, Version]:
             raise problem_of(error) from None
         if key in found:
             raise BadRequest(f"key {at} is given twice")
-        if json_whole(version, f"version of key {at}") == 0:
+        if json_integer(version, f"version of key {at}") == 0:
             raise BadRequest(f"version of key {at} is 0: an absent key has no ttl")
         found[key] = Version(version)
     return found

@@ -38,7 +38,7 @@ REPEAT_SECONDS: Final = 30.0
 """A second process that goes on all the same is told of again after so long."""
 
 
-async def namesake(
+async def find_duplicate(
     transport: Transport, node: str, boot: int, addresses: Iterable[str]
 ) -> NodeStatus | None:
     """Another living process of this node's name at one of these addresses; None: there is none."""
@@ -52,7 +52,7 @@ async def namesake(
     return None
 
 
-def refusal(other: NodeStatus) -> DataInUse:
+def duplicate_message(other: NodeStatus) -> DataInUse:
     """Why this process must not run beside the other one."""
     return DataInUse(
         f"node {other.node} runs already, at {other.client} (process {other.pid}): this directory "
@@ -119,12 +119,12 @@ class DuplicateNodeDetector:
             await asyncio.sleep(LOOK_SECONDS)
 
     async def _look(self, elsewhere: str) -> None:
-        other = await namesake(self._transport, self._node, self._boot, [elsewhere])
+        other = await find_duplicate(self._transport, self._node, self._boot, [elsewhere])
         if other is None:  # it has moved here, and nobody is there any more
             self._elsewhere, self.warnings = "", ()
             return
         if (self._uptime(), self._boot) < (other.uptime_ms, other.boot):
-            self._end(refusal(other))
+            self._end(duplicate_message(other))
             return
         text = f"another process of this node's name runs at {other.client} (process {other.pid})"
         self.warnings = (f"{text}: end it, for both vote as {self._node}",)

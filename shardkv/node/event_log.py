@@ -225,7 +225,7 @@ class EventRecorder:
             self._note([NodeEvent(name, what, 0)])
 
 
-def owed(node: str, host: Host, view: View) -> list[int]:
+def missing_replicas(node: str, host: Host, view: View) -> list[int]:
     """Groups that have a member on a node by the controller's directory, and have no replica there.
 
     Either the node has lost its data, or the replica is about to be created, or the controller has

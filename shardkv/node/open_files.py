@@ -31,13 +31,13 @@ class ConnectionLimits(NamedTuple):
     http: int
 
 
-def allowed() -> int:
+def open_file_limit() -> int:
     """How many files this process may open."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return soft if soft != resource.RLIM_INFINITY else 2**30
 
 
-def allow_all() -> int:
+def raise_open_file_limit() -> int:
     """Raise the limit as far as the system lets this process, and return it.
 
     The usual one is low for the sake of programs that use `select`, which this is none of.
@@ -46,10 +46,10 @@ def allow_all() -> int:
     if soft != hard:
         with suppress(ValueError, OSError):  # macOS and some sandboxes refuse; keep the limit
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    return allowed()
+    return open_file_limit()
 
 
-def shares(files: int, *, tls: bool) -> ConnectionLimits:
+def connection_limits(files: int, *, tls: bool) -> ConnectionLimits:
     """Divide what the process may open among its ports.
 
     A partner takes two: gRPC's connection and a direct one. With TLS there may be as many again

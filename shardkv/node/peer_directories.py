@@ -16,14 +16,14 @@ NODES_FILE: Final = "nodes"
 """In a node's directory: the nodes that the controller named last."""
 
 
-def homes_in(file: cluster_file.ClusterFile) -> NodeLocations:
+def locations_in_cluster_file(file: cluster_file.ClusterFile) -> NodeLocations:
     """The homes that a cluster's file names."""
     return NodeLocations(
         tuple(NodeLocation(node, at.client, at.data) for node, at in file.nodes.items())
     )
 
 
-def homes_beside(directory: Path, own: NodeLocation, cluster: bytes) -> NodeLocations:
+def known_locations(directory: Path, own: NodeLocation, cluster: bytes) -> NodeLocations:
     """What the node of a directory knows.
 
     The file beside it counts only if it speaks of this node, here, and of its cluster: a directory
@@ -37,7 +37,7 @@ def homes_beside(directory: Path, own: NodeLocation, cluster: bytes) -> NodeLoca
             return NodeLocations((own,))
         place = file.nodes.get(own.node)
         if file.cluster == cluster.hex() and place is not None and Path(place.data) == directory:
-            return homes_in(file)
+            return locations_in_cluster_file(file)
     return NodeLocations((own,))
 
 
@@ -51,7 +51,7 @@ class PeerDirectories:
     def known(self) -> tuple[NodeLocation, ...]:
         """The nodes; `directory` is "" where it is not known."""
         if self._known is None:  # read once it is asked for: while all is well nobody asks
-            self._known = homes_beside(*self._given).nodes
+            self._known = known_locations(*self._given).nodes
         homes = {home.node: home for home in self._known}
         return (*self._known, *(one for one in self._registered() if one.node not in homes))
 

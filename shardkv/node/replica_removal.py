@@ -28,7 +28,7 @@ from shardkv.server.config_feed import ConfigFeed
 log = logging.getLogger("shardkv.departing")
 
 LOOK_SECONDS: Final = 0.5
-FAREWELL_SECONDS: Final = 1.0
+REMOVAL_GRACE_SECONDS: Final = 1.0
 """How long a removed replica stays: its last answer shall reach the leader, which
 then stops telling it."""
 ALONE_SECONDS: Final = 3.0
@@ -97,7 +97,7 @@ class ReplicaRemoval:
         enough to be no member."""
         now = self._loop.time()
         if replica.core.removed:
-            return now - self._known_since.setdefault(gid, now) >= FAREWELL_SECONDS
+            return now - self._known_since.setdefault(gid, now) >= REMOVAL_GRACE_SECONDS
         if now - self._alone_since.setdefault(gid, now) < ALONE_SECONDS:
             return False
         self._alone_since[gid] = now

@@ -52,14 +52,14 @@ from shardkv.process.cluster_formation import (
     CreateCluster,
     JoinCluster,
     SeedReply,
-    namesake,
-    next_for_blank,
-    next_for_founder,
+    find_duplicate,
+    next_for_bootstrap_node,
+    next_for_new_node,
 )
 from shardkv.process.node import aside
 from shardkv.process.run import loop_factory
 from shardkv.process.run import run as run_node
-from shardkv.process.startup import heed_sigterm
+from shardkv.process.startup import restore_sigterm
 from shardkv.protocol import admin
 from shardkv.protocol.admin import NodeStatus
 from shardkv.settings import sources, values
@@ -119,7 +119,7 @@ def run(
     """
     environment = sources.environment()
     named = {} if file is None else addresses(file, environment)
-    given = completed(named | dict(flags), environment)
+    given = with_default_addresses(named | dict(flags), environment)
     settings = sources.load(flags=given, environment=environment, file=file)
     if not settings.config.seeds:
         raise ConfigError(
@@ -137,7 +137,7 @@ def run(
                 runner.run(_UninitializedNode(directory, settings).until_made(stopped))
             if stopped.is_set():  # perhaps just as the directory was made
                 return 0
-            heed_sigterm()  # the loop that ended took its handlers with it
+            restore_sigterm()  # the loop that ended took its handlers with it
         leads = settings.config.client == settings.config.seeds[0]
         beside = _Bootstrapper(settings.config, directory, founding).work if leads else None
         return run_node(directory, flags=given, file=file, lifeline=lifeline, beside=beside)
@@ -145,7 +145,9 @@ def run(
         os.close(lock)
 
 
-def completed(flags: Mapping[str, str], environment: Mapping[str, str]) -> dict[str, str]:
+def with_default_addresses(
+    flags: Mapping[str, str], environment: Mapping[str, str]
+) -> dict[str, str]:
     """The flags, with addresses for `peer` and `http` if none are given: the client's with the port
     + 1 and + 2, as `init` has it. Pure.
 
@@ -298,7 +300,7 @@ class _UninitializedNode:
         settings = self._config
         while True:
             answers = await self._ask_seeds(transport)
-            step = next_for_blank(settings.client, self._boot, settings.seeds, answers)
+            step = next_for_new_node(settings.client, self._boot, settings.seeds, answers)
             match step:
                 case CreateCluster():
                     cluster = secrets.token_bytes(16)
@@ -428,7 +430,7 @@ class _UninitializedNode:
     async def _may_join(self, cluster: bytes, statuses: Sequence[NodeStatus]) -> bool:
         """Whether the name is free: two nodes of one name would be taken for each other."""
         settings = self._config
-        where = namesake(settings.node, settings.client, settings.seeds, statuses)
+        where = find_duplicate(settings.node, settings.client, settings.seeds, statuses)
         if isinstance(where, Wait):
             self._wait(where.reason)
             return False
@@ -515,7 +517,7 @@ class _Bootstrapper:
         """
         seeds = self._settings.seeds
         seen = await Operator(transport, {address: address for address in seeds}).observe()
-        step = next_for_founder(
+        step = next_for_bootstrap_node(
             seeds,
             seen,
             answers=answers,

@@ -33,7 +33,7 @@ def check_resources(directory: Path) -> None:
         ConfigError: too few files may be open.
         DataUnusable: the disk is all but full.
     """
-    files = open_files.allow_all()
+    files = open_files.raise_open_file_limit()
     if files < open_files.FILES_MIN:
         raise ConfigError(
             f"this process may open {files} files, and a node needs {open_files.FILES_MIN}: "

@@ -7,7 +7,7 @@ does it, and looks again. So it may be cut off anywhere, and whoever is started 
 1. A node without a directory asks the seeds which cluster they are of. If one says so, the node
    makes its directory for that cluster, empty: it is a stranger there, whatever its name held
    before. A node that is no seed waits until a seed knows which nodes there are, since its name may
-   be taken (`namesake`).
+   be taken (`find_duplicate`).
 2. If all seeds say that they are blank, the *first* seed draws the cluster's id. No other node
    does, and the first seed does only when every other one has said so: a silent one may hold a
    cluster. Before that it must also find itself at its own address. So if two processes believe
@@ -64,10 +64,10 @@ class Conflict(NamedTuple):
     reason: str
 
 
-BirthStep: TypeAlias = JoinCluster | CreateCluster | Wait | Conflict
+FormationStep: TypeAlias = JoinCluster | CreateCluster | Wait | Conflict
 
 
-def next_for_blank(own: str, boot: int, seeds: Sequence[str], answers: Answers) -> BirthStep:
+def next_for_new_node(own: str, boot: int, seeds: Sequence[str], answers: Answers) -> FormationStep:
     """What a node without a directory does next.
 
     Args:
@@ -107,7 +107,7 @@ def next_for_blank(own: str, boot: int, seeds: Sequence[str], answers: Answers) 
     return CreateCluster()
 
 
-def namesake(
+def find_duplicate(
     node: str, own: str, seeds: Sequence[str], statuses: Sequence[NodeStatus]
 ) -> str | Wait:
     """Where another node of this name takes clients' calls, if one was ever registered; else "".
@@ -128,7 +128,7 @@ def namesake(
     return "" if where == own else where
 
 
-def next_for_founder(
+def next_for_bootstrap_node(
     seeds: Sequence[str],
     statuses: Mapping[str, NodeStatus | None],
     *,

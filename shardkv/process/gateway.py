@@ -27,7 +27,7 @@ from shardkv.http.message import Request
 from shardkv.http.metrics import MEDIA_TYPE, Family, buckets_of
 from shardkv.http.server import HttpServer
 from shardkv.node import open_files
-from shardkv.node.auth.node_tls import following
+from shardkv.node.auth.node_tls import reloading_context
 from shardkv.process.run import loop_factory, watch_lifeline
 from shardkv.protocol.access import GATEWAY, GATEWAY_ITSELF, Identity
 from shardkv.redis.accounts import StoreSession
@@ -60,7 +60,7 @@ class GatewayConfig:
 
 def run(config: GatewayConfig, say: Callable[[str], None]) -> None:
     """Serve until SIGINT or SIGTERM. `say` is told the URL once clients are taken."""
-    open_files.allow_all()
+    open_files.raise_open_file_limit()
     if not (config.scripts and has_lua()):
         log.warning("%s", NO_LUA if config.scripts else DISABLED)
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
@@ -76,8 +76,8 @@ async def _serve(config: GatewayConfig, say: Callable[[str], None]) -> None:
     tls = https = None
     if config.files is not None and config.files.certificate is not None:
         watched = CertificateReloader(config.files, time.monotonic)
-        https = following(watched, ask=False)
-        tls = following(watched, ask=config.tls_client_auth) if config.listen_tls else None
+        https = reloading_context(watched, ask=False)
+        tls = reloading_context(watched, ask=config.tls_client_auth) if config.listen_tls else None
     host, port = config.listen
     async with AsyncExitStack() as stack:
         served = serving(ClusterStore(config), host.strip("[]"), port, tls, scripts=config.scripts)

@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, Final
 
-from shardkv.node.auth.audit import line_of
+from shardkv.node.auth.audit import format_audit_line
 from shardkv.process.event_file import time_text
 from shardkv.process.log_writer import (
     FLUSH_SECONDS,
@@ -36,7 +36,7 @@ STANDARD_ERROR: Final = 2
 _STANDARD: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 
 
-def facts_of(record: logging.LogRecord) -> Mapping[str, object]:
+def extra_fields(record: logging.LogRecord) -> Mapping[str, object]:
     """What the caller gave as `extra=`."""
     return {key: value for key, value in vars(record).items() if key not in _STANDARD}
 
@@ -56,7 +56,7 @@ class TextFormatter(logging.Formatter):
             record.levelname,
             record.name,
             shown(record.getMessage(), LINE_CHARACTERS_MAX),
-            *(f"{key}={_value(value)}" for key, value in facts_of(record).items()),
+            *(f"{key}={_value(value)}" for key, value in extra_fields(record).items()),
         ]
         if record.exc_info:
             trace = self.formatException(record.exc_info)
@@ -74,7 +74,7 @@ class JsonFormatter(logging.Formatter):
             "logger": record.name,
             "message": shown(record.getMessage(), LINE_CHARACTERS_MAX),
         }
-        for key, value in facts_of(record).items():
+        for key, value in extra_fields(record).items():
             plain = isinstance(value, int | float | bool | None)
             line[key] = value if plain else _text(value)
         if record.exc_info:
@@ -144,7 +144,7 @@ def audit_writer(path: Path, *, bytes_max: int, files: int) -> LogWriter:
 
     def lost(lines: int) -> bytes:
         why = "lines are missing here: the disk did not take them in time, or not at all"
-        return line_of(time_text(time.time()), "lost", None, why, lines)
+        return format_audit_line(time_text(time.time()), "lost", None, why, lines)
 
     sink = LazySink(lambda: FileSink(path, bytes_max=bytes_max, files=files, mode=0o600))
     return LogWriter(sink, lost)

@@ -20,7 +20,7 @@ from typing import Final
 
 from shardkv.client.credentials import without_logins
 from shardkv.datadir import node_directory
-from shardkv.process.auto import completed
+from shardkv.process.auto import with_default_addresses
 from shardkv.settings import sources, values
 from shardkv.settings.shared import addresses
 from shardkv.settings.table import NodeConfig
@@ -28,13 +28,13 @@ from shardkv.settings.table import NodeConfig
 PORTS_APART: Final = 10
 AGAIN_SECONDS: Final = 2.0
 """What died is started again after so long ..."""
-NOT_MENDED: Final = frozenset({2, 4})
+FATAL_EXIT_STATUSES: Final = frozenset({2, 4})
 """... unless it says by its status that settings or data are wrong: then all stop."""
 STOP_SECONDS: Final = 15.0
 """How long nodes may take to stop before they are killed."""
 
 
-def own(config: NodeConfig, number: int) -> dict[str, str]:
+def node_settings(config: NodeConfig, number: int) -> dict[str, str]:
     """The settings by which a machine's node `number` (from 1) differs from the one asked for."""
     if number == 1:
         return {}
@@ -73,7 +73,7 @@ class Machine:
                 if (ended := process.poll()) is None:
                     continue
                 self._say(f"{' '.join(self._commands[at])} ended with status {ended}")
-                if ended in NOT_MENDED:
+                if ended in FATAL_EXIT_STATUSES:
                     status = ended
                     self._stop.set()
                     break
@@ -133,12 +133,12 @@ def run(
     """
     environment = sources.environment()
     named = {} if file is None else addresses(file, environment)
-    settings = completed(named | dict(flags), environment)
+    settings = with_default_addresses(named | dict(flags), environment)
     config = sources.load(flags=settings, environment=environment, file=file).config
     node_directory.check_place(directory)
     commands = []
     for number in range(1, processes + 1):
-        given = dict(flags) | own(config, number)
+        given = dict(flags) | node_settings(config, number)
         sources.load(flags=settings | given, environment=environment, file=file)
         words = [word for key, text in given.items() for word in (sources.flag(key), text)]
         name = directory.name if number == 1 else f"{directory.name}-{number}"

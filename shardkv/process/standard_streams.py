@@ -27,7 +27,7 @@ SOCKET_MICROSECONDS: Final = 10_000
 """How long a write to a socket may wait, such as to the system's journal."""
 
 
-def never_wait() -> None:
+def make_streams_nonblocking() -> None:
     """Let nothing that this process writes for people wait for a reader, from here on."""
     for descriptor, name in ((1, "stdout"), (2, "stderr")):
         with contextlib.suppress(OSError):  # it is closed, or of a kind that cannot be changed

@@ -11,7 +11,7 @@ COLLECT_AFTER_OBJECTS: Final = 100_000
 """More container objects than a short command allocates, imports included."""
 
 
-def heed_sigterm() -> None:
+def restore_sigterm() -> None:
     """Let SIGTERM end this process like any other, until there is a handler that does more.
 
     A container's first process receives only the signals for which it has a handler.

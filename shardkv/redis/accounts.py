@@ -34,7 +34,7 @@ from shardkv.errors import (
     WrongLogin,
 )
 from shardkv.node.auth.authenticator import REMEMBERED_SECONDS
-from shardkv.node.auth.passwords import Aside, PasswordChecker, is_possible
+from shardkv.node.auth.passwords import Aside, PasswordChecker, is_valid_login
 from shardkv.protocol.access import Identity
 from shardkv.redis.batching import CommandBatcher
 from shardkv.redis.executor import CommandExecutor
@@ -209,7 +209,7 @@ class Accounts:
         if not salt:
             return None
         is_open = self.anybody is not None and self.anybody.who.operates
-        if is_open and not is_possible(name, password):
+        if is_open and not is_valid_login(name, password):
             return None
         # An open cluster ignores a wrong password, but `ACL WHOAMI` reveals that it was wrong. So
         # the checker counts the result None as a guess.

@@ -17,7 +17,7 @@ from shardkv.cli.nodes import auto
 from shardkv.cli.redis import redis
 from shardkv.client import credentials
 from shardkv.http.login import LOGIN_SECONDS
-from shardkv.process.auto import completed
+from shardkv.process.auto import with_default_addresses
 from shardkv.settings import sources, table
 
 ROOT = Path(__file__).parents[2]
@@ -171,7 +171,9 @@ def load(environment: dict[str, str], file: Path | None = None) -> table.NodeCon
     """As `shardkv auto` in the image has it."""
     image = {"SHARDKV_LISTEN_HOST": "0.0.0.0", "SHARDKV_LOG_TO": "stderr"}
     given = {**image, **environment}
-    return sources.load(flags=completed({}, given), environment=given, file=file).config
+    return sources.load(
+        flags=with_default_addresses({}, given), environment=given, file=file
+    ).config
 
 
 def test_the_manifests_start_pods_that_find_each_other() -> None:

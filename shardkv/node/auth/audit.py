@@ -120,10 +120,12 @@ class AuditLog:
 
     def _line(self, event: Event, deed: AuditEvent, outcome: str, count: int) -> None:
         if self._write is not None:
-            self._write(line_of(self._when(), event, deed, outcome, count))
+            self._write(format_audit_line(self._when(), event, deed, outcome, count))
 
 
-def line_of(time: str, event: str, deed: AuditEvent | None, outcome: str, count: int) -> bytes:
+def format_audit_line(
+    time: str, event: str, deed: AuditEvent | None, outcome: str, count: int
+) -> bytes:
     """A line of the file. It is plain ASCII, so nothing in it can forge another."""
     facts = {**(deed._asdict() if deed is not None else {}), "outcome": outcome}
     texts = {name: one_line(text, TEXT_CHARACTERS_MAX) for name, text in facts.items()}

@@ -128,7 +128,7 @@ class _AuditedPeer:
             outcome = None if refused.code == "UNAVAILABLE" else refused.message
             raise
         finally:
-            if outcome is not None and (what := described(method, body, before)):
+            if outcome is not None and (what := describe_call(method, body, before)):
                 deed = self._deed._replace(what=what)
                 self._keeper.audit.done(
                     "backup" if method == backups.OPEN else "change", deed, outcome
@@ -144,7 +144,7 @@ def _outcome(answer: bytes) -> str | None:
     return "unknown" if reply.status is ctrl.Status.UNKNOWN else None
 
 
-def described(method: str, body: bytes, before: UserTable) -> str:
+def describe_call(method: str, body: bytes, before: UserTable) -> str:
     """What a call of `AUDITED` asks for; empty: what nodes do all day, or what cannot be read.
 
     Args:

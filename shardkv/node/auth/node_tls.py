@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from labrpc.grpc.diagnosis import EXPIRED
 from labrpc.grpc.tls import Tls
-from shardkv.node.auth.peer_admission import KnownNodes, refusal
+from shardkv.node.auth.peer_admission import KnownNodes, rejection_reason
 from shardkv.settings import tls_contexts
 from shardkv.settings.table import NodeConfig
 from shardkv.settings.tls import CertificateReloader, TlsFiles
@@ -113,21 +113,21 @@ class NodeTls:
 
     def http(self) -> ssl.SSLContext:
         """The context for the HTTP port."""
-        return following(self._watched, ask=self._ask_clients, told=_LoggingSSLObject)
+        return reloading_context(self._watched, ask=self._ask_clients, told=_LoggingSSLObject)
 
     def _port_context(self) -> ssl.SSLContext:
         """The context for ports of direct connections. It asks for no certificate: the end that
         dials has shown who it is over gRPC, and shows here a key that it was given there. The end
         that dials tells of a handshake that fails."""
-        return following(self._watched, ask=False)
+        return reloading_context(self._watched, ask=False)
 
     def _admits(self, sender: str, names: Sequence[str]) -> str | None:
         if self._known is None:
             return "this node is of no cluster yet"
-        return refusal(sender, names, self._known)
+        return rejection_reason(sender, names, self._known)
 
 
-def following(
+def reloading_context(
     watched: CertificateReloader, *, ask: bool, told: type[ssl.SSLObject] = ssl.SSLObject
 ) -> ssl.SSLContext:
     """A context for a port, which begins each handshake with the
@@ -197,7 +197,7 @@ def _said(error: ssl.SSLError) -> str:
     return shown(error.reason or str(error))
 
 
-def names_shown(transport: Any) -> tuple[str, ...]:
+def peer_certificate_names(transport: Any) -> tuple[str, ...]:
     """The names in the certificate that came with a connection; none if none came."""
     connection = transport.get_extra_info("ssl_object")
     shown = None if connection is None else connection.getpeercert()

@@ -122,7 +122,7 @@ class PasswordChecker:
         credential = self._confirmed.get(tag)
         if credential is None:
             self._count(source, tag)
-            if not is_possible(name, password):
+            if not is_valid_login(name, password):
                 raise WrongLogin
             credential = self._unconfirmed.get(tag) or await self._hashed(tag, name, password, salt)
         try:
@@ -209,7 +209,7 @@ class GuessCounters:
             self._empty_at[source] -= GUESS_SECONDS
 
 
-def is_possible(name: str, password: str) -> bool:
+def is_valid_login(name: str, password: str) -> bool:
     """Return whether a user could have this name and password."""
     try:
         tokens.check_password(password)

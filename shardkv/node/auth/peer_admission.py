@@ -149,7 +149,7 @@ def _read(file: Path) -> dict[str, tuple[str, ...]]:
     return {words[0]: tuple(words[1:]) for line in lines if (words := line.split())}
 
 
-def refusal(sender: str, names: Sequence[str], known: KnownNodes) -> str | None:
+def rejection_reason(sender: str, names: Sequence[str], known: KnownNodes) -> str | None:
     """Why a partner with a certificate for `names` may not speak as node `sender`; None: it may."""
     hosts = known.hosts(sender)
     if not hosts and not known.controller_answers():
@@ -158,10 +158,10 @@ def refusal(sender: str, names: Sequence[str], known: KnownNodes) -> str | None:
             return None
     if not hosts and known.is_new():
         return NOT_YET
-    return misnamed(sender, names, hosts)
+    return name_mismatch(sender, names, hosts)
 
 
-def misnamed(sender: str, names: Sequence[str], hosts: Sequence[str]) -> str | None:
+def name_mismatch(sender: str, names: Sequence[str], hosts: Sequence[str]) -> str | None:
     """Why a certificate is not that of node `sender`; None: it is. Pure.
 
     Args:
@@ -187,7 +187,7 @@ def is_node(sender: str, names: Sequence[str], known: KnownNodes) -> bool:
     places = known.all_hosts()
     if any(covers(name, host) for name in names for host in places):
         return True
-    return refusal(sender, names, known) is None
+    return rejection_reason(sender, names, known) is None
 
 
 class NodeGuard:
@@ -209,7 +209,7 @@ class NodeGuard:
     def __call__(self, method: str, body: bytes) -> str | None:
         """Why the partner may not ask for this; None: it may."""
         if method in NODES_ONLY:
-            return refusal(self._sender, self._names, self._known)
+            return rejection_reason(self._sender, self._names, self._known)
         return self._change(body) if method == ctrl.CHANGE else None
 
     def _change(self, body: bytes) -> str | None:
@@ -225,15 +225,15 @@ class NodeGuard:
                     )
                 return self._registration(node, _hosts(addresses))
             case Request(change=UpdateMembers()):
-                return refusal(self._sender, self._names, self._known)
+                return rejection_reason(self._sender, self._names, self._known)
         return None
 
     def _registration(self, node: str, hosts: Sequence[str]) -> str | None:
         """Why the node may not register for these hosts; None: it may."""
-        if reason := misnamed(node, self._names, hosts):
+        if reason := name_mismatch(node, self._names, hosts):
             return reason
         before = self._known.hosts(node)
-        if before and misnamed(node, self._names, before) and self._known.answers(node):
+        if before and name_mismatch(node, self._names, before) and self._known.answers(node):
             return (
                 f"node {shown(node)} answers where it is registered, at {', '.join(before)}, and "
                 "the certificate names neither: nobody else can take its place"

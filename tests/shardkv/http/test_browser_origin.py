@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.http.browser_origin import is_typed
+from shardkv.http.browser_origin import is_local_command_line
 from shardkv.http.message import Headers
 from tests.support.http import HttpClient, World, with_world
 
@@ -99,7 +99,7 @@ def test_only_what_somebody_typed_on_this_machine_writes_by_a_get(
     """A page that rebinds its name to 127.0.0.1 may call itself curl, but its `Host` tells."""
     given = Headers([(name.encode(), value.encode()) for name, value in (CURL | headers).items()])
 
-    assert is_typed(given, client) is typed
+    assert is_local_command_line(given, client) is typed
 
 
 def test_curl_writes_by_a_get_and_who_may_not_is_told_where_it_is_allowed(tmp_path: Path) -> None:

@@ -12,11 +12,11 @@ from shardkv.http.conditions import (
     Verdict,
     condition_of,
     date_of,
-    takes_part,
+    if_range_matches,
 )
 from shardkv.http.message import Headers
 from shardkv.http.problems import BadRequest
-from shardkv.http.requests import takes_gzip, wanted
+from shardkv.http.requests import accepts_gzip, negotiate_media_type
 from tests.support.http import JSON, OCTETS, Answer, World, with_world
 
 ABSENT = 0
@@ -135,7 +135,7 @@ def test_a_range_is_of_the_very_bytes_that_the_client_has(
     assert FILE.modified is not None
     now = FILE.modified + seconds_later + 0.5
 
-    assert takes_part(of({"If-Range": if_range}), FILE, now) is is_taken
+    assert if_range_matches(of({"If-Range": if_range}), FILE, now) is is_taken
 
 
 def test_a_list_may_stand_in_several_lines() -> None:
@@ -144,8 +144,11 @@ def test_a_list_may_stand_in_several_lines() -> None:
     types = Headers([(b"accept", b"text/html"), (b"accept", b"application/json")])
 
     assert [condition_of(tags).holds(version) for version in (1, 2, 3)] == [True, False, True]
-    assert wanted(types, "application/octet-stream", "application/json") == "application/json"
-    assert takes_gzip(Headers([(b"accept-encoding", b"br"), (b"accept-encoding", b"gzip")]))
+    assert (
+        negotiate_media_type(types, "application/octet-stream", "application/json")
+        == "application/json"
+    )
+    assert accepts_gzip(Headers([(b"accept-encoding", b"br"), (b"accept-encoding", b"gzip")]))
 
 
 def test_a_condition_of_one_version_goes_with_the_write() -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.http.files import part_of
+from shardkv.http.files import parse_range
 from shardkv.http.message import Headers
 from shardkv.http.problems import Problem
 from tests.support.http import World, with_world
@@ -172,12 +172,12 @@ def test_a_file_is_no_newer_than_the_answer(tmp_path: Path) -> None:
 def test_odd_ranges_are_read_as_they_are_meant(text: bytes, part: object) -> None:
     asked = Headers([(b"range", text)])
     try:
-        found: object = part_of(asked, 10)
+        found: object = parse_range(asked, 10)
     except Problem as problem:
         found = problem.status
 
     assert found == part
-    assert part_of(asked, 0) is None, "of an empty file each range is all of it"
+    assert parse_range(asked, 0) is None, "of an empty file each range is all of it"
 
 
 @pytest.mark.parametrize("size", [0, 1, 16_385])

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.http.idempotency_key import name_of
+from shardkv.http.idempotency_key import parse_idempotency_key
 from shardkv.http.message import Headers
 from shardkv.http.problems import BadRequest
 from shardkv.protocol.commands import IdempotencyKey
@@ -22,15 +22,15 @@ def named(name: str) -> dict[str, str]:
 def test_one_pair_of_quotes_is_syntax() -> None:
     tokens = {}
     for given in (b"x", b'"x"', b'""x""', b'"x', b'""', b'"'):
-        found = name_of(Headers([(b"idempotency-key", given)]))
+        found = parse_idempotency_key(Headers([(b"idempotency-key", given)]))
         assert found is not None
         tokens[given] = found.once
 
     assert tokens[b"x"] == tokens[b'"x"'] == IdempotencyKey.named(b"x")
     assert len(dict.fromkeys(tokens.values())) == 5
-    assert name_of(Headers([])) is None
+    assert parse_idempotency_key(Headers([])) is None
     with pytest.raises(BadRequest):
-        name_of(Headers([(b"idempotency-key", b'" "')]))
+        parse_idempotency_key(Headers([(b"idempotency-key", b'" "')]))
 
 
 def test_a_name_with_and_without_quotes_is_one_name(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.http.message import Headers
-from shardkv.http.page import INDEX, POLICY, STATIC, Page, shipped
+from shardkv.http.page import INDEX, POLICY, STATIC, Page, bundled_assets
 from shardkv.http.problems import Problem
 from shardkv.http.replies import Reply
 from tests.support.http import World, with_world
@@ -76,7 +76,7 @@ def test_the_files_are_read_when_the_page_is_first_asked_for() -> None:
 
 def test_the_shipped_page_is_whole_and_needs_nothing_from_afar() -> None:
     """What the page names is there, what is there is named, and no script stands in it."""
-    files = shipped()
+    files = bundled_assets()
     index = files[INDEX].decode()
     sources = re.findall(r'(?:src|href)="/?([^"]+)"', index)
 
@@ -92,9 +92,9 @@ def test_a_node_answers_with_the_page(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         http = world.http
         shown = await http.get("/", accept_encoding="identity")
-        assert (shown.status, shown.body) == (200, shipped()[INDEX])
+        assert (shown.status, shown.body) == (200, bundled_assets()[INDEX])
         assert shown.headers["x-content-type-options"] == "nosniff"
-        for name in shipped():
+        for name in bundled_assets():
             if name.startswith("assets/"):
                 kept = await http.get(f"/{name}")
                 assert "immutable" in kept.headers["cache-control"], name

@@ -128,7 +128,7 @@ def test_a_connection_that_was_idle_for_long_gives_way_to_a_new_one(
 ) -> None:
     """The one that nobody has used for the longest; one in use never does."""
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 3)
-    monkeypatch.setattr(server, "GIVES_WAY_SECONDS", 0.1)
+    monkeypatch.setattr(server, "EVICTABLE_AFTER_SECONDS", 0.1)
 
     async def main() -> None:
         server = HttpServer(app, time.time)

@@ -630,7 +630,7 @@ def test_a_client_that_sends_on_hears_that_it_is_refused(head: bytes, expected: 
 
 
 def test_a_client_that_sends_on_for_ever_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shardkv.http.server.PARTING_SECONDS", 0.3)
+    monkeypatch.setattr("shardkv.http.server.LINGER_SECONDS", 0.3)
 
     async def story(server: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)

@@ -3,13 +3,13 @@
 import pytest
 
 from labrpc.limits import CONNECTIONS_MAX
-from shardkv.node.open_files import FILES_MIN, OTHER_FILES, TABLES_MAX, shares
+from shardkv.node.open_files import FILES_MIN, OTHER_FILES, TABLES_MAX, connection_limits
 
 
 @pytest.mark.parametrize("tls", [False, True])
 @pytest.mark.parametrize("files", [FILES_MIN, 4096, 10_000, 65_536, 2**20])
 def test_all_that_may_connect_leaves_storage_its_files(files: int, tls: bool) -> None:
-    clients, peers, http = shares(files, tls=tls)
+    clients, peers, http = connection_limits(files, tls=tls)
 
     partners = clients.connections_max + clients.reserved_connections + peers.connections_max
     to_other_nodes = peers.connections_max
@@ -20,4 +20,4 @@ def test_all_that_may_connect_leaves_storage_its_files(files: int, tls: bool) ->
 
 def test_where_there_are_enough_files_there_are_as_many_clients_as_may_be() -> None:
     """`deploy/systemd` asks for so many."""
-    assert shares(65_536, tls=True).clients.connections_max == CONNECTIONS_MAX
+    assert connection_limits(65_536, tls=True).clients.connections_max == CONNECTIONS_MAX

@@ -7,17 +7,17 @@ from random import Random
 import pytest
 
 from shardkv.admin.bootstrap import GroupSpec, Wait
-from shardkv.process.auto import completed
+from shardkv.process.auto import with_default_addresses
 from shardkv.process.cluster_formation import (
     Answers,
-    BirthStep,
     Conflict,
     CreateCluster,
+    FormationStep,
     JoinCluster,
     SeedReply,
-    namesake,
-    next_for_blank,
-    next_for_founder,
+    find_duplicate,
+    next_for_bootstrap_node,
+    next_for_new_node,
 )
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus
 from shardkv.settings.table import ConfigError
@@ -69,9 +69,9 @@ def answers(a: SeedReply | None, b: SeedReply | None, c: SeedReply | None) -> An
     ],
 )
 def test_what_a_blank_node_does_next(
-    own: str, seen: Answers, step: BirthStep | type[BirthStep]
+    own: str, seen: Answers, step: FormationStep | type[FormationStep]
 ) -> None:
-    decided = next_for_blank(own, 7, SEEDS, seen)
+    decided = next_for_new_node(own, 7, SEEDS, seen)
 
     assert decided == step or type(decided) is step
 
@@ -88,7 +88,7 @@ def test_what_a_blank_node_does_next(
 )
 def test_a_seed_whose_address_is_written_otherwise_there_says_so(seen: Answers) -> None:
     """As 127.0.0.1 and localhost: nobody can tell that both are one node but that node."""
-    step = next_for_blank("127.0.0.1:1", 7, SEEDS, seen)
+    step = next_for_new_node("127.0.0.1:1", 7, SEEDS, seen)
 
     assert isinstance(step, Wait)
     assert "leads to this node itself, which is told to be 127.0.0.1:1" in step.reason
@@ -103,7 +103,7 @@ class World:
     boots: dict[str, int] = field(
         default_factory=lambda: {seed: 1_000 * at for at, seed in enumerate(SEEDS, 1)}
     )
-    decided: dict[str, BirthStep] = field(default_factory=dict)
+    decided: dict[str, FormationStep] = field(default_factory=dict)
     """What a node has made up its mind to do, from what it saw a while ago."""
     founded: int = 0
 
@@ -114,7 +114,7 @@ class World:
             else SeedReply(self.disks[seed] or b"", self.boots[seed])
             for seed in SEEDS
         }
-        self.decided[own] = next_for_blank(own, self.boots[own], SEEDS, seen)
+        self.decided[own] = next_for_new_node(own, self.boots[own], SEEDS, seen)
 
     def act(self, own: str) -> None:
         match self.decided.pop(own, None):
@@ -191,14 +191,14 @@ def knowing(heard_of: int, **known: str) -> NodeStatus:
 def test_a_name_that_another_node_has_is_found(
     own: str, statuses: list[NodeStatus], where: str | type[Wait]
 ) -> None:
-    found = namesake("d", own, SEEDS, statuses)
+    found = find_duplicate("d", own, SEEDS, statuses)
 
     assert found == where or type(found) is where
 
 
 def founder(*statuses: NodeStatus | None, drew: bool = True, answers: bool = True) -> object:
     seen = dict(zip(SEEDS, statuses, strict=True))
-    return next_for_founder(SEEDS, seen, answers=answers, drew=drew, groups=2, replicas=5)
+    return next_for_bootstrap_node(SEEDS, seen, answers=answers, drew=drew, groups=2, replicas=5)
 
 
 def test_a_silent_controller_is_not_made_to_grow_back_onto_the_seeds() -> None:
@@ -250,9 +250,9 @@ def test_a_first_seed_with_a_new_disk_lets_no_controller_be_born() -> None:
 def test_the_other_addresses_lie_beside_the_clients() -> None:
     environment = {"SHARDKV_CLIENT": "kv-0.kv:7400", "SHARDKV_HTTP": "kv-0.kv:80"}
 
-    assert completed({}, environment) == {"peer": "kv-0.kv:7401"}
-    assert completed({"client": "[::1]:5"}, {}) == {
+    assert with_default_addresses({}, environment) == {"peer": "kv-0.kv:7401"}
+    assert with_default_addresses({"client": "[::1]:5"}, {}) == {
         "client": "[::1]:5", "peer": "[::1]:6", "http": "[::1]:7"
     }  # fmt: skip
     with pytest.raises(ConfigError, match="SHARDKV_CLIENT"):
-        completed({}, {})
+        with_default_addresses({}, {})

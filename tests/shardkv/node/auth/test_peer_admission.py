@@ -23,8 +23,8 @@ from shardkv.node.auth.peer_admission import (
     REGISTERING_SECONDS,
     KnownNodes,
     NodeGuard,
-    misnamed,
-    refusal,
+    name_mismatch,
+    rejection_reason,
 )
 from shardkv.protocol import migration
 from shardkv.protocol.kv import KV
@@ -52,11 +52,11 @@ from shardkv.protocol.kv import KV
 def test_a_node_is_who_its_certificate_names(
     names: list[str], hosts: list[str], admitted: bool
 ) -> None:
-    assert (misnamed("n2", names, hosts) is None) is admitted
+    assert (name_mismatch("n2", names, hosts) is None) is admitted
 
 
 def test_who_is_not_admitted_is_told_both_names_on_one_line() -> None:
-    reason = misnamed("n2\n\x1b[31m", ["a\nb"], ["h"])
+    reason = name_mismatch("n2\n\x1b[31m", ["a\nb"], ["h"])
 
     assert reason == "the certificate names a\\nb, and neither node n2\\n\\x1b[31m nor h"
 
@@ -86,8 +86,10 @@ def test_a_client_is_no_node_whatever_it_calls_itself(tmp_path: Path) -> None:
     """Its certificate is of the same CA, and names it."""
     nodes = known(tmp_path, [("n2", "10.0.0.2:7401")])
 
-    assert "no node app is known here" in str(refusal("app", ["app"], nodes))
-    assert "names app, and neither node n2 nor 10.0.0.2" in str(refusal("n2", ["app"], nodes))
+    assert "no node app is known here" in str(rejection_reason("app", ["app"], nodes))
+    assert "names app, and neither node n2 nor 10.0.0.2" in str(
+        rejection_reason("n2", ["app"], nodes)
+    )
 
 
 def test_who_is_registered_or_a_member_or_at_a_seed_may_speak(tmp_path: Path) -> None:
@@ -97,17 +99,17 @@ def test_who_is_registered_or_a_member_or_at_a_seed_may_speak(tmp_path: Path) ->
 
     for number in (1, 2, 3, 4):
         node, host = f"n{number}", f"10.0.0.{number}"
-        assert refusal(node, [host], nodes) is None
-        assert refusal(node, [node], nodes) is None
-        assert refusal(node, ["10.0.0.9"], nodes) is not None
-    assert refusal("n5", ["n5"], nodes) is not None
+        assert rejection_reason(node, [host], nodes) is None
+        assert rejection_reason(node, [node], nodes) is None
+        assert rejection_reason(node, ["10.0.0.9"], nodes) is not None
+    assert rejection_reason("n5", ["n5"], nodes) is not None
 
 
 def test_who_was_registered_is_known_after_a_restart(tmp_path: Path) -> None:
     """Its group may need this node's vote before the controller answers again."""
     known(tmp_path).remember([("n3", ("kv-3:7400",))])
 
-    assert refusal("n3", ["kv-3"], known(tmp_path, answers=False)) is None
+    assert rejection_reason("n3", ["kv-3"], known(tmp_path, answers=False)) is None
 
 
 def test_while_the_controller_is_silent_a_nodes_certificate_is_enough_for_a_new_name(
@@ -116,9 +118,9 @@ def test_while_the_controller_is_silent_a_nodes_certificate_is_enough_for_a_new_
     """One certificate for all pods: a member that came while this node was away can be elected."""
     nodes = known(tmp_path, answers=False)
 
-    assert refusal("n4", ["10.0.0.1"], nodes) is None
-    assert refusal("n4", ["n4"], nodes) is not None
-    assert refusal("n4", ["10.0.0.1"], known(tmp_path)) is not None
+    assert rejection_reason("n4", ["10.0.0.1"], nodes) is None
+    assert rejection_reason("n4", ["n4"], nodes) is not None
+    assert rejection_reason("n4", ["10.0.0.1"], known(tmp_path)) is not None
 
 
 def test_a_node_that_has_just_started_asks_strangers_to_come_again(tmp_path: Path) -> None:
@@ -126,13 +128,13 @@ def test_a_node_that_has_just_started_asks_strangers_to_come_again(tmp_path: Pat
     now = 0.0
     nodes = known(tmp_path, answers=False, clock=lambda: now)
 
-    assert refusal("n4", ["n4"], nodes) == NOT_YET
+    assert rejection_reason("n4", ["n4"], nodes) == NOT_YET
     now = NEW_SECONDS
-    assert "add its address to the seeds" in str(refusal("n4", ["n4"], nodes))
+    assert "add its address to the seeds" in str(rejection_reason("n4", ["n4"], nodes))
     nodes.remember([])  # the controller is born at last, and nodes begin to register
-    assert refusal("n4", ["n4"], nodes) == NOT_YET
+    assert rejection_reason("n4", ["n4"], nodes) == NOT_YET
     now += REGISTERING_SECONDS
-    assert "add its address to the seeds" in str(refusal("n4", ["n4"], nodes))
+    assert "add its address to the seeds" in str(rejection_reason("n4", ["n4"], nodes))
 
 
 def change(change: Change) -> bytes:
