@@ -158,7 +158,7 @@ def test_a_lower_version_is_a_change(version: int) -> None:
     lower = row(b"key", version)
     change = Change(b"key", lower.value, lower.version)
 
-    assert following(row(b"key", 5)).is_news(b"key", lower.version)
+    assert following(row(b"key", 5)).is_change(b"key", lower.version)
     assert following(row(b"key", 5)).changed(lower) == change
     assert following(row(b"key", 5)).learn_all(reply(lower)) == [change]
 

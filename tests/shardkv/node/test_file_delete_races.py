@@ -215,6 +215,43 @@ async def test_a_file_with_a_missing_chunk_is_not_committed() -> None:
             await store.write(NEW)
 
 
+@in_virtual_time
+async def test_the_commit_checks_that_chunks_exist() -> None:
+    async with open_store() as store:
+        finish = await store.stalled_write()
+        for chunk in await store.chunks():
+            await store.kv.delete(chunk)
+
+        with pytest.raises(FileNotWritten):
+            await finish()
+
+
+@in_virtual_time
+async def test_a_delayed_renewal_puts_no_ttl_on_a_committed_file(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(files, "WRITING_SECONDS", 4.0)
+    async with open_store() as store:
+        renewing = asyncio.Event()
+
+        async def arrive_late(*args: Any, **kwargs: Any) -> Any:
+            await asyncio.sleep(1)
+            return await store.kv.give_life(*args, **kwargs)
+
+        def send_slowly(*args: Any, **kwargs: Any) -> Awaitable[Any]:
+            del store.kv.give_life
+            renewing.set()
+            return asyncio.shield(arrive_late(*args, **kwargs))  # Cancelling recalls no request.
+
+        vars(store.kv)["give_life"] = send_slowly
+        async with store.files.open("f", "wb") as writer:
+            await writer.write(NEW)
+            await renewing.wait()
+        await asyncio.sleep(2)
+
+        assert await store.expiring(await store.chunks()) == [False] * CHUNKS
+
+
 # The collector and writers
 
 
@@ -397,6 +434,32 @@ async def test_collection_does_not_resume_after_the_record_was_touched(
         await store.collector.clean()
 
         assert await store.expiring(await store.chunks()) == [True, True, False]
+
+
+@in_virtual_time
+async def test_no_chunk_is_counted_as_gone_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(file_gc, "CHUNKS_A_LOOK", 2)
+    async with open_store(OLD) as store:
+        await store.files.delete("f")
+        for chunk in (await store.chunks())[:2]:
+            await store.kv.delete(chunk)
+
+        await store.collect()
+        await store.collector.clean()
+
+        assert len(await store.records()) == 1
+
+
+@in_virtual_time
+async def test_one_round_visits_every_record() -> None:
+    async with open_store() as store:
+        for _ in range(8):
+            await store.write(OLD)
+        await store.files.delete("f")
+
+        await store.collector.clean()
+
+        assert await store.expiring(await store.records()) == [True] * 8
 
 
 # The collector and readers

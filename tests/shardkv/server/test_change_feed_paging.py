@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from labrpc.sim.chance import Chance
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.protocol.causal_tokens import Mark
@@ -16,9 +17,11 @@ from shardkv.protocol.change_feed import (
     decode_feed_reply,
     encode_feed_request,
 )
+from shardkv.protocol.kv import Status
 from shardkv.server import change_feed
 from shardkv.server.change_feed import RecentChanges
 from shardkv.types import Answer, Put
+from simulator.cluster import SimCluster
 from tests.support.one_node import OneNode, in_virtual_time, one_node
 
 WAIT_MS = 15_000
@@ -30,7 +33,7 @@ async def ask(
     """Ask group 1 for changes. The reply must arrive long before the request would time out."""
     request = encode_feed_request(NewsQuestion(GroupId(1), 0, wait_ms, key, whole, places))
     async with asyncio.timeout(5):
-        return decode_feed_reply(await node.assembly.news.news(request))
+        return decode_feed_reply(await node.assembly.news.poll(request))
 
 
 def next_cursor(reply: ChangeFeedReply) -> WatchPosition:
@@ -215,3 +218,68 @@ async def test_a_migrating_shard_reports_changes_until_it_is_frozen() -> None:
         await node.kv.put(node.keys(0, 1)[0], "v")
 
         assert keys(await ask(node, place)) == node.keys(0, 1)
+
+
+@pytest.mark.parametrize(("source", "target"), [(1, 2), (2, 1)], ids=["leaves", "arrives"])
+@in_virtual_time
+async def test_the_rows_of_a_shard_transfer_evict_no_history(
+    source: int, target: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        change_feed, "RecentChanges", lambda since: RecentChanges(since, keys_max=2)
+    )
+    async with one_node(1, source, 2) as node:
+        await node.kv.batch([Put(key, "v") for key in node.keys(1, 5)])
+        place = await cursor(node, 0)
+
+        await node.move(1, target)
+        await asyncio.sleep(5)  # The source deletes its rows.
+
+        assert isinstance((await ask(node, place)).parts[0].said, CaughtUp)
+
+
+@in_virtual_time
+async def test_a_shard_that_was_refused_is_served_once_it_has_been_created() -> None:
+    cluster = SimCluster(Chance("created"), nodes=1, replicas=1, groups=1, nshards=1)
+    await cluster.start()
+    await asyncio.sleep(2)  # The group elects its leader.
+    node, start = OneNode(cluster, *cluster.client()), WatchPosition((ShardId(0),), None)
+    assert isinstance((await ask(node, start)).parts[0].said, Answer)
+
+    await node.controller.join([cluster.joining(GroupId(1))])
+    await asyncio.sleep(1)
+
+    assert isinstance((await ask(node, start)).parts[0].said, CaughtUp)
+
+
+@in_virtual_time
+async def test_history_is_dropped_when_no_watch_has_asked_for_a_while(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(change_feed, "UNASKED_SECONDS", 1.0)
+    async with one_node(1) as node:
+        place = await cursor(node, 0)
+        await asyncio.sleep(2)
+
+        await node.kv.put("a", "v")
+
+        assert isinstance((await ask(node, place)).parts[0].said, HistoryLost)
+
+
+@pytest.mark.parametrize(
+    ("wait_ms", "ahead", "needs_barrier"), [(0, 0, True), (1, 1, True), (1, 0, False)]
+)
+@in_virtual_time
+async def test_an_immediate_request_or_a_cursor_ahead_of_the_log_needs_a_read_barrier(
+    wait_ms: int, ahead: int, needs_barrier: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with one_node(1) as node:
+        shards, mark = await cursor(node, 0)
+        assert mark is not None
+        monkeypatch.setattr(node.server(1).rsm, "read", asyncio.Event().wait)  # It never passes.
+
+        reply = await ask(
+            node, WatchPosition(shards, Mark(mark.epoch, mark.index + ahead)), wait_ms=wait_ms
+        )
+
+        assert reply.status is (Status.NOT_LEADER if needs_barrier else Status.ANSWERED)

@@ -14,11 +14,12 @@ from shardkv.client.engine.operation import Pending
 from shardkv.client.txn import transaction_runner
 from shardkv.client.txn.transaction import ControlPending, FinishPending
 from shardkv.client.txn.transaction_runner import FORGET_SECONDS, ControlOperations
-from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
+from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.commands import Commit, Finish, Forget, Settle
 from shardkv.server import abandoned_transactions
 from shardkv.server.abandoned_transactions import LOOK_SECONDS, OUTCOME_SECONDS, PART_SECONDS
 from shardkv.statemachine import two_phase_commit
+from shardkv.transactions import Version
 from shardkv.types import Answer, Code, Put
 from simulator import transaction_map
 from tests.support.one_node import OneNode, in_virtual_time, one_node
@@ -176,6 +177,16 @@ async def test_the_client_aborts_nothing_while_the_decision_is_unknown(
         await asyncio.sleep(0.5)
 
         assert prepared(node) == [0, 1]
+
+
+@in_virtual_time
+async def test_an_aborted_transaction_sends_no_forget(commands: Commands) -> None:
+    async with one_node(1, 2, 3) as node:
+        with pytest.raises(CheckFailed):
+            await node.kv.txn([Version(node.keys(HOME, 1)[0], 7)], [Put(node.keys(0, 1)[0], "new")])
+        await asyncio.sleep(FORGET_SECONDS + 0.1)
+
+        assert (prepared(node), commands.forgotten()) == ([], [])
 
 
 # The leaders, after the client has stopped
