@@ -22,7 +22,7 @@ class ApplicableTests(NamedTuple):
     edition: str | None
 
 
-def fit(name: str, part: str, edition: str | None) -> ApplicableTests:
+def applicable_tests(name: str, part: str, edition: str | None) -> ApplicableTests:
     """See that an implementation can be tested as a user means it.
 
     Args:
@@ -50,7 +50,7 @@ def fit(name: str, part: str, edition: str | None) -> ApplicableTests:
         raise InterfaceMismatch(
             f"{name} is a key/value server: it is for {LABS[KVRAFT]}, not for {part}"
         )
-    foreign.shape(found, foreign.RAFT_METHODS, "a Raft")
+    foreign.check_interface(found, foreign.RAFT_METHODS, "a Raft")
     return ApplicableTests(place, edition)
 
 

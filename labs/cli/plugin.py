@@ -27,7 +27,7 @@ from labs.harness.edition import (
     plain_id,
 )
 from labs.harness.figures import RunStats
-from labs.harness.habits import habits
+from labs.harness.habits import lint_source
 from labs.loading import load
 from shardkv.util.output_files import is_stream
 from simulator.page import files
@@ -136,7 +136,7 @@ def _habits() -> list[Finding]:
     if file is None:
         return []
     source = Path(file).read_text(encoding="utf-8", errors="replace")
-    return [Finding(text=habit.told(Path(file).name)) for habit in habits(source)]
+    return [Finding(text=habit.told(Path(file).name)) for habit in lint_source(source)]
 
 
 def _leave_page(

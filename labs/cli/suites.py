@@ -27,7 +27,7 @@ def run_tests(arguments: argparse.Namespace) -> int:
     """Returns 0 if all passed, 1 if any failed, 2 if there was none or it cannot be tested."""
     if arguments.implementation is not None:
         try:
-            fit = impl.fit(arguments.implementation, arguments.part, arguments.edition)
+            fit = impl.applicable_tests(arguments.implementation, arguments.part, arguments.edition)
         except LookupError as why:
             sys.stderr.write(f"{why}\n")
             return 2
@@ -47,7 +47,7 @@ def run_tests(arguments: argparse.Namespace) -> int:
 
 def summary(runs: Sequence[RunResult]) -> list[str]:
     """A line a lab, if there are several: its runs, and their seconds in all."""
-    labs = spent(runs)
+    labs = durations_by_lab(runs)
     if len(labs) < 2:
         return []
     return [
@@ -56,7 +56,7 @@ def summary(runs: Sequence[RunResult]) -> list[str]:
     ]
 
 
-def spent(runs: Sequence[RunResult]) -> dict[str, LabDurations]:
+def durations_by_lab(runs: Sequence[RunResult]) -> dict[str, LabDurations]:
     """By lab, in the order of the first run of each."""
     labs: dict[str, list[RunResult]] = {}
     for ran in runs:
@@ -77,7 +77,7 @@ def write_table(arguments: argparse.Namespace) -> int:
         session.run(_choice(arguments), lines)
     failed = [ran.test.nodeid for ran in lines.runs if not ran.passed or ran.skipped]
     tests = (ran.test for ran in lines.runs)
-    sys.stdout.write(catalog.table(tests, failed, spent(lines.runs)))
+    sys.stdout.write(catalog.table(tests, failed, durations_by_lab(lines.runs)))
     return 1 if failed else 0
 
 

@@ -45,7 +45,7 @@ def old_requests(rng: Random, leads: bool) -> Fate:
     return Fate(arrivals=(rng.uniform(0.05, 1.5) if rng.random() < 0.25 else 0.0,))
 
 
-def twice(rng: Random, leads: bool) -> Fate:
+def duplicate_requests(rng: Random, leads: bool) -> Fate:
     """Requests come again."""
     again = rng.uniform(0.0, 1.5)
     return Fate(arrivals=(0.0, again) if rng.random() < 0.5 else (0.0,))
@@ -94,7 +94,7 @@ class LeaderChecker:
         return leading
 
 
-async def bear(cluster: RaftCluster, trouble: FaultPlan) -> None:
+async def run_with_faults(cluster: RaftCluster, trouble: FaultPlan) -> None:
     """Make trouble, watch, and then ask for agreement: what was not lost must go on.
 
     Raises:
@@ -116,7 +116,7 @@ async def bear(cluster: RaftCluster, trouble: FaultPlan) -> None:
             change_at = loop.time() + rng.uniform(*trouble.pause)
             await _change(cluster, trouble, watch.look())
         await asyncio.sleep(LOOK_SECONDS)
-    await all_is_well(cluster)
+    await heal_and_check(cluster)
     watch.look()
 
 
@@ -135,7 +135,7 @@ async def _change(cluster: RaftCluster, trouble: FaultPlan, leading: list[int]) 
     cluster.partition(side)
 
 
-async def all_is_well(cluster: RaftCluster) -> None:
+async def heal_and_check(cluster: RaftCluster) -> None:
     """Everybody is there and hears everybody, without delay; then all agree on a command.
 
     Raises:
@@ -182,7 +182,7 @@ async def crashes_in_elections(cluster: RaftCluster) -> None:
             cut_at = loop.time() + rng.uniform(0.2, 0.6)
             cluster.partition([] if rng.random() < 0.3 else leading[-1:])
         await asyncio.sleep(LOOK_SECONDS / 5)
-    await all_is_well(cluster)
+    await heal_and_check(cluster)
     watch.look()
 
 
@@ -221,7 +221,7 @@ async def late_acknowledgement(cluster: RaftCluster) -> None:
                 f"committed without a majority: servers {first} and {others[0]} alone have index "
                 f"{placed[0].at}, and {second} has acknowledged another entry there"
             )
-    await all_is_well(cluster)
+    await heal_and_check(cluster)
 
 
 async def lead(cluster: RaftCluster, chosen: int) -> None:

@@ -10,8 +10,8 @@ from labrpc.sim.labnet import LabEnd, LabNetwork
 from labrpc.transport import Address
 from labs.harness.edition import Edition, LabFailure
 from labs.harness.figures import note_operations
-from labs.harness.kv_history import Call, OpKind, judge_calls, spans
-from labs.harness.telling import apart
+from labs.harness.kv_history import Call, OpKind, check_history, spans
+from labs.harness.telling import format_difference
 from labs.kv import Err, Read
 from simulator.linearizability import NotLinearizable, Undecided
 from simulator.page.record import RECORDER
@@ -74,7 +74,7 @@ class Recorder:
             NotLinearizable, Undecided: it cannot have been so, or it takes too long to say.
         """
         try:
-            judge_calls(self.calls, edition)
+            check_history(self.calls, edition)
         except NotLinearizable as failure:
             self.contradiction = failure.operations
             raise
@@ -121,7 +121,7 @@ class RecordedStringsClerk:
     async def check_get(self, key: str, value: str) -> None:
         found = await self.get(key)
         if found != value:
-            brought, expected = apart(found, value)
+            brought, expected = format_difference(found, value)
             raise LabFailure(f"Get({key!r}) brought {brought}, expected {expected}")
 
     async def close(self) -> None:

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from labrpc.sim.loop import run
 from labs.harness.figures import StatsCollector
-from labs.harness.realtime import run_really
+from labs.harness.realtime import run_in_real_time
 
 SEED_VARIABLE: Final = "LAB_SEED"
 IMPLEMENTATION_VARIABLE: Final = "LAB_IMPL"
@@ -149,7 +149,7 @@ def run_lab(main: Coroutine[Any, Any, None], *, seed: str, test: str) -> None:
     try:
         with gauge.counting(), _alarm_rings_on():
             if is_real_time():
-                run_really(gauge.timed(main))
+                run_in_real_time(gauge.timed(main))
             else:
                 run(gauge.timed(main), seed=seed)
     except Exception as error:

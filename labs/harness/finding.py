@@ -160,7 +160,7 @@ def findings_of(error: BaseException, recorder: Recorder | None) -> list[Finding
     Args:
         recorder: Of the run: what it saw may say how it came to this.
     """
-    text = told(error)
+    text = describe_error(error)
     hint = hint_for(text)
     earlier = [] if recorder is None else [*_rivals(recorder), *_without_place(recorder)]
     at = None if recorder is None else recorder.seconds
@@ -219,7 +219,7 @@ def _behind(recorder: Recorder, finding: Finding) -> Finding | None:
     return None
 
 
-def told(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """An error's first line, in a student's words."""
     cause = error.__cause__
     if cause is not None and not isinstance(error, AssertionError):

@@ -24,7 +24,7 @@ class InterfaceMismatch(LookupError):
     """What was named exists, and is not written to the interface."""
 
 
-def shape(found: Any, methods: Sequence[str], what: str, *, plain: bool = True) -> None:
+def check_interface(found: Any, methods: Sequence[str], what: str, *, plain: bool = True) -> None:
     """See that a class has the methods of an interface.
 
     Args:
@@ -159,5 +159,5 @@ class ForeignMaker:
 def maker_of(name: str) -> ForeignMaker:
     """Of `module:Class` or `file.py:Class`. Raises LookupError; Unfit is one."""
     found: Any = load(name)
-    shape(found, RAFT_METHODS, "a Raft")
+    check_interface(found, RAFT_METHODS, "a Raft")
     return ForeignMaker(found)

@@ -12,7 +12,7 @@ from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import Handler, LabEnd, LabServer
 from labrpc.transport import Address
 from labs.harness.edition import Edition
-from labs.harness.foreign import InterfaceMismatch, shape
+from labs.harness.foreign import InterfaceMismatch, check_interface
 from labs.harness.lives import Persister, ServerLifecycle
 from labs.kv import Err, Read
 from labs.loading import load
@@ -196,7 +196,7 @@ def check_server(found: Any) -> None:
             f"{_name(found)} has no clerks: a server brings them, {{'2024': MyClerk}} or "
             "{'2025': MyClerk}; see docs/labs-interface.md"
         )
-    shape(found, SERVER_METHODS, "a key/value server")
+    check_interface(found, SERVER_METHODS, "a key/value server")
     known = [edition.value for edition in Edition]
     if not isinstance(found.clerks, Mapping) or not editions(found):
         raise InterfaceMismatch(f"{_name(found)}.clerks must map {' or '.join(known)} to a class")
@@ -206,7 +206,7 @@ def check_server(found: Any) -> None:
         )
     for edition in editions(found):
         clerk, methods = found.clerks[edition.value], CLERK_METHODS[edition]
-        shape(clerk, methods, f"a clerk of {edition.value}", plain=False)
+        check_interface(clerk, methods, f"a clerk of {edition.value}", plain=False)
 
 
 def _name(found: Any) -> str:

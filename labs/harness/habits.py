@@ -23,7 +23,7 @@ class LintWarning(NamedTuple):
         return f"{file}, line {self.line} calls {self.called}: {self.instead}"
 
 
-def habits(source: str) -> list[LintWarning]:
+def lint_source(source: str) -> list[LintWarning]:
     """The first of each kind, by line. Of what is no Python there are none."""
     try:
         tree = ast.parse(source)

@@ -132,7 +132,7 @@ class VersionedModel:
         return call.asked is OpKind.GET or call.err in (Err.VERSION, Err.NO_KEY)
 
 
-def judge_calls(calls: Iterable[Call], edition: Edition) -> None:
+def check_history(calls: Iterable[Call], edition: Edition) -> None:
     """Judge a test's calls, each key by itself.
 
     Raises:

@@ -22,8 +22,8 @@ from labrpc.sim.labnet import Fate, LabEnd, LabNetwork, LabServer
 from labs.harness.edition import Edition, LabFailure, Tester
 from labs.harness.figures import note_operations
 from labs.harness.storm import StormGuard
-from labs.harness.telling import apart
-from labs.harness.witness import ClusterTracer, way_of
+from labs.harness.telling import format_difference
+from labs.harness.witness import ClusterTracer, route_of
 from labs.raft import DATA, GID, LOG, ApplyMsg, ApplyQueue, Command, Raft, Started, Watcher
 from simulator.checkers import RaftInvariants
 
@@ -253,7 +253,7 @@ class RaftCluster(Tester):
             return
 
         def fate(end: Hashable, method: str) -> Fate:
-            way = way_of(end)
+            way = route_of(end)
             server = None if way is None else self.servers[way[0]]
             if way is None or server is None:
                 return Fate()
@@ -318,7 +318,7 @@ class RaftCluster(Tester):
         for i, log in enumerate(self.logs):
             if index in log:
                 if count > 0 and log[index] != command:
-                    one, other = apart(log[index], command)
+                    one, other = format_difference(log[index], command)
                     raise LabFailure(f"index {index} is {one} at server {i} and {other} elsewhere")
                 count, command = count + 1, log[index]
         return count, command
@@ -436,7 +436,7 @@ class _Reader:
         index, command = message.command_index, message.command
         for j, log in enumerate(self.cluster.logs):
             if index in log and log[index] != command:
-                mine, theirs = apart(command, log[index])
+                mine, theirs = format_difference(command, log[index])
                 raise LabFailure(
                     f"index {index} is {mine} at server {self.i} and {theirs} at server {j}"
                 )

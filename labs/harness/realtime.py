@@ -10,7 +10,7 @@ from typing import Any
 from labrpc.sim.loop import add_failure_notes, describe_failure
 
 
-def run_really(main: Coroutine[Any, Any, None]) -> None:
+def run_in_real_time(main: Coroutine[Any, Any, None]) -> None:
     """Run `main` on a loop of its own.
 
     Raises:

@@ -7,7 +7,7 @@ BEFORE_MAX: Final = 12
 """Signs shown before the first that differs, in values too long to be shown whole."""
 
 
-def apart(one: object, other: object) -> tuple[str, str]:
+def format_difference(one: object, other: object) -> tuple[str, str]:
     """Two values, short, but never alike: of long ones what stands around the first difference."""
     left, right = repr(one), repr(other)
     if max(len(left), len(right)) <= SHOWN_MAX:

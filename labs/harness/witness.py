@@ -32,7 +32,7 @@ class _NullOutput(TextIOBase):
 _NOWHERE: Final = _NullOutput()
 
 
-def way_of(end: Hashable) -> tuple[int, int, int] | None:
+def route_of(end: Hashable) -> tuple[int, int, int] | None:
     """From which server, in which of its lives, to which an end leads; None: it is a clerk's."""
     found = _WAY.fullmatch(str(end))
     if found is None:
@@ -118,7 +118,7 @@ class ClusterTracer:
     def _called(
         self, end: Hashable, server: Hashable, method: str, answer: "asyncio.Future[bytes | None]"
     ) -> None:
-        way = way_of(end)
+        way = route_of(end)
         if way is None or not hasattr(self._servers[way[0]], "inner"):
             return
         source, life, target = way

@@ -41,8 +41,8 @@ from shardkv.redis.executor import CommandExecutor
 from shardkv.redis.keyspace_commands import KeyspaceScanner
 from shardkv.redis.pubsub import Channels, SubscriberCounts
 from shardkv.redis.scripts import Scripts, ScriptWorkerPool
-from shardkv.redis.segment_gc import keep_sweeping
-from shardkv.redis.value_cache import REMEMBERED_BYTES_MAX
+from shardkv.redis.segment_gc import sweep_forever
+from shardkv.redis.value_cache import CACHE_BYTES_MAX
 from shardkv.redis.waiters import Waiters
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ LOOK_SECONDS: Final = 1.0
 connections that make none."""
 IDLE_SECONDS: Final = 60.0
 """So long an account stays open without a connection."""
-PARTING_SECONDS: Final = 2.0
+CLOSE_GRACE_SECONDS: Final = 2.0
 """So long the commands of an account that has ended may take to be answered."""
 DEFAULT_USER: Final = "default"
 """Whom `AUTH PASSWORD` means."""
@@ -106,7 +106,7 @@ class Account:
         self.waiters = Waiters(self.kv, self.runner)
         self.channels = Channels(self.kv, audience)
         self._sweeping = start_background_task(
-            keep_sweeping(self.kv), "pieces of lists are swept no more"
+            sweep_forever(self.kv), "pieces of lists are swept no more"
         )
         self.listing = KeyspaceScanner(self.kv, rng)
         runner.listed = self.listing.row
@@ -271,7 +271,7 @@ class Accounts:
             self._open[credential] = account
         self.anybody = self._open.get(tokens.NOBODY)
         for each in self._open.values():
-            each.runner.remembered.resize(REMEMBERED_BYTES_MAX // len(self._open))
+            each.runner.remembered.resize(CACHE_BYTES_MAX // len(self._open))
 
     async def _while_it_holds(self, account: Account) -> None:
         """Return when the account's secret is revoked, it is idle, or its cluster is replaced."""
@@ -315,7 +315,7 @@ async def _sent_away(account: Account) -> None:
     for connection in [*account.connections]:
         connection.close_gracefully()
     if account.connections:
-        await asyncio.sleep(PARTING_SECONDS)
+        await asyncio.sleep(CLOSE_GRACE_SECONDS)
     for connection in [*account.connections]:
         connection.abort()
 

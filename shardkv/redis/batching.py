@@ -20,7 +20,7 @@ from shardkv.limits import KIB
 from shardkv.redis.commands.blocking import keys_of
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply, Reply
-from shardkv.redis.data.rows import name_of
+from shardkv.redis.data.rows import store_key
 from shardkv.redis.executor import CommandExecutor
 from shardkv.redis.scripts import SCRIPTS
 
@@ -200,7 +200,7 @@ def names_of(calls: Sequence[Call]) -> list[bytes]:
     for call in calls:
         try:
             for key in keys_of(call.name, call.args) or call.named():
-                names[name_of(key, call.db)] = None
+                names[store_key(key, call.db)] = None
         except ErrorReply:  # the command will say so
             continue
     return list(names)

@@ -42,15 +42,15 @@ from shardkv.redis.data.replies import (
     Reply,
     encode,
 )
-from shardkv.redis.data.rows import name_of
-from shardkv.redis.errors import NO_AUTH, loading, refusal
-from shardkv.redis.keyspace_commands import WHOLE, check_rights
+from shardkv.redis.data.rows import store_key
+from shardkv.redis.errors import NO_AUTH, error_reply_for, loading
+from shardkv.redis.keyspace_commands import WHOLE, check_permissions
 from shardkv.redis.parsing import MalformedRequest, Parser
 from shardkv.redis.pubsub import SUBSCRIPTIONS, UNSENT_BYTES_MAX, Subscriber, check_subscribed
 from shardkv.redis.server_commands import (
     ABOUT,
-    FOR_STRANGERS,
     LOGINS,
+    NO_AUTH_COMMANDS,
     SERVED,
     TRANSACTIONS,
     WHILE_LOADING,
@@ -363,7 +363,7 @@ class Connection(asyncio.Protocol):
     def check_authenticated(self, name: str) -> None:
         """Raises ErrorReply where a connection that is no user's may not send this command."""
         self.set_user(self.user or self._default_user)
-        if self.user is not None or name in FOR_STRANGERS or name not in SERVED:
+        if self.user is not None or name in NO_AUTH_COMMANDS or name not in SERVED:
             return
         trouble = self.gateway.accounts.trouble
         if trouble is None or not self.passed_cert_check:
@@ -493,7 +493,7 @@ class Connection(asyncio.Protocol):
             return False
         value = words[2] if command == "set" else None
         try:
-            name = name_of(words[1], self.db)
+            name = store_key(words[1], self.db)
             if name in self._keys_in_flight or user.runner.is_busy(name):
                 return False
             begun = fast_path.begin_plain(user.kv, name, value, user.runner.remembered)
@@ -542,7 +542,7 @@ class Connection(asyncio.Protocol):
                 self._transaction.abort()
             self._reply(refused)
         except ShardKVError as error:
-            self._reply(refusal(error))
+            self._reply(error_reply_for(error))
         return True
 
     def _start_keyspace_command(self, name: str, words: Sequence[bytes]) -> bool:
@@ -550,7 +550,7 @@ class Connection(asyncio.Protocol):
         check_arity(name, arity, len(words))
         work = partial(act, self.account.listing, self.db, words[1:])
         if self._transaction.queue is None:
-            check_rights(name, self.db, self.account.who)
+            check_permissions(name, self.db, self.account.who)
             return self._start_task(lambda: _single_reply(work()), 1)
         if name in ("flushall", "flushdb"):
             raise ErrorReply(f"ERR {name.upper()} is not served after MULTI")
@@ -617,7 +617,7 @@ class Connection(asyncio.Protocol):
             return True
         if name in KINDS and may_wait(name, call.args):
             return self._start_blocking_command(call)
-        names = [name_of(key, self.db) for key in call.named()]
+        names = [store_key(key, self.db) for key in call.named()]
         if len(names) == 1 and not (
             name in LARGE_READS and (self._keys_in_flight or len(self._requests) > 1)
         ):
@@ -768,7 +768,7 @@ class Connection(asyncio.Protocol):
                 return [await self._delete_in_chunks(first, (len(first.args) + 1) // 2)]
             return [error_reply(error)]
         except ShardKVError as error:
-            return [refusal(error)] * len(calls)
+            return [error_reply_for(error)] * len(calls)
         assert replies is not None, "no key was watched"
         return replies
 
@@ -795,7 +795,7 @@ class Connection(asyncio.Protocol):
         elif name == "watch":
             if queued is not None:
                 raise ErrorReply("ERR WATCH inside MULTI is not allowed")
-            names = [name_of(key, self.db) for key in args]
+            names = [store_key(key, self.db) for key in args]
             transaction.check_watch_limit(names)
             return self._start_task(lambda: self._watch(names), 1)
         elif name == "unwatch":
@@ -923,7 +923,7 @@ def error_reply(error: Exception) -> ErrorReply:
     if isinstance(error, ErrorReply):
         return error
     if isinstance(error, ShardKVError):
-        return refusal(error)
+        return error_reply_for(error)
     log.error("a command failed", exc_info=error)
     return ErrorReply("ERR internal error")
 

@@ -33,7 +33,7 @@ def loading(why: ShardKVError) -> ErrorReply:
     return ErrorReply(f"LOADING the gateway has not reached the cluster: {one_line(str(why), 500)}")
 
 
-def refusal(error: ShardKVError) -> ErrorReply:
+def error_reply_for(error: ShardKVError) -> ErrorReply:
     """The answer that stands for an error of the store."""
     text = one_line(str(error), 500)
     match error:

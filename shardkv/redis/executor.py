@@ -31,7 +31,7 @@ from shardkv.redis.commands.table import Call
 from shardkv.redis.contention_backoff import ContentionBackoff
 from shardkv.redis.data.list_segments import is_piece
 from shardkv.redis.data.pubsub_messages import MESSAGES, MessageIdGenerator, channel_of, prefix_of
-from shardkv.redis.data.replies import REPLY_BYTES_MAX, ErrorReply, Reply, weight
+from shardkv.redis.data.replies import REPLY_BYTES_MAX, ErrorReply, Reply, estimate_size
 from shardkv.redis.data.rows import (
     A_FILE,
     LISTINGS,
@@ -41,7 +41,7 @@ from shardkv.redis.data.rows import (
     RowNotLoaded,
     Rows,
     RunResult,
-    name_of,
+    store_key,
 )
 from shardkv.redis.scripts import SCRIPTS, Scripts
 from shardkv.redis.value_cache import FRESH_SECONDS, ValueCache
@@ -54,7 +54,7 @@ ROWS_BYTES_MAX: Final = 64 * MIB
 """Of all values that one run reads."""
 LOOSE: Final = frozenset({"exists", "mget", "touch"})
 """Commands that show each key at a moment of its own, unless they stand in a transaction."""
-OF_ENDS: Final = frozenset(
+EXPIRY_COMMANDS: Final = frozenset(
     {"copy", "expire", "expireat", "expiretime", "getex", "move", "persist", "pexpire"}
     | {"pexpireat", "pexpiretime", "pttl", "rename", "renamenx", "set", "ttl"}
 )
@@ -123,7 +123,7 @@ class CommandExecutor:
         try:
             while True:
                 seen.update(unsure)
-                await self._read(to_read(calls, seen), seen, trials)
+                await self._read(keys_to_read(calls, seen), seen, trials)
                 self._count_audiences(calls, seen)
                 if now is None and any(call.name in SCRIPTS for call in calls):
                     # It may make keys of the time, or of chance. At another time it would lack
@@ -247,7 +247,7 @@ class CommandExecutor:
         if of_scripts is not None:
             return await self._scripts.run(calls, seen, of_scripts, watched or {})
         rows = Rows(seen, self._clock(), self.remembered.piece)
-        return rows.ran(carried_out(calls, rows), watched or {})
+        return rows.ran(execute_calls(calls, rows), watched or {})
 
     async def close(self) -> None:
         await cancel_and_wait(*self._chores)
@@ -257,11 +257,11 @@ class CommandExecutor:
         """Rows that need not be read, since commands will most likely write them. What goes by a
         key's end needs the leader's word."""
         writes = any(call.command.flags == "write" for call in calls)
-        if not writes or any(call.name in OF_ENDS | SCRIPTS for call in calls):
+        if not writes or any(call.name in EXPIRY_COMMANDS | SCRIPTS for call in calls):
             return {}
         found: dict[bytes, ReadRow] = {}
         now = self._clock()
-        for name in to_read(calls, {}):
+        for name in keys_to_read(calls, {}):
             known = self.remembered.look(name)
             if known is not None and 0 <= now - known.asked < FRESH_SECONDS:
                 self.remembered.take(name)
@@ -334,7 +334,7 @@ class CommandExecutor:
         if known is not None:
             life = await self._kv.life(name, timeout=trials.left)
             if life.version == known.row.version:
-                return known.row._replace(ends=ends_at(life.left_ms, self._clock()))
+                return known.row._replace(ends=expiry_from_ttl(life.left_ms, self._clock()))
         try:
             row = await self._kv.get_living(name, timeout=trials.left)
         except IsAFile:
@@ -343,12 +343,12 @@ class CommandExecutor:
         return ReadRow(row.value, row.version, ends)
 
 
-def ends_at(left_ms: int | None, now: float) -> float | None:
+def expiry_from_ttl(left_ms: int | None, now: float) -> float | None:
     """When a key ends that lives so much longer, in seconds since 1970; None: it stays."""
     return None if left_ms is None else now + left_ms / 1000
 
 
-def carried_out(calls: Sequence[Call], rows: Rows) -> list[Reply]:
+def execute_calls(calls: Sequence[Call], rows: Rows) -> list[Reply]:
     """Run the commands on the rows; see `Rows.missing` before anything is made of the answers.
 
     Raises:
@@ -379,20 +379,20 @@ def carried_out(calls: Sequence[Call], rows: Rows) -> list[Reply]:
         if rows.missing:
             break
         if len(calls) > 1:  # one alone is bounded as it is encoded
-            size += weight(answers[-1], REPLY_BYTES_MAX - size)
+            size += estimate_size(answers[-1], REPLY_BYTES_MAX - size)
             if size > REPLY_BYTES_MAX:
                 raise ErrorReply("ERR too much for one transaction: its answers are too long")
     return answers
 
 
-def to_read(calls: Sequence[Call], seen: dict[bytes, ReadRow]) -> Iterable[bytes]:
+def keys_to_read(calls: Sequence[Call], seen: dict[bytes, ReadRow]) -> Iterable[bytes]:
     """Names of the keys that the commands need, as far as that is known before they run. What is
     overwritten first is not read."""
     wanted: dict[bytes, None] = {}
     for call in calls:
         for key in call.named():
             try:
-                name = name_of(key, call.db)
+                name = store_key(key, call.db)
             except ErrorReply:  # the command will say so
                 continue
             if name not in seen and name not in wanted:

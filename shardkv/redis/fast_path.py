@@ -13,18 +13,18 @@ from shardkv.errors import CheckFailed
 from shardkv.limits import TTL_SECONDS_MIN
 from shardkv.protocol.files import HEAD, is_head
 from shardkv.protocol.kv import RowWithTtl, TtlResult
-from shardkv.redis.commands.strings import end_of, integer, sized
+from shardkv.redis.commands.strings import checked_value, integer, parse_expiry
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.list_segments import is_long
 from shardkv.redis.data.replies import OK, Reply
-from shardkv.redis.data.rows import A_FILE, ReadRow, Rows, name_of
+from shardkv.redis.data.rows import A_FILE, ReadRow, Rows, store_key
 from shardkv.redis.data.values import MARK
-from shardkv.redis.executor import carried_out, ends_at, overwrites
+from shardkv.redis.executor import execute_calls, expiry_from_ttl, overwrites
 from shardkv.redis.value_cache import ValueCache
 from shardkv.transactions import Version
 from shardkv.types import KEEP, Delete
 
-OF_LIFE: Final = frozenset({"exists", "touch", "ttl", "pttl", "expiretime", "pexpiretime"})
+TTL_COMMANDS: Final = frozenset({"exists", "touch", "ttl", "pttl", "expiretime", "pexpiretime"})
 """Commands that need not know the value."""
 NO_TEXTS: Final = (MARK, HEAD)
 """What values of other types begin with, and files."""
@@ -53,9 +53,9 @@ def begin(
     keys = call.named()
     if len(keys) != 1 or not call.command.first:
         return None
-    name = name_of(keys[0], call.db)
+    name = store_key(keys[0], call.db)
     if call.command.flags == "readonly":
-        if call.name in OF_LIFE:
+        if call.name in TTL_COMMANDS:
             life = kv.asked_life(name)
             return PendingCall(
                 life, lambda row: _shown(call, name, b"" if row.version else None, row, clock)
@@ -70,7 +70,9 @@ def begin(
     if (known := remembered.look(name)) is not None and is_long(known.row.data):
         return None  # the general way sees to its pieces
     if call.name == "set" and len(call.args) == 2:
-        begun: PendingCall | None = PendingCall(kv.asked_put(name, sized(call.args[1])), _ok)
+        begun: PendingCall | None = PendingCall(
+            kv.asked_put(name, checked_value(call.args[1])), _ok
+        )
     else:
         begun = _written(kv, call, name, clock)
     if begun is not None:
@@ -87,7 +89,7 @@ def begin_plain(
         return None
     if value is None:
         return PendingCall(kv.asked(name), _text)
-    return PendingCall(kv.asked_put(name, sized(value)), _ok)
+    return PendingCall(kv.asked_put(name, checked_value(value)), _ok)
 
 
 def _text(row: RowWithTtl) -> Reply:
@@ -110,7 +112,9 @@ def _shown(
 ) -> Reply:
     """What the command makes of this row."""
     now = clock()
-    seen = A_FILE if is_head(data) else ReadRow(data, row.version, ends_at(row.left_ms, now))
+    seen = (
+        A_FILE if is_head(data) else ReadRow(data, row.version, expiry_from_ttl(row.left_ms, now))
+    )
     return _made(call, name, seen, now, remembered)
 
 
@@ -122,7 +126,7 @@ def _known(
     if known is None or known.row.version != life.version:
         raise NeedsSlowPath
     now = clock()
-    row = known.row._replace(ends=ends_at(life.left_ms, now))
+    row = known.row._replace(ends=expiry_from_ttl(life.left_ms, now))
     return _made(call, name, row, now, remembered)
 
 
@@ -130,7 +134,7 @@ def _made(
     call: Call, name: bytes, seen: ReadRow, now: float, remembered: ValueCache | None
 ) -> Reply:
     rows = Rows({name: seen}, now, remembered.piece if remembered else lambda name: None)
-    (answer,) = carried_out((call,), rows) or (None,)
+    (answer,) = execute_calls((call,), rows) or (None,)
     if rows.missing or rows.is_whole:
         raise NeedsSlowPath
     if remembered is not None:
@@ -150,10 +154,10 @@ def _written(kv: Clerk, call: Call, name: bytes, clock: Callable[[], float]) -> 
         unit = {"setex": b"EX", "psetex": b"PX"}.get(call.name) or args[2].upper()
         value, time = (args[1], args[3]) if call.name == "set" else (args[2], args[1])
         now = clock()
-        ttl = end_of(unit, time, now, call.name) - now
+        ttl = parse_expiry(unit, time, now, call.name) - now
         if ttl < TTL_SECONDS_MIN:
             return None
-        return _task(kv.put(name, sized(value), ttl=ttl), _ok)
+        return _task(kv.put(name, checked_value(value), ttl=ttl), _ok)
     if call.name in ("del", "unlink"):
         return _task(_deleted(kv, name), lambda count: count)
     if call.name in ("expire", "pexpire") and len(args) == 2:
@@ -162,7 +166,7 @@ def _written(kv: Clerk, call: Call, name: bytes, clock: Callable[[], float]) -> 
         if count <= 0:
             return None
         unit = b"EX" if call.name == "expire" else b"PX"
-        ttl = end_of(unit, args[1], now, call.name) - now
+        ttl = parse_expiry(unit, args[1], now, call.name) - now
         return _task(kv.expire(name, ttl), int)
     return None
 

@@ -23,7 +23,7 @@ from shardkv.redis.commands.table import check_arity
 from shardkv.redis.data.list_segments import is_piece
 from shardkv.redis.data.matching import matcher
 from shardkv.redis.data.replies import OK, REPLY_BYTES_MAX, ErrorReply, Reply
-from shardkv.redis.data.rows import DATABASES, LISTINGS, ReadRow, name_of
+from shardkv.redis.data.rows import DATABASES, LISTINGS, ReadRow, store_key
 from shardkv.redis.data.values import type_of_data
 from shardkv.redis.segment_gc import sweep
 
@@ -56,7 +56,7 @@ class KeyspaceScanner:
         self, db: int, after: bytes, prefix: bytes, limit: int, *, values: bool = False
     ) -> tuple[list[Listed], bytes]:
         """Some keys behind this name, and behind which one to go on; b"": that was all."""
-        begins = name_of(b"", db) + prefix
+        begins = store_key(b"", db) + prefix
         listed = await self._kv.list_page(begins, after=after or None, limit=limit, values=values)
         rows = list(listed.rows)
         go_on = rows[-1].key if rows and listed.token else b""
@@ -91,11 +91,11 @@ class KeyspaceScanner:
             elif (count := integer(args[at + 1])) < 1:
                 raise ErrorReply(SYNTAX)
             at += 2
-        prefix, matches = literal(pattern), matcher(pattern).fullmatch
+        prefix, matches = literal_prefix(pattern), matcher(pattern).fullmatch
         limit = min(max(count, SCANNED_MIN), PAGE_ROWS_MAX)
         after = self._cursors.get(cursor, b"")  # a forgotten one begins anew
         rows, after = await self.page(db, after, prefix, limit, values=bool(kind))
-        cut = len(name_of(b"", db))
+        cut = len(store_key(b"", db))
         found: list[Reply] = [
             row.key[cut:]
             for row in rows
@@ -115,10 +115,10 @@ class KeyspaceScanner:
         return self._last
 
     async def keys(self, db: int, args: Sequence[bytes]) -> Reply:
-        cut, matches = len(name_of(b"", db)), matcher(args[0]).fullmatch
+        cut, matches = len(store_key(b"", db)), matcher(args[0]).fullmatch
         found: list[Reply] = []
         size = 0
-        async for names in self.names(db, literal(args[0])):
+        async for names in self.names(db, literal_prefix(args[0])):
             more = [name[cut:] for name in names if matches(name[cut:])]
             found += more
             size += sum(map(len, more))
@@ -133,8 +133,8 @@ class KeyspaceScanner:
 
     async def randomkey(self, db: int, args: Sequence[bytes]) -> Reply:
         """One of a thousand that follow a place drawn by chance."""
-        cut = len(name_of(b"", db))
-        for place in (name_of(b"%c" % self._rng.randrange(32, 127), db), b""):
+        cut = len(store_key(b"", db))
+        for place in (store_key(b"%c" % self._rng.randrange(32, 127), db), b""):
             rows, after = await self.page(db, place, b"", PAGE_ROWS_MAX)
             while after and not rows:  # all were pieces, or of other databases
                 rows, after = await self.page(db, after, b"", PAGE_ROWS_MAX)
@@ -174,19 +174,19 @@ class KeyspaceScanner:
         try:
             async for names in self.names(db):
                 await asyncio.gather(*[self._kv.delete(name) for name in names])
-            await sweep(self._kv, b"{" + name_of(b"", db))
+            await sweep(self._kv, b"{" + store_key(b"", db))
         except (Unavailable, Overloaded) as error:  # these would say that nothing was done
             raise OutcomeUnknown(f"some keys may have been deleted, then: {error}") from error
 
 
-def check_rights(command: str, db: int, who: Identity) -> None:
+def check_permissions(command: str, db: int, who: Identity) -> None:
     """The cluster judges each key. But a flush that it refused half way would have deleted some.
 
     Raises:
         NotAllowed: the command needs all keys, and the user has not got them.
     """
     if command in ("flushdb", "flushall") and not who.operates:
-        begins = name_of(b"", db if command == "flushdb" else 0)
+        begins = store_key(b"", db if command == "flushdb" else 0)
         if not begins.startswith(who.writes):
             raise denial_message(who.name, "write every key")
 
@@ -196,7 +196,7 @@ def _check_flush(args: Sequence[bytes]) -> None:
         raise ErrorReply(SYNTAX)
 
 
-def literal(pattern: bytes) -> bytes:
+def literal_prefix(pattern: bytes) -> bytes:
     """What each match begins with."""
     found = re.match(rb"[^*?\[\\]*", pattern)
     assert found is not None, "it may be empty"

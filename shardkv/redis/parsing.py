@@ -10,8 +10,8 @@ from shardkv.limits import KIB, MIB
 WORDS_MAX: Final = 131_072
 LINE_BYTES_MAX: Final = 64 * KIB
 REQUEST_BYTES_MAX: Final = 8 * MIB
-STRANGER_WORDS_MAX: Final = 10
-STRANGER_BYTES_MAX: Final = 16 * KIB
+UNAUTHENTICATED_WORDS_MAX: Final = 10
+UNAUTHENTICATED_BYTES_MAX: Final = 16 * KIB
 """Of a client that has not said who it is, where that is asked."""
 NUMBER_BYTES_MAX: Final = 32
 SPLIT_BYTES_MAX: Final = 256 * KIB
@@ -109,7 +109,7 @@ class Parser:
         count = _count(data[at + 1 : end])
         if count is None or count > WORDS_MAX:
             raise MalformedRequest("invalid multibulk length")
-        if self.is_strange and count > STRANGER_WORDS_MAX:
+        if self.is_strange and count > UNAUTHENTICATED_WORDS_MAX:
             self.stalled = "unauthenticated multibulk length"
             return -1
         self._left = max(count, 0)
@@ -127,7 +127,7 @@ class Parser:
         length = _count(data[at + 1 : end])
         if length is None or length < 0:
             raise MalformedRequest("invalid bulk length")
-        if self.is_strange and length > STRANGER_BYTES_MAX:
+        if self.is_strange and length > UNAUTHENTICATED_BYTES_MAX:
             self.stalled = "unauthenticated bulk length"
             return -1
         if self._size + length > REQUEST_BYTES_MAX:

@@ -20,10 +20,10 @@ from shardkv.client.clerk import Clerk
 from shardkv.errors import Closed, NotAllowed, ShardKVError
 from shardkv.limits import MIB
 from shardkv.redis.data.matching import matcher
-from shardkv.redis.data.pubsub_messages import beginning, channel_of, prefix_of, text_of
+from shardkv.redis.data.pubsub_messages import channel_of, message_key_prefix, prefix_of, text_of
 from shardkv.redis.data.replies import Encoded, ErrorReply, Push, Reply, encode
-from shardkv.redis.errors import refusal
-from shardkv.redis.keyspace_commands import literal
+from shardkv.redis.errors import error_reply_for
+from shardkv.redis.keyspace_commands import literal_prefix
 
 UNSENT_BYTES_MAX: Final = 32 * MIB
 """A subscriber that has not read so much is closed."""
@@ -63,7 +63,11 @@ class Topic(NamedTuple):
     @property
     def prefix(self) -> bytes:
         """What the keys of all its messages begin with."""
-        return beginning(literal(self.name)) if self.is_pattern else prefix_of(self.name)
+        return (
+            message_key_prefix(literal_prefix(self.name))
+            if self.is_pattern
+            else prefix_of(self.name)
+        )
 
 
 class SubscriberCounts:
@@ -306,7 +310,7 @@ class Channels:
         heard = (*source.channels.values(), *source.patterns.values())
         for subscriber in dict.fromkeys([each for some in heard for each in some]):
             subscriber.leave()
-            subscriber.end(refusal(source.failure))
+            subscriber.end(error_reply_for(source.failure))
 
 
 def _encoded(pushes: Sequence[Push]) -> Encoded:

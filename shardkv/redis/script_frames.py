@@ -40,7 +40,7 @@ def decode_calls(
     return [Call(*call) for call in asked], seen, now, watched
 
 
-def encode_ran(ran: RunResult) -> bytes:
+def encode_result(ran: RunResult) -> bytes:
     answers = [(encode(answer, 2), encode(answer, 3)) for answer in ran.answers]
     writes = [(_WRITES[type(write)], *map(_plain, write)) for write in ran.writes]
     return msgpack.packb((answers, ran.missing, ran.is_whole, [*map(tuple, ran.checks)], writes))
@@ -55,7 +55,7 @@ def encode_refusal(refused: ErrorReply) -> bytes:
     return msgpack.packb(refused.text.encode("utf-8", "surrogateescape"))
 
 
-def decode_ran(data: bytes) -> RunResult:
+def decode_result(data: bytes) -> RunResult:
     """Raises ErrorReply where the process said so."""
     found = msgpack.unpackb(data, strict_map_key=False)
     if isinstance(found, bytes):

@@ -9,8 +9,8 @@ from shardkv.limits import MIB
 from shardkv.redis.commands import lua  # or it is told at once that there is no Lua
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import Rows
-from shardkv.redis.executor import carried_out
-from shardkv.redis.script_frames import HEAD, decode_calls, encode_ran, encode_refusal
+from shardkv.redis.executor import execute_calls
+from shardkv.redis.script_frames import HEAD, decode_calls, encode_refusal, encode_result
 
 MEMORY_BYTES_MAX: Final = 1024 * MIB
 """Of addresses: what the libraries take, and the values and answers of a run."""
@@ -26,17 +26,17 @@ def main() -> None:
     lua.prepare()
     while head := requests.read(HEAD.size):
         (size,) = HEAD.unpack(head)
-        answer = ran(requests.read(size))
+        answer = run_request(requests.read(size))
         answers.write(HEAD.pack(len(answer)) + answer)
         answers.flush()
         lua.prepare()
 
 
-def ran(request: bytes) -> bytes:
+def run_request(request: bytes) -> bytes:
     calls, seen, now, watched = decode_calls(request)
     rows = Rows(seen, now)
     try:
-        return encode_ran(rows.ran(carried_out(calls, rows), watched))
+        return encode_result(rows.ran(execute_calls(calls, rows), watched))
     except ErrorReply as refused:
         return encode_refusal(refused)
 

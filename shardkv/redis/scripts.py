@@ -21,7 +21,7 @@ from shardkv.limits import MIB
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import ReadRow, RunResult
-from shardkv.redis.script_frames import HEAD, decode_ran, encode_calls
+from shardkv.redis.script_frames import HEAD, decode_result, encode_calls
 from shardkv.settings import sources
 
 SECONDS_MAX: Final = 5.0
@@ -72,7 +72,7 @@ class Scripts:
             ErrorReply: they took too long, or are no commands of one transaction.
         """
         request = encode_calls([self._spelled(call) for call in calls], seen, now, watched)
-        return decode_ran(await self._helpers.ask(self._user, request))
+        return decode_result(await self._helpers.ask(self._user, request))
 
     def _spelled(self, call: Call) -> Call:
         """The command with a script's text in the place of its hash."""

@@ -17,9 +17,9 @@ from typing import Final
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotAllowed, ShardKVError, VersionMismatch
 from shardkv.file_errors import IsAFile
-from shardkv.redis.data.list_segments import parsed, piece_name
+from shardkv.redis.data.list_segments import parse_piece_name, piece_name
 from shardkv.redis.data.long_list import List
-from shardkv.redis.data.values import CorruptValue, loaded
+from shardkv.redis.data.values import CorruptValue, decode_value
 
 log = logging.getLogger("shardkv.redis")
 SWEEP_SECONDS: Final = 3600.0
@@ -29,15 +29,17 @@ SWEEPER: Final = b"\0\xffsweeper"
 DELETED_AT_ONCE: Final = 256
 
 
-async def keep_sweeping(kv: Clerk) -> None:
+async def sweep_forever(kv: Clerk) -> None:
     """For ever. Of all gateways one sweeps an hour, as a user who may write every key."""
     while True:
         await asyncio.sleep(kv.rng.uniform(0.5, 1) * SECOND_LOOK_SECONDS)
         try:
             await kv.put(SWEEPER, b"", if_version=0, ttl=SWEEP_SECONDS)
-            if suspects := set(await left_over(kv, b"{")):
+            if suspects := set(await find_orphans(kv, b"{")):
                 await asyncio.sleep(SECOND_LOOK_SECONDS)
-                await delete(kv, [name for name in await left_over(kv, b"{") if name in suspects])
+                await delete(
+                    kv, [name for name in await find_orphans(kv, b"{") if name in suspects]
+                )
         except (VersionMismatch, NotAllowed):  # it is somebody else's job
             continue
         except ShardKVError as error:
@@ -47,7 +49,7 @@ async def keep_sweeping(kv: Clerk) -> None:
 async def sweep(kv: Clerk, prefix: bytes) -> None:
     """Delete what is left over below this prefix, if this user may."""
     with suppress(NotAllowed):
-        await delete(kv, await left_over(kv, prefix))
+        await delete(kv, await find_orphans(kv, prefix))
 
 
 async def delete(kv: Clerk, names: Sequence[bytes]) -> None:
@@ -55,11 +57,11 @@ async def delete(kv: Clerk, names: Sequence[bytes]) -> None:
         await asyncio.gather(*[kv.delete(name) for name in names[at : at + DELETED_AT_ONCE]])
 
 
-async def left_over(kv: Clerk, prefix: bytes) -> list[bytes]:
+async def find_orphans(kv: Clerk, prefix: bytes) -> list[bytes]:
     """Pieces and homes with this prefix that no list has."""
     homes: dict[bytes, list[int]] = {}
     async for row in kv.list(prefix):
-        if (found := parsed(row.key)) is not None:
+        if (found := parse_piece_name(row.key)) is not None:
             home, number = found
             homes.setdefault(home, []).extend(() if number is None else (number,))
     names: list[bytes] = []
@@ -74,7 +76,7 @@ async def _left_at(kv: Clerk, home: bytes, numbers: Sequence[int]) -> list[bytes
     value = None
     if said.value:
         with suppress(IsAFile):
-            value = loaded((await kv.get_living(said.value)).value or b"")
+            value = decode_value((await kv.get_living(said.value)).value or b"")
     if isinstance(value, CorruptValue):  # a newer gateway may know it
         return []
     if isinstance(value, List) and value.home == home:

@@ -447,7 +447,7 @@ LOGINS: Final[Mapping[str, tuple[Callable[["Connection", Args], Awaitable[Reply]
     "auth": (auth, -2),
     "hello": (hello, -1),
 }
-FOR_STRANGERS: Final = frozenset({"auth", "hello", "quit", "reset"})
+NO_AUTH_COMMANDS: Final = frozenset({"auth", "hello", "quit", "reset"})
 WHILE_LOADING: Final = frozenset({"client", "command", "config", "echo", "info", "select", "time"})
 """What clients send when they connect. PING is not among them: probes go by it."""
 TRANSACTIONS: Final[Mapping[str, int]] = {

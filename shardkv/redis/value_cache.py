@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from shardkv.limits import MIB
 from shardkv.redis.data.rows import ReadRow
 
-REMEMBERED_BYTES_MAX: Final = 64 * MIB
+CACHE_BYTES_MAX: Final = 64 * MIB
 OBJECT_BYTES: Final = 500
 """What a value takes in memory, however small, ..."""
 WEIGHT: Final = 4
@@ -31,7 +31,7 @@ class CacheEntry(NamedTuple):
 class ValueCache:
     """The values used last, by their names in the store."""
 
-    def __init__(self, bytes_max: int = REMEMBERED_BYTES_MAX) -> None:
+    def __init__(self, bytes_max: int = CACHE_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
         self._bytes = 0
         self._known: OrderedDict[bytes, CacheEntry] = OrderedDict()

@@ -27,12 +27,12 @@ from shardkv.client.clerk import Clerk
 from shardkv.errors import Closed, Overloaded, ShardKVError, Unavailable
 from shardkv.redis.batching import CommandBatcher, Request, names_of
 from shardkv.redis.commands.arguments import Args, integer
-from shardkv.redis.commands.blocking import KINDS, WouldBlock, undoing
+from shardkv.redis.commands.blocking import KINDS, WouldBlock, undo_command
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply, Reply
-from shardkv.redis.data.rows import BlockingAttempt, name_of
+from shardkv.redis.data.rows import BlockingAttempt, store_key
 from shardkv.redis.data.stream import Stream
-from shardkv.redis.errors import refusal
+from shardkv.redis.errors import error_reply_for
 
 log = logging.getLogger("shardkv.redis")
 WOKEN_AT_ONCE: Final = 8
@@ -157,7 +157,7 @@ class Waiters:
             return found
         waiter.call = waiter.call._replace(args=found.again, look=BlockingAttempt.AGAIN)
         waiter.empty = found.empty
-        self._enter(waiter, [name_of(key, waiter.call.db) for key in found.keys], before)
+        self._enter(waiter, [store_key(key, waiter.call.db) for key in found.keys], before)
         self._waiting[client] = waiter
         timer = found.seconds and self._loop.call_at(begun + found.seconds, waiter.end)
         try:
@@ -210,7 +210,7 @@ class Waiters:
     async def _put_back(self, call: Call, serving: "asyncio.Task[Reply]") -> None:
         """Undo what was taken for a client that has gone meanwhile."""
         try:
-            if words := undoing(call.name, call.args, await serving):
+            if words := undo_command(call.name, call.args, await serving):
                 answers = await self._rounds.run([Call(words[0].decode(), words[1:], call.db)])
                 if answers and isinstance(answers[0], ErrorReply):
                     raise answers[0]
@@ -270,7 +270,7 @@ class Waiters:
         except ShardKVError as error:  # the user may not, or no more
             for waiters in line.kinds.values():
                 for waiter in waiters:
-                    waiter.empty = refusal(error)
+                    waiter.empty = error_reply_for(error)
                     waiter.end()
             self._forget(line)
 

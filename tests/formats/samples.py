@@ -67,7 +67,7 @@ from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import ROWS_DONE, TOKEN_BYTES, IdempotencyKey, changes_cursor
 from shardkv.redis.data import list_segments
 from shardkv.redis.data import pubsub_messages as published
-from shardkv.redis.data.values import MARK, loaded, packed
+from shardkv.redis.data.values import MARK, decode_value, pack_effects
 from shardkv.statemachine import rows, two_phase_commit
 from shardkv.statemachine.key_history import KeyHistory
 from shardkv.statemachine.phases import Phase
@@ -563,13 +563,13 @@ def _on_disk() -> dict[str, Sample]:
         ),
         **{
             f"value of the Redis protocol: {kind}": (
-                MARK + packed(effects), lambda raw: [*loaded(raw).anew()], EFFECTS[kind][1]
+                MARK + pack_effects(effects), lambda raw: [*decode_value(raw).anew()], EFFECTS[kind][1]
             )
             for kind, (effects, _) in EFFECTS.items()
         },
         "name of a piece of a long list": (
             list_segments.piece_name(list_segments.homes_of(b"q") + b"00000000000000ff", 7),
-            list_segments.parsed,
+            list_segments.parse_piece_name,
             (b"{q}/list/00000000000000ff", 7),
         ),
         "key of a published message": (

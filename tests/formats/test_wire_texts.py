@@ -233,7 +233,7 @@ def test_the_problem_types_that_the_web_ui_compares() -> None:
     ],
 )
 def test_the_redis_code_of_a_store_error(error: errors.ShardKVError, code: str) -> None:
-    assert str(redis_errors.refusal(error)).startswith(f"{code} ")
+    assert str(redis_errors.error_reply_for(error)).startswith(f"{code} ")
 
 
 def test_the_redis_code_while_the_cluster_is_unreachable() -> None:

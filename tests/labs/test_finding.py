@@ -9,9 +9,9 @@ import pytest
 from labrpc.sim.labnet import LabNetwork, LabServer
 from labs.harness import finding
 from labs.harness.edition import LabFailure, run_lab
-from labs.harness.habits import habits
+from labs.harness.habits import lint_source
 from labs.harness.storm import CALLS_MAX, StormGuard
-from labs.harness.telling import apart
+from labs.harness.telling import format_difference
 from simulator.page.record import Kind, Recorder, Role
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -51,7 +51,7 @@ def test_what_it_began_with_is_told_too() -> None:
     ],
 )
 def test_values_that_differ_late_are_shown_where_they_do(one: object, other: object) -> None:
-    left, right = apart(one, other)
+    left, right = format_difference(one, other)
 
     assert left != right
     assert max(len(left), len(right)) < 80
@@ -69,7 +69,7 @@ def test_a_mistake_of_the_class_is_named_by_its_line() -> None:
     with pytest.raises(Exception) as failure:
         run_lab(main(), seed="1", test="t")
 
-    told = finding.told(failure.value)
+    told = finding.describe_error(failure.value)
     assert told.startswith("KeyError in test_finding.py, line ") and told.endswith(": 'votes'")
     assert "handler()" in told
 
@@ -148,7 +148,7 @@ def test_every_check_of_the_raft_labs_tester_has_a_hint() -> None:
     ],
 )
 def test_a_habit_that_virtual_time_does_not_bear_is_named(source: str, told: str) -> None:
-    (habit,) = habits(source)
+    (habit,) = lint_source(source)
 
     assert habit.told("x.py").startswith(told)
 
@@ -156,9 +156,9 @@ def test_a_habit_that_virtual_time_does_not_bear_is_named(source: str, told: str
 def test_what_the_interface_asks_for_is_no_habit() -> None:
     """Nor is a name that only looks like one."""
     source = "import random\nr = random.Random(1)\nr.random()\nself.rng.uniform(1, 2)\nloop.time()"
-    assert habits(source) == []
-    assert habits("def time(): ...\ntime()") == []
-    assert habits((ROOT / "docs/examples/compact_raft.py").read_text()) == []
+    assert lint_source(source) == []
+    assert lint_source("def time(): ...\ntime()") == []
+    assert lint_source((ROOT / "docs/examples/compact_raft.py").read_text()) == []
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from labs.harness.edition import Edition
-from labs.harness.kv_history import Call, OpKind, judge_calls
+from labs.harness.kv_history import Call, OpKind, check_history
 from labs.kv import Err
 from simulator.history import Kind, Operation
 from simulator.linearizability import (
@@ -370,10 +370,10 @@ def test_versioned(legal: bool, calls: list[Call]) -> None:
 
 def judge_as(edition: Edition, legal: bool, calls: list[Call]) -> None:
     if legal:
-        judge_calls(calls, edition)
+        check_history(calls, edition)
     else:
         with pytest.raises(NotLinearizable, match="no legal order"):
-            judge_calls(calls, edition)
+            check_history(calls, edition)
 
 
 def test_many_appends_side_by_side_are_decided() -> None:
@@ -387,4 +387,4 @@ def test_many_appends_side_by_side_are_decided() -> None:
     order = sorted(calls, key=lambda call: rng.uniform(call.began, call.ended))
     read = asked(GET, at=(1_000, 1_001), saw="".join(call.value for call in order))
 
-    judge_calls([*calls, read], Edition.E2024)
+    check_history([*calls, read], Edition.E2024)

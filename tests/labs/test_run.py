@@ -15,7 +15,7 @@ from labs.__main__ import main
 from labs.cli import impl
 from labs.cli.plugin import seeds
 from labs.harness.edition import plain_id
-from labs.harness.realtime import run_really
+from labs.harness.realtime import run_in_real_time
 from tests.support.seeds import some
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -353,10 +353,10 @@ def test_what_cannot_be_tested_is_told_in_one_line(
 
 
 def test_a_server_of_one_edition_runs_as_that_one() -> None:
-    assert impl.fit(RIGHT_KV, "kvraft", None) == (impl.KVRAFT, None)
-    assert impl.fit(RIGHT_KV, "kvraft", "2024") == (impl.KVRAFT, "2024")
-    assert impl.fit(RIGHT_KV, "4A", None) == (impl.KVRAFT, "2024")
-    assert impl.fit(RIGHT, "raft", None) == (impl.RAFT, None)
+    assert impl.applicable_tests(RIGHT_KV, "kvraft", None) == (impl.KVRAFT, None)
+    assert impl.applicable_tests(RIGHT_KV, "kvraft", "2024") == (impl.KVRAFT, "2024")
+    assert impl.applicable_tests(RIGHT_KV, "4A", None) == (impl.KVRAFT, "2024")
+    assert impl.applicable_tests(RIGHT, "raft", None) == (impl.RAFT, None)
 
 
 @pytest.mark.release
@@ -376,7 +376,7 @@ def test_on_the_real_clock_a_failure_that_nobody_saw_fails_the_run() -> None:
         await asyncio.sleep(60)
 
     with pytest.raises(RuntimeError, match=r"^ValueError.*no number.* in .*test_run\.py, line"):
-        run_really(main())
+        run_in_real_time(main())
 
 
 def test_seeds_are_counted_up() -> None:

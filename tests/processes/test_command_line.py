@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.redis.data.values import MARK, packed
+from shardkv.redis.data.values import MARK, pack_effects
 from tests.support.processes import PROGRAM, Cluster, environment, running
 from tests.support.seeds import some
 from tests.support.terminal import Terminal
@@ -99,7 +99,7 @@ def test_a_terminal_is_shown_text_and_no_photo(cluster: Cluster) -> None:
     assert b"JFIF" not in shown("photo")
     assert cluster.cli("get", "photo").out == photo
 
-    user = MARK + packed([("HSET", b"name", b"Ada"), ("HSET", b"visits", b"4")])
+    user = MARK + pack_effects([("HSET", b"name", b"Ada"), ("HSET", b"visits", b"4")])
     assert cluster.cli("put", "user", "-", stdin=user).status == 0
     assert shown("user") == b"HSET name Ada\r\nHSET visits 4\r\n"
     assert cluster.cli("get", "user").out == user

@@ -9,8 +9,8 @@ from shardkv.redis.data.pubsub_messages import MESSAGES
 from shardkv.redis.data.replies import encode
 from shardkv.redis.data.rows import ReadRow, Rows
 from shardkv.redis.data.structures import Value
-from shardkv.redis.data.values import CorruptValue, loaded
-from shardkv.redis.executor import carried_out, to_read
+from shardkv.redis.data.values import CorruptValue, decode_value
+from shardkv.redis.executor import execute_calls, keys_to_read
 from shardkv.types import Append, Delete, Put
 
 
@@ -37,13 +37,13 @@ class Keys:
     def run(self, *calls: Call) -> list[Any]:
         """Run commands as one transaction."""
         seen: dict[bytes, ReadRow] = {}
-        wanted = to_read(calls, {})
+        wanted = keys_to_read(calls, {})
         while True:
             for name in wanted:
                 data = self.stored.get(name)
                 seen[name] = ReadRow(data, 0 if data is None else 1, None)
             rows = Rows(seen, self.now)
-            answers = carried_out(calls, rows)
+            answers = execute_calls(calls, rows)
             if not (wanted := rows.missing):
                 break
         for write in rows.commit({})[1]:
@@ -61,7 +61,9 @@ class Keys:
             if is_piece(name):
                 continue
             left = rows.get(name)
-            assert left is not None and parts(left.value) == parts(loaded(self.stored[name])), calls
+            assert left is not None and parts(left.value) == parts(
+                decode_value(self.stored[name])
+            ), calls
         return answers
 
 

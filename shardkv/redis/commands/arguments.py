@@ -26,8 +26,8 @@ __all__ = [
     "integer",
     "number",
     "number_of_keys",
-    "scanned",
-    "some_of",
+    "random_members",
+    "scan_reply",
     "span",
 ]
 
@@ -80,7 +80,7 @@ def number_of_keys(args: Args) -> tuple[Args, Args]:
     return args[1 : count + 1], args[count + 1 :]
 
 
-def some_of(rng: Random, members: Sequence[bytes], count: int | None) -> list[bytes]:
+def random_members(rng: Random, members: Sequence[bytes], count: int | None) -> list[bytes]:
     """Members picked at random: one if `count` is None, else so many different ones; if it is
     negative the same may come again.
 
@@ -102,7 +102,7 @@ def some_of(rng: Random, members: Sequence[bytes], count: int | None) -> list[by
     raise ErrorReply(f"ERR value is out of range: the answer to {count} would be too long")
 
 
-def scanned(members: Collection[bytes], args: Args) -> list[bytes]:
+def scan_reply(members: Collection[bytes], args: Args) -> list[bytes]:
     """What `HSCAN`, `SSCAN` and `ZSCAN` tell: everything at once, as Redis does for small values.
 
     Args:

@@ -46,10 +46,10 @@ def may_wait(name: str, args: Args) -> bool:
 
 def keys_of(name: str, args: Args) -> Args:
     """The keys of a command that reads streams, which stand at no fixed place; else none."""
-    return streams.reading(args, name.upper()).keys if KINDS.get(name) is Stream else ()
+    return streams.parse_read_options(args, name.upper()).keys if KINDS.get(name) is Stream else ()
 
 
-def undoing(name: str, args: Args, reply: Reply) -> list[bytes]:
+def undo_command(name: str, args: Args, reply: Reply) -> list[bytes]:
     """The command that puts back what this one took. There is none where it took nothing, or where
     that is still in the store: in another list, or pending in a stream."""
     if type(reply) is not list or KINDS[name] is Stream:
@@ -59,7 +59,7 @@ def undoing(name: str, args: Args, reply: Reply) -> list[bytes]:
         pairs = taken[0] if name == "bzmpop" else [taken]
         return [b"zadd", key, b"NX", *[w for text, score in pairs for w in (b"%r" % score, text)]]
     if name == "blmpop":
-        is_first = lists.several(args[1:], (b"LEFT", b"RIGHT"))[1]
+        is_first = lists.parse_mpop_args(args[1:], (b"LEFT", b"RIGHT"))[1]
         return [b"lpush" if is_first else b"rpush", key, *reversed(taken[0])]
     return [b"lpush" if name == "blpop" else b"rpush", key, *taken]
 
@@ -94,11 +94,11 @@ def _first(
 
 
 def blpop(rows: Rows, args: Args) -> Reply:
-    return _first(rows, args, List, lambda key: lists.popped(rows, key, is_first=True))
+    return _first(rows, args, List, lambda key: lists.pop_items(rows, key, is_first=True))
 
 
 def brpop(rows: Rows, args: Args) -> Reply:
-    return _first(rows, args, List, lambda key: lists.popped(rows, key, is_first=False))
+    return _first(rows, args, List, lambda key: lists.pop_items(rows, key, is_first=False))
 
 
 def bzpopmin(rows: Rows, args: Args) -> Reply:
@@ -110,7 +110,7 @@ def bzpopmax(rows: Rows, args: Args) -> Reply:
 
 
 def _member(rows: Rows, key: bytes, is_lowest: bool) -> list[Reply] | None:
-    found = sorted_sets.popped(rows, key, is_lowest)
+    found = sorted_sets.pop_members(rows, key, is_lowest)
     return None if found is None else [*found[0]]
 
 
@@ -155,7 +155,7 @@ def _several(
 
 
 def xread(rows: Rows, args: Args) -> Reply:
-    wanted = streams.reading(args, "XREAD")
+    wanted = streams.parse_read_options(args, "XREAD")
     usable = _usable(rows, wanted.keys, Stream)
     asked = args
     if len(usable) < len(wanted.keys):
@@ -164,11 +164,13 @@ def xread(rows: Rows, args: Args) -> Reply:
     found = streams.xread(rows, asked) if usable else NULL_ARRAY
     if wanted.block is None or not isinstance(found, NullArray):
         return found
-    raise WouldBlock(wanted.keys, wanted.block / 1000 or None, found, streams.settled(rows, args))
+    raise WouldBlock(
+        wanted.keys, wanted.block / 1000 or None, found, streams.resolve_last_ids(rows, args)
+    )
 
 
 def xreadgroup(rows: Rows, args: Args) -> Reply:
-    wanted = streams.reading(args, "XREADGROUP")
+    wanted = streams.parse_read_options(args, "XREADGROUP")
     if len(_usable(rows, wanted.keys, Stream)) < len(wanted.keys):
         raise ErrorReply("UNBLOCKED the stream key no longer exists")
     found = streams.xreadgroup(rows, args)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from shardkv.redis.commands.arguments import SYNTAX, Args, integer, number
-from shardkv.redis.commands.sorted_sets import leading, zadd
+from shardkv.redis.commands.sorted_sets import split_options, zadd
 from shardkv.redis.data.replies import NULL_ARRAY, ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.structures import SortedSet
@@ -32,14 +32,14 @@ class Coordinates(NamedTuple):
 # Scores
 
 
-def score_of(place: Coordinates, latitude_max: float = LATITUDE_MAX) -> int:
+def encode_score(place: Coordinates, latitude_max: float = LATITUDE_MAX) -> int:
     """The bits of both coordinates in turn, from the highest on."""
     x = int((place.longitude + LONGITUDE_MAX) / (2 * LONGITUDE_MAX) * (1 << BITS))
     y = int((place.latitude + latitude_max) / (2 * latitude_max) * (1 << BITS))
     return _spread(x) << 1 | _spread(y)
 
 
-def place_of(score: float) -> Coordinates:
+def decode_score(score: float) -> Coordinates:
     """The middle of the field that a score names."""
     bits = int(score) if 0 <= score < 1 << (2 * BITS) else 0
     x, y = _gathered(bits >> 1), _gathered(bits)
@@ -173,19 +173,20 @@ def _scores(rows: Rows, key: bytes) -> dict[bytes, float]:
 
 def geoadd(rows: Rows, args: Args) -> Reply:
     key, *words = args
-    options, words = leading(words, (b"NX", b"XX", b"CH"))
+    options, words = split_options(words, (b"NX", b"XX", b"CH"))
     if not words or len(words) % 3 or {b"NX", b"XX"} <= options:
         raise ErrorReply(SYNTAX)
     given: list[bytes] = []
     for at in range(0, len(words), 3):
-        given += [b"%d" % score_of(_place(words[at], words[at + 1])), words[at + 2]]
+        given += [b"%d" % encode_score(_place(words[at], words[at + 1])), words[at + 2]]
     return zadd(rows, (key, *options, *given))
 
 
 def geopos(rows: Rows, args: Args) -> Reply:
     scores = _scores(rows, args[0])
     return [
-        list(place_of(scores[member])) if member in scores else NULL_ARRAY for member in args[1:]
+        list(decode_score(scores[member])) if member in scores else NULL_ARRAY
+        for member in args[1:]
     ]
 
 
@@ -196,7 +197,7 @@ def geohash(rows: Rows, args: Args) -> Reply:
 
 def _hash(score: float) -> bytes:
     """The usual text, for which latitudes reach to the poles."""
-    bits = score_of(place_of(score), 90.0)
+    bits = encode_score(decode_score(score), 90.0)
     places = [(bits >> (2 * BITS - 5 * at)) & 31 for at in range(1, 11)]
     return "".join([LETTERS[place] for place in [*places, 0]]).encode()
 
@@ -209,7 +210,7 @@ def geodist(rows: Rows, args: Args) -> Reply:
     scores = _scores(rows, key)
     if one not in scores or other not in scores:
         return None
-    return b"%.4f" % (distance(place_of(scores[one]), place_of(scores[other])) / unit)
+    return b"%.4f" % (distance(decode_score(scores[one]), decode_score(scores[other])) / unit)
 
 
 # Searches
@@ -261,7 +262,7 @@ class GeoSearchOptions:
             for score, member in value.order[value.before(low, False) : value.before(high, False)]:
                 if self.takes_any and len(found) == self.count:
                     break
-                meters = self.meters(place_of(score))
+                meters = self.meters(decode_score(score))
                 if meters is not None:
                     found.append(GeoMatch(meters, member, score))
         if self.order or (self.count and not self.takes_any):
@@ -280,7 +281,7 @@ class GeoSearchOptions:
         if b"WITHHASH" in self.tells:
             told.append(int(found.score))
         if b"WITHCOORD" in self.tells:
-            told.append(list(place_of(found.score)))
+            told.append(list(decode_score(found.score)))
         return told
 
 
@@ -296,7 +297,7 @@ def _size(text: bytes, name: str) -> float:
 def _member(scores: dict[bytes, float], member: bytes) -> Coordinates:
     if member not in scores:
         raise ErrorReply("ERR could not decode requested zset member")
-    return place_of(scores[member])
+    return decode_score(scores[member])
 
 
 def _options(

@@ -3,8 +3,8 @@
 from decimal import Decimal
 
 from shardkv.limits import INTEGER_MAX
-from shardkv.redis.commands.arguments import Args, integer, scanned, some_of
-from shardkv.redis.commands.strings import added, decimal
+from shardkv.redis.commands.arguments import Args, integer, random_members, scan_reply
+from shardkv.redis.commands.strings import add_decimals, decimal
 from shardkv.redis.data.replies import OK, ErrorReply, Pairs, Reply
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.structures import Hash
@@ -101,7 +101,7 @@ def hincrbyfloat(rows: Rows, args: Args) -> Reply:
     if not more.is_finite():
         raise ErrorReply("ERR value is NaN or Infinity")
     old = hget(rows, (key, field))
-    total = added(
+    total = add_decimals(
         Decimal(0) if old is None else decimal(old, "ERR hash value is not a float"), more
     )
     hset(rows, (key, field, total))
@@ -115,7 +115,7 @@ def hrandfield(rows: Rows, args: Args) -> Reply:
     if len(words) > 1 and not with_values:
         raise ErrorReply("ERR syntax error")
     fields: dict[bytes, bytes] = hgetall(rows, args)
-    picked = some_of(rows.rng, list(fields), count)
+    picked = random_members(rows.rng, list(fields), count)
     if count is None:
         return picked[0] if picked else None
     return Pairs([(field, fields[field]) for field in picked]) if with_values else picked
@@ -123,4 +123,4 @@ def hrandfield(rows: Rows, args: Args) -> Reply:
 
 def hscan(rows: Rows, args: Args) -> Reply:
     fields: dict[bytes, bytes] = hgetall(rows, args)
-    return [b"0", [text for field in scanned(fields, args) for text in (field, fields[field])]]
+    return [b"0", [text for field in scan_reply(fields, args) for text in (field, fields[field])]]

@@ -2,11 +2,11 @@
 
 from copy import deepcopy
 
-from shardkv.redis.commands.strings import SYNTAX, Args, integer, moment
+from shardkv.redis.commands.strings import SYNTAX, Args, expiry_time, integer
 from shardkv.redis.data.replies import OK, ErrorReply, Reply, SimpleString
 from shardkv.redis.data.rows import DATABASES, CachedRow, Rows
 from shardkv.redis.data.structures import Hash, Set, SortedSet, Value
-from shardkv.redis.data.values import packed, type_of
+from shardkv.redis.data.values import pack_effects, type_of
 
 BAD_DATABASE = "ERR DB index is out of range"
 SAME = "ERR source and destination objects are the same"
@@ -120,7 +120,7 @@ def _expire(rows: Rows, args: Args, unit: bytes, command: str) -> int:
         raise ErrorReply("ERR NX and XX, GT or LT options at the same time are not compatible")
     if {b"GT", b"LT"} <= options:
         raise ErrorReply("ERR GT and LT options at the same time are not compatible")
-    ends = moment(unit, integer(text), rows.now, command)
+    ends = expiry_time(unit, integer(text), rows.now, command)
     kept = rows.get(key)
     if kept is None or not _lets(options, kept, ends):
         return 0
@@ -203,7 +203,7 @@ def memory(rows: Rows, args: Args) -> Reply:
     if kept is None:
         return None
     value = kept.value
-    return len(args[1]) + len(value if isinstance(value, bytes) else packed(value.anew()))
+    return len(args[1]) + len(value if isinstance(value, bytes) else pack_effects(value.anew()))
 
 
 def encoding_of(value: bytes | Value) -> bytes:

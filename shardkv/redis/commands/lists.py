@@ -54,13 +54,13 @@ def _pop(rows: Rows, args: Args, is_first: bool) -> Reply:
     count = integer(words[0], POSITIVE) if words else 1
     if count < 0:
         raise ErrorReply(POSITIVE)
-    found = popped(rows, key, is_first, count)
+    found = pop_items(rows, key, is_first, count)
     if words:
         return NULL_ARRAY if found is None else found
     return found[0] if found else None
 
 
-def popped(rows: Rows, key: bytes, is_first: bool, count: int = 1) -> list[bytes] | None:
+def pop_items(rows: Rows, key: bytes, is_first: bool, count: int = 1) -> list[bytes] | None:
     """Take up to so many items from one end of a list; None if there is no list."""
     value = rows.of(key, List)
     if value is None:
@@ -192,14 +192,14 @@ def lmove(rows: Rows, args: Args) -> Reply:
     source, target, *ends = args
     if not {end.upper() for end in ends} <= {b"LEFT", b"RIGHT"}:
         raise ErrorReply(SYNTAX)
-    return moved(rows, source, target, ends[0].upper() == b"LEFT", ends[1].upper() == b"LEFT")
+    return move_item(rows, source, target, ends[0].upper() == b"LEFT", ends[1].upper() == b"LEFT")
 
 
 def rpoplpush(rows: Rows, args: Args) -> Reply:
-    return moved(rows, args[0], args[1], from_first=False, to_first=True)
+    return move_item(rows, args[0], args[1], from_first=False, to_first=True)
 
 
-def moved(
+def move_item(
     rows: Rows, source: bytes, target: bytes, from_first: bool, to_first: bool
 ) -> bytes | None:
     """Take an item from one end of a list, and put it to an end of the other; None if there is
@@ -207,22 +207,22 @@ def moved(
     if rows.of(source, List) is None:
         return None
     rows.of(target, List)  # refused before anything is done
-    found = popped(rows, source, from_first)
+    found = pop_items(rows, source, from_first)
     assert found, "a list has items"
     _push(rows, target, found, to_first)
     return found[0]
 
 
 def lmpop(rows: Rows, args: Args) -> Reply:
-    keys, is_first, count = several(args, (b"LEFT", b"RIGHT"))
+    keys, is_first, count = parse_mpop_args(args, (b"LEFT", b"RIGHT"))
     for key in keys:
-        found = popped(rows, key, is_first, count)
+        found = pop_items(rows, key, is_first, count)
         if found is not None:
             return [key, found]
     return NULL_ARRAY
 
 
-def several(args: Args, ends: tuple[bytes, bytes]) -> tuple[Args, bool, int]:
+def parse_mpop_args(args: Args, ends: tuple[bytes, bytes]) -> tuple[Args, bool, int]:
     """What `LMPOP` and `ZMPOP` are told: keys, whether to take from the first end, how many."""
     keys, words = number_of_keys(args)
     if not words or words[0].upper() not in ends:

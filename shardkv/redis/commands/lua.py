@@ -202,7 +202,7 @@ Find: TypeAlias = Callable[[str, int], tuple[Callable[[Rows, Args], Reply], bool
 Raises ErrorReply if there is none."""
 
 
-def evaluated(rows: Rows, args: Args, find: Find, *, may_write: bool) -> Reply:
+def eval_script(rows: Rows, args: Args, find: Find, *, may_write: bool) -> Reply:
     """The answer of a script.
 
     Args:
@@ -261,7 +261,7 @@ class Interpreter:
         )
 
     def run(self, rows: Rows, args: Args, find: Find, may_write: bool) -> Reply:
-        """See `evaluated`."""
+        """See `eval_script`."""
         text, *words = args
         count = integer(words[0])
         if count < 0:

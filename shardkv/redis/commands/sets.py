@@ -2,7 +2,14 @@
 
 from collections.abc import Sequence
 
-from shardkv.redis.commands.arguments import SYNTAX, Args, integer, number_of_keys, scanned, some_of
+from shardkv.redis.commands.arguments import (
+    SYNTAX,
+    Args,
+    integer,
+    number_of_keys,
+    random_members,
+    scan_reply,
+)
 from shardkv.redis.commands.lists import POSITIVE
 from shardkv.redis.data.replies import ErrorReply, Reply, SetReply
 from shardkv.redis.data.rows import Rows
@@ -75,7 +82,7 @@ def spop(rows: Rows, args: Args) -> Reply:
     count = integer(words[0], POSITIVE) if words else None
     if count is not None and count < 0:
         raise ErrorReply(POSITIVE)
-    picked = some_of(rows.rng, list(members(rows, key)), count)
+    picked = random_members(rows.rng, list(members(rows, key)), count)
     if picked:
         srem(rows, (key, *picked))
     if count is None:
@@ -88,20 +95,20 @@ def srandmember(rows: Rows, args: Args) -> Reply:
     if len(words) > 1:
         raise ErrorReply(SYNTAX)
     count = integer(words[0]) if words else None
-    picked = some_of(rows.rng, list(members(rows, key)), count)
+    picked = random_members(rows.rng, list(members(rows, key)), count)
     if count is None:
         return picked[0] if picked else None
     return picked
 
 
-def common(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
+def intersection(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
     """What all of these sets have."""
     rows.expect(keys)
     first, *others = sorted([members(rows, key) for key in dict.fromkeys(keys)], key=len)
     return [each for each in first if all(each in other for other in others)]
 
 
-def united(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
+def union(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
     """What any of these sets has."""
     rows.expect(keys)
     found: dict[bytes, None] = {}
@@ -110,35 +117,35 @@ def united(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
     return list(found)
 
 
-def left(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
+def difference(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
     """What the first of these sets has, and no other."""
     rows.expect(keys)
-    first, others = members(rows, keys[0]), set(united(rows, keys[1:]))
+    first, others = members(rows, keys[0]), set(union(rows, keys[1:]))
     return [each for each in first if each not in others]
 
 
 def sinter(rows: Rows, args: Args) -> Reply:
-    return SetReply(common(rows, args))
+    return SetReply(intersection(rows, args))
 
 
 def sunion(rows: Rows, args: Args) -> Reply:
-    return SetReply(united(rows, args))
+    return SetReply(union(rows, args))
 
 
 def sdiff(rows: Rows, args: Args) -> Reply:
-    return SetReply(left(rows, args))
+    return SetReply(difference(rows, args))
 
 
 def sinterstore(rows: Rows, args: Args) -> Reply:
-    return _store(rows, args[0], common(rows, args[1:]))
+    return _store(rows, args[0], intersection(rows, args[1:]))
 
 
 def sunionstore(rows: Rows, args: Args) -> Reply:
-    return _store(rows, args[0], united(rows, args[1:]))
+    return _store(rows, args[0], union(rows, args[1:]))
 
 
 def sdiffstore(rows: Rows, args: Args) -> Reply:
-    return _store(rows, args[0], left(rows, args[1:]))
+    return _store(rows, args[0], difference(rows, args[1:]))
 
 
 def _store(rows: Rows, key: bytes, found: Sequence[bytes]) -> int:
@@ -159,9 +166,9 @@ def sintercard(rows: Rows, args: Args) -> Reply:
         limit = integer(words[1], "ERR LIMIT can't be negative")
         if limit < 0:
             raise ErrorReply("ERR LIMIT can't be negative")
-    count = len(common(rows, keys))
+    count = len(intersection(rows, keys))
     return min(count, limit) if limit else count
 
 
 def sscan(rows: Rows, args: Args) -> Reply:
-    return [b"0", scanned(members(rows, args[0]), args)]
+    return [b"0", scan_reply(members(rows, args[0]), args)]

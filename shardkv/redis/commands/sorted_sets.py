@@ -14,11 +14,11 @@ from shardkv.redis.commands.arguments import (
     integer,
     number,
     number_of_keys,
-    scanned,
-    some_of,
+    random_members,
+    scan_reply,
     span,
 )
-from shardkv.redis.commands.lists import POSITIVE, several
+from shardkv.redis.commands.lists import POSITIVE, parse_mpop_args
 from shardkv.redis.data.replies import NULL_ARRAY, ErrorReply, Pairs, Reply
 from shardkv.redis.data.replies import number as shown
 from shardkv.redis.data.rows import WRONG_TYPE, Rows
@@ -36,7 +36,7 @@ NO_TEXT_RANGE: Final = "ERR min or max not valid string range item"
 
 def zadd(rows: Rows, args: Args) -> Reply:
     key, *words = args
-    options, words = leading(words, (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
+    options, words = split_options(words, (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
     if not words or len(words) % 2:
         raise ErrorReply(SYNTAX)
     if {b"NX", b"XX"} <= options:
@@ -56,7 +56,7 @@ def zadd(rows: Rows, args: Args) -> Reply:
         if (b"NX" in options and old is not None) or (b"XX" in options and old is None):
             continue
         if b"INCR" in options:
-            score = total(old or 0.0, score)
+            score = add_scores(old or 0.0, score)
         if old is not None and (
             (b"GT" in options and score <= old) or (b"LT" in options and score >= old)
         ):
@@ -72,13 +72,13 @@ def zadd(rows: Rows, args: Args) -> Reply:
     return changed if b"CH" in options else added
 
 
-def leading(words: list[bytes], known: Args) -> tuple[set[bytes], list[bytes]]:
+def split_options(words: list[bytes], known: Args) -> tuple[set[bytes], list[bytes]]:
     """The options with which these words begin, and the other words."""
     options = [*takewhile(known.__contains__, map(bytes.upper, words))]
     return set(options), words[len(options) :]
 
 
-def total(one: float, other: float) -> float:
+def add_scores(one: float, other: float) -> float:
     """The sum of two scores.
 
     Raises:
@@ -99,7 +99,7 @@ def zincrby(rows: Rows, args: Args) -> Reply:
     key, text, member = args
     more = number(text)
     value = rows.of(key, SortedSet) or SortedSet()
-    score = total(value.scores.get(member, 0.0), more)
+    score = add_scores(value.scores.get(member, 0.0), more)
     _add(rows, key, value, {member: score})
     return score
 
@@ -136,11 +136,11 @@ def _pop(rows: Rows, args: Args, is_lowest: bool) -> Reply:
     count = integer(words[0], POSITIVE) if words else 1
     if count < 0:
         raise ErrorReply(POSITIVE)
-    found = popped(rows, key, is_lowest, count) or []
+    found = pop_members(rows, key, is_lowest, count) or []
     return Pairs(found) if words else [each for pair in found for each in pair]
 
 
-def popped(rows: Rows, key: bytes, is_lowest: bool, count: int = 1) -> Found | None:
+def pop_members(rows: Rows, key: bytes, is_lowest: bool, count: int = 1) -> Found | None:
     """Take up to so many members from one end of a sorted set; None if there is none."""
     value = rows.of(key, SortedSet)
     if value is None:
@@ -153,9 +153,9 @@ def popped(rows: Rows, key: bytes, is_lowest: bool, count: int = 1) -> Found | N
 
 
 def zmpop(rows: Rows, args: Args) -> Reply:
-    keys, is_lowest, count = several(args, (b"MIN", b"MAX"))
+    keys, is_lowest, count = parse_mpop_args(args, (b"MIN", b"MAX"))
     for key in keys:
-        found = popped(rows, key, is_lowest, count)
+        found = pop_members(rows, key, is_lowest, count)
         if found is not None:
             return [key, [[member, score] for member, score in found]]
     return NULL_ARRAY
@@ -204,7 +204,7 @@ def zrandmember(rows: Rows, args: Args) -> Reply:
         raise ErrorReply(SYNTAX)
     value = rows.of(key, SortedSet)
     scores = {} if value is None else value.scores
-    picked = some_of(rows.rng, list(scores), count)
+    picked = random_members(rows.rng, list(scores), count)
     if count is None:
         return picked[0] if picked else None
     return Pairs([(member, scores[member]) for member in picked]) if with_scores else picked
@@ -213,7 +213,7 @@ def zrandmember(rows: Rows, args: Args) -> Reply:
 def zscan(rows: Rows, args: Args) -> Reply:
     value = rows.of(args[0], SortedSet)
     scores = {} if value is None else value.scores
-    found = scanned([member for _, member in value.order] if value else (), args)
+    found = scan_reply([member for _, member in value.order] if value else (), args)
     return [b"0", [text for member in found for text in (member, shown(scores[member]))]]
 
 

@@ -37,7 +37,7 @@ ATTEMPTS: Final = 10
 # IDs
 
 
-def parsed(text: bytes, missing: int = 0) -> Id:
+def parse_id(text: bytes, missing: int = 0) -> Id:
     """An ID that says at least its milliseconds.
 
     Args:
@@ -61,15 +61,15 @@ def bound(text: bytes, is_low: bool) -> Id:
     if text in (b"-", b"+"):
         return FIRST if text == b"-" else LAST
     is_open = text[:1] == b"(" and len(text) > 1
-    id = parsed(text[is_open:], 0 if is_low else PART_MAX)
+    id = parse_id(text[is_open:], 0 if is_low else PART_MAX)
     if not is_open:
         return id
     if id == (LAST if is_low else FIRST):
         raise ErrorReply(f"ERR invalid {'start' if is_low else 'end'} ID for the interval")
-    return following(id) if is_low else _preceding(id)
+    return next_id(id) if is_low else _preceding(id)
 
 
-def following(id: Id) -> Id:
+def next_id(id: Id) -> Id:
     return (id[0], id[1] + 1) if id[1] < PART_MAX else (id[0] + 1, 0)
 
 
@@ -133,7 +133,7 @@ def _trimming(words: Sequence[bytes]) -> tuple[TrimOptions | None, int]:
                 is_rough = words[at] == b"~"
                 at += 1
             if word == b"MINID":
-                least = parsed(words[at])
+                least = parse_id(words[at])
             else:
                 length = integer(words[at])
                 if length < 0:
@@ -179,7 +179,7 @@ def xadd(rows: Rows, args: Args) -> Reply:
         del words[:count]
     text = words[0] if words else b"*"
     ms, _dash, number = text.partition(b"-")
-    wanted = None if text == b"*" else (_part(ms), 0) if number == b"*" else parsed(text)
+    wanted = None if text == b"*" else (_part(ms), 0) if number == b"*" else parse_id(text)
     fields = words[1:]
     if not fields or len(fields) % 2:
         raise ErrorReply("ERR wrong number of arguments for 'xadd' command")
@@ -210,9 +210,9 @@ def _next_id(stream: Stream, wanted: Id | None, is_open: bool, now: int) -> Id:
             "ERR The stream has exhausted the last possible ID, unable to add more items"
         )
     if wanted is None:
-        return (now, 0) if now > last[0] else following(last)
+        return (now, 0) if now > last[0] else next_id(last)
     if is_open and wanted[0] == last[0] and last[1] < PART_MAX:
-        wanted = following(last)
+        wanted = next_id(last)
     if wanted <= last and (last != FIRST or stream.added or not is_open):
         raise ErrorReply(
             "ERR The ID specified in XADD is equal or smaller than the target stream top item"
@@ -245,7 +245,7 @@ def xdel(rows: Rows, args: Args) -> Reply:
     stream = rows.of(key, Stream)
     if stream is None:
         return 0
-    ids = [parsed(text) for text in texts]
+    ids = [parse_id(text) for text in texts]
     there = [text_of(id) for id in dict.fromkeys(ids) if id in stream.entries]
     if there:
         stream.do("XDEL", *there)
@@ -280,7 +280,7 @@ def _range(rows: Rows, key: bytes, low: bytes, high: bytes, words: Args, is_reve
 
 def xsetid(rows: Rows, args: Args) -> Reply:
     key, text, *words = args
-    last = parsed(text)
+    last = parse_id(text)
     added: int | None = None
     deleted: Id | None = None
     if len(words) % 2:
@@ -291,7 +291,7 @@ def xsetid(rows: Rows, args: Args) -> Reply:
             if added < 0:
                 raise ErrorReply("ERR entries_added must be positive")
         elif word.upper() == b"MAXDELETEDID":
-            deleted = parsed(option)
+            deleted = parse_id(option)
             if last < deleted:
                 raise ErrorReply(
                     "ERR The ID specified in XSETID is smaller than the provided"
@@ -334,7 +334,7 @@ class ReadOptions:
     """Whether what was read counts as done at once."""
 
 
-def reading(args: Args, command: str) -> ReadOptions:
+def parse_read_options(args: Args, command: str) -> ReadOptions:
     """
     Args:
         command: XREAD or XREADGROUP.
@@ -390,7 +390,7 @@ def _only_groups(command: str, option: str) -> None:
 
 
 def xread(rows: Rows, args: Args) -> Reply:
-    wanted = reading(args, "XREAD")
+    wanted = parse_read_options(args, "XREAD")
     rows.expect(wanted.keys)
     found = NamedPairs()
     asked: list[tuple[bytes, Stream | None, Id]] = []
@@ -402,21 +402,21 @@ def xread(rows: Rows, args: Args) -> Reply:
                 " <group> <consumer> option."
             )
         last = FIRST if stream is None else stream.last
-        asked.append((key, stream, last if text == b"$" else parsed(text)))
+        asked.append((key, stream, last if text == b"$" else parse_id(text)))
     check_steps(
         ENTRY_STEPS * sum([min(len(s or ()), wanted.count or PART_MAX) for _, s, _ in asked])
     )
     for key, stream, after in asked:
         if stream is not None and stream.order and stream.order[-1] > after:
-            start, _ = stream.between(following(after), LAST)
+            start, _ = stream.between(next_id(after), LAST)
             stop = None if wanted.count is None else start + wanted.count
             found.append((key, _told(stream, stream.order[start:stop])))
     return found or NULL_ARRAY
 
 
-def settled(rows: Rows, args: Args) -> Args:
+def resolve_last_ids(rows: Rows, args: Args) -> Args:
     """The arguments of an `XREAD` that begins to wait: `$` means what is the last entry now."""
-    wanted = reading(args, "XREAD")
+    wanted = parse_read_options(args, "XREAD")
     ids = []
     for key, text in zip(wanted.keys, wanted.ids, strict=True):
         stream = rows.of(key, Stream) if text == b"$" else None
@@ -425,7 +425,7 @@ def settled(rows: Rows, args: Args) -> Args:
 
 
 def xreadgroup(rows: Rows, args: Args) -> Reply:
-    wanted = reading(args, "XREADGROUP")
+    wanted = parse_read_options(args, "XREADGROUP")
     rows.expect(wanted.keys)
     asked: list[tuple[bytes, Stream, Group, Id | None]] = []
     for key, text in zip(wanted.keys, wanted.ids, strict=True):
@@ -442,7 +442,7 @@ def xreadgroup(rows: Rows, args: Args) -> Reply:
                 " history of this consumer by specifying a proper ID, or use the > ID to get new"
                 " messages. The $ ID would just return an empty result set."
             )
-        asked.append((key, stream, group, None if text == b">" else parsed(text)))
+        asked.append((key, stream, group, None if text == b">" else parse_id(text)))
     found = NamedPairs()
     check_steps(ENTRY_STEPS * sum([len(s) + len(group.pending) for _, s, group, _ in asked]))
     for key, stream, group, after in asked:
@@ -469,7 +469,7 @@ def _deliver(
     rows: Rows, key: bytes, stream: Stream, group: Group, wanted: ReadOptions
 ) -> list[Reply]:
     """Give entries that nobody of the group has had."""
-    start, _ = stream.between(following(group.last), LAST)
+    start, _ = stream.between(next_id(group.last), LAST)
     stop = None if wanted.count is None else start + wanted.count
     ids = stream.order[start:stop]
     read = group.read
@@ -562,7 +562,7 @@ def _create(rows: Rows, key: bytes, name: bytes, words: Args) -> Reply:
     stream = rows.of(key, Stream)
     if stream is None:
         stream = Stream() if makes else _stream(rows, key)
-    last = stream.last if text == b"$" else parsed(text)
+    last = stream.last if text == b"$" else parse_id(text)
     if name in stream.groups:
         # Wire format: Redis clients match this text to ignore an existing group.
         raise ErrorReply("BUSYGROUP Consumer Group name already exists")
@@ -636,7 +636,7 @@ def xack(rows: Rows, args: Args) -> Reply:
     group = None if stream is None else stream.groups.get(name)
     if stream is None or group is None:
         return 0
-    ids = [parsed(text) for text in texts]
+    ids = [parse_id(text) for text in texts]
     there = [text_of(id) for id in dict.fromkeys(ids) if id in group.pending]
     if there:
         stream.do("XACK", name, *there)
@@ -688,7 +688,7 @@ def xclaim(rows: Rows, args: Args) -> Reply:
     ids: list[Id] = []
     while words:
         try:
-            ids.append(parsed(words[0]))
+            ids.append(parse_id(words[0]))
         except ErrorReply:
             break
         del words[0]
@@ -708,7 +708,7 @@ def xclaim(rows: Rows, args: Args) -> Reply:
             else:
                 since = now - number if option == b"IDLE" else number
         elif option == b"LASTID" and words:
-            last = parsed(words.popleft())
+            last = parse_id(words.popleft())
         else:
             raise ErrorReply(f"ERR Unrecognized XCLAIM option '{_shown(word)}'")
     since = since if 0 <= since <= now else now

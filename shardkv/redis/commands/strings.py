@@ -42,7 +42,7 @@ def integer(text: bytes, error: str = NOT_AN_INTEGER) -> int:
     raise ErrorReply(error)
 
 
-def sized(value: bytes) -> bytes:
+def checked_value(value: bytes) -> bytes:
     """The value, if the store has room for one of its size, and takes it for a string."""
     check_size(len(value))
     if value.startswith(MARK):
@@ -57,7 +57,7 @@ def check_size(length: int) -> None:
         )
 
 
-def end_of(unit: bytes, text: bytes, now: float, command: str) -> float:
+def parse_expiry(unit: bytes, text: bytes, now: float, command: str) -> float:
     """When a key ends that is written now, in seconds since 1970.
 
     Args:
@@ -69,10 +69,10 @@ def end_of(unit: bytes, text: bytes, now: float, command: str) -> float:
     count = integer(text)
     if count <= 0:
         raise ErrorReply(f"ERR invalid expire time in '{command}' command")
-    return moment(unit, count, now, command)
+    return expiry_time(unit, count, now, command)
 
 
-def moment(unit: bytes, count: int, now: float, command: str) -> float:
+def expiry_time(unit: bytes, count: int, now: float, command: str) -> float:
     """The same, for any number that Redis knows."""
     ms = count * 1000 if unit in (b"EX", b"EXAT") else count
     since = now * 1000 if unit in (b"EX", b"PX") else 0.0
@@ -108,37 +108,37 @@ def set_(rows: Rows, args: Args) -> Reply:
         at += 1
     ends: float | Keep | None = KEEP if unit else None
     if unit in UNITS:
-        ends = end_of(unit, time, rows.now, "set")
+        ends = parse_expiry(unit, time, rows.now, "set")
     old = rows.text(key) if wants_old else None
     if only_new or only_old:
         is_there = rows.get(key) is not None
         if is_there is only_new:
             return old
-    rows.put(key, sized(value), ends)
+    rows.put(key, checked_value(value), ends)
     return old if wants_old else OK
 
 
 def setnx(rows: Rows, args: Args) -> Reply:
     if rows.get(args[0]) is not None:
         return 0
-    rows.put(args[0], sized(args[1]))
+    rows.put(args[0], checked_value(args[1]))
     return 1
 
 
 def setex(rows: Rows, args: Args) -> Reply:
-    rows.put(args[0], sized(args[2]), end_of(b"EX", args[1], rows.now, "setex"))
+    rows.put(args[0], checked_value(args[2]), parse_expiry(b"EX", args[1], rows.now, "setex"))
     return OK
 
 
 def psetex(rows: Rows, args: Args) -> Reply:
-    rows.put(args[0], sized(args[2]), end_of(b"PX", args[1], rows.now, "psetex"))
+    rows.put(args[0], checked_value(args[2]), parse_expiry(b"PX", args[1], rows.now, "psetex"))
     return OK
 
 
 def mset(rows: Rows, args: Args) -> Reply:
     if len(args) % 2:
         raise ErrorReply("ERR wrong number of arguments for 'mset' command")
-    values = [sized(value) for value in args[1::2]]  # all or none
+    values = [checked_value(value) for value in args[1::2]]  # all or none
     for key, value in zip(args[::2], values, strict=True):
         rows.put(key, value)
     return OK
@@ -160,7 +160,7 @@ def mget(rows: Rows, args: Args) -> Reply:
 
 def getset(rows: Rows, args: Args) -> Reply:
     old = rows.text(args[0])
-    rows.put(args[0], sized(args[1]))
+    rows.put(args[0], checked_value(args[1]))
     return old
 
 
@@ -177,12 +177,14 @@ def getex(rows: Rows, args: Args) -> Reply:
         raise ErrorReply(SYNTAX)
     old = rows.text(key)
     if old is not None and unit:
-        rows.put(key, old, end_of(unit, words[1], rows.now, "getex") if unit in UNITS else None)
+        rows.put(
+            key, old, parse_expiry(unit, words[1], rows.now, "getex") if unit in UNITS else None
+        )
     return old
 
 
 def append(rows: Rows, args: Args) -> Reply:
-    value = sized((rows.text(args[0]) or b"") + args[1])
+    value = checked_value((rows.text(args[0]) or b"") + args[1])
     rows.put(args[0], value, KEEP)
     return len(value)
 
@@ -247,7 +249,7 @@ def incrbyfloat(rows: Rows, args: Args) -> Reply:
     old = rows.text(args[0])
     more = decimal(args[1])
     value = b"0" if old is None else old
-    text = added(decimal(value), more)
+    text = add_decimals(decimal(value), more)
     rows.put(args[0], text, KEEP)
     return text
 
@@ -269,7 +271,7 @@ def decimal(text: bytes, error: str = NOT_A_FLOAT) -> Decimal:
     return value
 
 
-def added(one: Decimal, other: Decimal) -> bytes:
+def add_decimals(one: Decimal, other: Decimal) -> bytes:
     """The sum, with 17 digits behind the point at most, as Redis writes it."""
     if not (one.is_finite() and other.is_finite()):
         raise ErrorReply("ERR increment would produce NaN or Infinity")

@@ -74,13 +74,13 @@ def _counted(args: Sequence[bytes], at: int) -> Sequence[bytes]:
 def _eval(rows: Rows, args: Sequence[bytes]) -> Reply:
     from shardkv.redis.commands import lua
 
-    return lua.evaluated(rows, args, _in_script, may_write=True)
+    return lua.eval_script(rows, args, _in_script, may_write=True)
 
 
 def _eval_ro(rows: Rows, args: Sequence[bytes]) -> Reply:
     from shardkv.redis.commands import lua
 
-    return lua.evaluated(rows, args, _in_script, may_write=False)
+    return lua.eval_script(rows, args, _in_script, may_write=False)
 
 
 def _script(rows: Rows, args: Sequence[bytes]) -> Reply:

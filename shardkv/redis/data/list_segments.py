@@ -17,12 +17,12 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from shardkv.redis.data.long_list import List
-from shardkv.redis.data.values import MARK, packed
+from shardkv.redis.data.values import MARK, pack_effects
 from shardkv.transactions import Written
 from shardkv.types import Delete, Put
 
 _NAME: Final = re.compile(rb"(\{.*\}/list/[0-9a-f]{16})(?:/([0-9]{1,19}))?", re.DOTALL)
-_LONG: Final = MARK + packed([("LHOME", b"", b"", 0)])[:7]
+_LONG: Final = MARK + pack_effects([("LHOME", b"", b"", 0)])[:7]
 """What the value of a list with a home begins with."""
 
 
@@ -31,7 +31,7 @@ def is_piece(name: bytes) -> bool:
     return name[:1] == b"{" and _NAME.fullmatch(name) is not None
 
 
-def parsed(name: bytes) -> tuple[bytes, int | None] | None:
+def parse_piece_name(name: bytes) -> tuple[bytes, int | None] | None:
     """The home and number of a piece, or a home and None; None for any other key."""
     found = _NAME.fullmatch(name)
     return found and (found[1], None if found[2] is None else int(found[2]))
@@ -71,7 +71,9 @@ def piece_writes(
             value.settle(value.home, name)
             writes.append(Put(value.home, name))
         for number, items in made:
-            writes.append(Put(piece_name(value.home, number), MARK + packed([("RPUSH", *items)])))
+            writes.append(
+                Put(piece_name(value.home, number), MARK + pack_effects([("RPUSH", *items)]))
+            )
     living = {value.home for value in lists.values()}
     for value in before:
         numbers = value.dropped if value.home in living else [*value.dropped, *value.pieces]

@@ -20,7 +20,7 @@ CHANNEL_BYTES_MAX: Final = KEY_BYTES_MAX - 64
 _FORMAT: Final = b"\x01"
 
 
-def beginning(text: bytes) -> bytes:
+def message_key_prefix(text: bytes) -> bytes:
     """What keys begin with whose channels begin with this text."""
     if len(text) > CHANNEL_BYTES_MAX:
         raise ErrorReply(f"ERR a channel's name has {CHANNEL_BYTES_MAX} bytes at most")
@@ -30,7 +30,7 @@ def beginning(text: bytes) -> bytes:
 
 def prefix_of(channel: bytes) -> bytes:
     """What the keys of this channel begin with."""
-    return (beginning(channel) if channel else MESSAGES + b"\0") + b"}"
+    return (message_key_prefix(channel) if channel else MESSAGES + b"\0") + b"}"
 
 
 def channel_of(key: bytes) -> bytes:

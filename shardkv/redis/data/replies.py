@@ -83,14 +83,14 @@ def encode(reply: Reply, protocol: int = 2) -> bytes:
     return encoder(reply, protocol)
 
 
-def weight(reply: Reply, enough: int) -> int:
+def estimate_size(reply: Reply, enough: int) -> int:
     """About how many bytes the answer has. Counting ends once they are more than enough."""
     if isinstance(reply, bytes):
         return FRAME_BYTES + len(reply)
     size = FRAME_BYTES
     if isinstance(reply, list | tuple | dict):
         for each in reply.items() if isinstance(reply, dict) else reply:
-            size += weight(each, enough - size)
+            size += estimate_size(each, enough - size)
             if size > enough:
                 break
     return size

@@ -20,7 +20,7 @@ from shardkv.redis.data.long_list import ITEM_BYTES, List, Span
 from shardkv.redis.data.pubsub_messages import MESSAGE_SECONDS, prefix_of, stored
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.structures import CHANGED, Value
-from shardkv.redis.data.values import CorruptValue, loaded, written
+from shardkv.redis.data.values import CorruptValue, decode_value, writes_for
 from shardkv.transactions import Version, Written
 from shardkv.types import KEEP, Append, Delete, Keep, Put
 
@@ -150,7 +150,7 @@ class Rows:
             RowNotLoaded: it has not been read.
             ErrorReply: it is a file, or no key at all.
         """
-        name = name_of(key, self.db if db is None else db)
+        name = store_key(key, self.db if db is None else db)
         self._touched[name] = None
         if len(self._touched) > 1 and not self._is_loose:
             self.is_whole = True
@@ -171,7 +171,7 @@ class Rows:
     def _value(self, name: bytes, seen: ReadRow) -> Any:
         # A run before this one may have changed the value, and ended without a commit.
         is_clean = seen.value is not None and not seen.value.effects
-        value = seen.value if is_clean else loaded(seen.data or b"")
+        value = seen.value if is_clean else decode_value(seen.data or b"")
         if isinstance(value, List) and value.home:
             if value.owner != name:  # its bytes were copied here: the pieces are another key's
                 value = CorruptValue()
@@ -203,7 +203,7 @@ class Rows:
             return kept.value
         if name in self._seen:
             row = self._seen[name]
-            kept = self._kept[name] = CachedRow(row.value or loaded(row.data or b""), None)
+            kept = self._kept[name] = CachedRow(row.value or decode_value(row.data or b""), None)
             return kept.value
         known = self._at_hand(name)
         if known is None:
@@ -288,7 +288,7 @@ class Rows:
             RowNotLoaded: some have not been read.
         """
         for key in keys:
-            name = name_of(key, self.db)
+            name = store_key(key, self.db)
             seen = self._seen.get(name, UNREAD)
             if name not in self._kept and seen is not A_FILE and seen.version is None:
                 self.missing[name] = None
@@ -299,7 +299,7 @@ class Rows:
         self, key: bytes, value: Any, ends: float | Keep | None = None, db: int | None = None
     ) -> None:
         """Write the key. It stays, unless `ends` says when it ends, or that this stays as it is."""
-        name = name_of(key, self.db if db is None else db)
+        name = store_key(key, self.db if db is None else db)
         if isinstance(ends, Keep):
             before = self.get(key, db)
             ends = None if before is None else before.ends
@@ -327,7 +327,7 @@ class Rows:
         """Make the key absent; returns whether it was there."""
         if self.get(key) is None:
             return False
-        name = name_of(key, self.db)
+        name = store_key(key, self.db)
         self._kept[name] = None
         self._changed[name] = None
         return True
@@ -359,7 +359,7 @@ class Rows:
             ttl: float | Keep | None = KEEP
             if seen.data is None or kept.ends != seen.ends:
                 ttl = None if kept.ends is None else max(kept.ends - self.now, TTL_SECONDS_MIN)
-            writes += written(name, seen.data, kept.value, version, ttl)
+            writes += writes_for(name, seen.data, kept.value, version, ttl)
             expected.pop(name, None)
         checks = [
             Version(name, version) for name, version in expected.items() if version is not None
@@ -405,7 +405,7 @@ class Rows:
         return found
 
 
-def name_of(key: bytes, db: int) -> bytes:
+def store_key(key: bytes, db: int) -> bytes:
     """A key's name in the store: databases 1 to 15 have a prefix.
 
     Raises:

@@ -57,11 +57,11 @@ class CorruptValue(Value):
         raise ErrorReply(CHANGED)
 
 
-def packed(effects: Iterable[Effect]) -> bytes:
+def pack_effects(effects: Iterable[Effect]) -> bytes:
     return b"".join([msgpack.packb(effect) for effect in effects])
 
 
-def unpacked(data: bytes) -> list[Effect]:
+def unpack_effects(data: bytes) -> list[Effect]:
     """Raises ValueError for what was not packed so."""
     unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=len(data), raw=False)
     unpacker.feed(memoryview(data)[len(MARK) :])
@@ -73,12 +73,12 @@ def unpacked(data: bytes) -> list[Effect]:
     return effects
 
 
-def loaded(data: bytes) -> Any:
+def decode_value(data: bytes) -> Any:
     """What commands work on: bytes are a string."""
     if not data.startswith(MARK):
         return data
     try:
-        effects = unpacked(data)
+        effects = unpack_effects(data)
         value = KINDS[effects[0][0]]()
         for verb, *args in effects:
             value.verbs[verb](value, args)
@@ -88,7 +88,7 @@ def loaded(data: bytes) -> Any:
     return value
 
 
-def written(
+def writes_for(
     name: bytes, before: bytes | None, value: Any, version: int | None, ttl: float | Keep | None
 ) -> list[Written]:
     """The writes that make `value` of `before`, if the key has this version.
@@ -116,14 +116,14 @@ def _write(
     looked at again once it has grown enough for either, or has lost half of its members."""
     if isinstance(value, Stream) and value.entries_bytes > ENTRIES_BYTES_MAX:
         raise ErrorReply(f"ERR value too long: entries of more than {ENTRIES_BYTES_MAX} bytes")
-    more = None if before is None or value.data is not before else packed(value.effects)
+    more = None if before is None or value.data is not before else pack_effects(value.effects)
     length = len(before or b"") + len(more or b"")
     if more is not None and length <= value.room and len(value) >= value.few:
         return Append(name, more, version, ttl)
-    whole = MARK + packed(value.anew())
+    whole = MARK + pack_effects(value.anew())
     spare = WHOLE_BYTES_MAX - len(whole)
     # A pop may add a few bytes: to the numbers of a list's span.
-    if spare < 0 and (spare < -ROOM_BYTES or len(value) >= len(loaded(before or b""))):
+    if spare < 0 and (spare < -ROOM_BYTES or len(value) >= len(decode_value(before or b""))):
         raise ErrorReply(f"ERR value too long: {len(whole)} bytes, more than {WHOLE_BYTES_MAX}")
     worth = min(2 * len(whole) + ROOM_BYTES, VALUE_BYTES_MAX)
     value.few = len(value) // 2
@@ -141,9 +141,9 @@ def type_of(value: Any) -> bytes:
 
 def lines(data: bytes) -> list[str] | None:
     """What a value is made of, as one would type it; None for a string."""
-    if not data.startswith(MARK) or isinstance(loaded(data), CorruptValue):
+    if not data.startswith(MARK) or isinstance(decode_value(data), CorruptValue):
         return None
-    return [" ".join(map(_word, effect)) for effect in unpacked(data)]
+    return [" ".join(map(_word, effect)) for effect in unpack_effects(data)]
 
 
 def _word(arg: Any) -> str:
@@ -160,4 +160,4 @@ def _word(arg: Any) -> str:
 
 def type_of_data(data: bytes) -> bytes:
     """The same of a value as it lies in the store."""
-    return type_of(loaded(data)) if data.startswith(MARK) else b"string"
+    return type_of(decode_value(data)) if data.startswith(MARK) else b"string"

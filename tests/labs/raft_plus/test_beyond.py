@@ -3,14 +3,14 @@
 import pytest
 
 from labs.harness import beyond
-from labs.harness.beyond import FaultPlan, bear
+from labs.harness.beyond import FaultPlan, run_with_faults
 from labs.harness.raft_cluster import RaftCluster
 from tests.support.raft_lab import PlayMany, Scenario
 
 
 def troubled(trouble: FaultPlan) -> Scenario:
     async def scenario(cluster: RaftCluster) -> None:
-        await bear(cluster, trouble)
+        await run_with_faults(cluster, trouble)
 
     return scenario
 
@@ -46,7 +46,7 @@ def test_old_requests(play_many: PlayMany) -> None:
 @pytest.mark.release
 def test_requests_twice(play_many: PlayMany) -> None:
     """The same request again changes nothing."""
-    play_many(troubled(FaultPlan(fates=beyond.twice, commands=0.1)), runs=8)
+    play_many(troubled(FaultPlan(fates=beyond.duplicate_requests, commands=0.1)), runs=8)
 
 
 @pytest.mark.release

@@ -12,7 +12,7 @@ import pytest
 
 from labs.harness.clerks import RecordedStringsClerk, Recorder
 from labs.harness.edition import Edition
-from labs.harness.kv_history import judge_calls
+from labs.harness.kv_history import check_history
 from labs.harness.kv_tests import Clients
 from labs.harness.shard_ctrler_cluster import ShardCtrlerCluster
 from labs.harness.shard_kv_cluster import GIDS, SERVERS, Model, ShardKVCluster
@@ -414,7 +414,7 @@ def test_unreliable3_5b(play: Play) -> None:
         cluster.network.reliable = True
         await running
 
-        judge_calls(recorder.calls, Edition.E2024)
+        check_history(recorder.calls, Edition.E2024)
 
     play(scenario, reliable=False, maxraftstate=100)
 

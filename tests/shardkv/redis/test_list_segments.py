@@ -14,7 +14,7 @@ from shardkv.redis.data import long_list
 from shardkv.redis.data.list_segments import is_piece, piece_name
 from shardkv.redis.data.long_list import List
 from shardkv.redis.data.rows import ReadRow, Rows
-from shardkv.redis.data.values import loaded
+from shardkv.redis.data.values import decode_value
 from shardkv.types import Put
 from tests.support.redis_cluster import Client, World, played, story
 from tests.support.redis_keys import Keys, told
@@ -33,7 +33,7 @@ def needed(stored: dict[bytes, bytes]) -> set[bytes]:
     """The homes and pieces that the lists among these refer to."""
     names = set()
     for name, data in stored.items():
-        if not is_piece(name) and isinstance(value := loaded(data), List) and value.home:
+        if not is_piece(name) and isinstance(value := decode_value(data), List) and value.home:
             assert stored[value.home] == name
             names |= {value.home, *[piece_name(value.home, number) for number in value.pieces]}
     return names
@@ -108,7 +108,7 @@ def test_a_list_takes_its_pieces_to_its_new_name() -> None:
 
     seen = {name: ReadRow(data, 1, None) for name, data in store.stored.items()}
     rows = Rows(seen | {b"\0\1web/r": ReadRow(None, 0, None)}, store.now)
-    assert executor.carried_out([Call("move", [b"web/r", b"1"])], rows) == [1]
+    assert executor.execute_calls([Call("move", [b"web/r", b"1"])], rows) == [1]
     put = [write.key for write in rows.commit({})[1] if isinstance(write, Put)]
     assert len(put) > 2 and all(b"\0\1web/r" in name for name in put)
 

@@ -8,8 +8,8 @@ from shardkv.redis import pubsub
 from shardkv.redis.data.pubsub_messages import (
     MESSAGE_SECONDS,
     MESSAGES,
-    beginning,
     channel_of,
+    message_key_prefix,
     prefix_of,
 )
 from shardkv.routing import hash_tag
@@ -115,7 +115,7 @@ def test_many_channels_that_begin_alike_share_a_watch(monkeypatch: pytest.Monkey
         hears, names = world.client(), [f"result-{at * 7919 % 1000}" for at in range(60)]
         await hears.ask(*[f"SUBSCRIBE {name}" for name in names])
         prefixes = [*world.account().channels._sources]
-        assert len(prefixes) < 12 and min(prefixes, key=len) == beginning(b"result-")
+        assert len(prefixes) < 12 and min(prefixes, key=len) == message_key_prefix(b"result-")
 
         await world.client(1).ask(*[f"PUBLISH {name} x" for name in ("result-x", *names)])
         await asyncio.sleep(1)
@@ -150,4 +150,4 @@ def test_every_channel_lies_in_one_shard_and_is_known_by_its_keys(channel: bytes
 
     assert hash_tag(prefix + b"1") == hash_tag(prefix + b"2")
     assert channel_of(prefix + b"1") == channel
-    assert prefix.startswith(beginning(channel[:1]))
+    assert prefix.startswith(message_key_prefix(channel[:1]))

@@ -41,7 +41,7 @@ from shardkv.protocol.commands import (
 from shardkv.protocol.files import HIDDEN, Record, chunk_key, decode_head, note_key, record_key
 from shardkv.protocol.hinted_handoff import HintedOp, HintedStatus
 from shardkv.redis.data.list_segments import homes_of
-from shardkv.redis.data.pubsub_messages import beginning, prefix_of
+from shardkv.redis.data.pubsub_messages import message_key_prefix, prefix_of
 from shardkv.statemachine.rows import owner_key
 from shardkv.transactions import Add, AtLeast, Value
 from shardkv.types import DONE, KEEP, Answer, Code, Put
@@ -115,7 +115,7 @@ def test_a_prefix_with_a_tag_covers_what_is_kept_for_its_names() -> None:
         assert reach.may_write(homes_of(name) + b"0" * 16 + b"/7")
         assert reach.may_write(claims_of(name) + b"1") and reach.may_keep(name)
         assert reach.may_write(prefix_of(name) + b"0a")
-        for prefix in (homes_of(name), claims_of(name), prefix_of(name), beginning(right)):
+        for prefix in (homes_of(name), claims_of(name), prefix_of(name), message_key_prefix(right)):
             assert reach.may_list(prefix), prefix
 
 
@@ -124,8 +124,10 @@ def test_a_prefix_with_a_tag_covers_nothing_of_other_names(reach: KeyPermissions
     for name in TEXTS:
         is_own = reach.may_read(name)
         assert reach.may_read(prefix_of(name) + b"0a") is is_own, name
-        if beginning(name) != prefix_of(name) and reach.may_list(beginning(name)):
-            for key in [beginning(name) + end for end in (b"", b"0", b":", b"}0", b"t}0", b"}}0")]:
+        if message_key_prefix(name) != prefix_of(name) and reach.may_list(message_key_prefix(name)):
+            for key in [
+                message_key_prefix(name) + end for end in (b"", b"0", b":", b"}0", b"t}0", b"}}0")
+            ]:
                 assert reach.may_read(key), key
         for key in (prefix_of(name) + b":", prefix_of(name) + b"t"):  # its subscribers hear these
             assert reach.may_write(key) is is_own, key
