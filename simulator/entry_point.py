@@ -26,7 +26,7 @@ def run_command(command: Command, arguments: argparse.Namespace) -> int:
 
 def exit_status(main: Callable[[], int]) -> int:
     """Run `main` and return its exit status. A closed pipe, as in `| head -1`, ends it silently."""
-    output.take_over()
+    output.wrap_standard_streams()
     try:
         status = main()
     except output.OutputLost:

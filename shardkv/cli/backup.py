@@ -18,7 +18,15 @@ from shardkv.backup.create import CALL_SECONDS, BackupCreator
 from shardkv.backup.manifest import Manifest
 from shardkv.cli.connection import ClusterConnection, controller
 from shardkv.cli.hinted_writes import not_backed_up, prefixes_of
-from shardkv.cli.request import PathType, Request, Seconds, WholeNumber, print_json, run, talks
+from shardkv.cli.request import (
+    PathType,
+    Request,
+    Seconds,
+    WholeNumber,
+    cluster_options,
+    print_json,
+    run,
+)
 from shardkv.diagnosis.ask_nodes import ask
 from shardkv.protocol.backup import SETTINGS, NodeSettings
 from shardkv.protocol.hinted_handoff import ABOUT, HintQueueStatus
@@ -61,7 +69,7 @@ Examples:
     metavar="SECONDS",
     help="How long to wait for shards that move to settle.",
 )
-@talks
+@cluster_options
 def backup(request: Request, words: tuple[str, ...], rate: int, wait: float) -> None:
     """Make a backup of a running cluster in DIR, which must be new or empty.
 

@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol
 import click
 
 from shardkv.cli.options import single_option
-from shardkv.cli.request import Request, Seconds, WholeNumber, print_json, talks
+from shardkv.cli.request import Request, Seconds, WholeNumber, cluster_options, print_json
 from shardkv.errors import ShardKVError
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.settings import sources
@@ -277,7 +277,7 @@ Examples:
 @single_option("--prefix", absent="bench/", help="Begin each key with this.  [default: bench/]")
 @click.option("--no-fill", is_flag=True, help="Do not first put the keys to get: they are there.")
 @click.option("--raw", is_flag=True, hidden=True, help="Print each operation's time, as JSON.")
-@talks
+@cluster_options
 def bench(
     request: Request,
     clients: tuple[int, ...],
@@ -295,10 +295,10 @@ def bench(
     Writes keys below --prefix, and leaves them there. Each client asks again as soon as it is
     answered.
     """
-    from shardkv.cli.failures import misused
+    from shardkv.cli.failures import usage_error
 
     if len(os.fsencode(prefix)) > KEY_BYTES_MAX - len(str(keys)):
-        raise misused(f"--prefix: a key has at most {KEY_BYTES_MAX} bytes")
+        raise usage_error(f"--prefix: a key has at most {KEY_BYTES_MAX} bytes")
     loads = [
         Workload(
             clients=number,

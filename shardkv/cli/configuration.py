@@ -22,10 +22,10 @@ from shardkv.cli.options import Switch
 from shardkv.cli.request import (
     Request,
     WholeNumber,
+    cluster_options,
     few_copies_option,
     print_json,
     run,
-    talks,
 )
 from shardkv.protocol.admin import leader_of
 from shardkv.util.text import name_of, quoted
@@ -69,7 +69,7 @@ Examples:
 @click.argument("groups", nargs=-1, required=True, type=_Group(), metavar="GID=NODE,NODE,...")
 @_dry_run_option
 @few_copies_option
-@talks
+@cluster_options
 def join(request: Request, groups: tuple[GroupSpec, ...], dry_run: bool, few_copies: bool) -> None:
     """Let groups take part. One that does not exist is created on the nodes named: on three, so
     that no single disk holds the only copy of its shards.
@@ -106,7 +106,7 @@ Examples:
 )
 @click.argument("gids", nargs=-1, required=True, type=WholeNumber(0, GID_MAX), metavar="GID...")
 @_dry_run_option
-@talks
+@cluster_options
 def leave(request: Request, gids: tuple[int, ...], dry_run: bool) -> None:
     """Let groups take part no more; their shards move to those that stay.
 
@@ -136,7 +136,7 @@ Examples:
 @click.argument("shard", type=WholeNumber(0, 2**31 - 1))
 @click.argument("gid", type=WholeNumber(0, GID_MAX))
 @_dry_run_option
-@talks
+@cluster_options
 def move(request: Request, shard: int, gid: int, dry_run: bool) -> None:
     """Give one shard to one group. The next join or leave may move it again."""
     if dry_run:
@@ -159,7 +159,7 @@ Examples:
 """
 )
 @click.argument("number", required=False, type=WholeNumber(0, 2**63 - 1))
-@talks
+@cluster_options
 def query(request: Request, number: int | None) -> None:
     """Show a configuration: which group owns which shard. The newest, unless NUMBER is given."""
 
@@ -269,7 +269,7 @@ Examples:
 @click.argument("number", required=False, type=WholeNumber(1, VOTERS_MAX))
 @click.option("--group", type=WholeNumber(0, GID_MAX), metavar="GID", help="Only of this group.")
 @click.option("--dry-run", is_flag=True, help="Show what would be wished for; change nothing.")
-@talks
+@cluster_options
 def copies(request: Request, number: int | None, group: int | None, dry_run: bool) -> None:
     """Show or set how many copies of everything the cluster keeps.
 
@@ -282,13 +282,14 @@ def copies(request: Request, number: int | None, group: int | None, dry_run: boo
         async with controller(request, "ctl") as (client, reached):
             if number is not None and not dry_run:
                 await client.set_replication_factor(
-                    lambda said: told(said, number, group), timeout=request.timeout
+                    lambda said: updated_replication_factors(said, number, group),
+                    timeout=request.timeout,
                 )
             view = await client.newest(timeout=request.timeout)
             if number is None:
                 wishes = desired_replication(view.directory)
             else:
-                wishes = told(
+                wishes = updated_replication_factors(
                     replication_factors_in(view.directory), number, group
                 )  # what it is, or would be
             seen = (await reached.survey()).seen
@@ -311,7 +312,9 @@ def copies(request: Request, number: int | None, group: int | None, dry_run: boo
         sys.stdout.write(f"{name_of(gid)} {has}, {words}\n")
 
 
-def told(said: ReplicationFactors, number: int, group: int | None) -> ReplicationFactors:
+def updated_replication_factors(
+    said: ReplicationFactors, number: int, group: int | None
+) -> ReplicationFactors:
     """The wishes after an operator's word. Pure."""
     if group is None:
         return ReplicationFactors(number)
@@ -328,7 +331,7 @@ Examples:
 )
 @click.argument("when", required=False, type=Switch(on="auto", off="off"))
 @click.option("--dry-run", is_flag=True, help="Show how it would be; change nothing.")
-@talks
+@cluster_options
 def growth(request: Request, when: str | None, dry_run: bool) -> None:
     """Show or set whether nodes that join get their share of the shards by themselves, and copies
     of a group that are too close to each other move apart.

@@ -20,7 +20,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
 from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardkv.access.rules import denial_message, from_rpc_refusal
-from shardkv.cli.request import Request, all_down, known_homes
+from shardkv.cli.request import Request, all_down, known_locations
 from shardkv.client.credentials import Login, credential_for, fetch_identity, with_stored_spelling
 from shardkv.client.discovery import find_cluster
 from shardkv.datadir import node_secret
@@ -51,10 +51,10 @@ class ClusterConnection:
             raise denial_message(self.who.name, "operate this cluster")
 
     async def survey(self) -> Survey:
-        """Ask all nodes once how they are. Raises NotAllowed: see `check_let_in`."""
+        """Ask all nodes once how they are. Raises NotAllowed: see `check_authenticated`."""
         found = await self._survey()
         if not any(found.seen.values()):
-            check_let_in(found.silent.values())
+            check_authenticated(found.silent.values())
         return found
 
     async def why(self) -> str:
@@ -62,10 +62,10 @@ class ClusterConnection:
         return (await self._survey()).why()
 
     async def _survey(self) -> Survey:
-        return await survey(self.transport, self.addresses, known_homes(self.addresses))
+        return await survey(self.transport, self.addresses, known_locations(self.addresses))
 
 
-def check_let_in(answers: Iterable[object]) -> None:
+def check_authenticated(answers: Iterable[object]) -> None:
     """Where no node has said how it is: one that refuses the asker is not down.
 
     Raises:
@@ -134,7 +134,7 @@ async def find(request: Request) -> ClusterInfo:
 
 
 @asynccontextmanager
-async def reach(
+async def connect_cluster(
     request: Request, name: str, login: Login | None = None
 ) -> AsyncIterator[ClusterConnection]:
     """Learn the cluster's id from its endpoints, and connect to it for the time of the block.
@@ -191,7 +191,7 @@ async def controller(
     request: Request, name: str
 ) -> AsyncIterator[tuple[ControllerClient, ClusterConnection]]:
     """Connect to a cluster for the time of the block, with a client of its controller."""
-    async with reach(request, name) as reached:
+    async with connect_cluster(request, name) as reached:
         client = ControllerClient(
             reached.transport,
             [Address(address) for address in reached.addresses],

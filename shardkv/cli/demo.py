@@ -67,7 +67,7 @@ class SumChanged(Exception):
     """Money was lost, or came from nowhere."""
 
 
-async def answered(call: Callable[[], Awaitable[T]], *, reads: bool = False) -> T:
+async def retry_until_answered(call: Callable[[], Awaitable[T]], *, reads: bool = False) -> T:
     """What a call gives. Where it hears *try later* nothing was done, and so it is made again.
 
     Args:
@@ -102,7 +102,7 @@ class Accounts:
     async def open(self) -> None:
         """Put the same into each account."""
         puts = [Put(name, str(OPENING)) for name in self._names]
-        await answered(lambda: self._clerks[0].batch(puts))
+        await retry_until_answered(lambda: self._clerks[0].batch(puts))
 
     def work(self) -> list[Coroutine[Any, Any, None]]:
         """What goes on throughout the story."""
@@ -119,7 +119,7 @@ class Accounts:
             checks = [AtLeast(source, amount)]
             writes = [Add(source, -amount), Add(target, amount)]
             try:
-                await answered(partial(clerk.txn, checks, writes))
+                await retry_until_answered(partial(clerk.txn, checks, writes))
                 self.transfers += 1
             except CheckFailed:
                 pass  # too little is there
@@ -138,12 +138,14 @@ class Accounts:
         Raises:
             SumChanged: says what is there.
         """
-        rows = await answered(lambda: self._clerks[-1].snapshot(self._names), reads=True)
-        judge(list(rows.values()))
+        rows = await retry_until_answered(
+            lambda: self._clerks[-1].snapshot(self._names), reads=True
+        )
+        check_total(list(rows.values()))
         self.snapshots += 1
 
 
-def judge(rows: Sequence[Row]) -> None:
+def check_total(rows: Sequence[Row]) -> None:
     """Raises SumChanged."""
     balances = [int(row.value or 0) for row in rows]
     if sum(balances) != ACCOUNTS * OPENING or min(balances) < 0:
@@ -391,7 +393,9 @@ class Workload:
     async def _write(self, waiting: Iterator[tuple[bytes, bytes]]) -> None:
         for key, data in waiting:  # one iterator: each file goes to one writer
             try:
-                self.files.versions[key] = await answered(partial(self._clerks[0].put, key, data))
+                self.files.versions[key] = await retry_until_answered(
+                    partial(self._clerks[0].put, key, data)
+                )
             except OutcomeUnknown:
                 self.files.unknown.add(key)
             else:
@@ -405,7 +409,7 @@ class Workload:
             line = self.appended[number] + 1
             text = b"%d %d\n" % (number, line)
             try:
-                await answered(partial(self._clerks[number].append, COUNTER, text))
+                await retry_until_answered(partial(self._clerks[number].append, COUNTER, text))
             except OutcomeUnknown:
                 self.appends_unknown.add((number, line))
             self.appended[number] = line
@@ -414,7 +418,7 @@ class Workload:
     async def _probe(self, shard: int, key: bytes) -> None:
         while not self._stopping:
             begun = self._loop.time()
-            await answered(partial(self._clerks[-1].get, key), reads=True)
+            await retry_until_answered(partial(self._clerks[-1].get, key), reads=True)
             self.probes.done.append((shard, begun, self._loop.time()))
             await asyncio.sleep(PROBE_PAUSE_SECONDS)
 
@@ -547,7 +551,7 @@ class Demo:
         """Compare everything; returns the number of appends."""
         waiting = iter(load.files.contents.items())
         await asyncio.gather(*(check_files(clerk, load.files, waiting) for _ in range(WRITERS)))
-        log = await answered(partial(clerk.get, COUNTER), reads=True) or b""
+        log = await retry_until_answered(partial(clerk.get, COUNTER), reads=True) or b""
         return check_counter(log, load.appended, load.appends_unknown)
 
     async def _ctl(self, *arguments: str) -> None:
@@ -642,7 +646,7 @@ async def check_files(
         DemoFailed: names the file.
     """
     for key, data in waiting:
-        row = await answered(partial(clerk.get_row, key), reads=True)
+        row = await retry_until_answered(partial(clerk.get_row, key), reads=True)
         if row.value != data:
             raise DemoFailed(f"{os.fsdecode(key)} does not hold the bytes that were written")
         told = files.versions.get(key, 0)

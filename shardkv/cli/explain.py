@@ -18,8 +18,8 @@ from labrpc.transport import Transport
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId
 from shardkv.admin.replication_factor import spare_node_advice
-from shardkv.cli.connection import controller, reach
-from shardkv.cli.request import Request, print_json, run, talks
+from shardkv.cli.connection import connect_cluster, controller
+from shardkv.cli.request import Request, cluster_options, print_json, run
 from shardkv.diagnosis.ask_nodes import ask
 from shardkv.diagnosis.shard_availability import not_served
 from shardkv.diagnosis.survey import Survey
@@ -435,7 +435,7 @@ Examples:
   shardkv ctl plan --json
 """
 )
-@talks
+@cluster_options
 def plan(request: Request) -> None:
     """Show what the cluster would do next to mend itself, and why it does no more.
 
@@ -444,7 +444,7 @@ def plan(request: Request) -> None:
     """
 
     async def work() -> tuple[Survey, HealthReport | None, list[str]]:
-        async with reach(request, "ctl") as reached:
+        async with connect_cluster(request, "ctl") as reached:
             for _ in range(NEW_LEADER_LOOKS):
                 found = await reached.survey()
                 report = await health_report(reached.transport, found.seen)
@@ -457,7 +457,7 @@ def plan(request: Request) -> None:
     if report is None:
         from shardkv.cli.failures import refused
 
-        raise refused(unplanned(found))
+        raise refused(explain_missing_plan(found))
     if request.as_json:
         print_json({**health_json(report), "not_served": faults})
     else:
@@ -468,7 +468,7 @@ def plan(request: Request) -> None:
         sys.stdout.write("\n".join(lines) + "\n")
 
 
-def unplanned(found: Survey) -> str:
+def explain_missing_plan(found: Survey) -> str:
     """Why nobody tells what the cluster would do next."""
     outage = next((one for one in found.outages if one.gid == CONTROLLER), None)
     if outage is not None and not outage.leader:
@@ -494,7 +494,7 @@ Examples:
 """
 )
 @click.argument("target", metavar="SHARD|GID|NODE|key:KEY")
-@talks
+@cluster_options
 def explain(request: Request, target: str) -> None:
     """Say where a key, a shard, a group or a node is, how it is, and why it is not better.
 
@@ -558,7 +558,7 @@ def health_json(report: HealthReport) -> Mapping[str, Any]:
     }
 
 
-def health_words(report: HealthReport, node: str) -> str:
+def format_health(report: HealthReport, node: str) -> str:
     """A node's health, how long it has been silent, and what is wrong with its disk."""
     found = next((one for one in report.nodes if one.node == node), None)
     if found is None:
@@ -566,10 +566,10 @@ def health_words(report: HealthReport, node: str) -> str:
     words = [found.health]
     if found.silent_ms >= 1000:
         words.append(f"silent {found.silent_ms // 1000} s")
-    return ", ".join([*words, *disk_words(report, node)])
+    return ", ".join([*words, *format_disk_problem(report, node)])
 
 
-def disk_words(report: HealthReport, node: str) -> tuple[str, ...]:
+def format_disk_problem(report: HealthReport, node: str) -> tuple[str, ...]:
     """What is wrong with a node's disk."""
     found = next((one for one in report.nodes if one.node == node), None)
     if found is None:
@@ -583,7 +583,7 @@ def _plan_text(report: HealthReport) -> str:
     lines += [f"  {line}" for line in report.why]
     for node in report.nodes:
         lines.append(
-            f"{node.node} {health_words(report, node.node)}: {node.replicas} replicas, "
+            f"{node.node} {format_health(report, node.node)}: {node.replicas} replicas, "
             f"leads {node.leads}"
         )
     lines += [f"done: {line}" for line in report.done]

@@ -43,10 +43,10 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 import click
 
 from shardkv.cli import output
-from shardkv.cli.failures import misused, refused
+from shardkv.cli.failures import refused, usage_error
 from shardkv.cli.file_transfer import PIECE_BYTES
-from shardkv.cli.options import ReadOptions, reads
-from shardkv.cli.request import PathType, Request, print_json, run, talks, text_fields
+from shardkv.cli.options import ReadOptions, read_options
+from shardkv.cli.request import PathType, Request, cluster_options, print_json, run, text_fields
 from shardkv.cli.siblings import with_siblings
 from shardkv.limits import KEY_BYTES_MAX, KEY_BYTES_MIN, MIB, VALUE_BYTES_MAX
 from shardkv.protocol.lists import Listed
@@ -178,7 +178,7 @@ class _NewFile(Output):
 
     def __init__(self, directory: Path) -> None:
         if ".." in directory.parts:
-            raise misused(f"{shown(str(directory))}: a path with '..' is not written to")
+            raise usage_error(f"{shown(str(directory))}: a path with '..' is not written to")
         self._path = directory.resolve()
         self._told = directory / NAME  # as the user named it: a whole path is cut where it is shown
         self._partial = PARTIAL + secrets.token_hex(4)
@@ -426,8 +426,8 @@ Examples:
 )
 @click.argument("prefix", type=click.UNPROCESSED)
 @click.argument("place", type=click.UNPROCESSED, metavar="DIRECTORY|-")
-@reads
-@talks
+@read_options
+@cluster_options
 def export(request: Request, prefix: str, place: str, how: ReadOptions) -> None:
     """Write the keys that begin with PREFIX, with values and files, to DIRECTORY/keys.jsonl.
 

@@ -65,7 +65,7 @@ class ErrorReport(NamedTuple):
     hint: str
 
 
-def told(error: BaseException) -> ErrorReport:
+def report_for(error: BaseException) -> ErrorReport:
     """How an exception is shown to the user."""
     name = type(error).__name__
     match error:
@@ -116,7 +116,7 @@ def told(error: BaseException) -> ErrorReport:
             return ErrorReport(Exit.REFUSED, name, f"{name}: {error}", hint)
 
 
-def line(failure: ErrorReport, command: str) -> str:
+def format_report(failure: ErrorReport, command: str) -> str:
     """A failure as the line on standard error."""
     text = one_line(failure.message, MESSAGE_CHARACTERS_MAX)
     return f"{command}: {text}" + (f" ({failure.hint})" if failure.hint else "")
@@ -127,7 +127,7 @@ def refused(message: str) -> Failure:
     return Failure(Exit.REFUSED, message)
 
 
-def misused(message: str) -> Failure:
+def usage_error(message: str) -> Failure:
     """A failure: wrong usage."""
     return Failure(Exit.USAGE, message)
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 ESCAPED: Final = "/escaped"
 
 
-def named(claim: bytes, token: int) -> str:
+def lock_variable_value(claim: bytes, token: int) -> str:
     """The value of SHARDKV_LOCK."""
     return f"{token}{ESCAPED if 0 in claim else ''}:{for_environment(claim)}"
 
@@ -37,7 +37,7 @@ def for_environment(key: bytes) -> str:
     return shown(key, KEY_BYTES_MAX) if 0 in key else os.fsdecode(key)
 
 
-def through_lock(clerk: "Clerk", text: str) -> "FencedClerk":
+def fenced_clerk(clerk: "Clerk", text: str) -> "FencedClerk":
     """A clerk whose writes name a lock.
 
     Args:

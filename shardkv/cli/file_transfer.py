@@ -58,7 +58,7 @@ def skipped_for(name: bytes, error: Exception) -> Skipped:
             return Skipped(shows, str(error), f"with a key longer than {KEY_BYTES_MAX} bytes")
 
 
-def summed_up(skipped: Sequence[Skipped]) -> list[str]:
+def summarize_skipped(skipped: Sequence[Skipped]) -> list[str]:
     """A line for each reason, with how many were skipped for it, and the first of them."""
     kinds: dict[str, list[Skipped]] = {}
     for one in skipped:
@@ -86,7 +86,7 @@ def walk(directory: Path, unread: Callable[[OSError], None]) -> Iterator[Path]:
                 unread(NothingToWrite(0, "a link to a directory", str(place)))
 
 
-async def together(worker: Callable[[], Coroutine[Any, Any, None]], count: int) -> None:
+async def run_workers(worker: Callable[[], Coroutine[Any, Any, None]], count: int) -> None:
     """Run so many workers. If one fails, all stop, and its error is raised."""
     workers = [asyncio.ensure_future(worker()) for _ in range(count)]
     try:

@@ -17,14 +17,21 @@ from shardkv.cli.file_transfer import (
     copy_out,
     copy_stream_in,
     progress,
+    run_workers,
     skipped_for,
-    summed_up,
-    together,
+    summarize_skipped,
     walk,
 )
 from shardkv.cli.main import LazyGroup
 from shardkv.cli.options import escaped_option, key_bytes
-from shardkv.cli.request import Request, print_json, run, say_done, talking, text_fields
+from shardkv.cli.request import (
+    Request,
+    cluster_options_with_timeout,
+    print_json,
+    print_result,
+    run,
+    text_fields,
+)
 from shardkv.errors import KeyTooLong
 from shardkv.limits import KIB, MIB
 from shardkv.util.output_files import STANDARD_OUTPUT, is_stream, open_file
@@ -91,7 +98,7 @@ Examples:
 )
 @click.argument("source", metavar="FILE|DIRECTORY|-", type=click.UNPROCESSED)
 @click.argument("prefix", default="", type=click.UNPROCESSED)
-@talking(STEP_SECONDS)
+@cluster_options_with_timeout(STEP_SECONDS)
 def put(request: Request, source: str, prefix: str) -> None:
     """Write a file, or every file below a directory.
 
@@ -99,25 +106,25 @@ def put(request: Request, source: str, prefix: str) -> None:
     which is standard input, of a pipe and of a device PREFIX is the whole key. Below a directory
     links to others are not followed, and what cannot be read is skipped: exit status 1.
     """
-    from shardkv.cli.failures import misused, refused
+    from shardkv.cli.failures import refused, usage_error
 
     start = os.fsencode(prefix)
     place, skipped = Path(source), list[Skipped]()
     if is_stream(source):
         if not start:
-            raise misused("a pipe or a device has no name: say by which key to write it")
+            raise usage_error("a pipe or a device has no name: say by which key to write it")
         if source == "-" and sys.stdin is None:  # as after `<&-`
-            raise misused("standard input is closed, and `-` reads it")
+            raise usage_error("standard input is closed, and `-` reads it")
         handle = 0 if source == "-" else os.open(place, os.O_RDONLY | os.O_CLOEXEC | os.O_NOCTTY)
         size = run(_put_stream(request, handle, start), write=True)
-        say_done(request, {"files": 1, "bytes": size, "skipped": []}, f"1 file, {size} bytes\n")
+        print_result(request, {"files": 1, "bytes": size, "skipped": []}, f"1 file, {size} bytes\n")
         return
     if place.is_dir():
         jobs = _below(place, start, skipped)
     elif place.exists():
         jobs = [Job(start + os.fsencode(place.name), place, place.stat().st_size)]
     else:
-        raise misused(f"{shown(source)}: no such file or directory")
+        raise usage_error(f"{shown(source)}: no such file or directory")
     _tell(request, *run(_all(request, jobs, _put_one, skipped), write=True), skipped)
     if any(one.is_lost for one in skipped):
         raise refused("not all is there")
@@ -157,7 +164,7 @@ Examples:
 @click.argument("key", type=click.UNPROCESSED)
 @click.argument("to", required=False, type=click.UNPROCESSED, metavar="[PATH]")
 @escaped_option
-@talking(STEP_SECONDS)
+@cluster_options_with_timeout(STEP_SECONDS)
 def get(request: Request, key: str, to: str | None, escaped: bool) -> None:
     """Read a file to PATH, or to standard output, which is also `-`.
 
@@ -167,14 +174,14 @@ def get(request: Request, key: str, to: str | None, escaped: bool) -> None:
     If KEY ends with a `/` every file below it is read, to its path below the directory PATH. A key
     that is no path below PATH, such as `../x`, is skipped, and the exit status is then 1.
     """
-    from shardkv.cli.failures import misused, refused
+    from shardkv.cli.failures import refused, usage_error
 
     name = key_bytes(key, escaped=escaped)
     if to == "":
-        raise misused("PATH is empty")
+        raise usage_error("PATH is empty")
     if not name.endswith(b"/"):
         if to is None and sys.stdout.isatty():
-            raise misused("say to which PATH, or redirect the output: this is a terminal")
+            raise usage_error("say to which PATH, or redirect the output: this is a terminal")
         if to is None or open_file(to) == 1:
             run(_get_stream(request, name))
             return
@@ -184,7 +191,7 @@ def get(request: Request, key: str, to: str | None, escaped: bool) -> None:
         _tell(request, *run(_all(request, [Job(name, path, 0)], _get_one, [])), [])
         return
     if to in (None, STANDARD_OUTPUT):
-        raise misused("say to which directory")
+        raise usage_error("say to which directory")
     skipped: list[Skipped] = []
     _tell(request, *run(_get_below(request, name, Path(to), skipped)), skipped)
     if skipped:
@@ -249,16 +256,16 @@ async def _all(
 
     async with request.store(writes=copy is _put_one) as kv:
         with progress(sum(job.size for job in jobs), in_bytes=True) as moved:
-            await together(lambda: worker(kv, moved), min(len(jobs), AT_ONCE))
+            await run_workers(lambda: worker(kv, moved), min(len(jobs), AT_ONCE))
     return done, size
 
 
 def _tell(request: Request, done: int, size: int, skipped: list[Skipped]) -> None:
     facts = {"files": done, "bytes": size, "skipped": [str(one) for one in skipped]}
     what = "file" if done == 1 else "files"
-    say_done(request, facts, f"{done} {what}, {size} bytes\n")
+    print_result(request, facts, f"{done} {what}, {size} bytes\n")
     sys.stdout.flush()
-    for line in summed_up(skipped):
+    for line in summarize_skipped(skipped):
         click.echo(f"shardkv files: {line}", err=True)
 
 
@@ -271,7 +278,7 @@ Examples:
 )
 @click.argument("prefix", default="", type=click.UNPROCESSED)
 @click.option("-l", "long", is_flag=True, help="With size and time.")
-@talking(STEP_SECONDS)
+@cluster_options_with_timeout(STEP_SECONDS)
 def ls(request: Request, prefix: str, long: bool) -> None:
     """List the files whose keys begin with PREFIX, in order."""
 
@@ -301,7 +308,7 @@ Examples:
 )
 @click.argument("keys", metavar="KEY...", nargs=-1, required=True, type=click.UNPROCESSED)
 @escaped_option
-@talking(STEP_SECONDS)
+@cluster_options_with_timeout(STEP_SECONDS)
 def rm(request: Request, keys: tuple[str, ...], escaped: bool) -> None:
     """Remove files. Their room on the disks is free some twenty minutes later."""
     names = [key_bytes(key, escaped=escaped) for key in keys]
@@ -312,7 +319,7 @@ def rm(request: Request, keys: tuple[str, ...], escaped: bool) -> None:
                 await kv.files.delete(name, timeout=request.timeout)
 
     run(work(), write=True)
-    say_done(request, {"deleted": True}, "")
+    print_result(request, {"deleted": True}, "")
 
 
 assert AT_ONCE * 12 * PIECE_BYTES <= 48 * MIB, "a client takes no more at a time"

@@ -21,7 +21,9 @@ LOOK_SECONDS: Final = 0.2
 Say = Callable[[str], None]
 
 
-async def kept_by(reached: ClusterConnection, found: Survey) -> dict[str, HintQueueStatus]:
+async def hinted_writes_by_node(
+    reached: ClusterConnection, found: Survey
+) -> dict[str, HintQueueStatus]:
     """What each node keeps, of those that say it."""
     clients = [status.client for status in found.seen.values() if status is not None]
     answers = await ask_all(reached.transport, clients, ABOUT, HintQueueStatus)
@@ -33,7 +35,7 @@ def prefixes_of(abouts: Iterable[HintQueueStatus]) -> tuple[str, ...]:
     return tuple(sorted({prefix or EVERY_KEY for about in abouts for prefix in about.prefixes}))
 
 
-def unlike(kept: Mapping[str, HintQueueStatus]) -> list[str]:
+def prefix_mismatches(kept: Mapping[str, HintQueueStatus]) -> list[str]:
     """A sentence for each node that would not keep what another one would."""
     every = prefixes_of(kept.values())
     return [
@@ -56,12 +58,12 @@ def _unknown(node: str, kept: Mapping[str, HintQueueStatus]) -> list[str]:
 async def not_backed_up(reached: ClusterConnection) -> list[str]:
     """What a backup that begins now lacks, though it was acknowledged."""
     found = await reached.survey()
-    kept = await kept_by(reached, found)
+    kept = await hinted_writes_by_node(reached, found)
     lacking = [f"not in this backup: {line}" for about in kept.values() for line in about.sentences]
     return lacking + [line for node in found.silent for line in _unknown(node, kept)]
 
 
-async def handed_over(
+async def wait_for_handoff(
     reached: ClusterConnection, node: str, deadline: float | None, say: Say
 ) -> None:
     """Return once a node keeps nothing, or does not answer and its directory is elsewhere.
@@ -76,7 +78,7 @@ async def handed_over(
     keeps: HintQueueStatus | None = None
     while True:
         found = await reached.survey()
-        kept = await kept_by(reached, found)
+        kept = await hinted_writes_by_node(reached, found)
         keeps = kept.get(node, keeps)  # to fall silent is not to have handed over
         if keeps is None or not keeps.keys or deadline is None:
             break
@@ -92,14 +94,14 @@ async def handed_over(
         for line in keeps.sentences:
             say(line)
     elif node in found.silent and _unknown(node, kept):
-        left = await left_on_disk(reached, node, say)
+        left = await pending_on_disk(reached, node, say)
         if left and deadline is not None:
             raise Unfinished(left)
         if left:
             say(left)
 
 
-async def left_on_disk(reached: ClusterConnection, node: str, say: Say) -> str:
+async def pending_on_disk(reached: ClusterConnection, node: str, say: Say) -> str:
     """What a node that does not run has yet to hand over, and how; "": nothing is known of any."""
     from shardkv.datadir import offline  # LevelDB
 
@@ -115,6 +117,6 @@ async def left_on_disk(reached: ClusterConnection, node: str, say: Say) -> str:
             keys = f"{left.kept:,} key" + "s" * (left.kept != 1)
             how = f"`{home.command}` hands them over"
             return f"{node} keeps writes to {keys} that no other disk has: {how}" * bool(left.kept)
-    for line in _unknown(node, await kept_by(reached, found)):
+    for line in _unknown(node, await hinted_writes_by_node(reached, found)):
         say(line)
     return ""

@@ -21,13 +21,13 @@ from shardkv.cli.file_transfer import (
     Skipped,
     copy_in,
     progress,
+    run_workers,
     skipped_for,
-    summed_up,
-    together,
+    summarize_skipped,
     walk,
 )
 from shardkv.cli.options import single_option
-from shardkv.cli.request import Request, print_json, run, talks
+from shardkv.cli.request import Request, cluster_options, print_json, run
 from shardkv.errors import KeyTooLong, NotAllowed, ShardKVError, ValueTooLong
 from shardkv.limits import MIB, VALUE_BYTES_MAX
 from shardkv.types import Version
@@ -72,7 +72,7 @@ Examples:
 )
 @click.argument("place", type=click.UNPROCESSED, metavar="DIRECTORY|FILE|-")
 @single_option("--prefix", absent="", type=click.UNPROCESSED, help="Begin each key with this.")
-@talks
+@cluster_options
 def import_(request: Request, place: str, prefix: str) -> None:
     """Write every regular file below DIRECTORY; its relative path is the key.
 
@@ -86,11 +86,11 @@ def import_(request: Request, place: str, prefix: str) -> None:
     written with its value; versions are given anew. A file that was cut or changed is refused
     before anything is written. `-` is standard input.
     """
-    from shardkv.cli.failures import misused, refused
+    from shardkv.cli.failures import refused, usage_error
 
     source = Path("/dev/stdin") if place == "-" else _written_by_export(Path(place))
     if place != "-" and not source.exists():
-        raise misused(f"{shown(place)}: no such directory, nor an export's file")
+        raise usage_error(f"{shown(place)}: no such directory, nor an export's file")
     if place != "-" and source.is_dir():
         what = "files"
         tally = run(_import(request, source, os.fsencode(prefix)), write=True)
@@ -112,7 +112,7 @@ def import_(request: Request, place: str, prefix: str) -> None:
         sys.stdout.write(
             f"{tally.files} {what}, {tally.bytes} bytes in {tally.seconds:.1f} s ({rate:.0f}/s)\n"
         )
-    for line in summed_up(tally.skipped):
+    for line in summarize_skipped(tally.skipped):
         click.echo(f"shardkv import: {line}", err=True)
     if lost := sum(one.is_lost for one in tally.skipped):
         raise refused(f"not all is there: {lost} {what} could not be written")
@@ -230,7 +230,7 @@ async def put_rows(
             advance(1)
 
     with _counted(tally):
-        await together(worker, FILES_IN_FLIGHT_MAX)
+        await run_workers(worker, FILES_IN_FLIGHT_MAX)
     tally.seconds = time.monotonic() - started
     return tally
 
@@ -242,12 +242,12 @@ def _counted(tally: ImportProgress) -> Iterator[None]:
     Raises:
         Failure: others were done, or may have been.
     """
-    from shardkv.cli.failures import Exit, Failure, told
+    from shardkv.cli.failures import Exit, Failure, report_for
 
     try:
         yield
     except ShardKVError as error:
-        failure = told(error)
+        failure = report_for(error)
         message = (
             f"not all is done: {tally.files} were written, and a few that were on their way may "
             f"have been, before one was refused: {failure.message}"
@@ -296,7 +296,7 @@ async def put_files(
             advance(1)
 
     with _counted(tally):
-        await together(worker, FILES_IN_FLIGHT_MAX)
+        await run_workers(worker, FILES_IN_FLIGHT_MAX)
     tally.seconds = time.monotonic() - started
     return tally
 

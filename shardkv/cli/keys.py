@@ -14,20 +14,20 @@ import click
 from shardkv.cli.options import (
     ReadOptions,
     escaped_option,
-    keeps_option,
+    hinted_handoff_option,
     key_bytes,
-    reads,
+    read_options,
     single_option,
-    writes,
+    write_options,
 )
 from shardkv.cli.request import (
     Request,
     Seconds,
     WholeNumber,
+    cluster_options,
     print_json,
+    print_result,
     run,
-    say_done,
-    talks,
     text_fields,
 )
 from shardkv.consistency import allows_hinted_write
@@ -120,8 +120,8 @@ Examples:
 @ttl_option
 @_named
 @escaped_option
-@keeps_option
-@talks
+@hinted_handoff_option
+@cluster_options
 def put(
     request: Request,
     key: str,
@@ -142,7 +142,7 @@ def put(
     if allows_hinted_write(consistency, ttl, if_version, request_id):
         taken = run(_with_store(request, lambda kv: kv.write_or_keep(name, data)), write=True)
         if taken.kept_by:
-            say_done(request, {"kept_by": taken.kept_by}, f"kept on {taken.kept_by}\n")
+            print_result(request, {"kept_by": taken.kept_by}, f"kept on {taken.kept_by}\n")
         else:
             _print_version(request, taken.version)
         return
@@ -171,8 +171,8 @@ Examples:
 @ttl_option
 @_named
 @escaped_option
-@writes
-@talks
+@write_options
+@cluster_options
 def append(
     request: Request,
     key: str,
@@ -221,8 +221,8 @@ Examples:
     help="Print KEY and its copies, a line each: what nodes kept while others wrote it.",
 )
 @escaped_option
-@reads
-@talks
+@read_options
+@cluster_options
 def get(
     request: Request, key: str, shows_life: bool, shows_all: bool, escaped: bool, how: ReadOptions
 ) -> None:
@@ -342,8 +342,8 @@ Examples:
 )
 @_named
 @escaped_option
-@keeps_option
-@talks
+@hinted_handoff_option
+@cluster_options
 def delete(
     request: Request,
     keys: tuple[str, ...],
@@ -375,9 +375,9 @@ def delete(
 
     run(_with_store(request, lambda kv: _each(names, partial(delete_one, kv))), write=True)
     if by := ", ".join(sorted(keepers - {""})):
-        say_done(request, {"deleted": True, "kept_by": by}, f"kept on {by}\n")
+        print_result(request, {"deleted": True, "kept_by": by}, f"kept on {by}\n")
     else:
-        say_done(request, {"deleted": True}, "")
+        print_result(request, {"deleted": True}, "")
 
 
 @click.command(
@@ -398,7 +398,7 @@ Examples:
     "copies go that there are now.",
 )
 @escaped_option
-@talks
+@cluster_options
 def merge(
     request: Request, key: str, value: str | None, as_it_is: bool, seen: str | None, escaped: bool
 ) -> None:
@@ -416,7 +416,7 @@ def merge(
         _with_store(request, lambda kv: merge_seen(kv, name, data, seen)), write=True
     )
     text = f"version {version}, {count} {'copy' if count == 1 else 'copies'} merged\n"
-    say_done(request, {"version": version, "merged": count}, text)
+    print_result(request, {"version": version, "merged": count}, text)
 
 
 async def _each(names: Sequence[bytes], delete: Callable[[bytes], Awaitable[None]]) -> None:
@@ -425,7 +425,7 @@ async def _each(names: Sequence[bytes], delete: Callable[[bytes], Awaitable[None
     Raises:
         Failure: with how many are deleted, if there are several.
     """
-    from shardkv.cli.failures import Failure, told
+    from shardkv.cli.failures import Failure, report_for
     from shardkv.errors import NotAllowed, ShardKVError
 
     waiting = iter(names)
@@ -448,8 +448,8 @@ async def _each(names: Sequence[bytes], delete: Callable[[bytes], Awaitable[None
         return
     if len(names) == 1:
         raise failed[0][1]
-    name, error = max(failed, key=lambda one: told(one[1]).status)
-    end = told(error)
+    name, error = max(failed, key=lambda one: report_for(one[1]).status)
+    end = report_for(error)
     message = f"{len(done)} of {len(names)} keys are deleted; {quoted(name)}: {end.message}"
     again = "" if isinstance(error, NotAllowed) else "run it again"
     raise Failure(end.status, message, end.code, end.hint or again)
@@ -467,13 +467,13 @@ async def _with_store(request: Request, act: Callable[["Clerk"], Awaitable[T]]) 
 
 def value_bytes(text: str) -> bytes:
     """The bytes of a value as it was typed; for `-` those of standard input."""
-    from shardkv.cli.failures import misused, refused
+    from shardkv.cli.failures import refused, usage_error
     from shardkv.errors import ValueTooLong
 
     if text != "-":
         return os.fsencode(text)
     if sys.stdin is None:  # as after `<&-`
-        raise misused("standard input is closed, and `-` reads the value from it")
+        raise usage_error("standard input is closed, and `-` reads the value from it")
     try:
         data = sys.stdin.buffer.read(VALUE_BYTES_MAX + 1)
     except OSError as error:
@@ -492,7 +492,7 @@ def _size_of_input() -> int:
 
 
 def _print_version(request: Request, version: int) -> None:
-    say_done(request, {"version": version}, f"version {version}\n")
+    print_result(request, {"version": version}, f"version {version}\n")
 
 
 _SHOWN_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX
@@ -517,8 +517,8 @@ Examples:
 @click.option("--copies", is_flag=True, help="Only keys that have copies: see `shardkv merge`.")
 @click.option("--all", "everything", is_flag=True, help="Also print the siblings of these keys.")
 @escaped_option
-@reads
-@talks
+@read_options
+@cluster_options
 def list_(
     request: Request,
     prefix: str,
@@ -546,7 +546,7 @@ def list_(
             raise click.UsageError("--copies takes no --values, and no --consistency")
         keys = run(_with_store(request, lambda kv: kv.with_copies(begin)))
         for key in [key for key in keys if above is None or key > above][:limit]:
-            say_done(request, {**text_fields("key", key)}, shown(key, _SHOWN_MAX) + "\n")
+            print_result(request, {**text_fields("key", key)}, shown(key, _SHOWN_MAX) + "\n")
         return
 
     async def work() -> int:
@@ -599,8 +599,8 @@ Examples:
 @click.argument("key", type=click.UNPROCESSED)
 @click.argument("seconds", metavar="[SECONDS]", type=TtlSeconds(), required=False)
 @escaped_option
-@writes
-@talks
+@write_options
+@cluster_options
 def expire(request: Request, key: str, seconds: float | None, escaped: bool) -> None:
     """Let KEY end by itself after SECONDS, such as 60 or 5m, whatever life it had; without SECONDS
     print how many are left, or `stays`.
@@ -622,8 +622,8 @@ Examples:
 )
 @click.argument("key", type=click.UNPROCESSED)
 @escaped_option
-@writes
-@talks
+@write_options
+@cluster_options
 def persist(request: Request, key: str, escaped: bool) -> None:
     """Let KEY stay, if it was to end by itself.
 
@@ -644,7 +644,7 @@ def _give(request: Request, name: bytes, seconds: float | None) -> None:
 
     if not run(work(), write=True):
         raise not_found(name)
-    say_done(request, {"ttl": seconds}, "")
+    print_result(request, {"ttl": seconds}, "")
 
 
 def _show(request: Request, name: bytes) -> None:

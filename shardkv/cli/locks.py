@@ -9,19 +9,19 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from raft.host.background import cancel_and_wait, start_background_task
-from shardkv.cli.fenced_by_env import named
+from shardkv.cli.fenced_by_env import lock_variable_value
 from shardkv.cli.options import WrapperCommand, escaped_option, key_bytes
 from shardkv.cli.request import (
     LOCK,
     Request,
     Seconds,
     WholeNumber,
+    cluster_options,
     print_json,
     run,
-    talks,
     text_fields,
 )
-from shardkv.cli.run_command import Signals, end_as, for_ever, run_while
+from shardkv.cli.run_command import Signals, exit_like_child, run_while, wait_forever
 from shardkv.limits import KEY_BYTES_MAX, LEASE_SECONDS
 from shardkv.util.text import quoted, shown
 
@@ -75,7 +75,7 @@ Examples:
 )
 @click.option("--value", default="", type=click.UNPROCESSED, help="What others see of the holder.")
 @escaped_option
-@talks
+@cluster_options
 def lock(
     request: Request,
     name: str | None,
@@ -114,16 +114,16 @@ def lock(
         if conflict is None or error.holder is None:
             raise
         raise click.exceptions.Exit(conflict) from None
-    end_as(code)
+    exit_like_child(code)
 
 
 async def _list(request: Request) -> None:
     """Print the locks that there are: those whose claims the leaders have seen."""
-    from shardkv.cli.connection import reach
+    from shardkv.cli.connection import connect_cluster
     from shardkv.diagnosis.survey import ask_all
     from shardkv.protocol.locks import LOCKS, Locks
 
-    async with reach(request, "lock") as reached:
+    async with connect_cluster(request, "lock") as reached:
         reached.needs_operator()
         clients = [one.client for one in (await reached.survey()).seen.values() if one is not None]
         told = (await ask_all(reached.transport, clients, LOCKS, Locks)).values()
@@ -179,7 +179,10 @@ async def _locked(
                 signals.wait()  # the lock is held, so they are for the command
                 code = None
                 try:
-                    names = {LOCK: named(held.claim, held.token), **request.for_commands()}
+                    names = {
+                        LOCK: lock_variable_value(held.claim, held.token),
+                        **request.for_commands(),
+                    }
                     code = await run_while(
                         lambda: held.sure_until, command, names, signals, patience=END * ttl
                     )
@@ -222,7 +225,7 @@ Examples:
     help="How long KEY stays if this machine dies; from 5.",
 )
 @escaped_option
-@talks
+@cluster_options
 def lease(
     request: Request, key: str, value: str, command: tuple[str, ...], ttl: float, escaped: bool
 ) -> None:
@@ -233,7 +236,7 @@ def lease(
     has written it.
     """
     name = key_bytes(key, escaped=escaped)
-    end_as(run(_leased(request, name, os.fsencode(value), command, ttl)))
+    exit_like_child(run(_leased(request, name, os.fsencode(value), command, ttl)))
 
 
 async def _leased(
@@ -249,7 +252,7 @@ async def _leased(
                     _keep(store, lease, key, value), "a lost key stays away"
                 )
                 code = await run_while(
-                    for_ever, command, request.for_commands(), signals, patience=ttl / 4
+                    wait_forever, command, request.for_commands(), signals, patience=ttl / 4
                 )
                 signals.cancel()  # nobody has to wait until a silent cluster answers
                 await cancel_and_wait(keeping)

@@ -14,9 +14,9 @@ import click
 
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.access.tokens import Credential, check_name, derive_credential, read_token
-from shardkv.cli.connection import find, reach
-from shardkv.cli.failures import misused, refused
-from shardkv.cli.request import Request, run, say_done, talks
+from shardkv.cli.connection import connect_cluster, find
+from shardkv.cli.failures import refused, usage_error
+from shardkv.cli.request import Request, cluster_options, print_result, run
 from shardkv.client import credentials
 from shardkv.client.credentials import Login, fetch_identity
 from shardkv.datadir.cluster_file import replace_file
@@ -55,7 +55,7 @@ Examples:
 """,
 )
 @click.argument("name", required=False)
-@talks
+@cluster_options
 def login(request: Request, name: str | None) -> None:
     """Say who you are, once for all later commands of this account on this cluster.
 
@@ -63,7 +63,7 @@ def login(request: Request, name: str | None) -> None:
     until the password is changed. --token-file and the environment come before it.
     """
     if name is None and request.token_file is None:
-        raise misused("as whom? `shardkv login NAME`, or `shardkv login --token-file FILE`")
+        raise usage_error("as whom? `shardkv login NAME`, or `shardkv login --token-file FILE`")
     found = run(find(request))
     if not found.salt:
         raise refused(NO_USERS)
@@ -79,12 +79,14 @@ def login(request: Request, name: str | None) -> None:
                 derive_credential(name, spelling, found.salt) for spelling in dict.fromkeys(typed)
             ]
     if name not in (None, tokens[0].name):
-        raise misused(f"that is a token of {tokens[0].name}")
+        raise usage_error(f"that is a token of {tokens[0].name}")
     token, who = _accepted(request, tokens)
     if token != tokens[0]:
         click.echo(f"warning: {credentials.STORED_WITH_BOM.format(name=name)}", err=True)
-    keep(found.cluster, token)
-    say_done(request, facts_of(who), f"logged in as {who.name}, who may {rights_text(who)}\n")
+    save_token(found.cluster, token)
+    print_result(
+        request, user_json(who), f"logged in as {who.name}, who may {format_permissions(who)}\n"
+    )
     _warn_of_environment()
 
 
@@ -100,31 +102,33 @@ def _accepted(request: Request, tokens: Sequence[Credential]) -> tuple[Credentia
 
 
 @click.command(epilog="Example: shardkv logout")
-@talks
+@cluster_options
 def logout(request: Request) -> None:
     """Forget the login that is kept for this cluster.
 
     A copy of its file would still hold: `shardkv user password` ends that.
     """
-    file = kept_file(run(find(request)).cluster)
+    file = token_file(run(find(request)).cluster)
     was_there = file.exists()
     file.unlink(missing_ok=True)
-    say_done(request, {"logged_out": was_there}, "logged out\n" if was_there else "not logged in\n")
+    print_result(
+        request, {"logged_out": was_there}, "logged out\n" if was_there else "not logged in\n"
+    )
     _warn_of_environment()
 
 
 @click.command(epilog="Example: shardkv whoami --token-file web.token")
-@talks
+@cluster_options
 def whoami(request: Request) -> None:
     """Show whom the cluster takes you for, and what you may do."""
     who = run(who_asks(request))
     why = " (not logged in)" if who.name == ANYBODY else ""
-    say_done(request, facts_of(who), f"{who.name}{why} may {rights_text(who)}\n")
+    print_result(request, user_json(who), f"{who.name}{why} may {format_permissions(who)}\n")
 
 
 async def who_asks(request: Request, login: Login | None = None) -> Identity:
     """Whom the cluster takes the asker for. Raises NotLoggedIn, Unavailable."""
-    async with reach(request, "whoami", login) as reached:
+    async with connect_cluster(request, "whoami", login) as reached:
         who = reached.who or await fetch_identity(
             reached.transport, reached.addresses, request.timeout
         )
@@ -142,21 +146,25 @@ def read_password(prompt: str) -> StdinSecret:
         except EOFError:
             raise click.Abort from None
         except UnicodeError:
-            raise misused("the terminal sent text that is not UTF-8; check its encoding") from None
+            raise usage_error(
+                "the terminal sent text that is not UTF-8; check its encoding"
+            ) from None
         return StdinSecret(text.lstrip(BOM), text)
     typed = None if sys.stdin is None else read_stream(sys.stdin.buffer, sys.stdin.encoding)
     if typed is None:
-        raise misused("no password: type it at a terminal, or give it as a line of standard input")
+        raise usage_error(
+            "no password: type it at a terminal, or give it as a line of standard input"
+        )
     return typed
 
 
-def kept_file(cluster: bytes) -> Path:
+def token_file(cluster: bytes) -> Path:
     return credentials.saved_login_path(sources.environment(), cluster)
 
 
-def keep(cluster: bytes, token: Credential) -> None:
+def save_token(cluster: bytes, token: Credential) -> None:
     """Log this account in. Raises OSError."""
-    file = kept_file(cluster)
+    file = token_file(cluster)
     file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     replace_file(file, token.token + "\n", mode=0o600)
 
@@ -168,7 +176,7 @@ def _warn_of_environment() -> None:
         click.echo(f"warning: {name} is set, and says who you are instead", err=True)
 
 
-def rights_text(user: User | Identity) -> str:
+def format_permissions(user: User | Identity) -> str:
     """What somebody may do, to follow the word "may"."""
     if user.operates:
         return "do everything"
@@ -182,7 +190,7 @@ def rights_text(user: User | Identity) -> str:
     return "do nothing" if user.name == ANYBODY else "see how the cluster is, and no key"
 
 
-def facts_of(user: User | Identity) -> dict[str, object]:
+def user_json(user: User | Identity) -> dict[str, object]:
     """The same for JSON. An empty prefix covers every key."""
     return {
         "user": user.name,

@@ -243,7 +243,7 @@ ACCESS_COMMANDS: Final = {
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run a command line, and exit with its status."""
     restore_sigterm()
-    output.take_over()
+    output.wrap_standard_streams()
     arguments = sys.argv[1:] if arguments is None else arguments
     if _command_in(arguments) not in SERVERS:
         reduce_garbage_collection()
@@ -268,7 +268,7 @@ def run(arguments: Sequence[str]) -> int:
     if name not in SERVERS:
         silence_grpc()
     if name in MAKERS:
-        output.only_reports()
+        output.defer_output_errors()
     end = _carry_out(arguments)
     lost = output.finish()
     if lost is not None:
@@ -324,11 +324,11 @@ def _misused(error: click.ClickException, arguments: Sequence[str]) -> _Outcome:
 
 
 def _failed(error: BaseException, arguments: Sequence[str]) -> _Outcome:
-    from shardkv.cli.failures import told
+    from shardkv.cli.failures import report_for
 
     if boolean(environment().get("SHARDKV_TRACEBACK", "")):
         traceback.print_exception(error)
-    failure = told(error)
+    failure = report_for(error)
     return _Outcome(failure.status, failure, _named(arguments))
 
 
@@ -349,7 +349,7 @@ def _tell_lost(message: str, arguments: Sequence[str]) -> None:
 
 
 def _tell(failure: "ErrorReport", command: str, arguments: Sequence[str]) -> None:
-    from shardkv.cli.failures import MESSAGE_CHARACTERS_MAX, line
+    from shardkv.cli.failures import MESSAGE_CHARACTERS_MAX, format_report
     from shardkv.util.text import one_line
 
     if spellings.wants_json(arguments):
@@ -361,7 +361,7 @@ def _tell(failure: "ErrorReport", command: str, arguments: Sequence[str]) -> Non
             }
         )
     else:
-        text = line(failure, command)
+        text = format_report(failure, command)
     click.echo(text, err=True)
 
 

@@ -43,7 +43,7 @@ class Totals(NamedTuple):
         return self.reads + self.writes
 
 
-def vitals(
+def node_liveness(
     answered: Iterable[str], silent: Iterable[str], report: HealthReport | None
 ) -> tuple[NodeLiveness, ...]:
     """The standing of all nodes; those that answer come first."""
@@ -76,7 +76,7 @@ def totals(loads: Iterable[NodeLoad]) -> Totals:
     return Totals(len(told), reads, writes, sum(one.rejected for one in told), average)
 
 
-def health_words(nodes: Sequence[NodeLiveness]) -> str:
+def format_health(nodes: Sequence[NodeLiveness]) -> str:
     """Such as `3 nodes: 2 alive, 0 suspect, 1 dead (66.7 % available)`."""
     counts = {s: sum(n.standing == s for n in nodes) for s in (ALIVE, SUSPECT, DEAD)}
     words = ", ".join(f"{count} {standing.lower()}" for standing, count in counts.items())
@@ -84,7 +84,7 @@ def health_words(nodes: Sequence[NodeLiveness]) -> str:
     return f"{many}: {words} ({availability_percent(nodes):.1f} % available)"
 
 
-def request_words(found: Totals, nodes: int) -> str:
+def format_requests(found: Totals, nodes: int) -> str:
     """Such as `1,543 requests (1,200 reads, 343 writes), 0 turned away, average latency 2.3 ms`."""
     average = "" if found.average_ms is None else f", average latency {found.average_ms:.1f} ms"
     partly = "" if found.nodes == nodes else f"; {found.nodes} of {nodes} nodes told"
@@ -103,7 +103,7 @@ def last_seen(vital: NodeLiveness, now: datetime) -> str | None:
     return at.strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def seen_words(vital: NodeLiveness, now: datetime) -> str:
+def format_last_seen(vital: NodeLiveness, now: datetime) -> str:
     """When a node has answered last, for people."""
     if vital.or_longer:
         return f"more than {vital.silent_seconds:.0f} s ago"
@@ -113,7 +113,7 @@ def seen_words(vital: NodeLiveness, now: datetime) -> str:
     return "now" if not vital.silent_seconds else f"{at[11:]} ({vital.silent_seconds:.0f} s ago)"
 
 
-def vitals_json(nodes: Sequence[NodeLiveness], now: datetime) -> Mapping[str, Any]:
+def liveness_json(nodes: Sequence[NodeLiveness], now: datetime) -> Mapping[str, Any]:
     """For programs."""
     return {
         "total": len(nodes),

@@ -14,10 +14,16 @@ from shardctrler.types import Directory
 from shardkv.admin.cordons import cordoning, uncordoning
 from shardkv.admin.drain import Drain
 from shardkv.admin.replica_moves import title
-from shardkv.cli.connection import controller, reach
-from shardkv.cli.hinted_writes import handed_over
+from shardkv.cli.connection import connect_cluster, controller
+from shardkv.cli.hinted_writes import wait_for_handoff
 from shardkv.cli.replicas import MOVE_SECONDS, dry_run_option, print_outline, tell
-from shardkv.cli.request import TIMEOUT_SECONDS, Request, print_json, run, talking
+from shardkv.cli.request import (
+    TIMEOUT_SECONDS,
+    Request,
+    cluster_options_with_timeout,
+    print_json,
+    run,
+)
 
 _nodes_argument = click.argument("nodes", nargs=-1, required=True, metavar="NODE...")
 
@@ -31,7 +37,7 @@ Examples:
 )
 @_nodes_argument
 @dry_run_option
-@talking(TIMEOUT_SECONDS)
+@cluster_options_with_timeout(TIMEOUT_SECONDS)
 def cordon(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
     """Stop placing new replicas and leaderships on each NODE.
 
@@ -50,7 +56,7 @@ Examples:
 )
 @_nodes_argument
 @dry_run_option
-@talking(TIMEOUT_SECONDS)
+@cluster_options_with_timeout(TIMEOUT_SECONDS)
 def uncordon(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
     """Return each cordoned, draining or drained NODE to service.
 
@@ -70,7 +76,7 @@ Examples:
 )
 @_nodes_argument
 @dry_run_option
-@talking(MOVE_SECONDS)
+@cluster_options_with_timeout(MOVE_SECONDS)
 def drain(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
     """Move all replicas off each NODE and keep it empty, so that it can be decommissioned.
 
@@ -94,9 +100,9 @@ def drain(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
                 print_outline(request, await command.outline())
             else:
                 moved = await command.run()
-        async with reach(replace(request, timeout=TIMEOUT_SECONDS), "ctl") as reached:
+        async with connect_cluster(replace(request, timeout=TIMEOUT_SECONDS), "ctl") as reached:
             for node in dict.fromkeys(nodes):
-                await handed_over(reached, node, None if dry_run else deadline, progress)
+                await wait_for_handoff(reached, node, None if dry_run else deadline, progress)
         return moved
 
     moved = run(work(), write=not dry_run)

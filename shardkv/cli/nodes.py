@@ -27,7 +27,7 @@ from shardkv.admin.cluster_init import (
     ClusterOptions,
     preview_cluster,
 )
-from shardkv.cli.options import ports_chosen
+from shardkv.cli.options import port_conflict_hint
 from shardkv.cli.request import (
     ENDPOINTS_VARIABLE,
     PLACES,
@@ -126,7 +126,7 @@ def node(data: Path, file: Path | None, lifeline: int | None, **flags: str | Non
     if file is not None:
         own = data / node_directory.SETTINGS_FILE
         given = own_settings(own, file, sources.environment()) | given
-    with ports_chosen(BY_FLAGS):
+    with port_conflict_hint(BY_FLAGS):
         return run(data.absolute(), flags=given, file=file, lifeline=lifeline)
 
 
@@ -225,7 +225,7 @@ def auto(
             say=lambda line: click.echo(f"shardkv auto: {line}", err=True),
         )
     founding = BootstrapOptions(groups=groups, replicas=replicas)
-    with ports_chosen(BY_FLAGS):
+    with port_conflict_hint(BY_FLAGS):
         return run(data.absolute(), flags=given, founding=founding, file=file, lifeline=lifeline)
 
 
@@ -333,7 +333,7 @@ def up(
         click.echo(f"shardkv up: {line}", err=True)
 
     way = "by --base-port" if is_new else f"in the node's directory, in {SETTINGS_FILE}"
-    with ports_chosen(way):
+    with port_conflict_hint(way):
         return launch(plan, say=say, warn=warn, redis=redis)
 
 
@@ -408,7 +408,7 @@ def init(
     request = Request(",".join(endpoints), timeout, as_json=False)
 
     def placed(known: Mapping[str, str]) -> dict[str, str]:
-        return _addresses(node, client or by_others(node, known), peer, http)
+        return _addresses(node, client or default_address(node, known), peer, http)
 
     def secret_of(cluster: bytes) -> bytes:
         return told or node_directory.secret_from_sibling_node(data, cluster)
@@ -449,7 +449,7 @@ def _addresses(node: str, client: str | None, peer: str | None, http: str | None
     }
 
 
-def by_others(node: str, known: Mapping[str, str]) -> str | None:
+def default_address(node: str, known: Mapping[str, str]) -> str | None:
     """The default address of a new node, from the addresses of the others.
 
     None if these do not tell: then it follows from the node's number alone.

@@ -56,7 +56,7 @@ def single_option(*names: str, absent: Any = None, **attributes: Any) -> Callabl
 
 
 @contextmanager
-def ports_chosen(way: str) -> Iterator[None]:
+def port_conflict_hint(way: str) -> Iterator[None]:
     """Where a port of the command is in use, say by which way others are chosen."""
     try:
         yield
@@ -156,7 +156,7 @@ class ReadOptions(TypedDict):
     max_age: float | None
 
 
-def reads(command: Callable[..., Any]) -> Callable[..., Any]:
+def read_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Give a command the options of a read, and hand it a `ReadOptions` as `how`."""
 
     @click.option(
@@ -184,10 +184,10 @@ def reads(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 _OF_A_WRITE: Final = click.Choice(tuple(REPLICAS), case_sensitive=False)
-keeps_option: Final = click.option("--consistency", type=_OF_A_WRITE, help=KEEPS_HELP)
+hinted_handoff_option: Final = click.option("--consistency", type=_OF_A_WRITE, help=KEEPS_HELP)
 
 
-def writes(command: Callable[..., Any]) -> Callable[..., Any]:
+def write_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Give a command that writes `--consistency`, which is accepted and ignored."""
 
     @click.option("--consistency", type=_OF_A_WRITE, help=WRITES_HELP)

@@ -1,8 +1,9 @@
 """Standard output and standard error of a command, and what becomes of it if they fail.
 
 **A command that changes something** has done it when it prints, so an error while printing is no
-failure of the operation: whoever takes it for one does it again. From `only_reports` on the output
-may get lost; the command goes on, ends with its own status, and says that the answer was lost.
+failure of the operation: whoever takes it for one does it again. From `defer_output_errors` on the
+output may get lost; the command goes on, ends with its own status, and says that the answer was
+lost.
 
 **A command that only tells** has failed if it cannot tell. If nobody reads it any more, as in
 `shardkv list | head -1`, it ends at once and silently, with the status of a program that the signal
@@ -72,7 +73,7 @@ class Output(FileIO):
         return memoryview(data).nbytes
 
 
-def take_over() -> None:
+def wrap_standard_streams() -> None:
     """Put an `Output` below `sys.stdout` and `sys.stderr`, and let no character be an error.
 
     A descriptor that was closed (`>&-`) is opened on /dev/null. Otherwise the next file to be
@@ -130,7 +131,7 @@ def lost(error: OSError) -> Exception:
     return OutputLost(error.strerror)
 
 
-def only_reports() -> None:
+def defer_output_errors() -> None:
     """From here on the output tells of what was done: an error in it is no failure of the command.
     To be called before anything is done."""
     if (output := _output()) is not None:

@@ -17,7 +17,7 @@ from shardctrler.types import CONTROLLER, RETIRED, GroupRecord, View
 from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.cordons import check_targets
 from shardkv.cli.connection import controller, statuses
-from shardkv.cli.request import PathType, Request, WholeNumber, print_json, run, talks
+from shardkv.cli.request import PathType, Request, WholeNumber, cluster_options, print_json, run
 from shardkv.errors import Unavailable as GroupUnavailable
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.recovery import SurvivingReplica
@@ -134,7 +134,7 @@ Examples:
 )
 @click.argument("gid", type=WholeNumber(0, GID_MAX))
 @_directories_option
-@talks
+@cluster_options
 def plan(request: Request, gid: int, directories: tuple[Path, ...]) -> None:
     """Show what is left of group GID (0: the controller); changes nothing.
 
@@ -172,7 +172,7 @@ Examples:
     help="Also go on from a group that was recovered before, and lose what was written since.",
 )
 @_dry_run_option
-@talks
+@cluster_options
 def apply(
     request: Request,
     gid: int,
@@ -304,7 +304,7 @@ Examples:
     help="Another group of which nothing is left, to be given up next. May be given several times.",
 )
 @_dry_run_option
-@talks
+@cluster_options
 def abandon(
     request: Request,
     gid: int,
@@ -372,7 +372,7 @@ Examples:
 @click.argument("node")
 @_cluster_option
 @_dry_run_option
-@talks
+@cluster_options
 def retire(request: Request, gid: int, node: str, cluster: str, dry_run: bool) -> None:
     """Delete what NODE still holds of a former group GID, which was recovered or abandoned.
 

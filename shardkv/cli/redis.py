@@ -5,8 +5,8 @@ from typing import Final
 
 import click
 
-from shardkv.cli.options import ports_chosen
-from shardkv.cli.request import Request, talks
+from shardkv.cli.options import port_conflict_hint
+from shardkv.cli.request import Request, cluster_options
 from shardkv.settings import sources, values
 from shardkv.settings.table import ConfigError
 from shardkv.util.text import quoted
@@ -54,7 +54,7 @@ Examples:
     help="Print the commands that are served.",
 )
 @click.option("--lifeline", type=int, hidden=True)
-@talks
+@cluster_options
 def redis(
     request: Request,
     listen: str,
@@ -97,7 +97,7 @@ def redis(
         scripts=not no_scripts,
     )
     logs.to_stream()
-    with ports_chosen("by --listen" if http is None else "by --listen or --http"):
+    with port_conflict_hint("by --listen" if http is None else "by --listen or --http"):
         gateway.run(config, click.echo)
     return 0
 

@@ -14,16 +14,16 @@ from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.relocation import Relocation
 from shardkv.admin.replica_moves import MemberChange, title
-from shardkv.cli.connection import ClusterConnection, controller, reach
-from shardkv.cli.hinted_writes import left_on_disk
+from shardkv.cli.connection import ClusterConnection, connect_cluster, controller
+from shardkv.cli.hinted_writes import pending_on_disk
 from shardkv.cli.request import (
     TIMEOUT_SECONDS,
     Request,
     WholeNumber,
+    cluster_options_with_timeout,
     few_copies_option,
     print_json,
     run,
-    talking,
 )
 from shardkv.diagnosis.shard_availability import not_served
 from shardkv.errors import Unavailable, Unfinished
@@ -76,7 +76,7 @@ Examples:
 @click.argument("old", type=_Source(), metavar="[GID:]OLD")
 @click.argument("new")
 @dry_run_option
-@talking(MOVE_SECONDS)
+@cluster_options_with_timeout(MOVE_SECONDS)
 def replace(request: Request, old: Source, new: str, dry_run: bool) -> None:
     """Move every replica of node OLD to node NEW, the controller's too, group by group.
 
@@ -126,7 +126,7 @@ Examples:
 @click.argument("gid", type=GID)
 @click.argument("node")
 @dry_run_option
-@talking(MOVE_SECONDS)
+@cluster_options_with_timeout(MOVE_SECONDS)
 def add_replica(request: Request, gid: int, node: str, dry_run: bool) -> None:
     """Give group GID (0: the controller) one replica more, on NODE.
 
@@ -149,7 +149,7 @@ Examples:
 @click.argument("node")
 @dry_run_option
 @few_copies_option
-@talking(MOVE_SECONDS)
+@cluster_options_with_timeout(MOVE_SECONDS)
 def remove_replica(request: Request, gid: int, node: str, dry_run: bool, few_copies: bool) -> None:
     """Take NODE's replica out of group GID (0: the controller); the node then drops it.
 
@@ -171,7 +171,7 @@ Examples:
 @click.argument("gid", type=GID)
 @click.argument("node")
 @dry_run_option
-@talking(TIMEOUT_SECONDS)
+@cluster_options_with_timeout(TIMEOUT_SECONDS)
 def transfer(request: Request, gid: int, node: str, dry_run: bool) -> None:
     """Let NODE lead group GID (0: the controller). Nothing, if it does."""
 
@@ -192,7 +192,7 @@ def transfer(request: Request, gid: int, node: str, dry_run: bool) -> None:
 
 
 @click.command(epilog="Example: shardkv ctl wait && kill $(cat data/n1/LOCK)")
-@talking(WAIT_SECONDS)
+@cluster_options_with_timeout(WAIT_SECONDS)
 def wait(request: Request) -> None:
     """Wait until every node answers, every group has all its voters, caught up, and every shard is
     served.
@@ -233,7 +233,7 @@ async def _whole(request: Request, deadline: float) -> tuple[int, ...]:
     """Return once all is well, with the groups that are too small to lose a node."""
     async with _relocation(request, "wait") as relocation:
         fragile = await relocation.whole()
-    async with reach(changed(request, timeout=TIMEOUT_SECONDS), "ctl") as reached:
+    async with connect_cluster(changed(request, timeout=TIMEOUT_SECONDS), "ctl") as reached:
         await _all_served(reached, deadline)
     return fragile
 
@@ -266,7 +266,7 @@ Examples:
     is_flag=True,
     help="Forget NODE even if its directory has hinted writes that were not delivered.",
 )
-@talking(TIMEOUT_SECONDS)
+@cluster_options_with_timeout(TIMEOUT_SECONDS)
 def forget(request: Request, node: str, dry_run: bool, lose_kept: bool) -> None:
     """Let the cluster forget NODE, which is gone for good. Nothing, if it is not known.
 
@@ -279,8 +279,8 @@ def forget(request: Request, node: str, dry_run: bool, lose_kept: bool) -> None:
         async with _relocation(request, "forget") as relocation:
             if not await relocation.may_be_forgotten(node):
                 return False
-            async with reach(request, "ctl") as reached:
-                left = await left_on_disk(reached, node, partial(tell, "forget"))
+            async with connect_cluster(request, "ctl") as reached:
+                left = await pending_on_disk(reached, node, partial(tell, "forget"))
             if left and not lose_kept:
                 raise refused(f"{left}; --lose-kept does without them")
             if left:

@@ -68,7 +68,7 @@ def nodes_here() -> tuple[str, ...]:
     return tuple(dict.fromkeys(str(one.text) for one in found if one is not None))
 
 
-def known_homes(addresses: Sequence[str]) -> tuple["NodeLocation", ...]:
+def known_locations(addresses: Sequence[str]) -> tuple["NodeLocation", ...]:
     """The nodes of the cluster file in this directory, if it is about these addresses."""
     from shardkv.node.peer_directories import locations_in_cluster_file
 
@@ -98,7 +98,7 @@ def all_down(addresses: Sequence[str], error: Unavailable) -> Unavailable:
     closed = all(why.endswith("Connection refused") for why in error.silent.values())
     if file is None or not closed:  # else a certificate may be wrong, say
         return error
-    homes = known_homes(addresses)
+    homes = known_locations(addresses)
     data = Path(next(iter(file.nodes.values())).data).parent
     if _is_up(data):  # it says so itself when a node ends, and starts none again
         command = " & ".join(home.command for home in homes)
@@ -207,9 +207,9 @@ class Request:
                 addresses, self.timeout, self.tls(), again=self.is_patient, login=self.login()
             ) as clerk:
                 if writes and (text := env.environment().get(LOCK)):
-                    from shardkv.cli.fenced_by_env import through_lock
+                    from shardkv.cli.fenced_by_env import fenced_clerk
 
-                    clerk = cast("Clerk", through_lock(clerk, text))
+                    clerk = cast("Clerk", fenced_clerk(clerk, text))
                 yield clerk
         except Unavailable as error:
             if not error.silent:
@@ -355,13 +355,13 @@ few_copies_option = click.option(
 )
 
 
-def talks(command: Callable[..., R]) -> Callable[..., R]:
+def cluster_options(command: Callable[..., R]) -> Callable[..., R]:
     """Give a command `--endpoints`, `--timeout` and `--json`, and hand it a `Request` first."""
-    return talking(TIMEOUT_SECONDS)(command)
+    return cluster_options_with_timeout(TIMEOUT_SECONDS)(command)
 
 
-def talking(seconds: float) -> Callable[[Callable[..., R]], Callable[..., R]]:
-    """`talks`, with another default for `--timeout`."""
+def cluster_options_with_timeout(seconds: float) -> Callable[[Callable[..., R]], Callable[..., R]]:
+    """`cluster_options`, with another default for `--timeout`."""
 
     def decorate(command: Callable[..., R]) -> Callable[..., R]:
         @click.option(
@@ -411,7 +411,7 @@ def run(work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
     from shardkv.cli.failures import Exit, Failure
 
     if write:
-        output.only_reports()
+        output.defer_output_errors()
     try:
         return asyncio.run(work)
     except KeyboardInterrupt:
@@ -429,7 +429,7 @@ def print_json(value: object) -> None:
     sys.stdout.flush()  # a program that reads a `--watch` gets each value at once
 
 
-def say_done(request: Request, facts: dict[str, object], text: str) -> None:
+def print_result(request: Request, facts: dict[str, object], text: str) -> None:
     """Tell what a write did, in words or in JSON."""
     sys.stdout.write(json.dumps(facts) + "\n" if request.as_json else text)
 

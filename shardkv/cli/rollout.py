@@ -28,9 +28,21 @@ from shardkv.admin.rollout import (
     check_removal,
     started_first,
 )
-from shardkv.cli.connection import ClusterConnection, check_let_in, controller, reach, statuses
-from shardkv.cli.failures import Failure, misused, refused
-from shardkv.cli.request import Request, WholeNumber, run, say_done, talking
+from shardkv.cli.connection import (
+    ClusterConnection,
+    check_authenticated,
+    connect_cluster,
+    controller,
+    statuses,
+)
+from shardkv.cli.failures import Failure, refused, usage_error
+from shardkv.cli.request import (
+    Request,
+    WholeNumber,
+    cluster_options_with_timeout,
+    print_result,
+    run,
+)
 from shardkv.client.discovery import ClusterMismatch
 from shardkv.diagnosis.ask_nodes import views_of
 from shardkv.diagnosis.shard_availability import not_served
@@ -86,7 +98,7 @@ def _pods_of(request: Request, count: int) -> _Pods:
     pod, dot, domain = host.partition(".")
     name, _, ordinal = pod.rpartition("-")
     if not name or not ordinal.isdigit():
-        raise misused(
+        raise usage_error(
             f"the first endpoint, {quoted(first)}, is not a pod of a StatefulSet; pass an address "
             "such as --endpoints shardkv-0.shardkv-nodes.shardkv.svc:7400"
         )
@@ -101,7 +113,7 @@ def _pods_of(request: Request, count: int) -> _Pods:
 @click.option("--no-wait", is_flag=True, help="Check only the pods that would be removed.")
 @click.option("--cordon", is_flag=True, help="Keep the pods that will be removed empty.")
 @click.option("--dry-run", is_flag=True, help="Run the checks, but cordon nothing.")
-@talking(PRE_SECONDS)
+@cluster_options_with_timeout(PRE_SECONDS)
 def pre_rollout(request: Request, pods: int, no_wait: bool, cordon: bool, dry_run: bool) -> None:
     """Check that the cluster's Kubernetes StatefulSet can safely be resized and updated.
 
@@ -130,7 +142,7 @@ def pre_rollout(request: Request, pods: int, no_wait: bool, cordon: bool, dry_ru
             raise
 
     run(work(), write=cordon)
-    say_done(request, {"safe": True, "pods": pods}, f"it is safe to roll out {pods} pods\n")
+    print_result(request, {"safe": True, "pods": pods}, f"it is safe to roll out {pods} pods\n")
 
 
 async def _cordon_surplus(request: Request, pods: _Pods) -> list[str]:
@@ -155,7 +167,7 @@ async def _obstacle(request: Request, pods: _Pods, *, wait: bool) -> str:
     """Return what the rollout has to wait for, or "". Raises Failure if it must not happen."""
     target = pods.target
     try:
-        async with reach(pods.request(request), "ctl") as reached:
+        async with connect_cluster(pods.request(request), "ctl") as reached:
             found = await _observe(reached)
             if refusal := check_removal(target, found):
                 raise refused(refusal.reason)
@@ -189,7 +201,7 @@ async def _observe(reached: ClusterConnection) -> Observation:
     answers |= await statuses(reached.transport, sorted(known - set(answers)))
     up = {to: one for to, one in answers.items() if isinstance(one, NodeStatus)}
     if not up:
-        check_let_in(answers.values())
+        check_authenticated(answers.values())
         raise Unavailable("no node reported its status")
     views = await views_of(reached.transport, [Address(to) for to in up])
     directory = max((view.directory for view in views), key=lambda one: one.version, default=None)
@@ -208,7 +220,7 @@ async def _observe(reached: ClusterConnection) -> Observation:
 @click.command("post-rollout", epilog="Example, in a pod: shardkv ctl post-rollout --pods 3")
 @_pods_option
 @click.option("--dry-run", is_flag=True, help="Check that they can be forgotten; change nothing.")
-@talking(POST_SECONDS)
+@cluster_options_with_timeout(POST_SECONDS)
 def post_rollout(request: Request, pods: int, dry_run: bool) -> None:
     """Forget the nodes whose pods were removed from the cluster's Kubernetes StatefulSet.
 
@@ -251,10 +263,10 @@ def post_rollout(request: Request, pods: int, dry_run: bool) -> None:
 
     run(work(), write=not dry_run)
     if dry_run:
-        say_done(request, {"forgotten": []}, "dry run: every removed pod can be forgotten\n")
+        print_result(request, {"forgotten": []}, "dry run: every removed pod can be forgotten\n")
         return
     text = f"forgot {', '.join(forgotten)}" if forgotten else "no removed pod is registered"
-    say_done(request, {"forgotten": forgotten}, f"{text}\n")
+    print_result(request, {"forgotten": forgotten}, f"{text}\n")
 
 
 async def _until_clear(

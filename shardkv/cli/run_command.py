@@ -32,7 +32,7 @@ TAKEN: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP, si
 """Signals that would end this process, or stop it while its command goes on."""
 
 
-def for_ever() -> float:
+def wait_forever() -> float:
     return inf
 
 
@@ -81,7 +81,7 @@ async def run_while(
         said = os.read(heard, 4096).split()
         os.close(heard)
     if not said:
-        await asyncio.to_thread(supervisor.end_all, patience)
+        await asyncio.to_thread(supervisor.terminate_descendants, patience)
         return -signal.SIGKILL
     if said[0] == b"refused":
         number = int(said[1])
@@ -137,7 +137,7 @@ def _terminal_job() -> int:
     return os.getpgrp()
 
 
-def end_as(code: int) -> None:
+def exit_like_child(code: int) -> None:
     """End this process as the program has ended; return if that was well."""
     if code == -signal.SIGINT:
         # As a program ends that does not know SIGINT. A shell that sees any other status goes on

@@ -11,7 +11,7 @@ from raft.disk.leveldb import LOG_OPTIONS, LevelDB
 from raft.disk.records import IDENTITY_KEY, decode_identity
 from shardkv.cli.connection import controller
 from shardkv.cli.failures import refused
-from shardkv.cli.request import PathType, Request, run, say_done, talking
+from shardkv.cli.request import PathType, Request, cluster_options_with_timeout, print_result, run
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.deliveries import Deliveries
 from shardkv.client.wall_clock import wall_ms
@@ -34,7 +34,7 @@ Examples:
 )
 @click.argument("directory", type=PathType())
 @click.option("--dry-run", is_flag=True, help="Only count the hinted writes; change nothing.")
-@talking(SALVAGE_SECONDS)
+@cluster_options_with_timeout(SALVAGE_SECONDS)
 def salvage(request: Request, directory: Path, dry_run: bool) -> None:
     """Deliver the hinted writes stored in the DIRECTORY of a stopped node.
 
@@ -47,7 +47,7 @@ def salvage(request: Request, directory: Path, dry_run: bool) -> None:
     """
     if dry_run:
         keys = offline.read(directory).kept
-        say_done(request, {"keys": keys}, f"would deliver the hinted writes of {keys:,} keys\n")
+        print_result(request, {"keys": keys}, f"would deliver the hinted writes of {keys:,} keys\n")
         return
     lock = node_directory.NodeLock(directory)
     try:
@@ -56,7 +56,7 @@ def salvage(request: Request, directory: Path, dry_run: bool) -> None:
         lock.release()
     delivered, siblings = keeper.counts["delivered"], keeper.counts["copied"]
     damaged = keeper.about().damaged
-    say_done(
+    print_result(
         request,
         {"node": keeper.node, "delivered": delivered, "siblings": siblings, "damaged": damaged},
         f"{keeper.node}: {delivered} delivered, {siblings} stored as siblings\n",

@@ -12,7 +12,7 @@ import click
 
 from raft.errors import DataUnusable
 from shardkv.admin.cluster_init import REPLICAS_DEFAULT, REPLICAS_MAX
-from shardkv.cli.options import ports_chosen
+from shardkv.cli.options import port_conflict_hint
 from shardkv.cli.request import PathType, WholeNumber, parse_endpoints, short
 from shardkv.datadir import cluster_file, location_check, node_directory
 from shardkv.process.standard_streams import make_streams_nonblocking
@@ -127,7 +127,7 @@ def server(
     is_set = any(sources.variable(name) in sources.environment() for name in names_of(KEEPS))
     if read_quorum == write_quorum == 1 and not is_set:
         flags[KEEPS] = values.EVERY_KEY
-    with ports_chosen("by --address"):
+    with port_conflict_hint("by --address"):
         return run(
             data_dir.absolute(),
             flags=flags,

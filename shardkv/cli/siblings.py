@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
 
 
-async def outside(
+async def unlisted_siblings(
     store: "Clerk", prefix: bytes, values: bool, how: ReadOptions
 ) -> AsyncIterator[Listed]:
     """Yield the siblings of keys with this prefix that a list of the prefix does not include.
@@ -43,7 +43,7 @@ async def with_siblings(
     async for row in store.list(prefix, values=values, **how):
         yield row
     try:
-        async for row in outside(store, prefix, values, how):
+        async for row in unlisted_siblings(store, prefix, values, how):
             yield row
     except NotAllowed:
         if await _takes_hinted_writes(request, prefix):
@@ -57,7 +57,7 @@ async def with_siblings(
 async def warn_of_unlisted(store: "Clerk", prefix: bytes, how: ReadOptions) -> None:
     """Tell the user if a plain list of the prefix has left siblings out."""
     try:
-        count = sum([1 async for _ in outside(store, prefix, False, how)])
+        count = sum([1 async for _ in unlisted_siblings(store, prefix, False, how)])
     except NotAllowed:
         return  # the user asked only for the keys; `--all` explains the missing permission
     if count:
@@ -74,10 +74,10 @@ def prefixed(prefix: bytes, key: bytes) -> bytes:
 
 async def _takes_hinted_writes(request: Request, prefix: bytes) -> bool:
     """Whether any node accepts hinted writes for keys with this prefix."""
-    from shardkv.cli.connection import reach
-    from shardkv.cli.hinted_writes import kept_by
+    from shardkv.cli.connection import connect_cluster
+    from shardkv.cli.hinted_writes import hinted_writes_by_node
 
-    async with reach(request, "cli") as reached:
-        nodes = await kept_by(reached, await reached.survey())
+    async with connect_cluster(request, "cli") as reached:
+        nodes = await hinted_writes_by_node(reached, await reached.survey())
     covered = [each.encode() for about in nodes.values() for each in about.prefixes]
     return any(each.startswith(prefix) or prefix.startswith(each) for each in covered)

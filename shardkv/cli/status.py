@@ -24,24 +24,24 @@ from labrpc.errors import Refused
 from shardctrler.node_states import NodeState, states_in
 from shardctrler.types import CONTROLLER
 from shardkv.admin.replication_factor import spare_node_advice, under_replication_warnings
-from shardkv.cli.connection import ClusterConnection, loads, reach
-from shardkv.cli.explain import disk_words, health_json, health_report
-from shardkv.cli.hinted_writes import kept_by, prefixes_of, unlike
+from shardkv.cli.connection import ClusterConnection, connect_cluster, loads
+from shardkv.cli.explain import format_disk_problem, health_json, health_report
+from shardkv.cli.hinted_writes import hinted_writes_by_node, prefix_mismatches, prefixes_of
 from shardkv.cli.node_health import (
     ALIVE,
     DEAD,
     SUSPECT,
     NodeLiveness,
-    health_words,
+    format_health,
+    format_last_seen,
+    format_requests,
     last_seen,
-    request_words,
-    seen_words,
+    liveness_json,
+    node_liveness,
     totals,
     totals_json,
-    vitals,
-    vitals_json,
 )
-from shardkv.cli.request import Request, print_json, run, talks
+from shardkv.cli.request import Request, cluster_options, print_json, run
 from shardkv.diagnosis.events import ASPECTS, ONCE
 from shardkv.diagnosis.shard_availability import SERVED, not_served
 from shardkv.diagnosis.survey import Survey, ask_all
@@ -71,11 +71,11 @@ class WrappedLine:
         self._text, self._style = text, style
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        for line in fitted(self._text, options.max_width):
+        for line in wrap_text(self._text, options.max_width):
             yield Text(line, style=self._style)
 
 
-def fitted(text: str, columns: int) -> list[str]:
+def wrap_text(text: str, columns: int) -> list[str]:
     """The text in lines of at most so many columns, as far as its clauses allow."""
     lines: list[str] = []
     for clause in _BETWEEN.split(text):
@@ -98,7 +98,7 @@ async def show_events(request: Request, *, watch: bool) -> None:
 
     told: list[dict[str, Any]] = []
     last: dict[str, int] = {}  # node -> the number of its last event that was looked at
-    async with reach(request, "status") as reached:
+    async with connect_cluster(request, "status") as reached:
         while True:
             logs = await _logs(reached)
             if not logs and not told:
@@ -193,7 +193,7 @@ Examples:
 @click.option("--watch", is_flag=True, help="Show it again every second, until Ctrl-C.")
 @click.option("--events", is_flag=True, help="Show what has happened instead, the newest last.")
 @click.option("--consistency", hidden=True, expose_value=False)  # it may precede any command
-@talks
+@cluster_options
 def status(request: Request, watch: bool, events: bool) -> None:
     """Show every node, ALIVE, SUSPECT or DEAD, and when it was heard last; what was asked of the
     cluster and how long it took; and every group: leaders, terms, applied indexes and lags, shards
@@ -226,7 +226,7 @@ def status(request: Request, watch: bool, events: bool) -> None:
 
 
 async def _once(request: Request) -> list[str]:
-    async with reach(request, "status") as reached:
+    async with connect_cluster(request, "status") as reached:
         picture = await _look(reached)
         if picture.faults:
             # A shard that changes hands is served by nobody for a moment, as is a group that
@@ -242,7 +242,7 @@ async def _once(request: Request) -> list[str]:
 
 
 async def _watch(request: Request) -> list[str]:
-    async with reach(request, "status") as reached:
+    async with connect_cluster(request, "status") as reached:
         if request.as_json:
             while True:
                 print_json((await _look(reached)).as_json())
@@ -263,7 +263,7 @@ async def _look(reached: ClusterConnection) -> "StatusView":
     """Ask all nodes how they are, and every group for a key."""
     found = await reached.survey()
     clients = [status.client for status in found.seen.values() if status is not None]
-    kept = await kept_by(reached, found)
+    kept = await hinted_writes_by_node(reached, found)
     report, told, faults, troubles, locks, stored = await asyncio.gather(
         health_report(reached.transport, found.seen),
         loads(reached.transport, clients),
@@ -328,7 +328,7 @@ class StatusView:
             *under_replication_warnings(found.view, answered),
             *at_risk,
             *keeping,
-            *unlike(kept),
+            *prefix_mismatches(kept),
         )
         self.spare = spare_node_advice(found.view, answered)
         self.view = found.view
@@ -345,7 +345,7 @@ class StatusView:
             for name, error in found.silent.items()
             if isinstance(error, Refused)
         }
-        self.vitals = vitals([node.node for node in self.nodes], self.silent, report)
+        self.vitals = node_liveness([node.node for node in self.nodes], self.silent, report)
         there = {r.gid for node in self.nodes for r in node.replicas if not r.superseded}
         config = () if found.config is None else (CONTROLLER, *found.config.groups)
         self.gids = sorted(there.union(config))  # all nodes of a group may be silent
@@ -429,7 +429,7 @@ class StatusView:
             "not_served": list(self.faults),
             "differences": list(self.differences),
             "warnings": list(self.warnings),
-            "health": vitals_json(self.vitals, self.at),
+            "health": liveness_json(self.vitals, self.at),
             "requests": totals_json(self.totals),
             "served": dict(zip(("shards", "of"), self._served(), strict=True)),
             "locks": dict(zip(("held", "waiting"), self._locks(), strict=True)),
@@ -492,8 +492,8 @@ class StatusView:
         at = self.at.astimezone(UTC)
         lines: tuple[str, ...] = (
             f"cluster {cluster}, configuration {config}, at {at:%Y-%m-%d %H:%M:%SZ}",
-            f"{health_words(self.vitals)}; {served} of {shards} shards served",
-            request_words(self.totals, len(self.vitals)),
+            f"{format_health(self.vitals)}; {served} of {shards} shards served",
+            format_requests(self.totals, len(self.vitals)),
         )
         if (locks := self._locks()) != (0, 0):
             lines = (*lines, f"{_many(locks[0], 'lock')} held, {_many(locks[1], 'client')} waiting")
@@ -546,7 +546,7 @@ class StatusView:
             table.add_row(
                 node.node,
                 self._health(standing[node.node], state),
-                seen_words(standing[node.node], self.at),
+                format_last_seen(standing[node.node], self.at),
                 Text(node.client),  # no markup: [fd00::1]:7400
                 str(node.pid),
                 _duration(node.uptime_ms // 1000),
@@ -558,7 +558,7 @@ class StatusView:
             vital = standing[name]
             client = self.clients.get(name, name)
             table.add_row(
-                Text(name), self._health(vital, ""), seen_words(vital, self.at), Text(client)
+                Text(name), self._health(vital, ""), format_last_seen(vital, self.at), Text(client)
             )
         return table
 
@@ -567,7 +567,7 @@ class StatusView:
         placement = self.states.get(vital.node, NodeState.ACTIVE)
         unusual = {NodeState.ACTIVE: "", NodeState.VACATED: "drained (implicit)"}
         service = unusual.get(placement, placement.label)
-        disk = disk_words(self.report, vital.node) if self.report is not None else ()
+        disk = format_disk_problem(self.report, vital.node) if self.report is not None else ()
         words = Text(vital.standing, style=STYLES[vital.standing])
         return words.append("".join(f", {word}" for word in (state, service, *disk) if word))
 

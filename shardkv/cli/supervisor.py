@@ -29,7 +29,7 @@ SUBREAPER = 36
 LOOK_SECONDS = 0.05
 LOOK_SECONDS_MAX = 1.0
 """A timer stands still while the machine sleeps."""
-TOLD_BY_TERMINALS = (signal.SIGINT, signal.SIGQUIT)
+TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
 IGNORED = (
     *(signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP, signal.SIGPIPE),
     *(signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU),
@@ -83,7 +83,7 @@ def processes() -> Iterator[tuple[int, int, int]]:
             yield pid, above, its
 
 
-def below(root: int) -> dict[int, int]:
+def descendants(root: int) -> dict[int, int]:
     """All that came from a process and still runs, and the group of each."""
     children: dict[int, list[tuple[int, int]]] = {}
     for pid, parent, group in processes():
@@ -97,7 +97,7 @@ def below(root: int) -> dict[int, int]:
     return found
 
 
-def strike(pid: int, number: int) -> bool:
+def send_signal(pid: int, number: int) -> bool:
     """Whether it may be told."""
     try:
         os.kill(pid, number)
@@ -121,16 +121,16 @@ def reap() -> dict[int, int]:
         found[pid] = os.waitstatus_to_exitcode(status)
 
 
-def end_all(patience: float) -> None:
+def terminate_descendants(patience: float) -> None:
     """End all that came from this process, and return when nothing of it runs."""
     told: set[int] = set()
     until = time.monotonic() + patience
     while True:
         reap()
-        left = below(os.getpid())
+        left = descendants(os.getpid())
         is_over = time.monotonic() >= until
         heard = [
-            strike(pid, number)
+            send_signal(pid, number)
             for pid in left
             if is_over or pid not in told
             for number in ((signal.SIGKILL,) if is_over else (signal.SIGTERM, signal.SIGCONT))
@@ -184,11 +184,11 @@ class Supervisor:
                 status = reap().get(self._child)
                 if status is not None:
                     if self._has_struck or status < 0:
-                        end_all(self._patience)
+                        terminate_descendants(self._patience)
                     return f"ended {status}"
             if self._told in ready and not self._hear():
                 break
-        end_all(self._patience)
+        terminate_descendants(self._patience)
         return "over"
 
     def _start(self, command: Sequence[bytes]) -> int:
@@ -216,19 +216,19 @@ class Supervisor:
 
     def _pass_on(self, number: int) -> None:
         """Tell the command, and whoever is in its group by now."""
-        found = below(os.getpid())
+        found = descendants(os.getpid())
         group = found.get(self._child)
         if number in (signal.SIGSTOP, signal.SIGCONT):
             told = [
                 pid for pid, its in found.items() if its != self._job or number == signal.SIGCONT
             ]
-        elif group == self._job and number in TOLD_BY_TERMINALS:
+        elif group == self._job and number in TERMINAL_SIGNALS:
             told = []
         else:
             told = [pid for pid, its in found.items() if its == group]
             self._has_struck = True
         for pid in told:
-            strike(pid, number)
+            send_signal(pid, number)
 
 
 if __name__ == "__main__":

@@ -23,10 +23,16 @@ from labrpc.transport import Address
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import View
-from shardkv.cli.connection import ClusterConnection, check_let_in, controller, loads, statuses
+from shardkv.cli.connection import (
+    ClusterConnection,
+    check_authenticated,
+    controller,
+    loads,
+    statuses,
+)
 from shardkv.cli.explain import health_report
 from shardkv.cli.node_health import ALIVE, DEAD, SUSPECT
-from shardkv.cli.request import Request, Seconds, known_homes, print_json, run, talks
+from shardkv.cli.request import Request, Seconds, cluster_options, known_locations, print_json, run
 from shardkv.diagnosis.ask_nodes import fetch_newest_view
 from shardkv.healing.planner import Health
 from shardkv.http.cluster import Sample, cluster_document
@@ -256,7 +262,7 @@ Examples:
     help="Between two looks; rates are of the time between.",
 )  # fmt: skip
 @click.option("--once", is_flag=True, help="Print one picture, after one interval, and end.")
-@talks
+@cluster_options
 def top(request: Request, interval: float, once: bool) -> None:
     """Watch a cluster: nodes, leaders, operations a second, latencies of reads, writes and syncs,
     how far replicas are behind, and shards on their way with their rate and what is left.
@@ -369,7 +375,7 @@ class _Poller:
                 now,
                 when=datetime.now().astimezone().isoformat(timespec="seconds"),
                 number=number,
-                homes=known_homes(self._reached.addresses),
+                homes=known_locations(self._reached.addresses),
             ) | {"cluster": self._reached.cluster.hex()}
             before = now
 
@@ -388,7 +394,7 @@ class _Poller:
             if isinstance(status, NodeStatus)
         }
         if not answered:
-            check_let_in(seen.values())
+            check_authenticated(seen.values())
         if not answered and not self._clients:
             raise next(error for error in seen.values() if isinstance(error, RpcError))
         for status, _ in answered.values():

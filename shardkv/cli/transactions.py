@@ -14,8 +14,16 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import click
 
 from shardkv.cli.keys import ttl_option, value_bytes
-from shardkv.cli.options import escaped_option, key_bytes, writes
-from shardkv.cli.request import Request, WholeNumber, print_json, run, say_done, talks, text_fields
+from shardkv.cli.options import escaped_option, key_bytes, write_options
+from shardkv.cli.request import (
+    Request,
+    WholeNumber,
+    cluster_options,
+    print_json,
+    print_result,
+    run,
+    text_fields,
+)
 from shardkv.limits import INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.transactions import Add, AtLeast, Checked, Done, Value, Version, Written
 from shardkv.types import Append, BatchOperation, Delete, Put, Row
@@ -73,8 +81,8 @@ Examples:
 @_several("append", (_WORD, _WORD), "KEY VALUE", "Add VALUE to the end of KEY's.")
 @_several("add", (_WORD, Number()), "KEY N", "Add N to the number that KEY's value is.")
 @_several("delete", (_WORD,), "KEY", "Make KEY absent.")
-@writes
-@talks
+@write_options
+@cluster_options
 def txn(request: Request, **given: Any) -> None:
     """Do all writes if all checks (--if-...) are true, else nothing; of any keys.
 
@@ -123,14 +131,14 @@ def txn(request: Request, **given: Any) -> None:
         for one, version, number in zip(changes, done.versions, done.numbers, strict=True)
     ]
     text = "".join(f"{line}\n" for line in (lines or ["all checks are true"]))
-    say_done(request, {"done": True, "operations": rows}, text)
+    print_result(request, {"done": True, "operations": rows}, text)
 
 
 def _named(
     error: "ShardKVError", checks: Sequence[Checked], changes: Sequence[Written]
 ) -> Exception:
     """The error, with the key that it is about."""
-    from shardkv.cli.failures import Failure, told
+    from shardkv.cli.failures import Failure, report_for
     from shardkv.errors import CheckFailed
 
     if isinstance(error, CheckFailed):
@@ -141,7 +149,7 @@ def _named(
         message = f"{quoted(changes[error.operation].key)}: {Exception.__str__(error)}"
     else:
         return error
-    end = told(error)
+    end = report_for(error)
     return Failure(end.status, message, end.code, end.hint)
 
 
@@ -157,8 +165,8 @@ Examples:
 @click.argument("number", metavar="[N]", type=Number(), default=1)
 @ttl_option
 @escaped_option
-@writes
-@talks
+@write_options
+@cluster_options
 def add(request: Request, key: str, number: int, ttl: "float | Keep | None", escaped: bool) -> None:
     """Add N, or 1, to the whole number that KEY's value is, as text; prints the sum.
 
@@ -177,7 +185,7 @@ def add(request: Request, key: str, number: int, ttl: "float | Keep | None", esc
                 raise _named(error, [], [adding]) from error
 
     (total,), (version,) = (done := run(work(), write=True)).numbers, done.versions
-    say_done(request, {"number": total, "version": version}, f"{total}\n")
+    print_result(request, {"number": total, "version": version}, f"{total}\n")
 
 
 @click.command(
@@ -189,7 +197,7 @@ Examples:
 )
 @click.argument("keys", metavar="KEY...", nargs=-1, required=True, type=click.UNPROCESSED)
 @escaped_option
-@talks
+@cluster_options
 def snapshot(request: Request, keys: tuple[str, ...], escaped: bool) -> None:
     """Print up to 512 keys and their values, all as they are at one instant.
 
@@ -254,8 +262,8 @@ Examples:
     help="Do all of it only if KEY is at version N when its turn comes; 0: if it is absent.",
 )  # fmt: skip
 @click.option("--atomic", is_flag=True, help="Refuse what cannot be done as one.")
-@writes
-@talks
+@write_options
+@cluster_options
 def batch(
     request: Request,
     pairs: tuple[str, ...],
@@ -282,7 +290,7 @@ def batch(
             return await _carry_out(store, operations, atomic=atomic)
 
     parts = run(work(), write=True)
-    say_done(request, _as_json(parts), _as_text(parts))
+    print_result(request, _as_json(parts), _as_text(parts))
     _judge(parts)
 
 
@@ -446,12 +454,12 @@ def _json_octets(operation: BatchOperation) -> bytes:
 
 def _judge(parts: Sequence[ShardBatch]) -> None:
     """Raise a failure if any part has failed. An unknown outcome decides the exit status first."""
-    from shardkv.cli.failures import Exit, Failure, told
+    from shardkv.cli.failures import Exit, Failure, report_for
 
     failed = [part for part in parts if part.error is not None]
     if not failed:
         return
-    ends = [(told(part.error), part) for part in failed if part.error is not None]
+    ends = [(report_for(part.error), part) for part in failed if part.error is not None]
     end, part = max(ends, key=lambda one: (one[0].status is Exit.UNKNOWN, _names_one(one[1])))
     message = end.message if part.error is None or part.error.operation is None else _why(part)
     if len(parts) > 1 and not part.is_all:

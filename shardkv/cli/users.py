@@ -26,11 +26,18 @@ from shardkv.access.tokens import Credential
 from shardkv.admin import users as edits
 from shardkv.admin.users import Edit, UserAdmin, UserChangeResult, UserPermissions
 from shardkv.cli.connection import controller
-from shardkv.cli.failures import Exit, Failure, misused, refused
-from shardkv.cli.login import PasswordCommand, facts_of, keep, kept_file, read_password, rights_text
+from shardkv.cli.failures import Exit, Failure, refused, usage_error
+from shardkv.cli.login import (
+    PasswordCommand,
+    format_permissions,
+    read_password,
+    save_token,
+    token_file,
+    user_json,
+)
 from shardkv.cli.main import ACCESS_COMMANDS, USER_COMMANDS, LazyGroup
 from shardkv.cli.options import escaped_option, key_bytes, single_option
-from shardkv.cli.request import PathType, Request, print_json, run, say_done, talks
+from shardkv.cli.request import PathType, Request, cluster_options, print_json, print_result, run
 from shardkv.client.credentials import read_file
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.protocol.access import GATEWAY_ITSELF, ConnectedClient, ConnectedClients
@@ -84,7 +91,7 @@ def access() -> None:
     """Ask everybody who they are, or stop asking. The cluster goes on meanwhile."""
 
 
-def operates(command: Callable[..., None]) -> Callable[..., None]:
+def operator_options(command: Callable[..., None]) -> Callable[..., None]:
     """`talks`, and `--as-node`."""
 
     @click.option(
@@ -93,7 +100,7 @@ def operates(command: Callable[..., None]) -> Callable[..., None]:
         metavar="DIR",
         help="Ask as the node with this directory: for an operator whose password is lost.",
     )
-    @talks
+    @cluster_options
     @wraps(command)
     def asking(request: Request, *args: Any, as_node: Path | None, **kwargs: Any) -> None:
         command(dataclasses.replace(request, as_node=as_node), *args, **kwargs)
@@ -101,7 +108,7 @@ def operates(command: Callable[..., None]) -> Callable[..., None]:
     return asking
 
 
-def grants(command: Callable[..., None]) -> Callable[..., None]:
+def permission_options(command: Callable[..., None]) -> Callable[..., None]:
     """Give a command the options for rights, and hand it `rights`."""
 
     @click.option(
@@ -131,9 +138,9 @@ def grants(command: Callable[..., None]) -> Callable[..., None]:
         **kwargs: Any,
     ) -> None:
         if operate and (read or write or read_all or write_all):
-            raise misused("--operate allows everything: no prefix would limit it")
+            raise usage_error("--operate allows everything: no prefix would limit it")
         if "" in kwargs["certificates"]:
-            raise misused("--cert: a name in a certificate is not empty")
+            raise usage_error("--cert: a name in a certificate is not empty")
         reads = _prefixes("--read", read, read_all, escaped)
         writes = _prefixes("--write", write, write_all, escaped)
         command(*args, rights=UserPermissions(operate, reads, writes), **kwargs)
@@ -143,7 +150,9 @@ def grants(command: Callable[..., None]) -> Callable[..., None]:
 
 def _prefixes(option: str, given: Sequence[str], every: bool, escaped: bool) -> tuple[bytes, ...]:
     if "" in given:  # a variable that is not set, as a rule
-        raise misused(f"{option}: an empty prefix would cover every key: say {option}-all for that")
+        raise usage_error(
+            f"{option}: an empty prefix would cover every key: say {option}-all for that"
+        )
     prefixes = tuple(key_bytes(prefix, escaped=escaped) for prefix in given)
     for prefix in map(os.fsdecode, prefixes):
         if prefix.endswith("*"):
@@ -175,8 +184,8 @@ Examples:
 @single_option(
     "--token", "file", type=PathType(), metavar="FILE", help="Write a token into this new file."
 )
-@grants
-@operates
+@permission_options
+@operator_options
 def add(
     request: Request,
     name: str,
@@ -191,7 +200,7 @@ def add(
     operator with a password, is logged in as that one.
     """
     if not (asks or file or certificates):
-        raise misused(
+        raise usage_error(
             "how does this user log in? Say --password for a person, --token FILE for a program, "
             "or --cert NAME"
         )
@@ -224,8 +233,8 @@ Examples:
 @click.argument("name")
 @click.option("--no-rights", is_flag=True, help="May only see how the cluster is.")
 @click.option("--no-cert", is_flag=True, help="Is known by no certificate any more.")
-@grants
-@operates
+@permission_options
+@operator_options
 def set_(
     request: Request,
     name: str,
@@ -239,9 +248,9 @@ def set_(
     --cert stands instead of the former names in the same way. Secrets stay as they are.
     """
     if (no_rights and any(rights)) or (no_cert and certificates):
-        raise misused("--no-rights goes with no right, and --no-cert with no --cert")
+        raise usage_error("--no-rights goes with no right, and --no-cert with no --cert")
     if not (any(rights) or no_rights or certificates or no_cert):
-        raise misused("what may this user do? Say --read, --write, --operate, or --no-rights")
+        raise usage_error("what may this user do? Say --read, --write, --operate, or --no-rights")
 
     def edit(table: UserTable) -> UserTable:
         if any(rights) or no_rights:
@@ -266,11 +275,11 @@ Examples:
     "--to", "file", type=PathType(), metavar="FILE", help="Write a token into this new file."
 )
 @click.option("--drop-old", is_flag=True, help="End all tokens but the newest.")
-@operates
+@operator_options
 def token(request: Request, name: str, file: Path | None, drop_old: bool) -> None:
     """Give a user a new token, or end the old ones."""
     if file is None and not drop_old:
-        raise misused("say --to FILE for a new token, or --drop-old to end the old ones")
+        raise usage_error("say --to FILE for a new token, or --drop-old to end the old ones")
     new = _new_token(name)
 
     def edit(table: UserTable) -> UserTable:
@@ -294,7 +303,7 @@ Examples:
 )
 @click.argument("name")
 @click.option("--drop", is_flag=True, help="Leave the user without a password.")
-@operates
+@operator_options
 def password(request: Request, name: str, drop: bool) -> None:
     """Give a user a new password. The former one ends, and all logins by it.
 
@@ -311,7 +320,7 @@ def password(request: Request, name: str, drop: bool) -> None:
 
 @click.command(epilog="Example: shardkv user remove web")
 @click.argument("name")
-@operates
+@operator_options
 def remove(request: Request, name: str) -> None:
     """Remove a user. Its connections, watches and downloads end. Its keys stay."""
     done = _change(request, lambda table: edits.with_user_removed(table, name))
@@ -319,7 +328,7 @@ def remove(request: Request, name: str) -> None:
 
 
 @click.command("list", epilog="Example: shardkv user list")
-@operates
+@operator_options
 def list_(request: Request) -> None:
     """Show all users, what each may do, and by what each is known."""
 
@@ -331,7 +340,7 @@ def list_(request: Request) -> None:
     if request.as_json:
         print_json({"version": known.version, "users": [*map(_facts, known.table.users)]})
         return
-    rows = [(one.name, rights_text(one), _known_by(one)) for one in known.table.users]
+    rows = [(one.name, format_permissions(one), _known_by(one)) for one in known.table.users]
     _print_table(("USER", "MAY", "KNOWN BY"), rows)
 
 
@@ -344,7 +353,7 @@ Examples:
 )
 @click.option("--keep-keys", is_flag=True, help="Only operators operate; all keys stay open.")
 @click.option("--yes", "-y", is_flag=True, help="Do not ask.")
-@operates
+@operator_options
 def on(request: Request, keep_keys: bool, yes: bool) -> None:
     """Take all rights from `anybody`: from here on everybody is asked who they are.
 
@@ -386,7 +395,7 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
 
 
 @click.command(epilog="Example: shardkv access off")
-@operates
+@operator_options
 def off(request: Request) -> None:
     """Let `anybody` do everything again. The users stay, and their tokens hold."""
     done = _change(
@@ -396,7 +405,7 @@ def off(request: Request) -> None:
 
 
 @click.command(epilog="Example: shardkv access who")
-@operates
+@operator_options
 def who(request: Request) -> None:
     """Show which programs are connected, and which of them `access on` would refuse.
 
@@ -476,7 +485,7 @@ def _confirm(question: str) -> None:
     if not line or not sys.stdin.isatty():
         click.echo(line.strip(), err=True)
     if not line:
-        raise misused("nothing was changed: there is no answer; in a script say --yes")
+        raise usage_error("nothing was changed: there is no answer; in a script say --yes")
     if line.strip().lower() not in ("y", "yes"):
         raise refused("nothing was changed")
 
@@ -524,7 +533,9 @@ def _report(
     known = done.changed.users
     one = edits.require_user(known.table, name)
     first = (
-        f"{name} is known by {_known_by(one)}" if of_secrets else f"{name} may {rights_text(one)}"
+        f"{name} is known by {_known_by(one)}"
+        if of_secrets
+        else f"{name} may {format_permissions(one)}"
     )
     lines = [first, *more]
     if known.is_open and name != ANYBODY:
@@ -537,7 +548,7 @@ def _finish(
 ) -> None:
     known, lagging = done.changed
     facts = {**facts, "version": known.version, "lagging": list(lagging)}
-    say_done(request, facts, "".join(f"{line}\n" for line in lines))
+    print_result(request, facts, "".join(f"{line}\n" for line in lines))
     if lagging:
         raise Failure(
             Exit.UNKNOWN,
@@ -554,7 +565,7 @@ def _new_token(name: str) -> Credential:
     try:
         return Credential(tokens.check_name(name), secrets.token_bytes(tokens.SECRET_BYTES))
     except InvalidArgument as error:
-        raise misused(str(error)) from None
+        raise usage_error(str(error)) from None
 
 
 def _new_password(name: str) -> str:
@@ -565,9 +576,9 @@ def _new_password(name: str) -> str:
     try:
         tokens.check_password(typed)
     except InvalidArgument as error:
-        raise misused(f"nothing was changed: {error}") from None
+        raise usage_error(f"nothing was changed: {error}") from None
     if sys.stdin.isatty() and read_password("Once more: ").text != typed:
-        raise misused("nothing was changed: the two passwords differ")
+        raise usage_error("nothing was changed: the two passwords differ")
     if invisible := invisible_part(typed):
         _warn(invisible)
     return typed
@@ -576,7 +587,7 @@ def _new_password(name: str) -> str:
 def _log_in(request: Request, done: _AppliedChange, name: str, typed: str) -> list[str]:
     """Keep the login of a new password: where the former one was kept, or where an operator got it
     from somebody who was no user. Returns the line that says so."""
-    table, file = done.changed.users.table, kept_file(done.cluster)
+    table, file = done.changed.users.table, token_file(done.cluster)
     try:
         was_kept = read_file(file).name == name
     except ConfigError:
@@ -585,7 +596,7 @@ def _log_in(request: Request, done: _AppliedChange, name: str, typed: str) -> li
     if not was_kept and not (was_nobody and edits.require_user(table, name).operates):
         return []
     try:
-        keep(done.cluster, tokens.derive_credential(name, typed, table.salt))
+        save_token(done.cluster, tokens.derive_credential(name, typed, table.salt))
     except OSError as error:
         _warn(f"you are not logged in: {file}: {error.strerror}")
         return []
@@ -597,9 +608,11 @@ def _token_file(file: Path | None, token: Credential) -> Iterator[Callable[[], N
     """Gives what writes a token into a new file. That comes before the change, so that no token
     holds that nobody has. The file goes again if the change was certainly not made."""
     if file is not None and has_token(str(file)):
-        raise misused("give the name of a new file, not a token; the token is generated for you")
+        raise usage_error(
+            "give the name of a new file, not a token; the token is generated for you"
+        )
     if file is not None and (str(file) == "-" or os.path.lexists(file)):
-        raise misused(f"{shown(str(file))}: a token goes into a new file, and nowhere else")
+        raise usage_error(f"{shown(str(file))}: a token goes into a new file, and nowhere else")
     made: list[Path] = []
 
     def write() -> None:
@@ -644,7 +657,7 @@ def _known_by(one: User) -> str:
 
 def _facts(one: User) -> dict[str, object]:
     return {
-        **facts_of(one),
+        **user_json(one),
         "password": bool(_count(one, SecretKind.PASSWORD)),
         "tokens": _count(one, SecretKind.TOKEN),
         "certificates": list(one.certificates),

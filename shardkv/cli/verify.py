@@ -9,8 +9,8 @@ import click
 
 from shardkv.admin.configuration import GID_MAX
 from shardkv.admin.replica_moves import groups_of, title
-from shardkv.cli.connection import reach
-from shardkv.cli.request import Request, WholeNumber, print_json, run, talking
+from shardkv.cli.connection import connect_cluster
+from shardkv.cli.request import Request, WholeNumber, cluster_options_with_timeout, print_json, run
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import leader_of
 from shardkv.verify.comparison import Comparison, DivergentReplica, Group, Verifier
@@ -28,7 +28,7 @@ Examples:
 """
 )
 @click.argument("gids", nargs=-1, type=WholeNumber(0, GID_MAX), metavar="[GID]...")
-@talking(VERIFY_SECONDS)
+@cluster_options_with_timeout(VERIFY_SECONDS)
 def verify(request: Request, gids: tuple[int, ...]) -> None:
     """Compare the replicas of all groups, or of those named (0: the controller).
 
@@ -39,7 +39,7 @@ def verify(request: Request, gids: tuple[int, ...]) -> None:
 
     async def work() -> list[Comparison]:
         deadline = asyncio.get_running_loop().time() + request.timeout
-        async with reach(request, "ctl") as reached:
+        async with connect_cluster(request, "ctl") as reached:
             reached.needs_operator()
             survey = await reached.survey()
             found = []

@@ -10,8 +10,8 @@ import click
 
 from shardkv.cli.fenced_by_env import for_environment
 from shardkv.cli.options import WrapperCommand, escaped_option, key_bytes
-from shardkv.cli.request import Request, WholeNumber, print_json, run, talks, text_fields
-from shardkv.cli.run_command import Signals, end_as, for_ever, run_while
+from shardkv.cli.request import Request, WholeNumber, cluster_options, print_json, run, text_fields
+from shardkv.cli.run_command import Signals, exit_like_child, run_while, wait_forever
 from shardkv.limits import INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.util.text import shown
 
@@ -41,7 +41,7 @@ Examples:
 @click.option("--existing", is_flag=True, help="Begin with the keys that are there.")
 @click.option("--limit", type=WholeNumber(1, INTEGER_MAX), metavar="N", help="End after N changes.")
 @escaped_option
-@talks
+@cluster_options
 def watch(
     request: Request,
     prefix: str,
@@ -100,7 +100,7 @@ def watch(
             raise
         return  # Ctrl-C is how it ends
     if status not in (0, -signal.SIGINT):
-        end_as(status)
+        exit_like_child(status)
 
 
 def _print(change: "Change", as_json: bool) -> None:
@@ -127,7 +127,7 @@ async def _run(
         "SHARDKV_VERSION": str(change.version),
     }
     code = await run_while(
-        for_ever, command, {**cluster, **named}, signals, END_SECONDS, change.value or b""
+        wait_forever, command, {**cluster, **named}, signals, END_SECONDS, change.value or b""
     )
     signals.cancel()
     assert code is not None, "it may go on for ever"

@@ -14,7 +14,7 @@ import shardkv.aio
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from shardkv.cli.connection import ClusterConnection
-from shardkv.cli.hinted_writes import handed_over, not_backed_up
+from shardkv.cli.hinted_writes import not_backed_up, wait_for_handoff
 from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown, Unavailable, Unfinished
 from shardkv.protocol.hinted_handoff import original_of
@@ -121,7 +121,9 @@ async def is_waited_for(cluster: Cluster, keeper: str) -> None:
     reached = ClusterConnection(transport, tuple(cluster.endpoints), cluster.cluster)
     try:
         with pytest.raises(Unfinished, match="leave it running"):
-            await handed_over(reached, keeper, asyncio.get_running_loop().time() + 1, said.append)
+            await wait_for_handoff(
+                reached, keeper, asyncio.get_running_loop().time() + 1, said.append
+            )
         assert f"not in this backup: {keeper} keeps" in (await not_backed_up(reached))[0]
     finally:
         await transport.close()

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from shardkv.cli.supervisor import below, processes
+from shardkv.cli.supervisor import descendants, processes
 from tests.support.processes import PROGRAM, Cluster, environment, wait_for
 from tests.support.seeds import some
 
@@ -171,8 +171,8 @@ def test_all_that_came_from_a_command_has_ended_when_the_next_one_has_the_lock(
     """Be it in a group or a session of its own, an orphan, or deaf to SIGTERM."""
     name = f"all-{end}"
     with locked(cluster, name, "--ttl", "6", "--", "sh", "-c", ALL_KINDS) as job:
-        wait_for(lambda: len(below(job.pid)) == 10, "five sleepers, and who keeps them")
-        came = " ".join(f"/proc/{pid}/stat" for pid in below(job.pid))
+        wait_for(lambda: len(descendants(job.pid)) == 10, "five sleepers, and who keeps them")
+        came = " ".join(f"/proc/{pid}/stat" for pid in descendants(job.pid))
         if end is None:
             job.send_signal(signal.SIGSTOP)  # nobody renews it
         else:

@@ -27,7 +27,7 @@ from shardkv.admin.replication_factor import (
     under_replication_warnings,
     voter_counts,
 )
-from shardkv.cli.configuration import told
+from shardkv.cli.configuration import updated_replication_factors
 from tests.support.node_reports import members, node, replica, seen
 
 
@@ -163,10 +163,12 @@ def test_where_nobody_has_said_a_number_growth_makes_it_three() -> None:
 
 
 def test_the_last_word_of_an_operator_holds() -> None:
-    assert told(ReplicationFactors(3, {5: 1}), 1, 2) == ReplicationFactors(3, {5: 1, 2: 1})
-    assert told(ReplicationFactors(3, {5: 1}), 5, None) == ReplicationFactors(5), (
-        "said of all, it holds for group 5 too"
+    assert updated_replication_factors(ReplicationFactors(3, {5: 1}), 1, 2) == ReplicationFactors(
+        3, {5: 1, 2: 1}
     )
+    assert updated_replication_factors(
+        ReplicationFactors(3, {5: 1}), 5, None
+    ) == ReplicationFactors(5), "said of all, it holds for group 5 too"
 
 
 def test_a_node_that_holds_nothing_is_named_with_what_gives_it_work() -> None:

@@ -17,9 +17,9 @@ import pytest
 from labrpc.errors import AddressInUse, CannotListen
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
 from shardkv.admin.cluster_init import ClusterOptions, new_cluster_file
-from shardkv.cli.failures import Exit, told
+from shardkv.cli.failures import Exit, report_for
 from shardkv.cli.main import COMMANDS, run, shardkv
-from shardkv.cli.nodes import by_others
+from shardkv.cli.nodes import default_address
 from shardkv.cli.server import quorum_notes
 from shardkv.errors import Unavailable, Unfinished, no_node_reachable_error
 from shardkv.settings.table import ConfigError
@@ -415,7 +415,7 @@ def test_options_without_a_command_are_no_command(capsys: pytest.CaptureFixture[
 
 def test_a_change_that_may_have_been_made_is_no_refusal() -> None:
     """Whoever repeats what was refused would make it twice."""
-    failure = told(ChangeUnknown("no answer in time"))
+    failure = report_for(ChangeUnknown("no answer in time"))
 
     assert failure.status == Exit.UNKNOWN and "outcome unknown" in failure.message
 
@@ -446,9 +446,11 @@ def test_a_node_beside_machines_of_their_own_says_where_it_is() -> None:
     known = {f"n{at}": f"10.0.0.{at}:7400" for at in (1, 2, 3)}
 
     with pytest.raises(ConfigError, match=r"--client is needed.* 10\.0\.0\.1:7400"):
-        by_others("n4", known)
-    assert by_others("n4", {"n1": "127.0.0.1:7400", "n2": "127.0.0.1:7410"}) == "127.0.0.1:7430"
-    assert by_others("n4", {"first": "127.0.0.1:7400"}) is None
+        default_address("n4", known)
+    assert (
+        default_address("n4", {"n1": "127.0.0.1:7400", "n2": "127.0.0.1:7410"}) == "127.0.0.1:7430"
+    )
+    assert default_address("n4", {"first": "127.0.0.1:7400"}) is None
 
 
 def test_json_mode_has_errors_in_json(capsys: pytest.CaptureFixture[str]) -> None:
@@ -594,8 +596,8 @@ def test_who_finds_a_port_taken_hears_of_the_flag_that_chooses_another(
 
 def test_an_address_that_is_not_this_machine_s_is_no_port_in_use() -> None:
     """Of a cloud's public address `stop what listens there` sent people to look for a process."""
-    taken = told(AddressInUse("127.0.0.1:7400"))
-    elsewhere = told(CannotListen("203.0.113.7:7400", "Cannot assign requested address"))
+    taken = report_for(AddressInUse("127.0.0.1:7400"))
+    elsewhere = report_for(CannotListen("203.0.113.7:7400", "Cannot assign requested address"))
 
     assert "stop what listens there" in taken.hint
     assert "stop" not in elsewhere.hint and "listen_host" in elsewhere.hint
@@ -614,9 +616,11 @@ def test_a_probe_of_a_node_without_http_says_that_there_is_none(
 
 def test_who_waits_for_one_node_is_not_asked_whether_the_cluster_runs() -> None:
     """`ctl wait` heard all nodes but n4, and doubted the cluster and its addresses."""
-    waited = told(Unfinished("not complete in time: n4 does not answer"))
-    silent = told(no_node_reachable_error({"127.0.0.1:1": "cannot be reached: Connection refused"}))
-    late = told(Unavailable("no answer in time"))
+    waited = report_for(Unfinished("not complete in time: n4 does not answer"))
+    silent = report_for(
+        no_node_reachable_error({"127.0.0.1:1": "cannot be reached: Connection refused"})
+    )
+    late = report_for(Unavailable("no answer in time"))
 
     assert (waited.message, waited.hint) == ("not complete in time: n4 does not answer", "")
     assert "is the cluster running" in silent.hint

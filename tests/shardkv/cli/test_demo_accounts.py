@@ -6,7 +6,14 @@ from pathlib import Path
 import pytest
 
 from shardkv import aio
-from shardkv.cli.demo import ACCOUNTS, OPENING, Accounts, SumChanged, answered, judge
+from shardkv.cli.demo import (
+    ACCOUNTS,
+    OPENING,
+    Accounts,
+    SumChanged,
+    check_total,
+    retry_until_answered,
+)
 from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.types import Row, Version
 
@@ -17,12 +24,12 @@ def rows(*balances: int) -> list[Row]:
 
 
 def test_money_that_is_lost_or_owed_is_found() -> None:
-    judge(rows(OPENING - 5, OPENING + 5))
+    check_total(rows(OPENING - 5, OPENING + 5))
 
     with pytest.raises(SumChanged, match="hold 9995 together, not 10000"):
-        judge(rows(OPENING - 5))
+        check_total(rows(OPENING - 5))
     with pytest.raises(SumChanged, match="the least has -1"):
-        judge(rows(-1, 2 * OPENING + 1))
+        check_total(rows(-1, 2 * OPENING + 1))
 
 
 def test_transfers_and_snapshots_go_on_until_they_are_stopped(tmp_path: Path) -> None:
@@ -62,8 +69,8 @@ def test_a_busy_store_is_asked_again_where_that_is_safe(
         return "done"
 
     if calls > len(refusals):
-        assert asyncio.run(answered(call, reads=reads)) == "done"
+        assert asyncio.run(retry_until_answered(call, reads=reads)) == "done"
     else:
         with pytest.raises(OutcomeUnknown):
-            asyncio.run(answered(call, reads=reads))
+            asyncio.run(retry_until_answered(call, reads=reads))
     assert made == [calls]

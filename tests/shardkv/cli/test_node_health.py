@@ -11,14 +11,14 @@ from labrpc.errors import Unreachable
 from shardkv.cli.node_health import (
     NodeLiveness,
     availability_percent,
-    health_words,
+    format_health,
+    format_last_seen,
+    format_requests,
     last_seen,
-    request_words,
-    seen_words,
+    liveness_json,
+    node_liveness,
     totals,
     totals_json,
-    vitals,
-    vitals_json,
 )
 from shardkv.cli.status import StatusView
 from shardkv.cli.top import render
@@ -49,7 +49,7 @@ def report(**silent: int) -> HealthReport:
 
 
 def test_who_answers_is_alive_whatever_was_thought_of_it() -> None:
-    found = vitals(["n1"], ["n2", "n3", "n4"], report(n1=99_000, n2=32_000, n3=9_999))
+    found = node_liveness(["n1"], ["n2", "n3", "n4"], report(n1=99_000, n2=32_000, n3=9_999))
 
     assert found == (
         NodeLiveness("n1", "ALIVE", 0.0),
@@ -57,15 +57,15 @@ def test_who_answers_is_alive_whatever_was_thought_of_it() -> None:
         NodeLiveness("n3", "SUSPECT", 9.999),
         NodeLiveness("n4", "SUSPECT", None),
     )
-    assert health_words(found) == "4 nodes: 1 alive, 2 suspect, 1 dead (25.0 % available)"
-    assert [seen_words(one, NOW) for one in found] == [
+    assert format_health(found) == "4 nodes: 1 alive, 2 suspect, 1 dead (25.0 % available)"
+    assert [format_last_seen(one, NOW) for one in found] == [
         "now",
         "10:30:13Z (32 s ago)",
         "10:30:35Z (10 s ago)",
         "unknown",
     ]
     assert last_seen(found[0], NOW) == "2026-01-15T10:30:45Z"
-    document = vitals_json(found, NOW)
+    document = liveness_json(found, NOW)
     assert (document["total"], document["dead"], document["availability_percent"]) == (4, 1, 25.0)
     assert document["nodes"]["n4"] == {
         "standing": "SUSPECT",
@@ -77,14 +77,14 @@ def test_who_answers_is_alive_whatever_was_thought_of_it() -> None:
 def test_who_was_silent_before_the_controllers_leader_listened_was_heard_nobody_knows_when() -> (
     None
 ):
-    (found,) = vitals([], ["n1"], report(n1=98_500))
+    (found,) = node_liveness([], ["n1"], report(n1=98_500))
 
-    assert seen_words(found, NOW) == "more than 98 s ago"
+    assert format_last_seen(found, NOW) == "more than 98 s ago"
     assert last_seen(found, NOW) is None
 
 
 def test_without_a_leader_of_the_controller_nobody_is_called_dead() -> None:
-    assert vitals([], ["n1"], None) == (NodeLiveness("n1", "SUSPECT", None),)
+    assert node_liveness([], ["n1"], None) == (NodeLiveness("n1", "SUSPECT", None),)
     assert availability_percent(()) == 0.0
 
 
@@ -94,12 +94,12 @@ def test_totals_are_of_all_nodes_that_tell() -> None:
 
     found = totals([one, two])
 
-    assert request_words(found, 3) == (
+    assert format_requests(found, 3) == (
         "1,500 requests (1,400 reads, 100 writes), 3 turned away, average latency 2.5 ms; "
         "2 of 3 nodes told"
     )
     assert totals_json(found)["average_ms"] == 2.5
-    assert request_words(totals([]), 0) == "0 requests (0 reads, 0 writes), 0 turned away"
+    assert format_requests(totals([]), 0) == "0 requests (0 reads, 0 writes), 0 turned away"
 
 
 # The live view

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import pytest
 
 from labrpc.errors import Refused, Unreachable
-from shardkv.cli.explain import unplanned
+from shardkv.cli.explain import explain_missing_plan
 from shardkv.diagnosis.quorum_loss import describe_no_response, describe_outages, outages
 from shardkv.diagnosis.survey import Survey, build_survey
 from shardkv.protocol.admin import SUPERSEDED, MemberStatus, NodeStatus, ReplicaStatus, Seen
@@ -160,8 +160,8 @@ def test_a_leader_that_is_full_is_not_said_to_be_missing() -> None:
     full = Refused("RESOURCE_EXHAUSTED", "1024 clients are connected")
     seen: Seen = {"n1": None, "n2": both("n2", leader="n1"), "n3": both("n3", leader="n1")}
 
-    told = unplanned(Survey(seen, {"n1": full}, None, ()))
-    alone = unplanned(Survey({"n1": None, "n2": both("n2"), "n3": None}, {}, None, ()))
+    told = explain_missing_plan(Survey(seen, {"n1": full}, None, ()))
+    alone = explain_missing_plan(Survey({"n1": None, "n2": both("n2"), "n3": None}, {}, None, ()))
 
     assert told == (
         "n1 leads the controller's group, and does not say what it plans "
