@@ -49,7 +49,7 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     (
         "P06", "a waiting `news` is not judged again",
         Edit(LIMITED, "if method not in (KEEP, KEEP_2) or",
-             "if method not in (KEEP, KEEP_2, NEWS) or method != NEWS and"),
+             "if method not in (KEEP, KEEP_2, CHANGE_FEED) or method != CHANGE_FEED and"),
         PREFIXES + "test_what_waits_is_judged_again_before_it_is_answered",
     ),
     (
