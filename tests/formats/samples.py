@@ -563,7 +563,9 @@ def _on_disk() -> dict[str, Sample]:
         ),
         **{
             f"value of the Redis protocol: {kind}": (
-                MARK + pack_effects(effects), lambda raw: [*decode_value(raw).anew()], EFFECTS[kind][1]
+                MARK + pack_effects(effects),
+                lambda raw: [*decode_value(raw).anew()],
+                EFFECTS[kind][1],
             )
             for kind, (effects, _) in EFFECTS.items()
         },

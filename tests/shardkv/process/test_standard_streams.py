@@ -50,7 +50,10 @@ def test_a_full_standard_error_holds_up_nobody(kind: str) -> None:
 def test_a_pipe_that_is_shared_stays_as_it_was_for_the_others() -> None:
     """Whoever started the server writes to the same pipe, and would lose lines."""
     reads, writes = os.pipe()
-    program = "from shardkv.process.standard_streams import make_streams_nonblocking; never_wait()"
+    program = (
+        "from shardkv.process.standard_streams import make_streams_nonblocking\n"
+        "make_streams_nonblocking()"
+    )
     subprocess.run([sys.executable, "-c", program], stderr=writes, check=True, cwd=ROOT)
 
     assert os.get_blocking(writes)
@@ -60,7 +63,8 @@ def test_a_pipe_that_is_shared_stays_as_it_was_for_the_others() -> None:
 
 def test_what_is_read_is_written_whole() -> None:
     program = (
-        "import sys; from shardkv.process.standard_streams import make_streams_nonblocking; never_wait()\n"
+        "import sys; from shardkv.process.standard_streams import make_streams_nonblocking\n"
+        "make_streams_nonblocking()\n"
         "print('é' * 100_000); print('ü' * 100_000, file=sys.stderr)"
     )
     done = subprocess.run(
