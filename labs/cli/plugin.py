@@ -15,9 +15,9 @@ from typing import Final
 
 import pytest
 
-from labs.cli import again, catalog
+from labs.cli import catalog, replay_command
 from labs.cli.catalog import LabTest
-from labs.harness import figures, finding
+from labs.harness import failure_report, run_stats
 from labs.harness.edition import (
     REPEAT_MARK,
     Edition,
@@ -26,8 +26,8 @@ from labs.harness.edition import (
     is_real_time,
     plain_id,
 )
-from labs.harness.figures import RunStats
-from labs.harness.habits import lint_source
+from labs.harness.run_stats import RunStats
+from labs.harness.source_lint import lint_source
 from labs.loading import load
 from shardkv.util.output_files import is_stream
 from simulator.page import files
@@ -112,14 +112,14 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
     recorder = Recorder()
     token = RECORDER.set(recorder)
     try:
-        with figures.reporting_to(note):
+        with run_stats.reporting_to(note):
             result = yield
     except pytest.skip.Exception:
         raise
     except (Exception, pytest.fail.Exception) as error:
-        found = finding.findings_of(error, recorder if recorder.groups else None)
+        found = failure_report.findings_of(error, recorder if recorder.groups else None)
         found += _habits()
-        item.user_properties.append((FOUND, finding.lines(found)))
+        item.user_properties.append((FOUND, failure_report.lines(found)))
         _leave_page(item, recorder, told, found)
         raise
     finally:
@@ -150,7 +150,7 @@ def _leave_page(
     about = {
         "title": " ".join(names),
         "seed": seed,
-        "again": again.command(test, seed, implementation(), is_real_time()),
+        "again": replay_command.command(test, seed, implementation(), is_real_time()),
     }
     wanted: str | None = item.config.getoption("--lab-page")
     path: Path | str = wanted or files.path_of(*names, seed)

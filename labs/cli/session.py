@@ -14,10 +14,10 @@ from typing import Any, Final, Protocol
 
 import pytest
 
-from labs.cli import again, catalog, plugin
+from labs.cli import catalog, plugin, replay_command
 from labs.cli.catalog import LabTest
 from labs.harness.edition import configure, plain_id, seed_marked
-from labs.harness.figures import RunStats
+from labs.harness.run_stats import RunStats
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 
@@ -129,7 +129,7 @@ def replay(ran: RunResult, choice: RunOptions, seed: str | None) -> str:
         seed: That the run was given; None: its own, which its figures name if it has any.
     """
     seed = seed if ran.figures is None else ran.figures.seed
-    return again.command(ran.test, seed, choice.implementation, choice.real_time)
+    return replay_command.command(ran.test, seed, choice.implementation, choice.real_time)
 
 
 def _message_of(report: pytest.TestReport) -> str:

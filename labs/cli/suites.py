@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from labs.cli import catalog, impl, session
 from labs.cli.catalog import LabDurations
-from labs.cli.lines import ProgressPrinter
+from labs.cli.progress import ProgressPrinter
 from labs.cli.session import RunOptions, RunResult
 
 

@@ -9,9 +9,9 @@ from typing import Final, Protocol
 from labrpc.sim.labnet import LabEnd, LabNetwork
 from labrpc.transport import Address
 from labs.harness.edition import Edition, LabFailure
-from labs.harness.figures import note_operations
 from labs.harness.kv_history import Call, OpKind, check_history, spans
-from labs.harness.telling import format_difference
+from labs.harness.run_stats import note_operations
+from labs.harness.value_diff import format_difference
 from labs.kv import Err, Read
 from simulator.linearizability import NotLinearizable, Undecided
 from simulator.page.record import RECORDER

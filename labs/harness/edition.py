@@ -16,8 +16,8 @@ from enum import Enum
 from typing import Any, Final
 
 from labrpc.sim.loop import run
-from labs.harness.figures import StatsCollector
 from labs.harness.realtime import run_in_real_time
+from labs.harness.run_stats import StatsCollector
 
 SEED_VARIABLE: Final = "LAB_SEED"
 IMPLEMENTATION_VARIABLE: Final = "LAB_IMPL"

@@ -13,7 +13,7 @@ import msgpack
 
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import Handler, LabEnd, LabServer
-from labs.harness.lives import Persister, ServerLifecycle
+from labs.harness.server_lifecycle import Persister, ServerLifecycle
 from labs.loading import load
 from labs.raft import ApplyQueue, Command, Started, Watcher
 

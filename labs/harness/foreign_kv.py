@@ -13,7 +13,7 @@ from labrpc.sim.labnet import Handler, LabEnd, LabServer
 from labrpc.transport import Address
 from labs.harness.edition import Edition
 from labs.harness.foreign import InterfaceMismatch, check_interface
-from labs.harness.lives import Persister, ServerLifecycle
+from labs.harness.server_lifecycle import Persister, ServerLifecycle
 from labs.kv import Err, Read
 from labs.loading import load
 from labs.server.node import Watcher

@@ -19,11 +19,11 @@ import msgpack
 from labrpc.sim.chance import Chance
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import Fate, LabEnd, LabNetwork, LabServer
+from labs.harness.cluster_tracer import ClusterTracer, route_of
 from labs.harness.edition import Edition, LabFailure, Tester
-from labs.harness.figures import note_operations
-from labs.harness.storm import StormGuard
-from labs.harness.telling import format_difference
-from labs.harness.witness import ClusterTracer, route_of
+from labs.harness.run_stats import note_operations
+from labs.harness.storm_guard import StormGuard
+from labs.harness.value_diff import format_difference
 from labs.raft import DATA, GID, LOG, ApplyMsg, ApplyQueue, Command, Raft, Started, Watcher
 from simulator.checkers import RaftInvariants
 

@@ -13,7 +13,7 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import LabEnd, LabNetwork
 from labs.harness.edition import LabFailure, Tester
-from labs.harness.figures import note_operations
+from labs.harness.run_stats import note_operations
 from labs.harness.servers import ServerGroup
 from labs.rsm import RSM, Err, Request
 from labs.server.compaction import NEVER

@@ -13,9 +13,9 @@ from typing import Generic, Protocol, TypeVar
 from labrpc.sim.chance import Chance
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import LabEnd, LabNetwork, LabServer
+from labs.harness.cluster_tracer import ClusterTracer
 from labs.harness.edition import LabFailure
-from labs.harness.storm import StormGuard
-from labs.harness.witness import ClusterTracer
+from labs.harness.storm_guard import StormGuard
 from labs.server.node import DATA, GID, LOG, Watcher
 from simulator.checkers import RaftInvariants
 

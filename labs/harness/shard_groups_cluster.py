@@ -15,8 +15,8 @@ from labrpc.sim.labnet import LabNetwork
 from labrpc.transport import Address
 from labs.harness.clerks import RecordedVersionedClerk, Recorder
 from labs.harness.edition import Edition, LabFailure, Tester
-from labs.harness.figures import note_operations
 from labs.harness.kv_tests import Clients, one_client_put
+from labs.harness.run_stats import note_operations
 from labs.harness.shard_group import Ends, Group, StartServer
 from labs.harness.shard_oracle import ShardInvariantChecker
 from labs.kv import Err

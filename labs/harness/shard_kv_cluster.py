@@ -10,7 +10,7 @@ from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import LabNetwork
 from labrpc.transport import Address
 from labs.harness.edition import LabFailure, Tester
-from labs.harness.figures import note_operations
+from labs.harness.run_stats import note_operations
 from labs.harness.shard_ctrler_cluster import ShardCtrlerCluster
 from labs.harness.shard_group import Ends, Group, StartServer
 from labs.harness.shard_oracle import ShardInvariantChecker

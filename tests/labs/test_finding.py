@@ -7,11 +7,11 @@ from random import Random
 import pytest
 
 from labrpc.sim.labnet import LabNetwork, LabServer
-from labs.harness import finding
+from labs.harness import failure_report
 from labs.harness.edition import LabFailure, run_lab
-from labs.harness.habits import lint_source
-from labs.harness.storm import CALLS_MAX, StormGuard
-from labs.harness.telling import format_difference
+from labs.harness.source_lint import lint_source
+from labs.harness.storm_guard import CALLS_MAX, StormGuard
+from labs.harness.value_diff import format_difference
 from simulator.page.record import Kind, Recorder, Role
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -22,7 +22,7 @@ def test_the_moment_and_the_finding_come_first_then_a_hint() -> None:
     recorder.seconds = 3.6081
     error = LabFailure("index 2 is 'x' at server 2 and 'y' at server 0")
 
-    first, hint = finding.lines(finding.findings_of(error, recorder))
+    first, hint = failure_report.lines(failure_report.findings_of(error, recorder))
 
     assert first == "3.608 s: index 2 is 'x' at server 2 and 'y' at server 0"
     assert hint.startswith("hint: ") and "figure 8" in hint
@@ -35,7 +35,9 @@ def test_what_it_began_with_is_told_too() -> None:
     group.role(2.5, "server 0", Role.LEADER, 3)
     recorder.seconds = 4.0
 
-    lines = finding.lines(finding.findings_of(LabFailure("index 2 is 1 at server 2 ..."), recorder))
+    lines = failure_report.lines(
+        failure_report.findings_of(LabFailure("index 2 is 1 at server 2 ..."), recorder)
+    )
 
     assert lines[1] == "it began before that: 2.500 s: servers 0 and 2 both lead term 3"
     assert "one vote a term" in lines[2], "the hint is about the beginning"
@@ -69,7 +71,7 @@ def test_a_mistake_of_the_class_is_named_by_its_line() -> None:
     with pytest.raises(Exception) as failure:
         run_lab(main(), seed="1", test="t")
 
-    told = finding.describe_error(failure.value)
+    told = failure_report.describe_error(failure.value)
     assert told.startswith("KeyError in test_finding.py, line ") and told.endswith(": 'votes'")
     assert "handler()" in told
 
@@ -103,7 +105,7 @@ def test_a_storm_of_messages_ends_the_run_at_once_and_says_whose_it_is() -> None
     text = str(failure.value)
     assert text.startswith("a storm of messages: server 1 has called server 0 with 'append' 1,000")
     assert made[0].total_count < 3 * CALLS_MAX
-    hint = finding.hint_for(text)
+    hint = failure_report.hint_for(text)
     assert hint is not None and "one call under way" in hint.text
 
 
@@ -127,7 +129,7 @@ def test_every_check_of_the_raft_labs_tester_has_a_hint() -> None:
         "too many RPCs for a second of idleness",
         "too many or too few RPCs for the first election",
     ):
-        assert finding.hint_for(text) is not None, text
+        assert failure_report.hint_for(text) is not None, text
 
 
 @pytest.mark.parametrize(
@@ -178,7 +180,7 @@ def test_why_nobody_leads_is_told_from_what_was_asked(asking: dict[int, str], to
             group.sent(6.0 + term / 10, Kind.VOTE, server, "c", term)
     recorder.seconds = 7.0
 
-    (found,) = finding.findings_of(LabFailure("expected one leader, got none"), recorder)
+    (found,) = failure_report.findings_of(LabFailure("expected one leader, got none"), recorder)
 
     assert found.hint.startswith(told)
 
@@ -188,7 +190,7 @@ def test_an_exception_that_nobody_saw_is_the_likely_reason() -> None:
     error.add_note("seed: 1")
     error.add_note("besides: KeyError('x') in my_raft.py, line 3: a task failed, and nobody asked")
 
-    first, hint = finding.lines(finding.findings_of(error, Recorder()))
+    first, hint = failure_report.lines(failure_report.findings_of(error, Recorder()))
 
     assert first.endswith("expected one leader, got none")
     assert hint.endswith(

@@ -9,11 +9,11 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.disk import SimDrive
 from labrpc.sim.labnet import LabNetwork, LabServer
 from labrpc.sim.loop import run
-from labs.harness import figures
+from labs.harness import run_stats
 from labs.harness.edition import run_lab
-from labs.harness.figures import RunStats
 from labs.harness.foreign import ForeignMaker
-from labs.harness.lives import Persister
+from labs.harness.run_stats import RunStats
+from labs.harness.server_lifecycle import Persister
 
 
 class Scribe:
@@ -75,11 +75,11 @@ def test_a_run_is_counted_also_when_it_fails() -> None:
         network.connect("end", "s")
         network.enable("end", True)
         assert await end.call("echo", b"four") == b"four"
-        figures.note_operations(3)
+        run_stats.note_operations(3)
         await asyncio.sleep(2.5)
         raise ValueError("after all that")
 
-    with figures.reporting_to(told.append):
+    with run_stats.reporting_to(told.append):
         try:
             run_lab(main(), seed="x", test="t")
         except ValueError:

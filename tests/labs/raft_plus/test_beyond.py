@@ -1,9 +1,9 @@
-"""Beyond the official tests of Raft: `labs run raft+`. `labs/harness/beyond.py` says why."""
+"""`labs run raft+`: the Raft scenarios of `labs/harness/extra_scenarios.py`."""
 
 import pytest
 
-from labs.harness import beyond
-from labs.harness.beyond import FaultPlan, run_with_faults
+from labs.harness import extra_scenarios
+from labs.harness.extra_scenarios import FaultPlan, run_with_faults
 from labs.harness.raft_cluster import RaftCluster
 from tests.support.raft_lab import PlayMany, Scenario
 
@@ -18,14 +18,14 @@ def troubled(trouble: FaultPlan) -> Scenario:
 @pytest.mark.slow
 def test_late_votes(play_many: PlayMany) -> None:
     """An answer counts in the term in which it was asked for, and in no other."""
-    play_many(troubled(FaultPlan(fates=beyond.late_votes, pause=(0.2, 0.9))), runs=12)
+    play_many(troubled(FaultPlan(fates=extra_scenarios.late_votes, pause=(0.2, 0.9))), runs=12)
 
 
 @pytest.mark.slow
 def test_late_appends(play_many: PlayMany) -> None:
     """What a follower said to a leader of an older term says nothing about its log now."""
     play_many(
-        troubled(FaultPlan(fates=beyond.late_appends, pause=(0.2, 0.7), leaders=0.9)),
+        troubled(FaultPlan(fates=extra_scenarios.late_appends, pause=(0.2, 0.7), leaders=0.9)),
         servers=3,
         runs=12,
     )
@@ -34,25 +34,25 @@ def test_late_appends(play_many: PlayMany) -> None:
 @pytest.mark.slow
 def test_late_acknowledgement(play_many: PlayMany) -> None:
     """The same, step by step: two of five are no majority, whatever an old answer says."""
-    play_many(beyond.late_acknowledgement, runs=2)
+    play_many(extra_scenarios.late_acknowledgement, runs=2)
 
 
 @pytest.mark.release
 def test_old_requests(play_many: PlayMany) -> None:
     """A short, old append takes nothing back, and one of an older term is refused."""
-    play_many(troubled(FaultPlan(fates=beyond.old_requests, commands=0.1)), runs=8)
+    play_many(troubled(FaultPlan(fates=extra_scenarios.old_requests, commands=0.1)), runs=8)
 
 
 @pytest.mark.release
 def test_requests_twice(play_many: PlayMany) -> None:
     """The same request again changes nothing."""
-    play_many(troubled(FaultPlan(fates=beyond.duplicate_requests, commands=0.1)), runs=8)
+    play_many(troubled(FaultPlan(fates=extra_scenarios.duplicate_requests, commands=0.1)), runs=8)
 
 
 @pytest.mark.release
 def test_old_snapshots(play_many: PlayMany) -> None:
     """A snapshot that others have overtaken takes nobody back."""
-    trouble = FaultPlan(fates=beyond.old_requests, commands=0.2, pause=(0.5, 2.0))
+    trouble = FaultPlan(fates=extra_scenarios.old_requests, commands=0.2, pause=(0.5, 2.0))
     play_many(troubled(trouble), runs=6, snapshots=True)
 
 
@@ -65,12 +65,12 @@ def test_split_votes(play_many: PlayMany) -> None:
 @pytest.mark.slow
 def test_crashes_in_elections(play_many: PlayMany) -> None:
     """A vote outlives its giver."""
-    play_many(beyond.crashes_in_elections, servers=3, runs=8)
+    play_many(extra_scenarios.crashes_in_elections, servers=3, runs=8)
 
 
 def test_stale_candidate(play_many: PlayMany) -> None:
     """Who cannot win does not keep others from winning."""
-    play_many(beyond.stale_candidate, runs=4)
+    play_many(extra_scenarios.stale_candidate, runs=4)
 
 
 @pytest.mark.release

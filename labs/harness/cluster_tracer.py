@@ -14,7 +14,7 @@ from io import TextIOBase
 from typing import Any, Final
 
 from labrpc.sim.labnet import LabNetwork
-from labs.harness.peek import LogReader
+from labs.harness.log_reader import LogReader
 from simulator.page.record import RECORDER, End, Kind, Role, Slot, Up, short
 
 GROUP: Final = "group 1"
