@@ -246,7 +246,7 @@ class Operator:
                 )
             await asyncio.sleep(PAUSE_SECONDS)
 
-    async def take_at_once(self, decide: Callable[[Seen], Sequence[MovingStep]]) -> None:
+    async def execute_concurrently(self, decide: Callable[[Seen], Sequence[MovingStep]]) -> None:
         """Look once, and take all steps that follow at the same time.
 
         Raises:
@@ -282,7 +282,7 @@ class Operator:
     async def _take(self, step: AnyStep, seen: Seen) -> None:
         match step:
             case BootstrapGroup(gid, node):
-                await self._give_birth(gid, node, seen)
+                await self._bootstrap_group(gid, node, seen)
             case AddMembers(gid, leader, nodes):
                 await self._change(gid, leader, nodes, (), seen)
             case BeginChange(gid, leader, add, remove):
@@ -295,7 +295,7 @@ class Operator:
             case Wait() | Complete() | Refuse():
                 pass
 
-    async def _give_birth(self, gid: int, node: str, seen: Seen) -> None:
+    async def _bootstrap_group(self, gid: int, node: str, seen: Seen) -> None:
         status = seen[node]
         assert status is not None, "a founder that answered"
         create = CreateGroup(gid, status.boot)

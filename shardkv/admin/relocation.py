@@ -205,14 +205,14 @@ class Relocation:
         Raises:
             UnknownNode, MembersRefused, Unavailable.
         """
-        await self.transfer_outlined(gid, node)
+        await self.outline_leader_transfer(gid, node)
         await self._operator.pursue(
             lambda seen: next_transfer(gid, node, seen),
             deadline=self._deadline,
             progress=self._progress,
         )
 
-    async def transfer_outlined(self, gid: int, node: str) -> list[str]:
+    async def outline_leader_transfer(self, gid: int, node: str) -> list[str]:
         """What `transfer` would do now, in sentences; nothing is done.
 
         Raises:
@@ -269,11 +269,11 @@ class Relocation:
             except Unfinished:
                 if until == self._deadline:
                     raise
-                await self._meet_new_nodes()
+                await self._discover_new_nodes()
             else:
                 return fragile_groups(await self._operator.observe())
 
-    async def _meet_new_nodes(self) -> None:
+    async def _discover_new_nodes(self) -> None:
         """While a cluster is founded, its nodes register after the controller's first answer."""
         try:
             nodes = (await self._client.newest(timeout=REPLICATION_FACTOR_SECONDS)).directory.nodes
@@ -288,7 +288,7 @@ class Relocation:
             MembersRefused: it answers, or a group has a member there: nothing was changed.
             shardctrler.errors.ShardCtrlerError: of the controller.
         """
-        if not await self.may_be_forgotten(node):
+        if not await self.check_forgettable(node):
             return False
         until = min(self._deadline, asyncio.get_running_loop().time() + REPORTED_SECONDS)
         while True:
@@ -303,7 +303,7 @@ class Relocation:
             else:
                 return True
 
-    async def may_be_forgotten(self, node: str) -> bool:
+    async def check_forgettable(self, node: str) -> bool:
         """Whether there is such a node to forget; nothing is done.
 
         Raises:

@@ -242,7 +242,7 @@ class UserAdmin:
         """The newest table; linearizable."""
         return users_of(await self._controller.access())
 
-    async def rehearse(self, edit: Edit) -> UserIndex:
+    async def dry_run(self, edit: Edit) -> UserIndex:
         """Raise what `change` would, and change nothing. Returns the table as it is."""
         before = await self.users()
         await self._prepared(before, edit, await self._nodes())

@@ -468,7 +468,7 @@ class Demo:
             load = Workload(clerks, Files(contents))
             await load.start()
             try:
-                outage, unavailable = await self._suffer(operator, load)
+                outage, unavailable = await self._inject_faults(operator, load)
                 await load.stop()
             finally:
                 await load.abort()
@@ -492,14 +492,14 @@ class Demo:
             f"verified {len(contents):,} files, {appends:,} appends: nothing lost, nothing doubled"
         )
 
-    async def _suffer(self, operator: Operator, load: Workload) -> tuple[float, float]:
+    async def _inject_faults(self, operator: Operator, load: Workload) -> tuple[float, float]:
         """Everything that is done to the cluster.
 
         Returns:
             Seconds without service after the kill, and the longest that a shard was unavailable
             during the moves.
         """
-        await self._passes_more(load)
+        await self._wait_for_passes(load)
         self._tell(f"the first pass is in, {load.operations / load.seconds:,.0f} writes per second")
         outage = await self._kill_a_leader(operator, load)
         began = asyncio.get_running_loop().time()
@@ -511,12 +511,12 @@ class Demo:
         await self._settled(operator, load, 3)
         unavailable = load.probes.longest(began)
         self._tell("group 1 has left, and holds nothing")
-        await self._passes_more(load)
+        await self._wait_for_passes(load)
         await self._cluster.kill_all()
         self._tell("kill -9 of every process at once")
         await self._cluster.start()
         self._tell("started again, and ready")
-        await self._passes_more(load)
+        await self._wait_for_passes(load)
         return outage, unavailable
 
     async def _kill_a_leader(self, operator: Operator, load: Workload) -> float:
@@ -537,7 +537,7 @@ class Demo:
         await self._until("service after the kill", served, load)
         outage = load.probes.longest(killed, shards)
         self._tell(f"all its shards are served again, after {outage:.2f} s")
-        await self._passes_more(load)
+        await self._wait_for_passes(load)
         await self._cluster.restart(node)
 
         async def is_back() -> bool:
@@ -575,7 +575,7 @@ class Demo:
 
         await self._until(f"configuration {config} to settle", settled, load)
 
-    async def _passes_more(self, load: Workload) -> None:
+    async def _wait_for_passes(self, load: Workload) -> None:
         """Until the files have been written once more."""
         before = load.files.passes
 

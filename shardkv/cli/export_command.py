@@ -149,7 +149,7 @@ class ExportWriter:
         """Whether enough is gathered to be handed on."""
         return len(self._gathered) >= MIB
 
-    def hand_on(self) -> None:
+    def flush_rows(self) -> None:
         """Write what is gathered. It may wait for a disk or a reader."""
         assert self._out is not None, "within the block"
         gathered, self._gathered = self._gathered, bytearray()
@@ -160,7 +160,7 @@ class ExportWriter:
         assert self._out is not None, "within the block"
         if not self._is_whole:
             self._write({"end": True, "rows": self.rows, "digest": self._digest.hexdigest()})
-            self.hand_on()
+            self.flush_rows()
             self._out.finish()
             self._is_whole = True
 
@@ -209,13 +209,13 @@ class _NewFile(Output):
         os.fsync(self._file.fileno())
         here = self._directory
         try:
-            self._give_name(here)
+            self._rename_into_place(here)
         except FileExistsError:
             raise self._already() from None
         self._made = False
         os.fsync(here)
 
-    def _give_name(self, here: int) -> None:
+    def _rename_into_place(self, here: int) -> None:
         """Raises FileExistsError if there is something by that name."""
         try:
             os.link(self._partial, NAME, src_dir_fd=here, dst_dir_fd=here, follow_symlinks=False)
@@ -486,7 +486,7 @@ async def _export(
                     else:
                         writer.add(row)
                     if writer.is_full:
-                        await asyncio.to_thread(writer.hand_on)
+                        await asyncio.to_thread(writer.flush_rows)
                 if shows and (now := time.monotonic()) - told_at > _PROGRESS_SECONDS:
                     told_at = now
                     _show(writer.rows, writer.bytes)
@@ -510,7 +510,7 @@ async def _add_file(store: "Clerk", key: bytes, writer: "ExportWriter") -> None:
             data = await source.read(PIECE_BYTES)
             if data or not at:
                 writer.add_part(FilePart(key, source.size, data, at))
-                await asyncio.to_thread(writer.hand_on)
+                await asyncio.to_thread(writer.flush_rows)
             if source.tell() == source.size:
                 return
     finally:

@@ -178,7 +178,7 @@ def transfer(request: Request, gid: int, node: str, dry_run: bool) -> None:
     async def work() -> None:
         async with _relocation(request, "transfer") as relocation:
             if dry_run:
-                print_outline(request, await relocation.transfer_outlined(gid, node))
+                print_outline(request, await relocation.outline_leader_transfer(gid, node))
             else:
                 await relocation.transfer(gid, node)
 
@@ -277,7 +277,7 @@ def forget(request: Request, node: str, dry_run: bool, lose_kept: bool) -> None:
 
     async def work() -> bool:
         async with _relocation(request, "forget") as relocation:
-            if not await relocation.may_be_forgotten(node):
+            if not await relocation.check_forgettable(node):
                 return False
             async with connect_cluster(request, "ctl") as reached:
                 left = await pending_on_disk(reached, node, partial(tell, "forget"))

@@ -246,7 +246,7 @@ def post_rollout(request: Request, pods: int, dry_run: bool) -> None:
                 )
                 for node in found.target.removed(directory.nodes):
                     if only_check:
-                        await relocation.may_be_forgotten(node)
+                        await relocation.check_forgettable(node)
                     elif await relocation.forgotten(node):
                         forgotten.append(node)
         except (Unavailable, ControllerUnavailable, ClusterMismatch, MembersRefused) as error:

@@ -368,7 +368,7 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
     async def look() -> tuple[UserTable, list[tuple[str, ConnectedClient]]]:
         async with controller(request, SENDER) as (client, reached):
             admin = UserAdmin(reached.transport, client, secrets.token_bytes)
-            return (await admin.rehearse(closed)).table, _programs(await admin.connected())
+            return (await admin.dry_run(closed)).table, _programs(await admin.connected())
 
     seen, programs = run(look())
     if closed(seen) != seen:
@@ -507,7 +507,7 @@ def _rehearse(request: Request, edit: Edit) -> None:
 
     async def work() -> None:
         async with controller(request, SENDER) as (client, reached):
-            await UserAdmin(reached.transport, client, secrets.token_bytes).rehearse(edit)
+            await UserAdmin(reached.transport, client, secrets.token_bytes).dry_run(edit)
 
     run(work())
 

@@ -68,7 +68,7 @@ class EventLog:
         people read it."""
         added = []
         for event in events:
-            if event.key in self._known or not self._is_news(event):
+            if event.key in self._known or not self._is_new_event(event):
                 continue
             if len(self._keys) == self._keys.maxlen:
                 del self._known[self._keys[0]]
@@ -87,7 +87,7 @@ class EventLog:
             added.append(event)
         return added
 
-    def _is_news(self, event: Event) -> bool:
+    def _is_new_event(self, event: Event) -> bool:
         if event.kind in ONCE and event.text in self._texts:
             return False  # it was noted before the node was started again
         what = event.facts.get("is", "")

@@ -408,17 +408,17 @@ class _Planner:
 
     def plan(self) -> Plan:
         for node in self._view.nodes:
-            self._say_silent(node)
-            self._say_draining(node)
+            self._report_silent(node)
+            self._report_draining(node)
         for group in self._view.groups:
-            self._say_weak(group)
-            self._say_together(group)
+            self._report_weak(group)
+            self._report_colocated(group)
         groups = list(self._groups())
         wishes: list[HealingStep | None] = [
             *[self._undo(group) for group in groups],
             *[self._replace(group) for group in groups],
             *[self._add(group) for group in groups],
-            *[self._to_room(group) for group in groups],
+            *[self._move_off_full_disk(group) for group in groups],
             *[self._drain(group) for group in groups],
             self._spread(),
             self._found(),
@@ -458,7 +458,7 @@ class _Planner:
         silent = self._nodes[node].silent_seconds if node in self._nodes else 0.0
         return self._dead(node) and silent >= self._policy.grace_seconds
 
-    def _say_silent(self, node: NodeView) -> None:
+    def _report_silent(self, node: NodeView) -> None:
         match self._health[node.node]:
             case Health.SUSPECT if groups := heard_by(node.node, self._view):
                 names = ", ".join(map(name_of, groups))
@@ -475,7 +475,7 @@ class _Planner:
                     + (f"; in {left:.0f} s its replicas are made anew" if heals else "")
                 )
 
-    def _say_draining(self, node: NodeView) -> None:
+    def _report_draining(self, node: NodeView) -> None:
         if node.state is NodeState.DRAINING:
             held = self._held[node.node]
             self._why.append(f"{node.node} is draining: {held} replica{'s'[: held != 1]} left")
@@ -490,7 +490,7 @@ class _Planner:
             for member in group.voters
         )
 
-    def _say_weak(self, group: GroupView) -> None:
+    def _report_weak(self, group: GroupView) -> None:
         name = name_of(group.gid)
         if not group.leader:
             self._why.append(
@@ -509,7 +509,7 @@ class _Planner:
                 more = self._least_loaded(group) or "NODE"
                 self._why.append(f"{name}: {risk}; `shardkv ctl add-replica {group.gid} {more}`")
 
-    def _say_together(self, group: GroupView) -> None:
+    def _report_colocated(self, group: GroupView) -> None:
         """Warn where the loss of one place would stop a group, and need not."""
         if len(group.voters) < COPIES or group.changing:
             return  # with fewer copies it is their number that matters
@@ -607,7 +607,7 @@ class _Planner:
         if self._is_busy(name):
             return None
         for dead in gone:  # one without a place does not keep the others waiting
-            to = self._where_it_was(group, dead) or self._least_loaded(group, dead.node)
+            to = self._previous_location(group, dead) or self._least_loaded(group, dead.node)
             if to is not None:
                 return ReplaceReplica(group.gid, group.leader, dead.node, dead.replica, to)
             self._why.append(
@@ -658,7 +658,7 @@ class _Planner:
             return group.wiped_seconds >= self._policy.orphan_seconds
         return self._is_gone(member.node)
 
-    def _where_it_was(self, group: GroupView, lost: MemberStatus) -> str | None:
+    def _previous_location(self, group: GroupView, lost: MemberStatus) -> str | None:
         """The node that lost this replica and is back, if it can take a new one."""
         node = self._nodes.get(lost.node)
         if (
@@ -797,7 +797,7 @@ class _Planner:
             ):
                 yield member
 
-    def _to_room(self, group: GroupView) -> LeaderTransfer | None:
+    def _move_off_full_disk(self, group: GroupView) -> LeaderTransfer | None:
         """A leader without room on its disk refuses writes: let a node with room lead."""
         node = self._nodes.get(group.leader)
         if node is None or node.roomy or group.changing:
@@ -1087,7 +1087,7 @@ class _Planner:
         left = self._policy.new_seconds - self._view.new_seconds
         if not wishes:
             if (full_for := self._view.crowded_seconds) is None:
-                self._say_unused(places, begun, growth.copies)
+                self._report_unused(places, begun, growth.copies)
                 return None
             wishes = self._share(growth, places, begun, first)
             if not wishes:
@@ -1103,7 +1103,7 @@ class _Planner:
             return None
         return step
 
-    def _say_unused(
+    def _report_unused(
         self, new: Mapping[str, Place], begun: Sequence[UnjoinedGroup], copies: int
     ) -> None:
         """Why enough new nodes get no group."""

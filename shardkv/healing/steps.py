@@ -70,7 +70,7 @@ async def execute_step(
         return
     operator = Operator(transport, nodes)
     if isinstance(step, GatherLeaders):
-        await operator.take_at_once(
+        await operator.execute_concurrently(
             lambda seen: [
                 replica_moves.next_transfer(one.gid, one.to, seen) for one in step.transfers
             ]

@@ -37,7 +37,7 @@ class RequestAuthenticator:
         Args:
             path: The route's path for the audit log; it contains no key.
         """
-        who, deed = partial(self._who, request), partial(_deed, request, path)
+        who, deed = partial(self._who, request), partial(_audit_event, request, path)
         return Principal(self._logins.keeper, rule, who, deed)
 
     async def _who(self, request: Request) -> User:
@@ -57,6 +57,6 @@ class RequestAuthenticator:
         return user
 
 
-def _deed(request: Request, path: str, name: str, action: str) -> AuditEvent:
+def _audit_event(request: Request, path: str, name: str, action: str) -> AuditEvent:
     address = request.connection.peer.address
     return AuditEvent(name, address, "http", action or f"{request.method} {path}")

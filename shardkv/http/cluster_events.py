@@ -156,7 +156,7 @@ class ClusterMonitor:
         while True:
             view = around.view()
             number = 0 if view is None else int(view.config.number)
-            if news := self._local_news():
+            if news := self._local_events():
                 self.events.add(local_events(around.node, news, 0), self._when())
             now = self._loop.time()
             if number != self._config:
@@ -171,7 +171,7 @@ class ClusterMonitor:
             # More often than it looks, so that watchers see a new configuration soon.
             await asyncio.sleep(CLOSE_LOOK_SECONDS if wanted else LOOK_SECONDS)
 
-    def _local_news(self) -> list[LocalGroupView]:
+    def _local_events(self) -> list[LocalGroupView]:
         """The node's own replicas that have changed since the last call."""
         before, self._local = self._local, {one.gid: one for one in self._around.replicas()}
         return [one for one in self._local.values() if before.get(one.gid) != one]

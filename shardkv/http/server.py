@@ -287,7 +287,7 @@ class HttpConnection(asyncio.Protocol):
         keep_alive(socket_of(transport), ASK_SECONDS)
         state = self._state
         state.connections[self] = None
-        state.look_later()
+        state.schedule_check()
         if len(state.connections) > state.connections_max:
             state.make_room()
         state.strangers[self] = None
@@ -696,7 +696,7 @@ class _State:
                 del self.connections[oldest]
                 oldest.close()
 
-    def look_later(self) -> None:
+    def schedule_check(self) -> None:
         """Check all connections every `LOOK_SECONDS`, until there are none."""
         if not self._looks:
             self._looks = True
@@ -708,7 +708,7 @@ class _State:
         for connection in list(self.connections):
             connection.look(now)
         if self.connections:
-            self.look_later()
+            self.schedule_check()
 
     def date_line(self) -> bytes:
         """Return the `Date` header, which is formatted at most once a second."""

@@ -129,7 +129,7 @@ class AdminService:
 
         If the group is here already, the answer is the uuid that it has.
         """
-        self._for_this_life(command.boot)
+        self._for_this_incarnation(command.boot)
         if command.gid > GID_MAX:
             raise Refused("INVALID_ARGUMENT", f"gid must be from 0 to {GID_MAX}")
         gid = GroupId(command.gid)
@@ -150,7 +150,7 @@ class AdminService:
 
     async def create_replica(self, command: CreateReplica) -> Done:
         """Create a blank replica under an id that the group's log has just given."""
-        self._for_this_life(command.boot)
+        self._for_this_incarnation(command.boot)
         gid, uuid = GroupId(command.gid), GroupUuid(command.uuid)
         record = ReplicaRecord(gid, uuid, ReplicaId(command.replica), self._rng.getrandbits(63))
         await check_placement(self._groups.client, [self._host.node])
@@ -281,7 +281,7 @@ class AdminService:
         replica = self._replica(question.gid, question.uuid)
         return MembershipStatus(standing_of(ReplicaId(question.replica), replica))
 
-    def _for_this_life(self, boot: int) -> None:
+    def _for_this_incarnation(self, boot: int) -> None:
         if boot != self._boot:
             raise Refused("ABORTED", "this node was started again since; look again")
 

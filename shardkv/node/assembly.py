@@ -222,8 +222,8 @@ class GroupServices:
             levels=FeatureLevelUpgrader(replica, rsm, machine, self.cluster_level),
             services=services,
         )
-        rsm.listen(partial(self._put_up_sign, machine))
-        self._put_up_sign(machine)
+        rsm.listen(partial(self._publish_feature_level, machine))
+        self._publish_feature_level(machine)
         migration = MigrationDriver(server, self.feed, self.transport, self._rng, self.service.pace)
         self.groups[gid] = _Group(
             server,
@@ -303,7 +303,7 @@ class GroupServices:
             self._cleaner = Clerk(self.transport, self.client, rng=self._rng, routing=self._routing)
         return self._cleaner
 
-    def _put_up_sign(self, machine: StoreMachine) -> None:
+    def _publish_feature_level(self, machine: StoreMachine) -> None:
         """Once a group here takes commands that older programs do not know, let those say so."""
         if machine.level > self._signed_level and not self._closed:
             self._signed_level = machine.level
@@ -334,7 +334,7 @@ class GroupServices:
         await self.host.rebirth(gid, uuid)
         await self.start(gid)
 
-    async def point_elsewhere(self) -> None:
+    async def redirect_controller_calls(self) -> None:
         """See `shardkv.recovery.service.Groups`."""
         await self._stop(CONTROLLER)
 

@@ -127,18 +127,18 @@ class EventRecorder:
 
     async def _run(self) -> None:
         while True:
-            if self._look_here():
+            if self._check_local_state():
                 await self._judge()
-            await self._look_around()
+            await self._poll_cluster()
             if self._leaderless_since is not None:
-                await self._look_for_nodes(self._leaderless_since)
+                await self._poll_node_health(self._leaderless_since)
             if self._kept != self.events.last and self._keep(self.events.after(0)):
                 self._kept = self.events.last
             await asyncio.sleep(LOOK_SECONDS)
 
     # What the node's own replicas know
 
-    def _look_here(self) -> bool:
+    def _check_local_state(self) -> bool:
         """Note what has changed; returns whether the node may be ready now, or no longer."""
         around = self._around
         view = around.view()
@@ -168,7 +168,7 @@ class EventRecorder:
 
     # What the controller's leader hears
 
-    async def _look_around(self) -> None:
+    async def _poll_cluster(self) -> None:
         """Tell the others what has changed with any node, if this node is the one that looks."""
         nodes = self._around.nodes()
         if not nodes:
@@ -208,7 +208,7 @@ class EventRecorder:
 
     # Without a controller
 
-    async def _look_for_nodes(self, since: float) -> None:
+    async def _poll_node_health(self, since: float) -> None:
         now = self._loop.time()
         if now - since < SILENT_SECONDS or now - self._asked_at < ASK_AGAIN_SECONDS:
             return

@@ -128,7 +128,7 @@ class TypedAuthenticator:
 
     async def admitted(self, method: str, asking: CallerInfo) -> "TypedService":
         rule = METHODS.get(method)
-        who, deed = partial(self._who, asking), partial(_deed, asking, method)
+        who, deed = partial(self._who, asking), partial(_audit_event, asking, method)
         # Everybody is told which cluster this is; who is a user hears more of it.
         by = Principal(self._logins.keeper, AccessRule.USER if rule is _OPEN else rule, who, deed)
         by.lasts = method in _LASTING
@@ -151,7 +151,7 @@ class TypedAuthenticator:
         return self._logins.who(shown, asking.address, () if shown else asking.names)
 
 
-def _deed(asking: CallerInfo, method: str, name: str, action: str) -> AuditEvent:
+def _audit_event(asking: CallerInfo, method: str, name: str, action: str) -> AuditEvent:
     return AuditEvent(name, asking.address, "grpc", action or method)
 
 

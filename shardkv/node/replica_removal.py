@@ -101,9 +101,9 @@ class ReplicaRemoval:
         if now - self._alone_since.setdefault(gid, now) < ALONE_SECONDS:
             return False
         self._alone_since[gid] = now
-        return await self._others_say_so(gid, replica)
+        return await self._peers_confirm_removal(gid, replica)
 
-    async def _others_say_so(self, gid: GroupId, replica: Replica) -> bool:
+    async def _peers_confirm_removal(self, gid: GroupId, replica: Replica) -> bool:
         """Whether any other node knows that the removal of this replica is committed."""
         if self._feed.view is None:
             return False

@@ -134,7 +134,7 @@ def run(
             logs.to_stream(level=settings.config.log_level, form=settings.config.log_format)
             stopped = asyncio.Event()
             with asyncio.Runner(loop_factory=loop_factory()) as runner:
-                runner.run(_UninitializedNode(directory, settings).until_made(stopped))
+                runner.run(_UninitializedNode(directory, settings).wait_for_directory(stopped))
             if stopped.is_set():  # perhaps just as the directory was made
                 return 0
             restore_sigterm()  # the loop that ended took its handlers with it
@@ -213,7 +213,7 @@ class _UninitializedNode:
     def _tls(self) -> Tls | None:
         return self._guard.clients if self._guard is not None else None
 
-    async def until_made(self, stopped: asyncio.Event) -> None:
+    async def wait_for_directory(self, stopped: asyncio.Event) -> None:
         """Wait for a cluster, or found one, unless a signal sets `stopped` first."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
@@ -400,10 +400,10 @@ class _UninitializedNode:
             )
             return SeedReply(b"", status.boot)
         except (RpcError, admin.BadAdmin) as error:
-            self._tell_silence(address, error)
+            self._report_no_response(address, error)
             return None
 
-    def _tell_silence(self, address: str, error: Exception) -> None:
+    def _report_no_response(self, address: str, error: Exception) -> None:
         """A seed that cannot be reached because of its certificate, or ours, never will be: say so,
         once for each reason. One that is merely away has yet to start."""
         refused = isinstance(error, Refused) and error.code == "UNAUTHENTICATED"

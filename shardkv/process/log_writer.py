@@ -59,13 +59,13 @@ class LogWriter:
             if self._waiting_bytes + len(line) > self._bytes_max:
                 self._lose()
                 return
-            self._say_what_is_missing()
+            self._report_dropped_lines()
             self._add(line)
 
     def flush(self, seconds: float = FLUSH_SECONDS) -> bool:
         """Return once all lines so far are written; False if that takes longer than `seconds`."""
         with self._lock:
-            self._say_what_is_missing()
+            self._report_dropped_lines()
             written = threading.Event()
             self._queue.put(written)
         return written.wait(seconds)
@@ -73,7 +73,7 @@ class LogWriter:
     def close(self, seconds: float = FLUSH_SECONDS) -> None:
         """Write what waits, for `seconds` at most, and end the thread."""
         with self._lock:
-            self._say_what_is_missing()
+            self._report_dropped_lines()
             self._queue.put(None)
         self._thread.join(seconds)
 
@@ -85,7 +85,7 @@ class LogWriter:
         self._missing += 1
         self.lost += 1
 
-    def _say_what_is_missing(self) -> None:
+    def _report_dropped_lines(self) -> None:
         if self._missing:
             missing, self._missing = self._missing, 0
             self._add(self._lost_line(missing))
@@ -105,7 +105,7 @@ class LogWriter:
                 if not written:
                     self._lose()
                 elif self._queue.empty():
-                    self._say_what_is_missing()
+                    self._report_dropped_lines()
         with contextlib.suppress(OSError):
             self._sink.close()
 

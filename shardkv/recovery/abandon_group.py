@@ -116,7 +116,7 @@ class Abandoner(Survivors):
         Raises:
             RecoveryRefused, Unavailable, ShardCtrlerError: as `abandon`.
         """
-        record = await self._lost_whole(view, gid, although_held=although_held)
+        record = await self._fully_lost(view, gid, although_held=although_held)
         if not any(other != gid for other in view.config.groups):
             raise RecoveryRefused(
                 f"group {gid} is the last one: its shards would have nowhere to go; let another "
@@ -125,7 +125,7 @@ class Abandoner(Survivors):
         if lost_too:
             retired = {
                 GroupId(other): (
-                    await self._lost_whole(view, other, although_held=although_held)
+                    await self._fully_lost(view, other, although_held=although_held)
                 )._replace(uuid=RETIRED)
                 for other in lost_too
                 if other != gid
@@ -142,7 +142,7 @@ class Abandoner(Survivors):
             )
         return record, lost
 
-    async def _lost_whole(self, view: View, gid: int, *, although_held: bool) -> GroupRecord:
+    async def _fully_lost(self, view: View, gid: int, *, although_held: bool) -> GroupRecord:
         """What the controller knows of a group of which no node that answers holds anything.
 
         Raises:

@@ -116,7 +116,7 @@ class Recoverer(Survivors):
         else:
             choice, uuid, number = decided, record.uuid, view.config.number
             self._progress(f"goes on: group {gid} is to be born on {choice.node}")
-        await self._be_born(choice, uuid)
+        await self._bootstrap_survivor(choice, uuid)
         await self._come_to(gid, choice.node, uuid, number, deadline)
         return choice.node, number
 
@@ -142,7 +142,7 @@ class Recoverer(Survivors):
         choice = choose_survivor(found, although_former=although_former)
         check_history(choice, await self.missed(found))
         uuid = GroupUuid(self._rng.randbytes(UUID_BYTES))
-        await self._be_born(choice, uuid)
+        await self._bootstrap_survivor(choice, uuid)
         await self._come_to(CONTROLLER, choice.node, uuid, 0, deadline)
         await self._take_over(client, None)
         return choice.node
@@ -199,7 +199,7 @@ class Recoverer(Survivors):
         )  # it is done
         return True
 
-    async def _be_born(self, choice: SurvivingReplica, uuid: GroupUuid) -> None:
+    async def _bootstrap_survivor(self, choice: SurvivingReplica, uuid: GroupUuid) -> None:
         command = Rebirth(
             choice.gid,
             choice.boot,

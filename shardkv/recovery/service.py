@@ -65,7 +65,7 @@ class Groups(Protocol):
         """Stop a replica and delete it, durably."""
         ...
 
-    async def point_elsewhere(self) -> None:
+    async def redirect_controller_calls(self) -> None:
         """The replica of the controller has fallen silent: name other nodes to clients."""
         ...
 
@@ -313,15 +313,15 @@ class RecoveryService:
                 and (replica.leads or replica.core.leader == NO_REPLICA)
             ):
                 nodes = self._client.endpoints
-                await asyncio.gather(*(self._heed(to, replica) for to in nodes))
+                await asyncio.gather(*(self._apply_successors(to, replica) for to in nodes))
             leads = replica is not None and replica.leads
             await asyncio.sleep(LEADS_SECONDS if leads else ALONE_SECONDS)
 
-    async def _heed(self, to: Address, replica: Replica) -> None:
+    async def _apply_successors(self, to: Address, replica: Replica) -> None:
         """Each answer by itself: one that is there does not wait for a node that is down."""
         if await self._succeeded_at(to, replica) and replica.stopped_because is None:
             _silence(replica)
-            await self._groups.point_elsewhere()
+            await self._groups.redirect_controller_calls()
 
 
 def _silence(replica: Replica) -> None:

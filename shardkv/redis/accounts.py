@@ -258,7 +258,7 @@ class Accounts:
             self._note(credential, account)
             opening.set_result(account)
             try:
-                await self._while_it_holds(account)
+                await self._watch_session(account)
             finally:
                 self._note(credential, None)
             await _sent_away(account)
@@ -273,7 +273,7 @@ class Accounts:
         for each in self._open.values():
             each.runner.remembered.resize(CACHE_BYTES_MAX // len(self._open))
 
-    async def _while_it_holds(self, account: Account) -> None:
+    async def _watch_session(self, account: Account) -> None:
         """Return when the account's secret is revoked, it is idle, or its cluster is replaced."""
         used, served = _now(), -math.inf
         while True:

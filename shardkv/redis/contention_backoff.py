@@ -4,7 +4,7 @@ A gateway that remembers a value commits without reading it. While it does so ro
 whatever another one reads is out of date before its commit arrives: it would lose for ever. And the
 winner never hears of it. So after some commits in a row a gateway waits for as long as another one
 needs to read and commit. After a lost race it does so after each commit. Each gap that nobody used
-doubles the commits between two gaps. Who misses them all knocks: `CommandExecutor._knock`.
+doubles the commits between two gaps. Who misses them all knocks: `CommandExecutor._bump_version`.
 """
 
 from collections import OrderedDict

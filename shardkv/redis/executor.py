@@ -118,7 +118,7 @@ class CommandExecutor:
         """
         seen: dict[bytes, ReadRow] = {}
         trials, knocked = self._kv.trials(None), self._time()
-        unsure = self._at_hand(calls) if not watched else {}
+        unsure = self._cached_rows(calls) if not watched else {}
         now: float | None = None  # of a script that lacked a row
         try:
             while True:
@@ -168,7 +168,7 @@ class CommandExecutor:
                 seen = {name: row for name, row in seen.items() if row.data and is_piece(name)}
                 unsure = {}
                 if lost and writes and self._time() - knocked > KNOCK_SECONDS:
-                    await self._knock(lost, trials)
+                    await self._bump_version(lost, trials)
                     knocked = self._time()
                 else:
                     await self._next_try(_contended(checks, writes), trials, self._time() - begun)
@@ -180,15 +180,17 @@ class CommandExecutor:
         """After a commit: delete the pieces that it left over. Where a list has grown long, do so
         for earlier lists of that key."""
         if dropped:
-            self._begin_chore(segment_gc.delete(self._kv, dropped))
+            self._start_background_task(segment_gc.delete(self._kv, dropped))
         for write in writes:
             name = _name(write.key)
             if is_piece(name):
                 self.remembered.take(name)
                 if isinstance(write, Put) and write.if_version == 0:
-                    self._begin_chore(segment_gc.sweep(self._kv, name[: name.rindex(b"/") + 1]))
+                    self._start_background_task(
+                        segment_gc.sweep(self._kv, name[: name.rindex(b"/") + 1])
+                    )
 
-    def _begin_chore(self, work: Coroutine[Any, Any, None]) -> None:
+    def _start_background_task(self, work: Coroutine[Any, Any, None]) -> None:
         def end(task: "asyncio.Task[None]") -> None:
             self._chores.discard(task)
             if not task.cancelled() and (error := task.exception()) is not None:
@@ -198,7 +200,7 @@ class CommandExecutor:
         self._chores.add(task)
         task.add_done_callback(end)
 
-    async def _knock(self, name: bytes, trials: RetryPolicy) -> None:
+    async def _bump_version(self, name: bytes, trials: RetryPolicy) -> None:
         """Give a key a new version, and change nothing else. A gateway that has its value at hand
         is always ahead of one that has to read it. Now it has to read, too, and learns that later.
 
@@ -253,7 +255,7 @@ class CommandExecutor:
         await cancel_and_wait(*self._chores)
         await self._scripts.close()
 
-    def _at_hand(self, calls: Sequence[Call]) -> dict[bytes, ReadRow]:
+    def _cached_rows(self, calls: Sequence[Call]) -> dict[bytes, ReadRow]:
         """Rows that need not be read, since commands will most likely write them. What goes by a
         key's end needs the leader's word."""
         writes = any(call.command.flags == "write" for call in calls)

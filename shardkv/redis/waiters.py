@@ -149,7 +149,7 @@ class Waiters:
 
     async def _serve(self, client: int, waiter: _Waiter) -> Reply:
         begun = self._loop.time()
-        if self._let_others_first(waiter):
+        if self._yield_to_earlier_waiters(waiter):
             await asyncio.sleep(0)
         before = next(self._count)
         found = await self._look(waiter)
@@ -198,7 +198,7 @@ class Waiters:
         answers = await self._rounds.join(request)
         return None if answers is None else answers[0]
 
-    def _let_others_first(self, waiter: _Waiter) -> bool:
+    def _yield_to_earlier_waiters(self, waiter: _Waiter) -> bool:
         """What has come a moment ago may not be told yet. It belongs to those who wait already."""
         if waiter.kind is Stream:
             return False

@@ -121,9 +121,9 @@ class AccessFeed:
         """
         self._client, self._feed, self._sign = client, feed, sign
         self._backoff = Backoff(rng)
-        feed.listen(self._on_news)
-        self._judge_age()
-        self._on_news()  # some may have come before; and a node that is refused shall say why
+        feed.listen(self._on_access_change)
+        self._check_staleness()
+        self._on_access_change()  # some may have come before; and a node that is refused shall say why
         self._following = start_supervised_task(
             self._follow, "this node does not hear who may do what"
         )
@@ -131,10 +131,10 @@ class AccessFeed:
     async def close(self) -> None:
         await cancel_and_wait(self._following, self._next)
 
-    def _on_news(self) -> None:
+    def _on_access_change(self) -> None:
         assert self._feed is not None
         if self._feed.number:
-            self.keeper.end_founding()
+            self.keeper.end_bootstrap()
         self._is_behind = True
         self._news.set()
 
@@ -150,12 +150,12 @@ class AccessFeed:
                 else:
                     self._news.set()
                     await asyncio.sleep(self._backoff.next())
-            self._judge_age()
+            self._check_staleness()
             with suppress(TimeoutError):
                 async with asyncio.timeout(LOOK_SECONDS if self._age_max else None):
                     await self._news.wait()
 
-    def _judge_age(self) -> None:
+    def _check_staleness(self) -> None:
         if not self._age_max or self._access is None or not self._access.version:
             return
         if self.age > self._age_max:
@@ -215,7 +215,7 @@ class AccessFeed:
             users = access_file.users_of(newest)
         except InvalidArgument as error:
             log.error("nobody but nodes is let in: the table of users cannot be read: %s", error)
-            self._access = None  # or `_judge_age` would let the former users in again
+            self._access = None  # or `_check_staleness` would let the former users in again
             self.keeper.close()
             return
         if newest.version:

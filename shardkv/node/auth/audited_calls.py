@@ -50,14 +50,14 @@ class AuditedCalls:
             await self._callers.meet(partner)
             self._callers.caller(partner)
         except Refused as refused:
-            _note_refusal(self._keeper, self._deed(partner, "login"), refused)
+            _note_refusal(self._keeper, self._audit_event(partner, "login"), refused)
             raise
-        deed = self._deed(partner, "login")
+        deed = self._audit_event(partner, "login")
         if deed.user not in ("", ANYBODY) and not deed.user.startswith(NODE):
             self._keeper.audit.login(deed)
 
     def caller(self, partner: PeerInfo) -> Caller | None:
-        deed = self._deed(partner, "stay connected")
+        deed = self._audit_event(partner, "stay connected")
         try:
             return _AuditedPeer(self._callers.caller(partner), self._keeper, deed)
         except Refused as refused:
@@ -65,9 +65,9 @@ class AuditedCalls:
             raise
 
     def _denied(self, partner: PeerInfo, error: NotAllowed) -> None:
-        self._keeper.audit.refusal(self._deed(partner, "kv"), str(error))
+        self._keeper.audit.refusal(self._audit_event(partner, "kv"), str(error))
 
-    def _deed(self, partner: PeerInfo, what: str) -> AuditEvent:
+    def _audit_event(self, partner: PeerInfo, what: str) -> AuditEvent:
         # gRPC names it `ipv4:10.0.0.7:51234`, or `ipv6:%5B::1%5D:51234`.
         host = unquote(partner.address).partition(":")[2].rpartition(":")[0].strip("[]")
         return AuditEvent(self._name(partner), host, self._door, what)
@@ -100,14 +100,14 @@ class _AuditedPeer:
     """
 
     def __init__(self, judged: Caller | None, keeper: Authenticator, deed: AuditEvent) -> None:
-        self._judged, self._keeper, self._deed = judged, keeper, deed
+        self._judged, self._keeper, self._audit_event = judged, keeper, deed
 
     def handler(self, method: str, body: bytes, usual: CallHandler) -> CallHandler:
         if self._judged is not None:
             try:
                 usual = self._judged.handler(method, body, usual)
             except Refused as refused:
-                _note_refusal(self._keeper, self._deed._replace(what=method), refused)
+                _note_refusal(self._keeper, self._audit_event._replace(what=method), refused)
                 raise
         return partial(self._noted, method, usual) if method in AUDITED else usual
 
@@ -115,7 +115,7 @@ class _AuditedPeer:
         try:
             return answer if self._judged is None else self._judged.still(method, body, answer)
         except Refused as refused:
-            _note_refusal(self._keeper, self._deed._replace(what=method), refused)
+            _note_refusal(self._keeper, self._audit_event._replace(what=method), refused)
             raise
 
     async def _noted(self, method: str, usual: CallHandler, body: bytes) -> bytes:
@@ -129,7 +129,7 @@ class _AuditedPeer:
             raise
         finally:
             if outcome is not None and (what := describe_call(method, body, before)):
-                deed = self._deed._replace(what=what)
+                deed = self._audit_event._replace(what=what)
                 self._keeper.audit.done(
                     "backup" if method == backups.OPEN else "change", deed, outcome
                 )

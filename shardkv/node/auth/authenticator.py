@@ -49,7 +49,7 @@ class Authenticator:
         users: As this node knew them last; None: it has yet to hear who may do what.
         ask: Asks the controller for the newest table, and hands it to `replace`. Returns without an
             error if the controller is silent.
-        founding: See `is_founding`.
+        founding: See `is_bootstrapping`.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class Authenticator:
         return self.current is not None
 
     @property
-    def is_founding(self) -> bool:
+    def is_bootstrapping(self) -> bool:
         """Whether nothing needs protecting here: the node is new, and has heard of no configuration
         yet. Whoever founds the cluster need not show anything then."""
         return self._founding and self.current is None
@@ -86,15 +86,15 @@ class Authenticator:
     @property
     def has_users(self) -> bool:
         """Whether the cluster has a table of users, or may have one."""
-        return not self.is_founding and (self.current is None or self.current.version > 0)
+        return not self.is_bootstrapping and (self.current is None or self.current.version > 0)
 
     def known_name(self, name: str) -> str:
         """`name` if a user has it, else "": any other may be a secret in the wrong place."""
         return name if self.current is not None and self.current.called(name) else ""
 
-    def end_founding(self) -> None:
+    def end_bootstrap(self) -> None:
         """There is a configuration."""
-        was_founding, self._founding = self.is_founding, False
+        was_founding, self._founding = self.is_bootstrapping, False
         if was_founding:
             self._is_due = True
             self._tell()

@@ -109,14 +109,14 @@ class AuthorizedClerk:
     async def renew(
         self, keys: Mapping[bytes, Version], *, timeout: float | None = None
     ) -> Sequence[bytes]:
-        self._expect_all(WRITE, keys)
+        self._authorize_all(WRITE, keys)
         return await self.clerk.renew(keys, timeout=timeout)
 
     async def snapshot(
         self, keys: Iterable[Key], *, timeout: float | None = None
     ) -> dict[Key, Row]:
         names = list(keys)
-        self._expect_all(READ, names)
+        self._authorize_all(READ, names)
         return await self.clerk.snapshot(names, timeout=timeout)
 
     async def batch(
@@ -129,7 +129,7 @@ class AuthorizedClerk:
         timeout: float | None = None,
     ) -> Sequence[Version]:
         asked = list(operations)
-        self._expect_all(WRITE, [each.key for each in asked])
+        self._authorize_all(WRITE, [each.key for each in asked])
         return await self.clerk.batch(
             asked, session=session, idempotency_key=idempotency_key, once=once, timeout=timeout
         )
@@ -143,8 +143,8 @@ class AuthorizedClerk:
         timeout: float | None = None,
     ) -> Done:
         asked, wanted = list(checks), list(writes)
-        self._expect_all(READ, [check.key for check in asked])
-        self._expect_all(WRITE, [write.key for write in wanted])
+        self._authorize_all(READ, [check.key for check in asked])
+        self._authorize_all(WRITE, [write.key for write in wanted])
         return await self.clerk.txn(asked, wanted, session=session, timeout=timeout)
 
     async def list_page(self, prefix: bytes | str = b"", **how: Any) -> ListPage:
@@ -172,7 +172,7 @@ class AuthorizedClerk:
         """It needs no right of its own: its token says which versions were seen, and of no key."""
         return self.clerk.session(token)
 
-    def _expect_all(self, need: RequiredPermission, keys: Iterable[bytes | str]) -> None:
+    def _authorize_all(self, need: RequiredPermission, keys: Iterable[bytes | str]) -> None:
         for key in keys:
             self.expect(need, key)
 

@@ -41,7 +41,7 @@ class Principal:
         who: Callable[[], Awaitable[User]],
         deed: Callable[[str, str], AuditEvent],
     ) -> None:
-        self._keeper, self._rule, self._who, self._deed = keeper, rule, who, deed
+        self._keeper, self._rule, self._who, self._audit_event = keeper, rule, who, deed
         self._judged: UserIndex | None = None
         self._clerk: Store | None = None
         self.lasts = False
@@ -59,7 +59,7 @@ class Principal:
             return None
 
     def _present(self) -> UserIndex:
-        if self._keeper.is_founding and self._rule in (AccessRule.OPEN, AccessRule.USER):
+        if self._keeper.is_bootstrapping and self._rule in (AccessRule.OPEN, AccessRule.USER):
             return _FOUNDING  # how the node is may be looked at while there is no cluster yet
         return self._keeper.users
 
@@ -140,11 +140,11 @@ class Principal:
     @property
     def deed(self) -> AuditEvent:
         """What the audit says of this visit."""
-        return self._deed(self.user.name, "")
+        return self._audit_event(self.user.name, "")
 
     def logged_in(self, user: User) -> None:
         """Tell the audit that the visitor has proved to be this user."""
-        self._keeper.audit.login(self._deed(user.name, "login"))
+        self._keeper.audit.login(self._audit_event(user.name, "login"))
 
     def failed(self, error: BaseException) -> None:
         """Tell the audit of an error that ends the call, if it is a refusal."""

@@ -143,7 +143,7 @@ class RpcAuthorizer:
 
     async def meet(self, partner: PeerInfo) -> None:
         shown = partner.credential.startswith(tokens.TOKEN_SCHEME)
-        if self._only_nodes or not shown or self._doorkeeper.is_founding:
+        if self._only_nodes or not shown or self._doorkeeper.is_bootstrapping:
             return  # nobody needs to be asked about this one
         try:
             await self._doorkeeper.who(_shown(partner), partner.names)
@@ -155,13 +155,13 @@ class RpcAuthorizer:
         if self._known is not None and not self._only_nodes:
             guard = NodeGuard(partner.sender, partner.names, self._known)
         try:
-            if self._doorkeeper.is_founding or self.is_node(partner):
+            if self._doorkeeper.is_bootstrapping or self.is_node(partner):
                 return guard
             if self._only_nodes:
-                self._refuse_strangers(partner)
+                self._reject_unauthenticated(partner)
                 return None
             if self._secret and partner.credential.startswith(tokens.NODE_SCHEME):
-                self._refuse_strangers(partner)  # it has another secret, and is told so
+                self._reject_unauthenticated(partner)  # it has another secret, and is told so
             user = self._user(partner)
             if user.operates or self._doorkeeper.users.is_open:
                 return guard
@@ -170,7 +170,7 @@ class RpcAuthorizer:
             raise to_rpc_refusal(error, partner.version) from None
         return RestrictedCalls(user, partner.version, self._keys, partial(self.denied, partner))
 
-    def _refuse_strangers(self, partner: PeerInfo) -> None:
+    def _reject_unauthenticated(self, partner: PeerInfo) -> None:
         """Somebody speaks as a node who has not shown to be one. Until the cluster has users, that
         is enough where no certificates are asked for."""
         if self._doorkeeper.has_users:

@@ -379,7 +379,7 @@ class Interpreter:
             case ErrorReply():
                 return self._lua.table_from({b"err": reply.text.encode("utf-8", "replace")})
             case dict() | NamedPairs() | Pairs() | SetReply() if self._protocol == 3:
-                return self._told_in_3(reply)
+                return self._to_lua_resp3(reply)
             case dict():
                 return self._list([each for pair in reply.items() for each in pair])
             case Pairs():
@@ -391,7 +391,7 @@ class Interpreter:
     def _list(self, items: Any) -> Any:
         return self._lua.table_from([self._told(each) for each in items])
 
-    def _told_in_3(self, reply: Any) -> Any:
+    def _to_lua_resp3(self, reply: Any) -> Any:
         if isinstance(reply, Pairs):
             return self._list([list(pair) for pair in reply])
         if isinstance(reply, SetReply):

@@ -117,7 +117,7 @@ class Rows:
         self.missing: dict[bytes, None] = {}
         self.is_whole = False
         self._seen = seen
-        self._at_hand = at_hand
+        self._cached_rows = at_hand
         self._long: dict[bytes, List] = {}  # lists with a home, as they were read
         self._kept: dict[bytes, CachedRow | None] = {}
         self._changed: dict[bytes, None] = {}
@@ -205,7 +205,7 @@ class Rows:
             row = self._seen[name]
             kept = self._kept[name] = CachedRow(row.value or decode_value(row.data or b""), None)
             return kept.value
-        known = self._at_hand(name)
+        known = self._cached_rows(name)
         if known is None:
             self.missing[name] = None
         return known and known.value
@@ -276,7 +276,7 @@ class Rows:
 
     def keep(self, key: bytes, value: Value) -> None:
         """Write a value that was changed. Its end stays as it is."""
-        if value.is_nothing:
+        if value.is_empty:
             self.delete(key)
         else:
             self.put(key, value, KEEP)

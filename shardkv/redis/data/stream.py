@@ -85,7 +85,7 @@ class Stream(Value):
         return len(self.order)
 
     @property
-    def is_nothing(self) -> bool:
+    def is_empty(self) -> bool:
         return False  # groups may wait for its first entry
 
     @property

@@ -51,7 +51,7 @@ class Value:
         raise NotImplementedError
 
     @property
-    def is_nothing(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether its key is absent now."""
         return not len(self)
 

@@ -61,7 +61,7 @@ def test_of_a_group_that_nobody_tells_of_nothing_can_be_said() -> None:
     assert [change.gid for change in replaced(some, gid=1)] == [1]
 
 
-def may_be_forgotten(looks: Seen, name: str) -> bool:
+def check_forgettable(looks: Seen, name: str) -> bool:
     async def observe() -> Seen:
         return looks
 
@@ -70,7 +70,7 @@ def may_be_forgotten(looks: Seen, name: str) -> bool:
         relocation = Relocation(
             cast(Any, None), cast(Any, operator), RECORDED, deadline=100.0, progress=print
         )
-        return await relocation.may_be_forgotten(name)
+        return await relocation.check_forgettable(name)
 
     return run(main())
 
@@ -80,5 +80,5 @@ def test_who_held_the_only_copy_of_a_group_is_not_forgotten() -> None:
     looks: Seen = {name: holds(name, 0, 1) for name in ("n1", "n2", "n3")} | {"n4": None}
 
     with pytest.raises(MembersRefused, match=r"held a replica of group 2, .*`shardkv ctl recover"):
-        may_be_forgotten(looks, "n4")
-    assert may_be_forgotten({**looks, "n5": None}, "n5")
+        check_forgettable(looks, "n4")
+    assert check_forgettable({**looks, "n5": None}, "n5")

@@ -88,7 +88,7 @@ class World:
     async def retire(self, gid: GroupId) -> None:
         self.done.append(f"retired {self.host.replicas.pop(gid).id}")
 
-    async def point_elsewhere(self) -> None:
+    async def redirect_controller_calls(self) -> None:
         self.done.append("pointed elsewhere")
 
     async def rebirth(self, gid: GroupId, uuid: GroupUuid) -> None:

@@ -160,7 +160,7 @@ def test_a_new_node_is_open_to_whoever_founds_the_cluster(tmp_path: Path) -> Non
         world = ControllerWorld(4)
         await world.start()
         node = Hearing(world, tmp_path)
-        assert node.keeper.is_founding
+        assert node.keeper.is_bootstrapping
         assert not node.keeper.has_users
         told: list[bool] = []
         node.keeper.listen(lambda: told.append(node.keeper.has_users))
@@ -184,7 +184,7 @@ def test_a_cluster_that_is_to_be_born_protected_is_never_open(tmp_path: Path) ->
         await world.start()
         node = Hearing(world, tmp_path, born_protected=True).start()
         await asyncio.sleep(10)
-        assert not node.keeper.is_founding and not node.keeper.is_heard
+        assert not node.keeper.is_bootstrapping and not node.keeper.is_heard
 
         await node.until_heard((await world.client().set_access(WITH, expected=0)).version)
         assert node.keeper.users.is_protected
