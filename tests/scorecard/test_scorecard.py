@@ -4,6 +4,7 @@ CI plays all of them with each commit. Here are both canaries, rows of every kin
 row that must not be caught.
 """
 
+import gc
 import logging
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 
 from tests.raft import test_safeguards as consensus
 from tests.scorecard import run
+from tests.scorecard.edits import Edit
 from tests.scorecard.table import LISTED, NOT_THERE, rows
 from tests.scorecard.trials import Row, TestFailed, Trial, told_by
 
@@ -32,6 +34,19 @@ def test_every_listed_safeguard_has_one_row_or_a_reason() -> None:
     assert len(ids) == len(set(ids)), "two rows of one id"
     assert set(LISTED) <= {*ids, *NOT_THERE}
     assert not set(ids) & set(NOT_THERE), "it is there, and says that it is not"
+
+
+def test_every_mutation_still_matches_the_source() -> None:
+    edits = [each for each in gc.get_objects() if type(each) is Edit]  # some are nested in others
+    stale = []
+    for edit in edits:
+        try:
+            edit.sources()
+        except LookupError as error:
+            stale.append(str(error))
+
+    assert edits
+    assert stale == []
 
 
 def test_the_published_table_speaks_of_all_of_them() -> None:
