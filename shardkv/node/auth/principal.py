@@ -32,7 +32,7 @@ class Principal:
             the request itself.
     """
 
-    __slots__ = ("_clerk", "_deed", "_judged", "_keeper", "_rule", "_who", "lasts", "user")
+    __slots__ = ("_audit_event", "_clerk", "_judged", "_keeper", "_rule", "_who", "lasts", "user")
 
     def __init__(
         self,
