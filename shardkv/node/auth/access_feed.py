@@ -123,7 +123,8 @@ class AccessFeed:
         self._backoff = Backoff(rng)
         feed.listen(self._on_access_change)
         self._check_staleness()
-        self._on_access_change()  # some may have come before; and a node that is refused shall say why
+        # some may have come before; and a node that is refused shall say why
+        self._on_access_change()
         self._following = start_supervised_task(
             self._follow, "this node does not hear who may do what"
         )
