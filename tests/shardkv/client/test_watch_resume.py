@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -181,3 +181,37 @@ async def test_a_partly_consumed_page_is_merged_with_the_next() -> None:
 
         assert len(taken) == 2
         assert sorted(taken + [key for key, _ in await drain(watch)]) == keys
+
+
+@in_virtual_time
+async def test_rows_without_values_count_towards_a_full_page(
+    requests: list[NewsQuestion], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The list has already found these versions, so the watch has no reason to read them."""
+    for module in (change_feed, client_feed, watch_state):
+        monkeypatch.setattr(module, "ROWS", 2)
+    monkeypatch.setattr(change_feed, "VALUES_BYTES_MAX", 0)
+    async with one_node(1) as node:
+
+        async def write_then_list(*args: Any) -> AsyncIterator[Any]:
+            await node.kv.batch([Put(key, "v") for key in node.keys(0, 2)])
+            requests.clear()
+            async for rows in visible(*args):
+                yield rows
+
+        monkeypatch.setattr(watches, "visible", write_then_list)
+
+        assert await drain(await node.kv.watch("k")) == []
+        assert [bool(request.wait_ms) for request in requests] == [False, False, True]
+
+
+@in_virtual_time
+async def test_a_blocking_watch_fetches_a_batch_again_if_its_caller_was_interrupted() -> None:
+    async with one_node(1) as node:
+        changes = watches.Changes(cast(Any, None), await node.kv.watch("k"))
+        await node.kv.put("k1", "v")
+        lost = await changes._fetch(0, 1.0)
+        await node.kv.put("k2", "v")
+
+        assert await changes._fetch(0, 1.0) == lost
+        assert [change.key for change in (await changes._fetch(1, 1.0))[1]] == [b"k2"]
