@@ -66,7 +66,7 @@ _ROWS = (
     (
         "Q15", "what was taken for a client that has gone is not put back",
         "waiters.py::test_a_client_that_goes_away_takes_nothing_whenever_it_goes",
-        "waiters", "if words := undoing(", "if words := [] and undoing(",
+        "waiters", "if words := undo_command(", "if words := [] and undoing(",
     ),
     (
         "Q16", "a waiter that took nothing does not wake the next",
