@@ -264,7 +264,8 @@ def test_writes_and_reads_of_other_shards_ask_for_no_lock() -> None:
         names: list[str] = []
 
         def note(frame: FrameType, event: str, _: object) -> None:
-            if event == "call" and "statemachine" in frame.f_code.co_filename:
+            module = frame.f_globals["__name__"]
+            if event == "call" and module.startswith("shardkv.statemachine."):
                 names.append(frame.f_code.co_qualname)
 
         sys.setprofile(note)
