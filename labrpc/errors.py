@@ -53,11 +53,12 @@ class AddressInUse(CannotListen):
     any process has been given the port."""
 
     def __init__(self, address: str) -> None:
-        reason = "the address is in use"
+        reason = "address already in use"
         port = address.rpartition(":")[2]
         if port.isascii() and port.isdigit() and int(port) >= LENT_PORTS_FROM:
             reason += (
-                "; if nobody listens there, an outgoing connection has the port, as the system "
-                f"lends them those from {LENT_PORTS_FROM} on: start it again, or choose a lower one"
+                "; if no process listens there, an outgoing connection holds the port, "
+                f"because ports from {LENT_PORTS_FROM} up are ephemeral. Retry, or choose a "
+                "lower port"
             )
         super().__init__(address, reason)

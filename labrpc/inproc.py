@@ -29,12 +29,12 @@ class InprocTransport:
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         """See `labrpc.transport.Transport`."""
         if self._closed or to != self.address:
-            raise Unreachable(f"nobody listens at {to} in this process")
+            raise Unreachable(f"nothing is listening at {to} in this process")
         handler = self._handlers.get(method)
         if handler is None:
-            raise Refused("UNIMPLEMENTED", f"no method {method}")
+            raise Refused("UNIMPLEMENTED", f"unknown method {method}")
         if timeout <= 0:
-            raise Unreachable("no time left")
+            raise Unreachable("deadline exceeded before the call was made")
         task = self._loop.create_task(self._handle(method, handler(body)))
         self._running[task] = None
         task.add_done_callback(self._ended)
@@ -44,13 +44,15 @@ class InprocTransport:
             async with asyncio.timeout(timeout):
                 return await asyncio.shield(task)  # it runs on when the caller gives up
         except TimeoutError:
-            raise Unknown(f"no answer from {method} in {timeout:g} s") from None
+            raise Unknown(f"no response to {method} within {timeout:g} s") from None
         except asyncio.CancelledError:
             # At the end of `asyncio.run` both are. A caller that takes this for a lost answer asks
             # again, and the program never ends.
             is_caller_cancelled = caller is not None and caller.cancelling() > cancelled
             if task.cancelled() and not is_caller_cancelled:
-                raise Unknown(f"{method} was cut off: the process closes") from None
+                raise Unknown(
+                    f"{method} was canceled because the process is shutting down"
+                ) from None
             raise
 
     async def _handle(self, method: str, answer: Awaitable[bytes]) -> bytes:
@@ -60,7 +62,7 @@ class InprocTransport:
             raise
         except Exception:
             log.exception("method %s failed", method)
-            raise Refused("INTERNAL", "the server failed; its log has the details") from None
+            raise Refused("INTERNAL", "internal error; see the server's log for details") from None
 
     def _ended(self, task: "asyncio.Task[bytes]") -> None:
         del self._running[task]

@@ -109,4 +109,4 @@ class PortLimits:
         for limit in fields(self):
             low = 0 if limit.name == "reserved_connections" else 1
             if (value := getattr(self, limit.name)) < low:
-                raise ValueError(f"{limit.name} must be at least {low}, it is {value}")
+                raise ValueError(f"{limit.name} must be at least {low}, got {value}")

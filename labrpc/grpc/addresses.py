@@ -50,7 +50,7 @@ def host_of(address: Address) -> str | None:
 def _split(address: Address) -> tuple[str, int]:
     host, colon, port = address.rpartition(":")
     if not colon or not port.isascii() or not port.isdigit() or int(port) > 65535:
-        raise CannotListen(address, "an address is HOST:PORT, with a port from 0 to 65535")
+        raise CannotListen(address, "the address must be HOST:PORT, with a port from 0 to 65535")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
@@ -79,7 +79,9 @@ async def _probe_host(address: Address) -> None:
 def _probe_unix(address: Address) -> None:
     path = address.removeprefix(UNIX)
     if not 0 < len(os.fsencode(path)) <= _UNIX_PATH_BYTES_MAX:
-        raise CannotListen(address, f"a socket's path has 1 to {_UNIX_PATH_BYTES_MAX} bytes")
+        raise CannotListen(
+            address, f"the socket path must be 1 to {_UNIX_PATH_BYTES_MAX} bytes long"
+        )
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as trial:
         trial.setblocking(False)
         try:

@@ -96,7 +96,7 @@ class BlockingConnection:
                 return self._unusual_answer(self._receive(data, deadline))
         except (_Broken, DecodeError) as error:
             why = str(error) or f"timed out after {timeout:g} s"
-            raise Unknown(f"no answer from {self.address}: {why}") from None
+            raise Unknown(f"no response from {self.address}: {why}") from None
         self.used_at = monotonic()
         self.is_reusable = True
         return data[len(head) :]
@@ -105,7 +105,7 @@ class BlockingConnection:
         """Parse a reply that is a refusal or did not arrive in one piece."""
         answers = wire.Answers.FromString(message).answers
         if len(answers) != 1 or (answer := answers[0]).id != self._number:
-            raise Unknown(f"{self.address} answered a request other than the one it was sent")
+            raise Unknown(f"{self.address} sent a response that does not match the request")
         if answer.stopping:
             raise Unreachable(f"{self.address}: {answer.message}")
         self.used_at = monotonic()

@@ -151,7 +151,7 @@ class PeerChannel:
                     raise
             except Exception:
                 # A fault of ours. Nobody awaits this task: if it ended, the peer would be lost.
-                log.exception("the channel to %s broke; it is dialled again", self._address)
+                log.exception("the channel to %s failed unexpectedly; reconnecting", self._address)
             finally:
                 patience.cancel()
                 self._lose()
@@ -170,7 +170,7 @@ class PeerChannel:
         except asyncio.CancelledError:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
-            raise StreamLost(Unreachable(f"{self._address} is dialled anew")) from None
+            raise StreamLost(Unreachable(f"reconnecting to {self._address}")) from None
         finally:
             self._dialling = None
 

@@ -76,12 +76,15 @@ class CallStream:
         if len(body) > BODY_BYTES_MAX or len(method.encode()) > METHOD_BYTES_MAX:
             raise Refused(
                 "INVALID_ARGUMENT",
-                f"a body of {len(body)} bytes for {method[:METHOD_BYTES_MAX]!r}: at most "
-                f"{BODY_BYTES_MAX} bytes, and {METHOD_BYTES_MAX} of the method's name",
+                f"request too large: {len(body)} bytes for {method[:METHOD_BYTES_MAX]!r}; the "
+                f"limits are {BODY_BYTES_MAX} bytes for the body and {METHOD_BYTES_MAX} for "
+                "the method name",
             )
         if timeout <= 0:
-            raise Unreachable(f"no time left to call {self._address}")
-        assert isinstance(body, bytes), "what is packed later fails where nobody waits for it"
+            raise Unreachable(f"deadline exceeded before calling {self._address}")
+        assert isinstance(body, bytes), (
+            "the body must be bytes; a later encoding error would not reach the caller"
+        )
         loop = asyncio.get_running_loop()
         self.asked += 1
         number = next(self._ids)
@@ -131,15 +134,17 @@ class CallStream:
     async def close(self) -> None:
         """Drop the connection; calls in flight end at once."""
         if self._holding is not None:
-            self._cancelled_because = "this end was closed"
+            self._cancelled_because = "the transport is closed"
             self._holding.cancel()
             await asyncio.gather(self._holding, return_exceptions=True)
 
     def _expire(self, number: int, timeout: float) -> None:
         if number in self._unsent:
-            error: RpcError = Unreachable(f"no connection to {self._address} within {timeout:g} s")
+            error: RpcError = Unreachable(
+                f"could not connect to {self._address} within {timeout:g} s"
+            )
         else:
-            error = Unknown(f"no answer from {self._address} within {timeout:g} s")
+            error = Unknown(f"no response from {self._address} within {timeout:g} s")
         self._fail(number, error)
 
     def _fail(self, number: int, error: RpcError) -> None:
@@ -156,7 +161,7 @@ class CallStream:
         except StreamLost as lost:
             error = lost.error
         except (Violation, DecodeError) as violation:
-            error = Unreachable(f"{self._address} does not keep to the protocol")
+            error = Unreachable(f"{self._address} violated the protocol")
             log.warning("dropped the connection to %s: %s", self._address, violation)
         finally:
             self._holding = None
@@ -164,7 +169,7 @@ class CallStream:
             error = error or Unreachable(why or f"the connection to {self._address} was closed")
             for number in list(self._waiting):
                 unsent = number in self._unsent
-                self._fail(number, error if unsent else Unknown(f"no answer: {error}"))
+                self._fail(number, error if unsent else Unknown(f"no response: {error}"))
 
     async def _converse(self, stream: Stream) -> None:
         self._stream = stream
@@ -244,7 +249,7 @@ class CallStream:
 
     def _settle(self, answer: wire.Answer) -> None:
         if answer.id in self._unsent:
-            raise Violation(f"answer {answer.id} to a request that was not sent")
+            raise Violation(f"received a response to request {answer.id}, which was not sent")
         future = self._waiting.pop(answer.id, None)
         if future is None or future.done():
             return  # its caller has given up

@@ -24,18 +24,22 @@ HANDSHAKE_SECONDS: Final = 5.0
 LOOK_SECONDS: Final = 5.0
 """The pause between two looks at the partners that are not connected."""
 
-SPEAKS_TLS: Final = "it speaks TLS and this end does not: give the CA, certificate and key"
-REFUSED: Final = "it refuses the certificate that this end shows; its own log says why"
-SPEAKS_HTTP_1: Final = "what listens there speaks HTTP/1: not a node's port for clients"
-SPEAKS_PLAIN: Final = "it does not speak TLS and this end does: both must, or neither"
+SPEAKS_TLS: Final = (
+    "the peer uses TLS but this process does not; configure the CA, certificate and key"
+)
+REFUSED: Final = "the peer rejected this process's certificate; see the peer's log for the reason"
+SPEAKS_HTTP_1: Final = "the server at this address speaks HTTP/1, so it is not a node's client port"
+SPEAKS_PLAIN: Final = (
+    "this process uses TLS but the peer does not; enable TLS on both or on neither"
+)
 
 EXPIRED: Final = "has expired"
 _FAULTS: Final = (
     ("certificate has expired", EXPIRED),
     ("not yet valid", "is not valid yet"),
-    ("issuer certificate", "was not signed by the CA that this end trusts"),
-    ("self-signed", "was not signed by the CA that this end trusts"),
-    ("mismatch", "does not name the host that was dialled"),
+    ("issuer certificate", "was not signed by the trusted CA"),
+    ("self-signed", "was not signed by the trusted CA"),
+    ("mismatch", "is not valid for the requested host name"),
 )
 
 
@@ -97,7 +101,7 @@ async def _handshake(host: str, port: int, tls: Tls) -> str:
         finally:
             writer.transport.abort()
     except ssl.SSLCertVerificationError as error:
-        return f"its certificate {certificate_problem(error)}"
+        return f"the peer's certificate {certificate_problem(error)}"
     except ssl.SSLError as error:
         reason = error.reason or "the handshake failed"
         if reason == "WRONG_VERSION_NUMBER":
@@ -109,7 +113,7 @@ async def _handshake(host: str, port: int, tls: Tls) -> str:
 def certificate_problem(error: ssl.SSLCertVerificationError) -> str:
     """What is wrong with a certificate, to follow "its certificate": `has expired`, for example."""
     said = error.verify_message
-    return next((meaning for part, meaning in _FAULTS if part in said), f"is no good: {said}")
+    return next((meaning for part, meaning in _FAULTS if part in said), f"is invalid: {said}")
 
 
 class ConnectionDiagnoser:
@@ -156,7 +160,7 @@ class ConnectionDiagnoser:
         except Exception as error:
             # For example, only some of the certificate files were exchanged so far. This task must
             # go on: `refresh` is what dials again with the new certificates once all are there.
-            reason = f"looking for the reason failed: {str(error) or repr(error)}"
+            reason = f"could not determine the cause: {str(error) or repr(error)}"
         if reason and reason != self._told.get(address):
-            log.warning("no connection to %s: %s", address, reason)
+            log.warning("cannot connect to %s: %s", address, reason)
         self._told[address] = reason

@@ -131,7 +131,9 @@ class Stream:
             async with asyncio.timeout(HELLO_SECONDS):
                 said = await self.read()
         except TimeoutError:
-            error = Unreachable(f"{self._address} is connected to and says nothing")
+            error = Unreachable(
+                f"{self._address} accepted the connection but did not complete the handshake"
+            )
             raise StreamLost(error) from None
         answer = kind.unwrap(said)
         # The partner has checked us, but it may be of a version that checks less. So we check, too.
@@ -208,7 +210,7 @@ class Stream:
 
     def finish(self) -> None:
         """Tell the partner that no more is sent on this stream, which goes by gRPC: it ends it."""
-        assert self._direct is None, "nothing is better than a direct connection"
+        assert self._direct is None, "a stream that has a direct connection never needs replacing"
         self._finishing = asyncio.ensure_future(self._call.done_writing())
 
     def cancel(self) -> None:
@@ -229,7 +231,7 @@ class Stream:
             async with asyncio.timeout(END_SECONDS):
                 return await self._end()
         except TimeoutError:
-            return StreamLost(Unreachable(f"the connection to {self._address} broke"))
+            return StreamLost(Unreachable(f"the connection to {self._address} was lost"))
 
     async def _end(self) -> StreamLost:
         """Why gRPC's stream ended; waits until it has."""
@@ -239,7 +241,7 @@ class Stream:
         if code in _REFUSALS:
             return StreamLost(Refused(code, details))
         if code == "OK":
-            return StreamLost(Unreachable(f"{self._address} ended the connection"))
+            return StreamLost(Unreachable(f"{self._address} closed the connection"))
         why = short_reason(code, details)
         return StreamLost(Unreachable(f"{self._address} cannot be reached: {why}"))
 
@@ -344,7 +346,7 @@ class StreamOpener:
             self._after_failure(lost)
             raise
         if self._logged:
-            log.info("%s is answered by node %.64r now", self.address, stream.peer.name)
+            log.info("%s now leads to node %.64r", self.address, stream.peer.name)
         self._logged, self._redial_seconds = "", REDIAL_SECONDS
         return stream
 
@@ -446,7 +448,7 @@ class StreamOpener:
         stream = await self._greeted(None, patient=False)
         self._by_grpc_until = loop.time() + self._by_grpc_seconds
         self._by_grpc_seconds = min(2 * self._by_grpc_seconds, BY_GRPC_SECONDS_MAX)
-        log.info("%s is spoken to by gRPC alone: %s", self.address, why)
+        log.info("no direct connection to %s; falling back to gRPC: %s", self.address, why)
         return stream
 
     async def _greeted(self, direct: DirectConnector | None, patient: bool) -> Stream:

@@ -40,7 +40,7 @@ async def cluster_at(address: Address, *, timeout: float, tls: Tls | None = None
         try:
             reply: kv.StatusReply = await ask(kv.StatusRequest(), timeout=timeout)
         except call_errors() as error:
-            code, details = error.code().name, error.details() or "no answer"
+            code, details = error.code().name, error.details() or "no response"
             if code in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
                 patience = min(timeout, HANDSHAKE_SECONDS)
                 if reason := await diagnose(address, tls, seconds=patience):
@@ -49,6 +49,9 @@ async def cluster_at(address: Address, *, timeout: float, tls: Tls | None = None
                     raise Refused("UNIMPLEMENTED", why) from None
                 raise Unreachable(f"{address} cannot be reached: {why}") from None
             if code == "UNIMPLEMENTED":
-                details = "what listens there has no service for clients: another port of the node?"
+                details = (
+                    "the server at this address has no client service; check that this is the "
+                    "node's client port"
+                )
             raise Refused(code, details) from None
     return ClusterInfo(reply.cluster, reply.salt, reply.protected)

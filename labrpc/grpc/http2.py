@@ -47,7 +47,7 @@ _DATA, _HEADERS, _RESET, _SETTINGS, _PING, _GO_AWAY, _WINDOW, _MORE_HEADERS = 0,
 _END_STREAM, _ACK, _END_HEADERS, _PADDED, _PRIORITY = 0x1, 0x1, 0x4, 0x8, 0x20
 _TABLE_BYTES, _PUSH, _STREAM_WINDOW, _FRAME_BYTES = 1, 2, 4, 5
 _CANCEL: Final = 8
-_CLOSED: Final = "this end was closed"
+_CLOSED: Final = "the transport is closed"
 _TIMED_OUT: Final = "to remote host: Connection timed out"
 
 _CODES: Final = {str(code.value): code for code in StatusCode}
@@ -111,7 +111,7 @@ class Call:
             return False
         if self._http is not None:
             self._http.send(_RESET, 0, self._number, _NUMBER.pack(_CANCEL))
-        self.ends(StatusCode.CANCELLED, "cancelled here")
+        self.ends(StatusCode.CANCELLED, "canceled locally")
         return True
 
     async def _send(self, data: bytes, flags: int = 0) -> None:
@@ -130,7 +130,7 @@ class Call:
                 rest = rest[len(some) :]
             else:
                 await self._http.more_room(self._end)
-        raise asyncio.InvalidStateError("the stream is over")
+        raise asyncio.InvalidStateError("the stream is closed")
 
     # What the connection calls
 
@@ -151,7 +151,7 @@ class Call:
         while len(self._part) >= _PREFIX.size:
             compressed, length = _PREFIX.unpack_from(self._part)
             if compressed or length > MESSAGE_BYTES_MAX:
-                raise Broken(f"a message of {length} bytes")
+                raise Broken(f"received a compressed or oversized message of {length} bytes")
             end = _PREFIX.size + length
             if len(self._part) < end:
                 return
@@ -176,7 +176,7 @@ class _Http2(asyncio.Protocol):
         self._drained = asyncio.Event()
         self._drained.set()
         self._look: asyncio.TimerHandle | None = None
-        self._why = "the connection broke"
+        self._why = "the connection was lost"
         self.greeted: asyncio.Future[None] = loop.create_future()
         """Done with the other side's settings, which come first."""
         self.is_over = False
@@ -198,7 +198,9 @@ class _Http2(asyncio.Protocol):
     def _ask(self) -> None:
         """Ask for a sign of life. Without one the other machine is gone."""
         self.send(_PING, 0, 0, bytes(8))
-        self._look = self._loop.call_later(KEEPALIVE_ANSWER_SECONDS, self.abort, "no sign of life")
+        self._look = self._loop.call_later(
+            KEEPALIVE_ANSWER_SECONDS, self.abort, "keepalive ping timed out"
+        )
 
     def abort(self, why: str) -> None:
         self._why = why
@@ -294,7 +296,9 @@ class _Http2(asyncio.Protocol):
             self.is_over = True
             (last,) = _NUMBER.unpack_from(frame)
             for number in [number for number in self._calls if number > last]:
-                self._end(number, StatusCode.UNAVAILABLE, "it takes no more streams")
+                self._end(
+                    number, StatusCode.UNAVAILABLE, "the server accepts no more streams (GOAWAY)"
+                )
         elif kind == _WINDOW:
             (more,) = _NUMBER.unpack(frame)
             if not stream:
@@ -378,7 +382,7 @@ class Channel:
 
     def stream_stream(self, method: str) -> Callable[..., Call]:
         def call(*, wait_for_ready: bool = False) -> Call:
-            assert not wait_for_ready, "clients do not wait for nodes that are away"
+            assert not wait_for_ready, "this channel does not support wait_for_ready"
             return self._call(method, has_deadline=False)
 
         return call
@@ -467,7 +471,7 @@ class Channel:
             return _TIMED_OUT
         except Exception as error:  # For example, an unknown name or an unusable certificate.
             return _reason(error)
-        return "the connection broke"
+        return "the connection was lost"
 
     def _request(self, method: str) -> bytes:
         """The headers of a call. Each is `name: value` in full, but for the first two: these are
@@ -498,7 +502,7 @@ def _unpadded(flags: int, frame: bytes) -> bytes:
     if not flags & _PADDED:
         return frame
     if frame[0] >= len(frame):
-        raise Broken("padding that is not there")
+        raise Broken("the padding is longer than the frame")
     return frame[1 : len(frame) - frame[0]]
 
 
@@ -539,7 +543,7 @@ def _headers(block: bytes) -> dict[str, str]:
         length = number(7)
         at += length
         if at > len(block):
-            raise IndexError("headers that are cut short")
+            raise IndexError("truncated header block")
         raw = block[at - length : at]
         return (huffman.decode(raw) if is_coded else raw).decode("latin-1")
 

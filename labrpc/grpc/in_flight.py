@@ -16,14 +16,14 @@ UNREAD_ANSWERS: Final = 4
 """Answers that wait to be read may take this many times `connection_bytes_max`, for a connection.
 When a request is admitted, nobody knows how large its answer will be. So without this bound a
 client could take all memory: it asks for a thousand large values at once, and reads none."""
-RETRY_HINT: Final = "ask again in 100 ms, or elsewhere"
+RETRY_HINT: Final = "retry in 100 ms, or on another node"
 
 
 class Stopping(Exception):
     """The port is closing: the operation was not begun, and may be repeated elsewhere."""
 
     def __init__(self) -> None:
-        super().__init__("this node is stopping")
+        super().__init__("this node is shutting down")
 
 
 class ConnectionInFlight:
@@ -64,8 +64,9 @@ class PortInFlight:
             self.refused += 1
             raise Refused(
                 "RESOURCE_EXHAUSTED",
-                f"this node has {self.clients} clients, its limit: let the threads of a process "
-                "share one, or allow the node more open files if it may have less than 65536",
+                f"this node has reached its limit of {self.clients} clients; share one client "
+                "among the threads of a process, or raise the node's open file limit if it is "
+                "below 65536",
             )
         self.clients += is_client
         try:
@@ -84,13 +85,13 @@ class PortInFlight:
         if self.closing:
             raise Stopping
         if share.operations >= limits.connection_operations_max:
-            bound = f"{limits.connection_operations_max} operations of one connection"
+            bound = f"{limits.connection_operations_max} in-flight operations per connection"
         elif share.bytes + size > limits.connection_bytes_max and share.operations:
-            bound = f"{limits.connection_bytes_max} bytes of one connection"
+            bound = f"{limits.connection_bytes_max} in-flight bytes per connection"
         elif self.operations >= limits.node_operations_max:
-            bound = f"{limits.node_operations_max} operations of this node"
+            bound = f"{limits.node_operations_max} in-flight operations per node"
         elif self.bytes + size > limits.node_bytes_max and self.operations:
-            bound = f"{limits.node_bytes_max} bytes of this node"
+            bound = f"{limits.node_bytes_max} in-flight bytes per node"
         else:
             self.operations += 1
             self.bytes += size
@@ -98,7 +99,7 @@ class PortInFlight:
             share.bytes += size
             return
         self.refused += 1
-        raise Refused("RESOURCE_EXHAUSTED", f"{bound} are in flight; {RETRY_HINT}")
+        raise Refused("RESOURCE_EXHAUSTED", f"reached the limit of {bound}; {RETRY_HINT}")
 
     def keep(self, share: ConnectionInFlight, size: int) -> None:
         """Count an answer of `size` bytes, too, until `release`.
@@ -109,9 +110,14 @@ class PortInFlight:
         limits = self._limits
         unread_max = UNREAD_ANSWERS * limits.connection_bytes_max
         if share.bytes + size > unread_max and share.operations > 1:
-            bound = f"{unread_max} bytes of answers wait to be read by this connection"
+            bound = (
+                f"response dropped: reached the limit of {unread_max} unread bytes per connection"
+            )
         elif self.bytes + size > limits.node_bytes_max and self.operations > 1:
-            bound = f"{limits.node_bytes_max} bytes of this node are in flight"
+            bound = (
+                f"response dropped: reached the limit of {limits.node_bytes_max} in-flight "
+                "bytes per node"
+            )
         else:
             share.bytes += size
             self.bytes += size
@@ -151,4 +157,4 @@ def internal_error(what: str, error: BaseException) -> Refused:
     """Log an exception under a new number, and tell the caller only the number."""
     number = secrets.token_hex(4)
     log.error("error %s in %s", number, what, exc_info=error)
-    return Refused("INTERNAL", f"internal error; the server's log has it under {number}")
+    return Refused("INTERNAL", f"internal error; search the server's log for {number}")

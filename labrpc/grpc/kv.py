@@ -133,11 +133,11 @@ def kv_service(door: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler
             try:
                 request = decode(raw)
             except DecodeError:
-                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the message is broken")
+                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "malformed request message")
             left = context.time_remaining()  # None: the client has set no deadline
             timeout = UNARY_SECONDS_MAX if left is None else min(left, UNARY_SECONDS_MAX)
             if timeout <= 0:  # nobody waits for it any more, and this node has too much to do
-                text = "no time was left when its turn came: nothing was done"
+                text = "the deadline passed before the request was started; it had no effect"
                 await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, text)
             share = (
                 ConnectionInFlight()
@@ -169,7 +169,10 @@ def kv_service(door: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler
             try:
                 return await outcome
             except TimeoutError:
-                code, text = grpc.StatusCode.DEADLINE_EXCEEDED, "outcome unknown: no answer in time"
+                code, text = (
+                    grpc.StatusCode.DEADLINE_EXCEEDED,
+                    "outcome unknown: the operation timed out",
+                )
             except Exception as error:
                 code, text = _said(error)
             finally:
@@ -191,7 +194,7 @@ def kv_service(door: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler
                 async with aclosing(found) as messages:
                     async for reply in messages:
                         data = reply.SerializeToString()
-                        async with _progress(len(data), "took nothing of this stream"):
+                        async with _progress(len(data), "read nothing from this stream"):
                             await context.write(data)
                 return
             except Exception as error:
@@ -203,7 +206,9 @@ def kv_service(door: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler
     async def put_file(messages: AsyncIterator[bytes], context: Context) -> bytes:
         async def requests() -> AsyncIterator[kv.PutFileRequest]:
             while True:
-                async with _progress(BODY_BYTES_MAX // 4, "sent nothing: nothing was written"):
+                async with _progress(
+                    BODY_BYTES_MAX // 4, "sent no data, so the file was not written"
+                ):
                     raw = await anext(messages, None)
                 if raw is None:
                     return
@@ -252,7 +257,9 @@ async def _progress(size: int, what: str) -> AsyncIterator[None]:
     except TimeoutError:
         if not limit.expired():
             raise
-        raise Refused("ABORTED", f"for {seconds:.0f} s the client {what}") from None
+        raise Refused(
+            "ABORTED", f"stream timed out after {seconds:.0f} s: the client {what}"
+        ) from None
 
 
 def _expire(outcome: asyncio.Future[bytes]) -> None:
@@ -272,7 +279,7 @@ def _said(error: Exception) -> tuple[grpc.StatusCode, str]:
     """What a client is told of an error."""
     match error:
         case DecodeError():
-            return grpc.StatusCode.INVALID_ARGUMENT, "the message is broken"
+            return grpc.StatusCode.INVALID_ARGUMENT, "malformed request message"
         case Refused():
             return _status(error.code), error.message
         case Unreachable():

@@ -42,7 +42,7 @@ class LocalFirst:
         if handler is None:
             return await self._remote.call(to, method, body, timeout=timeout)
         if timeout <= 0:
-            raise Unreachable(f"no time left to call {to}")
+            raise Unreachable(f"deadline exceeded before calling {to}")
         share = ConnectionInFlight()
         try:
             port.work.admit(share, len(body))
@@ -55,7 +55,7 @@ class LocalFirst:
             raise
         except Exception as error:
             if limit.expired():
-                raise Unknown(f"no answer from {to} within {timeout:g} s") from None
+                raise Unknown(f"no response from {to} within {timeout:g} s") from None
             raise internal_error(f"method {method!r}", error) from None
         except asyncio.CancelledError as stopped:
             if (task := asyncio.current_task()) is None or task.cancelling():

@@ -92,7 +92,7 @@ class GrpcServer:
 
     def serve_kv(self, door: KvAuthorizer) -> None:
         """Offer the typed service of `kv.proto`. Only before `start`."""
-        assert self._server is None, "services are fixed when the port opens"
+        assert self._server is None, "services must be added before the port opens"
         self._kv = door
 
     @property
@@ -158,7 +158,7 @@ class GrpcServer:
         try:
             await direct.open(host)
         except OSError as error:
-            log.warning("%s: no port for direct connections: %s", self._bind, error)
+            log.warning("%s: cannot open a port for direct connections: %s", self._bind, error)
         else:
             self._wire.direct, self._wire.port = direct, str(bound)
 

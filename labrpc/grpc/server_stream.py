@@ -69,7 +69,7 @@ class GrpcMessages:
                 await slow
 
     def send(self, message: bytes, head: bytes = b"") -> None:
-        raise AssertionError("it never has room")
+        raise AssertionError("a gRPC stream cannot send without waiting; use write()")
 
     async def write(self, message: bytes, head: bytes = b"") -> None:
         await self._context.write(head + message)
@@ -124,7 +124,7 @@ class ServerStream:
     def _hear(self, message: bytes) -> Awaitable[None] | None:
         requests = wire.Requests.FromString(message).requests
         if len(requests) > PACK_ITEMS_MAX:
-            raise Violation(f"{len(requests)} requests in one message")
+            raise Violation(f"too many requests in one message: {len(requests)}")
         for request in requests[:]:  # a repeated field's own iterator is slow
             self._take(request)
         return self.flushed() if len(self._answers) > _ANSWERS_QUEUED_MAX else None
@@ -139,9 +139,9 @@ class ServerStream:
         size = len(body)
         try:
             if handler is None:
-                raise Refused("UNIMPLEMENTED", f"no method {method[:METHOD_BYTES_MAX]!r}")
+                raise Refused("UNIMPLEMENTED", f"unknown method {method[:METHOD_BYTES_MAX]!r}")
             if not request.deadline_ms:
-                raise Refused("INVALID_ARGUMENT", "a call without a deadline")
+                raise Refused("INVALID_ARGUMENT", "the call must have a deadline")
             caller = self.caller
             if caller is not None:
                 handler = caller.handler(method, body, handler)
@@ -177,7 +177,9 @@ class ServerStream:
                 if self.caller is not caller and self.caller is not None:
                     body = self.caller.still(request.method, asked, body)
                 if not isinstance(body, bytes) or len(body) > BODY_BYTES_MAX:
-                    raise ValueError(f"an answer of {len(body)} {type(body).__name__}")
+                    raise ValueError(
+                        f"invalid response: {type(body).__name__} of length {len(body)}"
+                    )
                 self._work.keep(self._share, len(body))
                 size += len(body)
                 answer: Said = {"id": request.id, "body": body}
@@ -253,8 +255,8 @@ class ServerStream:
         except LOST:
             return  # the connection is lost: the reader sees the same end
         except TimeoutError:
-            log.warning("a caller that takes none of its answers is sent away")
-            assert self._reader is not None, "the reader began this task"
+            log.warning("disconnecting a caller that does not read its responses")
+            assert self._reader is not None, "the reader starts this task"
             self._reader.cancel()
         finally:
             self._broken = True

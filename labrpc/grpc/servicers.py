@@ -115,7 +115,7 @@ class WireServices:
             async with asyncio.timeout(grace):
                 await asyncio.gather(*waiting)
         except TimeoutError:
-            log.warning("some callers did not take their answers within %g s", grace)
+            log.warning("some callers did not read their responses within %g s", grace)
         for reader in self._readers:
             reader.cancel()
 
@@ -187,7 +187,9 @@ class WireServices:
         except TimeoutError:
             # A partner that cannot connect has ended this stream itself, and dials again without
             # asking for a direct way. This one did neither.
-            await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "no direct connection came")
+            await context.abort(
+                grpc.StatusCode.DEADLINE_EXCEEDED, "timed out waiting for the direct connection"
+            )
         finally:
             if offer is not None:
                 offer.close()
@@ -204,7 +206,7 @@ class WireServices:
             return
         frames = wire.Frames.FromString(message).frames
         if len(frames) > PACK_ITEMS_MAX:
-            raise Violation(f"{len(frames)} frames in one message")
+            raise Violation(f"too many frames in one message: {len(frames)}")
         self.frames_received += len(frames)
         for frame in frames:
             self._hand_over(sender, frame)
@@ -220,7 +222,7 @@ class WireServices:
         except Exception:
             # One bad frame must not cost the peer its connection: it is counted and logged.
             self.frames_failed += 1
-            log.exception("a frame of %d bytes could not be handled", len(frame))
+            log.exception("failed to handle a frame of %d bytes", len(frame))
 
     async def _greeted(self, context: Context, decode: Callable[[bytes], First]) -> _AdmittedPeer:
         """Who opens a stream, if that is a partner; anybody else is refused."""
@@ -228,18 +230,22 @@ class WireServices:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 raw = await context.read()
         except TimeoutError:
-            await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "no hello came")
+            await context.abort(
+                grpc.StatusCode.DEADLINE_EXCEEDED, "timed out waiting for the handshake"
+            )
         try:
             first = decode(raw if isinstance(raw, bytes) else b"")
         except DecodeError:
-            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the first message is broken")
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "malformed handshake message")
         if not first.HasField("hello"):
-            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the first message has no hello")
+            await context.abort(
+                grpc.StatusCode.INVALID_ARGUMENT, "the first message must contain a Hello"
+            )
         if reason := self._identity.mismatch(first.hello):
             if self._identity.cluster and first.hello.cluster:
                 self._log_refusal(context.peer(), reason)
             else:  # a cluster is being founded, and the other side has not heard of it yet
-                log.debug("refused %s: %s", context.peer(), reason)
+                log.debug("rejected %s: %s", context.peer(), reason)
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
         reason = refusal(self._tls, first.hello.sender, context)
         if reason == NOT_YET:
@@ -277,7 +283,7 @@ class WireServices:
         if len(self._refusals) >= REFUSALS_KEPT_MAX:
             self._refusals.clear()
         self._refusals[reason] = None
-        log.warning("refused %s: %s", peer, reason)
+        log.warning("rejected %s: %s", peer, reason)
 
     async def _until_closed(
         self,
@@ -328,13 +334,13 @@ class WireServices:
             await _refuse(context, refused)
         error = None if reader.cancelled() else reader.exception()
         if isinstance(error, Violation | DecodeError):
-            reason = str(error) if isinstance(error, Violation) else "a message is broken"
-            log.warning("dropped %s (%.64r): %s", partner.address, partner.sender, reason)
+            reason = str(error) if isinstance(error, Violation) else "malformed message"
+            log.warning("disconnected %s (%.64r): %s", partner.address, partner.sender, reason)
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, reason)
         elif error is not None and not isinstance(error, LOST):
-            await _refuse(context, internal_error(f"the stream of {partner.address}", error))
+            await _refuse(context, internal_error(f"the stream from {partner.address}", error))
 
 
 async def _refuse(context: Context, refused: Refused) -> NoReturn:
     await context.abort(grpc.StatusCode[refused.code], refused.message)
-    raise AssertionError("a stream that was aborted is over")
+    raise AssertionError("context.abort() must not return")

@@ -38,7 +38,7 @@ Admits = Callable[[str, Sequence[str]], str | None]
 not speak here; None if it may."""
 
 # Not wire format: only the refusing process compares it, and the caller sees UNAVAILABLE.
-NOT_YET: Final = "this node has just started, and has yet to hear which nodes there are"
+NOT_YET: Final = "this node has just started and does not know the cluster's members yet"
 """Why a partner may not speak now, and perhaps will in a moment: it should dial again."""
 
 
@@ -143,7 +143,7 @@ def dial_with(
 ) -> "grpc.aio.Channel":
     """A connection with these certificates, which are those of `tls` by now."""
     if not can_use_grpcio():
-        assert tls.context is not None, "a process that can only ask has such settings"
+        assert tls.context is not None, "a client-only process must have an SSL context"
         return cast("grpc.aio.Channel", http2.Channel(address, tls.context))
     import grpc.aio
 

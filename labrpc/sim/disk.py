@@ -91,7 +91,9 @@ class _Journaled:
         """Here late rows are put into bytes when they are handed over; the disk of production does
         it only now. One that changed in between would be another row there."""
         for (_, row), (key, made) in zip(self.handed, self.batch, strict=False):
-            assert _octets(row) == made, f"a late row changed after it was handed over: {key!r}"
+            assert _octets(row) == made, (
+                f"a lazily encoded row changed after it was written: {key!r}"
+            )
 
 
 class SimDrive:
@@ -130,7 +132,7 @@ class SimDrive:
 
     def disk(self, name: str) -> "SimDisk":
         """Open the map `name`; the handle of a life before must be closed or crashed."""
-        assert name not in self._disks, f"the map {name!r} is open already"
+        assert name not in self._disks, f"the map {name!r} is already open"
         volume = self._volumes.setdefault(name, _Volume())
         # Rows that no flush covered are gone with the process that wrote them, crash or not.
         volume.base, volume.journal = volume.image(), []
@@ -141,7 +143,7 @@ class SimDrive:
 
     def slot(self, name: str) -> "SimSlot":
         """Open the record `name`."""
-        assert name not in self._slots, f"the slot {name!r} is open already"
+        assert name not in self._slots, f"the slot {name!r} is already open"
         opened = self._slots[name] = SimSlot(self, name)
         return opened
 

@@ -70,7 +70,7 @@ class LabServer:
         self.count += 1
         handler = self._handlers.get(method)
         if handler is None:
-            raise LookupError(f"no method {method!r}; there are {sorted(self._handlers)}")
+            raise LookupError(f"unknown method {method!r}; the server has {sorted(self._handlers)}")
         return handler(body)
 
 
@@ -121,7 +121,7 @@ class LabNetwork:
     def make_end(self, name: Hashable) -> LabEnd:
         """A new end, disabled and not connected."""
         if name in self._ends:
-            raise ValueError(f"the end {name!r} exists already")
+            raise ValueError(f"the endpoint {name!r} already exists")
         end = self._ends[name] = LabEnd(self, name)
         self._enabled[name] = False
         return end
@@ -316,9 +316,7 @@ class _Running:
 
     def _answer(self, answer: bytes) -> None:
         if not isinstance(answer, bytes):  # handlers may be somebody else's code
-            raise TypeError(
-                f"the handler of {self.method!r} returned {answer!r:.40}; an answer is bytes"
-            )
+            raise TypeError(f"the handler of {self.method!r} must return bytes, got {answer!r:.40}")
         self.network.answered(self, answer)
 
 

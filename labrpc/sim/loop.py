@@ -96,7 +96,7 @@ class _Timer(asyncio.TimerHandle):
 
 
 def _told(call: tuple[Any, ...]) -> str:
-    return f"{call[0]!r} with {call[1:]!r:.200}" if call else "a cancelled callback"
+    return f"{call[0]!r} with {call[1:]!r:.200}" if call else "a canceled callback"
 
 
 class VirtualLoop(base_events.BaseEventLoop):
@@ -185,8 +185,8 @@ class VirtualLoop(base_events.BaseEventLoop):
             turns_without_time += 1
             if turns_without_time > TURNS_WITHOUT_TIME_MAX:
                 raise Stalled(
-                    f"{TURNS_WITHOUT_TIME_MAX} turns at {self._now:.6f} s: somebody spins:\n"
-                    f"{self._describe_waiters()}"
+                    f"busy loop: {TURNS_WITHOUT_TIME_MAX} iterations at {self._now:.6f} s "
+                    f"without the clock advancing:\n{self._describe_waiters()}"
                 )
             while timers and timers[0][0] < due:
                 timer = pop(timers)[2]
@@ -219,7 +219,9 @@ class VirtualLoop(base_events.BaseEventLoop):
             heapq.heappop(timers)[2]._scheduled = False
         if not timers:
             waits = self._describe_waiters()
-            raise Deadlock(f"at {self._now:.6f} s everybody waits for ever:\n{waits}")
+            raise Deadlock(
+                f"at {self._now:.6f} s all tasks are blocked and no timer is pending:\n{waits}"
+            )
         if timers[0][0] <= self._now:
             return False
         self._now = timers[0][0]
@@ -287,7 +289,7 @@ class VirtualLoop(base_events.BaseEventLoop):
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> NoReturn:  # type: ignore[override]
         """Refused: a thread ends when it likes, and the run would no longer repeat."""
-        raise SimulationError(f"no threads on the simulated path: run_in_executor({func!r})")
+        raise SimulationError(f"threads are not allowed in a simulation: run_in_executor({func!r})")
 
     # Tasks and failures
 
@@ -371,7 +373,7 @@ class VirtualLoop(base_events.BaseEventLoop):
                 self.run_forever()
             for task, end in zip(rest, gathered.result(), strict=True):
                 if isinstance(end, Exception):
-                    self.failures.append((f"{task.get_name()} failed when cancelled", end))
+                    self.failures.append((f"{task.get_name()} failed while being canceled", end))
         self.call_soon(self.stop)
         self.run_forever()  # what was scheduled by the last of them
 
@@ -453,6 +455,6 @@ def _birth(task: "asyncio.Task[Any]") -> int:
 def _where(task: "asyncio.Task[Any]") -> str:
     stack = task.get_stack(limit=1)
     if not stack:
-        return "(not started, or in foreign code)"
+        return "(not started, or in native code)"
     frame = stack[-1]
     return f"at {frame.f_code.co_filename}:{frame.f_lineno} in {frame.f_code.co_name}"

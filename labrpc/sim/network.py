@@ -66,11 +66,12 @@ class Faults:
     def __post_init__(self) -> None:
         if not 0 < self.delay_seconds_min <= self.delay_seconds_max:
             raise ValueError(
-                f"a hop of {self.delay_seconds_min} to {self.delay_seconds_max} s: without a "
-                "delay the clock never moves, and the least must not pass the most"
+                f"invalid delay of {self.delay_seconds_min} to {self.delay_seconds_max} s: the "
+                "minimum must be positive, so that the clock advances, and must not exceed "
+                "the maximum"
             )
         if self.bytes_per_second <= 0:
-            raise ValueError(f"a link of {self.bytes_per_second} bytes a second carries nothing")
+            raise ValueError(f"bytes_per_second must be positive, got {self.bytes_per_second}")
 
     def with_(self, **changes: float) -> "Faults":
         """These faults, but for some."""
@@ -205,7 +206,7 @@ class SimNetwork:
             link.own_faults = True
             return
         if source is not None or target is not None:
-            raise ValueError("name both ends of the link, or neither")
+            raise ValueError("specify both ends of the link, or neither")
         self._faults = faults
         for link in self._links.values():
             if not link.own_faults:
@@ -310,10 +311,11 @@ class SimTransport:
             raise Unreachable(f"{self.address} is closed")
         if len(body) > BODY_BYTES_MAX:
             raise Refused(
-                "INVALID_ARGUMENT", f"a body of {len(body)} bytes; at most {BODY_BYTES_MAX}"
+                "INVALID_ARGUMENT",
+                f"request too large: {len(body)} bytes; the limit is {BODY_BYTES_MAX}",
             )
         if timeout <= 0:
-            raise Unreachable(f"no time left to call {to}")
+            raise Unreachable(f"deadline exceeded before calling {to}")
         counts = self.network.counts
         counts.calls += 1
         counts.calls_by_method[method] += 1
@@ -357,7 +359,9 @@ class SimTransport:
                 async with asyncio.timeout(CLOSE_GRACE_SECONDS):
                     await asyncio.gather(*self._answering, return_exceptions=True)
             except TimeoutError:
-                log.warning("%s: handlers were still running when it closed", self.address)
+                log.warning(
+                    "%s: handlers were still running when the transport closed", self.address
+                )
         self._break_connections()
         self.network.closed_by_kernel(self)
 
@@ -430,13 +434,13 @@ class SimTransport:
         for call in list(self._asked):
             call.broken()
         for call in list(self._asking):
-            call.fail(Unknown(f"{self.address} is gone"))
+            call.fail(Unknown(f"{self.address} has stopped"))
 
     def asked(self, call: "_Call") -> None:
         """A request came in."""
         handler = self._handlers.get(call.method)
         if handler is None:
-            call.respond(Refused("UNIMPLEMENTED", f"no such method: {call.method}"))
+            call.respond(Refused("UNIMPLEMENTED", f"unknown method {call.method}"))
             return
         task = asyncio.get_running_loop().create_task(self._answer(call, handler))
         self._answering[task] = None
@@ -450,14 +454,14 @@ class SimTransport:
         try:
             outcome = await handler(call.body)
             if len(outcome) > BODY_BYTES_MAX:
-                raise ValueError(f"an answer of {len(outcome)} bytes")
+                raise ValueError(f"response too large: {len(outcome)} bytes")
         except Refused as error:
             outcome = error
         except Exception as error:  # the server's own mistake: logged there, told in a fixed text
             log.exception("%s: the handler of %s failed", self.address, call.method)
             if self.alive and self.network.on_mistake is not None:
                 self.network.on_mistake(self.address, call.method, error)
-            outcome = Refused("INTERNAL", "the server failed; see its log")
+            outcome = Refused("INTERNAL", "internal error; see the server's log for details")
         call.respond(outcome)
 
     def expect(self, call: "_Call") -> None:
@@ -495,7 +499,7 @@ class _Call:
             back = network.link(self.to, self.caller.address)
             delay += back.delay()
             if not back.loses():
-                reason = f"nobody listens at {self.to}"
+                reason = f"nothing is listening at {self.to}"
                 error = Unreachable(reason)
                 self.loop.call_later(delay, self.fail, error, context=self.caller.context)
             return
@@ -534,7 +538,7 @@ class _Call:
         back = self.caller.network.link(self.to, self.caller.address)
         delay = back.delay()
         if not back.loses():
-            error = Unknown(f"the connection to {self.to} broke")
+            error = Unknown(f"the connection to {self.to} was lost")
             self.loop.call_later(delay, self.fail, error, context=self.caller.context)
 
     def fail(self, error: RpcError) -> None:
@@ -544,9 +548,9 @@ class _Call:
     def expire(self, timeout: float) -> None:
         """The caller waits no longer."""
         if self.certainly_unsent:
-            self.fail(Unreachable(f"no connection to {self.to} within {timeout} s"))
+            self.fail(Unreachable(f"could not connect to {self.to} within {timeout} s"))
         else:
-            self.fail(Unknown(f"no answer of {self.to} to {self.method} within {timeout} s"))
+            self.fail(Unknown(f"no response from {self.to} to {self.method} within {timeout} s"))
 
     def _deliver(self, outcome: bytes | RpcError) -> None:
         if isinstance(outcome, RpcError):

@@ -73,7 +73,7 @@ class RequiredPermission(NamedTuple):
 READ: Final = RequiredPermission(KeyPermissions.may_read, "read")
 WRITE: Final = RequiredPermission(KeyPermissions.may_write, "write")
 KEEP: Final = RequiredPermission(KeyPermissions.may_keep, "write")
-LIST: Final = RequiredPermission(KeyPermissions.may_list, "list keys that begin with")
+LIST: Final = RequiredPermission(KeyPermissions.may_list, "list keys with prefix")
 
 
 def unrestricted_prefixes(prefixes: tuple[bytes, ...]) -> tuple[bytes, ...]:

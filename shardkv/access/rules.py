@@ -20,10 +20,10 @@ KEY_CHARACTERS_MAX: Final = 64
 class AccessRule(Enum):
     """What somebody needs for a call."""
 
-    OPEN = "nothing, and nobody is asked who it is"
-    USER = "to be a user: any rights will do, also none"
-    KEYS = "to be a user, with rights to the keys that the call names"
-    OPERATE = "the right to operate"
+    OPEN = "no authentication"
+    USER = "an authenticated user, with any or no permissions"
+    KEYS = "an authenticated user with permission for the keys in the call"
+    OPERATE = "the operate permission"
 
 
 def check(rule: AccessRule | None, user: User) -> None:
@@ -71,7 +71,9 @@ def denial_message(user: str, what: str, key: bytes | None = None) -> NotAllowed
     if user == ANYBODY:
         return NotLoggedIn()
     to = "" if key is None else f" '{shown(key, KEY_CHARACTERS_MAX)}'"
-    return NotAllowed(f"user {user} may not {what}{to}; `shardkv whoami` shows what it may")
+    return NotAllowed(
+        f"user {user} may not {what}{to}; run `shardkv whoami` to see the user's permissions"
+    )
 
 
 _ASKED_WHO: Final = "UNAUTHENTICATED"

@@ -154,16 +154,16 @@ def check_table(table: UserTable) -> None:
     """
     names = [user.name for user in table.users]
     if not names or names[0] != ANYBODY or len(set(names)) != len(names):
-        raise InvalidArgument(f"users have different names, and {ANYBODY} comes first")
+        raise InvalidArgument(f"user names must be unique, and {ANYBODY} must be first")
     if table.anybody.may_log_in:
-        raise InvalidArgument(f"{ANYBODY} is who shows nothing, and so has no secret")
+        raise InvalidArgument(f"{ANYBODY} is the unauthenticated user and cannot have credentials")
     certificates = [name for user in table.users for name in user.certificates]
     if len(set(certificates)) != len(certificates):
-        raise InvalidArgument("two users have the same name in their certificates")
+        raise InvalidArgument("a certificate name must not belong to more than one user")
     if not any(user.operates and (user.may_log_in or user.name == ANYBODY) for user in table.users):
         raise InvalidArgument(
-            "nobody could operate this cluster any more: first `shardkv user add NAME --operate "
-            "--password`"
+            "this change would leave no user who can operate the cluster; first run `shardkv "
+            "user add NAME --operate --password`"
         )
 
 
@@ -183,7 +183,7 @@ def encode_table(table: UserTable) -> bytes:
     packed: bytes = msgpack.packb([_FORMAT, table.salt, users])
     if len(packed) > TABLE_BYTES_MAX:
         raise InvalidArgument(
-            f"a table of users has at most {TABLE_BYTES_MAX} bytes, not {len(packed)}"
+            f"the user table must be at most {TABLE_BYTES_MAX} bytes, got {len(packed)}"
         )
     return packed
 
@@ -196,13 +196,13 @@ def decode_table(data: bytes) -> UserTable:
         InvalidArgument: it is not one that may hold.
     """
     if len(data) > TABLE_BYTES_MAX:
-        raise BadCommand(f"a table of {len(data)} bytes")
+        raise BadCommand(f"the user table is too large: {len(data)} bytes")
     try:
         row = msgpack.unpackb(data)
     except (ValueError, msgpack.UnpackException) as error:
-        raise BadCommand("it is no table of users") from error
+        raise BadCommand("the user table is not valid msgpack") from error
     if type(row) is not list or len(row) != 3 or row[0] != _FORMAT:
-        raise BadCommand("a table of users of another format")
+        raise BadCommand("the user table has an unsupported format")
     table = UserTable(raw("salt", SALT_BYTES)(row[1]), _users(row[2]))
     check_table(table)
     return table
@@ -228,7 +228,7 @@ def _user(
 
 def _secret(kind: int, digest: bytes) -> StoredSecret:
     if len(digest) != SECRET_BYTES:
-        raise BadCommand(f"a digest of {len(digest)} bytes")
+        raise BadCommand(f"invalid digest length: {len(digest)} bytes")
     return StoredSecret(SecretKind(kind), digest)
 
 
@@ -241,7 +241,7 @@ _users: Final = each(
         whole("flags", 0, _OPERATES),
         _prefixes,
         _prefixes,
-        each("names in certificates", name("name in a certificate"), 0, CERTIFICATE_NAMES_MAX),
+        each("certificate names", name("certificate name"), 0, CERTIFICATE_NAMES_MAX),
         each(
             "secrets",
             array(_secret, whole("kind", 1, max(SecretKind)), raw("digest", SECRET_BYTES)),

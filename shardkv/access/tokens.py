@@ -66,8 +66,8 @@ def check_name(name: str) -> str:
     """`name` if a user may have it. Raises InvalidArgument."""
     if _NAME.fullmatch(name) is None:
         raise InvalidArgument(
-            f"a user's name has 1 to {NAME_CHARACTERS_MAX} of a-z, 0-9, _ and -, "
-            f"unlike {redact_tokens(name)!r:.80}"
+            f"a user name must be 1 to {NAME_CHARACTERS_MAX} characters from a-z, 0-9, _ and "
+            f"-, got {redact_tokens(name)!r:.80}"
         )
     return name
 
@@ -89,10 +89,10 @@ def explain_invalid_token(text: str) -> str:
     """Explain why `read_token` refuses a text, without quoting it."""
     text = text.lstrip(BOM).strip()
     if text.startswith(f"{_MARK}."):
-        return "the token is truncated, or other characters are in it or follow it"
+        return "the token is truncated, or contains or is followed by other characters"
     if f"{_MARK}." in text:
         return "there is other text before the token, such as a quote, `Bearer` or `NAME=`"
-    return f"a token is one line that begins with {_MARK}."
+    return f"a token must be one line that starts with {_MARK}."
 
 
 def plain_node_secret(secret: bytes) -> bytes:
@@ -162,8 +162,8 @@ def check_password(password: str) -> str:
     length = len(unicodedata.normalize("NFC", password))
     if not PASSWORD_CHARACTERS_MIN <= length <= PASSWORD_CHARACTERS_MAX:
         raise InvalidArgument(
-            f"a password has {PASSWORD_CHARACTERS_MIN} to {PASSWORD_CHARACTERS_MAX} characters, "
-            f"not {length}"
+            f"a password must be {PASSWORD_CHARACTERS_MIN} to {PASSWORD_CHARACTERS_MAX} "
+            f"characters long, got {length}"
         )
     return password
 

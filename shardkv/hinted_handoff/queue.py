@@ -146,7 +146,7 @@ class HintedWriteQueue:
                     self._replicas.stay_durable, "replicas are flushed less often"
                 ),
                 start_supervised_task(
-                    self._track, "shards do not track the prefixes of keep_writes"
+                    self._track, "shards do not track the hinted handoff prefixes"
                 ),
             ]
 
@@ -251,7 +251,7 @@ class HintedWriteQueue:
             return HintedReply(HintedStatus.SUPERSEDED, node=self.node)
         except TimeoutError:
             raise Unavailable(
-                "timed out behind other writes to the same key: nothing was done"
+                "timed out waiting for other writes to the same key; the write was not applied"
             ) from None
         finally:
             turn.waiting -= 1
@@ -326,8 +326,10 @@ class HintedWriteQueue:
             return self._done(key, hint, attempt)
         self._deliveries.withdraw(attempt)
         if attempt.unknown:
-            raise OutcomeUnknown("the key's group stopped responding: the write may have been done")
-        raise Unavailable("the key's group stopped responding: nothing was done")
+            raise OutcomeUnknown(
+                "the key's group stopped responding; the write may have been applied"
+            )
+        raise Unavailable("the key's group stopped responding; the write was not applied")
 
     def _done(self, key: bytes, hint: Hint, attempt: Delivery) -> HintedReply:
         """Return or raise the group's response to an attempt."""
@@ -335,7 +337,7 @@ class HintedWriteQueue:
         try:
             result: Base = attempt.future.result()
         except Forgotten:
-            raise OutcomeUnknown("the session expired before an answer came") from None
+            raise OutcomeUnknown("the session expired before the group responded") from None
         self._view.wrote(key, hint, result)
         return HintedReply(HintedStatus.DONE, result.version, node=self.node, base=result)
 
@@ -352,7 +354,9 @@ class HintedWriteQueue:
             self._expect_room(key, held)
         except Unavailable as error:
             self._deliveries.withdraw(attempt)
-            raise OutcomeUnknown(f"the write may have been done; it is not kept: {error}") from None
+            raise OutcomeUnknown(
+                f"the write may have been applied, and could not be stored as a hint: {error}"
+            ) from None
         attempt.note = partial(self._note, key)
         attempt.noted()
         self._in_flight[key] = attempt
@@ -386,13 +390,14 @@ class HintedWriteQueue:
             return
         if self._size + grown > HINTED_BYTES_MAX or keys > HINTED_KEYS_MAX:
             raise Unavailable(
-                f"the key's group has no quorum, and the hinted writes on {self.node} are at their "
-                f"limit ({len(self._kept)} keys, {self._size} bytes): nothing was done"
+                f"the key's group has no quorum, and the hinted writes on {self.node} are at "
+                f"their limit ({len(self._kept)} keys, {self._size} bytes); the write was not "
+                "accepted"
             )
         if not self._roomy():
             raise Unavailable(
-                f"the key's group has no quorum, and the disk of {self.node} is full: "
-                "nothing was done"
+                f"the key's group has no quorum, and the disk of {self.node} is full; the "
+                "write was not accepted"
             )
 
     def _become(self, key: bytes, held: KeyHints | None) -> "asyncio.Future[None]":
@@ -485,7 +490,9 @@ class HintedWriteQueue:
             result = NO_BASE  # the ID is random, so an earlier attempt created this sibling
         if not self._kept[key].sibling:
             return self._delivered(key, result)
-        log.info("the hinted write of %r conflicted with another write and is a sibling now", key)
+        log.info(
+            "the hinted write of %r conflicted with another write and was stored as a sibling", key
+        )
         self.counts["copied"] += 1
         self.counts["dropped"] += self._kept[key].head.value is None
         return writes.passed(self._kept[key])

@@ -115,7 +115,9 @@ class NodeView:
                 # A 0.3.0 node answers only ordinary stale reads, which lack the horizon.
                 return found or _of_row(await self._clerk.near_row_of(key))
         except TimeoutError:
-            raise Unavailable("this node has no replica of the key, and none responds") from None
+            raise Unavailable(
+                "this node has no replica of the key, and no other replica responded"
+            ) from None
 
     async def _peek_any(self, key: bytes, reader: Stamp) -> KeyState | None:
         """Ask the members of the key's group, the leader first, and return the first answer."""

@@ -137,5 +137,5 @@ def forgotten(held: KeyHints) -> KeyHints:
 def sibling_key(key: bytes, sibling: bytes) -> bytes:
     """Return the key under which a sibling with this ID is stored."""
     place = sibling_prefix(key)
-    assert place is not None, "a key that cannot have siblings takes no hinted writes"
+    assert place is not None, "a key that cannot have siblings must not accept hinted writes"
     return place + sibling.hex().encode()

@@ -90,7 +90,7 @@ async def _giving_up(
 async def _owner_before(shard: ShardId, number: ConfigNumber, feed: ConfigFeed) -> GroupId | None:
     """The last owner before configuration `number` that is not given up; `NO_GROUP` if there was
     none, None if that is not known."""
-    assert feed.view is not None, "it says which groups are given up"
+    assert feed.view is not None, "the view is needed to tell which groups are abandoned"
     groups = feed.view.directory.groups
     for at in range(number, 0, -1):
         config = await feed.config(ConfigNumber(at))

@@ -317,7 +317,8 @@ class MigrationDriver:
             if self._miscounted != config.number:
                 self._miscounted = config.number
                 log.error(
-                    "group %d: configuration %d has %d shards, and this node counts %d: not taken",
+                    "group %d: not applying configuration %d: it has %d shards, but this node "
+                    "is configured for %d",
                     self._server.gid, config.number, len(config.shards),
                     self._server.machine.nshards,
                 )  # fmt: skip
@@ -427,8 +428,8 @@ class MigrationDriver:
         if recovered is None:
             return False
         log.error(
-            "group %d: shard %d had come here from group %d, by entries that no survivor holds: it "
-            "begins anew, empty, unless a later owner has it",
+            "group %d: shard %d had been migrated here from group %d, but no surviving "
+            "replica has those log entries; the shard starts empty unless a later owner has it",
             self._server.gid, pull.shard, pull.source,
         )  # fmt: skip
         return await self._propose(encode(Renew(pull.shard, pull.number, recovered, arriving=True)))
@@ -475,12 +476,13 @@ class MigrationDriver:
         if chunk.level <= self._server.machine.level:
             return True
         levels = self._server.levels
-        trouble = "it never does"
+        trouble = "this replica cannot raise the feature level"
         if levels is not None:
             trouble = await levels.reach(chunk.level, is_known=True)
         if trouble and trouble != self._held_up:  # once, and not for each shard and each try
             log.warning(
-                "group %d cannot take shards over yet, whose rows need level %d: %s",
+                "group %d cannot accept incoming shards yet because their rows require "
+                "feature level %d: %s",
                 self._server.gid, chunk.level, trouble,
             )  # fmt: skip
         self._held_up = trouble

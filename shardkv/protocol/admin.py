@@ -254,9 +254,9 @@ def _decode(kind: type[T], data: bytes, *, is_reply: bool) -> T:
     try:
         outer = msgpack.unpackb(data, use_list=True)
     except (ValueError, msgpack.UnpackException) as error:
-        raise BadAdmin(f"{kind.__name__}: not msgpack: {type(error).__name__}") from error
+        raise BadAdmin(f"{kind.__name__}: invalid msgpack: {type(error).__name__}") from error
     if not isinstance(outer, list) or len(outer) != 2 or outer[0] != FORMAT:
-        raise BadAdmin(f"{kind.__name__}: not of format {FORMAT}")
+        raise BadAdmin(f"{kind.__name__}: expected a message of format {FORMAT}")
     value: T = _reader(kind, kind.__name__, is_reply)(outer[1])
     return value
 
@@ -295,13 +295,13 @@ def _reader(kind: Any, place: str, is_reply: bool) -> Reader:
 
 def _integer(place: str, value: Any) -> int:
     if type(value) is not int or not 0 <= value <= INTEGER_MAX:
-        raise BadAdmin(f"{place} must be a whole number from 0 to 2^63 - 1")
+        raise BadAdmin(f"{place} must be an integer from 0 to 2^63 - 1")
     return value
 
 
 def _text(place: str, value: Any) -> str:
     if type(value) is not str or len(value) > TEXT_CHARACTERS_MAX:
-        raise BadAdmin(f"{place} must be a text of at most {TEXT_CHARACTERS_MAX} characters")
+        raise BadAdmin(f"{place} must be a string of at most {TEXT_CHARACTERS_MAX} characters")
     return value
 
 

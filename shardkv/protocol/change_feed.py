@@ -107,7 +107,7 @@ def encode_feed_request(question: NewsQuestion) -> bytes:
 
 def _place(row: Any) -> WatchPosition:
     if type(row) is not list or len(row) not in (1, 3):
-        raise BadFrame("a place is shards, or shards, an epoch and an index")
+        raise BadFrame("a watch position must be [shards] or [shards, epoch, index]")
     shards, *mark = row
     return WatchPosition(_shards(shards), _mark(mark) if mark else None)
 
@@ -115,7 +115,7 @@ def _place(row: Any) -> WatchPosition:
 _mark: Final = array(Mark, whole("epoch"), whole("index"))
 decode_feed_request: Final = message(
     NewsQuestion, group_id, whole("config number"), whole("wait_ms", 0, WAIT_MS_MAX),
-    raw("prefix", KEY_BYTES_MAX), flag("whether it is a whole key"),
+    raw("prefix", KEY_BYTES_MAX), flag("exact-key flag"),
     each("places", _place, 1, FRAME_OPERATIONS_MAX),
     bytes_max=KEY_BYTES_MAX + 256 * FRAME_OPERATIONS_MAX + KIB,
 )  # fmt: skip
@@ -136,7 +136,7 @@ def _wire(part: ShardChanges) -> tuple[bytes | int, ...]:
 
 def _part(row: Any) -> ShardChanges:
     if type(row) is not list or not row:
-        raise BadFrame("a part is an array that begins with shards")
+        raise BadFrame("a shard result must be an array that starts with a shard set")
     shards, said = _shards(row[0]), row[1:]
     if len(said) == 2 and said[0] == _FOLLOWED:
         return ShardChanges(shards, CaughtUp(integer("epoch", said[1])))
@@ -144,7 +144,7 @@ def _part(row: Any) -> ShardChanges:
         return ShardChanges(shards, HistoryLost())
     refusal = refusal_of(said)
     if isinstance(refusal, Refusal):
-        raise BadFrame("a leader refuses no news for its age")
+        raise BadFrame("a change feed response must not contain a replica read failure code")
     return ShardChanges(shards, refusal)
 
 
@@ -157,7 +157,7 @@ decode_feed_reply: Final = message(
 def _shards(value: object) -> Shards:
     shards = _members(octets("shards", value, SLOTS // 8))
     if not shards:
-        raise BadFrame("there are no shards in the set")
+        raise BadFrame("the shard set must not be empty")
     return shards
 
 

@@ -103,7 +103,7 @@ _PLAIN: Final[tuple[Plain, ...]] = (
     plain(OpenSession, FORMAT, 10, shard_id),
     plain(
         ExpireSessions, FORMAT, 11, shard_id,
-        each("sessions", array(as_tuple, session_id, whole("idle since")), 1, EXPIRE_SESSIONS_MAX),
+        each("sessions", array(as_tuple, session_id, whole("last seq")), 1, EXPIRE_SESSIONS_MAX),
     ),
     plain(PassTime, FORMAT, 12, shard_id, whole("ms", 0, PASS_MS_MAX)),
     plain(Configure, FORMAT, 20, _configuration),
@@ -111,8 +111,8 @@ _PLAIN: Final[tuple[Plain, ...]] = (
     plain(Install, FORMAT, 25, shard_id, config_number, copy_id, whole("end")),
     plain(Freeze, FORMAT, 26, shard_id, config_number, copy_id),
     plain(Restart, FORMAT, 27, shard_id, config_number, copy_id),
-    plain(Abandoned, FORMAT, 28, _configuration, flag("whether arriving shards begin anew")),
-    plain(Renew, FORMAT, 29, shard_id, config_number, config_number, flag("whether it arrives")),
+    plain(Abandoned, FORMAT, 28, _configuration, flag("arriving flag")),
+    plain(Renew, FORMAT, 29, shard_id, config_number, config_number, flag("arriving flag")),
     plain(OpenSessionFor, transaction_codec.FINE_FORMAT, 38, shard_id, name("user")),
     *two_phase_codec.PLAIN,
     *ttl_codec.PLAIN,
@@ -133,7 +133,7 @@ def encode(command: Command) -> bytes:
         return encode_mutation(*command)
     if type(command) is Batch:
         shard, session, seq, floor, writes, once = command
-        assert all(write.ttl_ms is None for write in writes), "a batch has no place for it"
+        assert all(write.ttl_ms is None for write in writes), "a Batch cannot encode a TTL"
         rows = [write[:4] for write in writes]
         return _pack((FORMAT, _BATCH, shard, session, seq, floor, rows, once))
     if type(command) is Chunk:
@@ -172,21 +172,24 @@ def decode(data: bytes) -> Command:
     try:
         fields = msgpack.unpackb(data, strict_map_key=True)
     except (ValueError, msgpack.UnpackException) as error:
-        raise BadCommand(f"command is not msgpack: {error}") from error
+        raise BadCommand(f"command is not valid msgpack: {error}") from error
     if type(fields) is not list or len(fields) < 2:
-        raise BadCommand("command is not an array of format, kind and fields")
+        raise BadCommand("command must be an array of format, kind and fields")
     version, kind = fields[0], fields[1]
     if version is not FORMAT and version != FORMAT:
         if type(version) is not int or version < FORMAT:
-            raise BadCommand(f"command of format {version!r}")
+            raise BadCommand(f"invalid command format {version!r}")
         if version > NEWEST_FORMAT:
-            raise StopReplica(f"command of format {version}; this version knows {NEWEST_FORMAT}")
+            raise StopReplica(
+                f"command has format {version}, but this version supports formats up to "
+                f"{NEWEST_FORMAT}"
+            )
         if type(kind) is not int:
-            raise BadCommand(f"command of kind {kind!r:.20}")
+            raise BadCommand(f"invalid command kind {kind!r:.20}")
         newer = _NEWER_DECODERS.get((version, kind))
         if newer is None:
             raise StopReplica(
-                f"command of format {version} and kind {kind}, which this version lacks"
+                f"command has format {version} and kind {kind}, which this version does not support"
             )
         return newer(fields)
     decoder = _DECODERS.get(kind) if type(kind) is int else None
@@ -195,9 +198,9 @@ def decode(data: bytes) -> Command:
             # No leader lets a kind in that it does not know. So where one stands in a log, the
             # leader was of a newer version, and others have carried the command out.
             raise StopReplica(
-                f"command of kind {kind}; this version knows none above {_NEWEST_KIND}"
+                f"command has kind {kind}, but this version supports kinds up to {_NEWEST_KIND}"
             )
-        raise BadCommand(f"command of kind {kind!r}")
+        raise BadCommand(f"invalid command kind {kind!r}")
     return decoder(fields)
 
 
@@ -210,7 +213,7 @@ def _mutation(fields: list[Any]) -> Mutation:
     once = None
     if len(fields) != 9:
         if len(fields) != 10:
-            raise BadCommand(f"write of {len(fields)} fields")
+            raise BadCommand(f"a write must have 9 or 10 fields, got {len(fields)}")
         once = request_name(fields.pop())
     _, op, shard, session, seq, floor, key, value, if_version = fields
     # One expression for the good case, which is the hot path; the bad one is told apart below.
@@ -233,19 +236,19 @@ def _mutation(fields: list[Any]) -> Mutation:
     check_value(value)
     if if_version is not None:
         if type(if_version) is not int:
-            raise BadCommand(f"if_version is a {type(if_version).__name__}")
+            raise BadCommand(f"if_version must be an integer, got {type(if_version).__name__}")
         check_if_version(if_version)
     shard_id(shard)
     integer("session", session, 1)
     integer("seq", seq, 1)
     integer("floor", floor, 0, seq)
-    raise BadCommand("a delete has no value")
+    raise BadCommand("a delete must not have a value")
 
 
 def _batch(fields: list[Any]) -> Batch:
     shard, session, seq, floor, rows, once = take(fields, "Batch", 6)
     if type(rows) is not list:
-        raise BadCommand(f"writes are a {type(rows).__name__}")
+        raise BadCommand(f"writes must be an array, got {type(rows).__name__}")
     if len(rows) > BATCH_OPERATIONS_MAX:
         raise BatchCount(len(rows))
     writes = tuple([_batch_write(row) for row in rows])
@@ -262,12 +265,12 @@ def _batch(fields: list[Any]) -> Batch:
 
 def _batch_write(row: Any) -> BatchWrite:
     if type(row) is not list or len(row) != 4:
-        raise BadCommand("a write of a batch is an operation, a key, a value and a version")
+        raise BadCommand("a batch write must be an array of operation, key, value and version")
     op, key, value, if_version = row
     if type(op) is not int or op not in _OPS:
-        raise BadCommand(f"operation {op!r:.20} of a batch")
+        raise BadCommand(f"invalid batch operation {op!r:.20}")
     if op == Op.DELETE and value != b"":
-        raise BadCommand("a delete has no value")
+        raise BadCommand("a delete must not have a value")
     if if_version is not None:
         if_version = Version(integer("if_version", if_version))
     key, value = octets("key", key), octets("value", value)
@@ -284,7 +287,7 @@ def _chunk(fields: list[Any]) -> Chunk:
     shard, number, copied, cursor, next_cursor, pairs = take(fields, "Chunk", 6)
     counter, _ = change_at(cursor), change_at(next_cursor)
     if next_cursor <= cursor:
-        raise BadCommand("a chunk goes on from its cursor")
+        raise BadCommand("the next cursor of a chunk must be greater than its cursor")
     if counter is None:
         rows = _chunk_rows(pairs, cursor, min(next_cursor, COPY_END), allow_absent=False)
     else:  # a change can name any key, including a deleted one
@@ -309,7 +312,7 @@ def _chunk_rows(
     keeps the loops inside built-in functions.
     """
     if type(pairs) is not list:
-        raise BadCommand(f"rows are a {type(pairs).__name__}")
+        raise BadCommand(f"rows must be an array, got {type(pairs).__name__}")
     if not pairs:
         return ()
     if set(map(type, pairs)) != {list} or set(map(len, pairs)) != {2}:
@@ -317,13 +320,15 @@ def _chunk_rows(
     keys = [pair[0] for pair in pairs]
     values = [pair[1] for pair in pairs if pair[1] is not None]
     if len(values) < len(pairs) and not allow_absent:
-        raise BadCommand("a chunk can contain a deleted row only among the changes")
+        raise BadCommand("only a chunk of change rows may contain a deleted row")
     size = _column_bytes("row key", keys, _ROW_KEY_BYTES_MAX)
     size += _column_bytes("row value", values, _ROW_BYTES_MAX)
     if not (keys[0] and lo <= keys[0] and keys[-1] < hi and all(map(lt, keys, keys[1:]))):
         raise BadCommand("the keys of a chunk must ascend from its cursor to the next cursor")
     if size > CHUNK_BYTES_MAX and len(pairs) > 1:
-        raise BadCommand(f"chunk of {size} bytes in {len(pairs)} rows, over {CHUNK_BYTES_MAX}")
+        raise BadCommand(
+            f"chunk has {size} bytes in {len(pairs)} rows; the limit is {CHUNK_BYTES_MAX} bytes"
+        )
     return tuple(map(tuple, pairs))
 
 
@@ -334,7 +339,7 @@ def _column_bytes(what: str, column: list[Any], length_max: int) -> int:
     lengths = list(map(len, column))
     longest = max(lengths, default=0)
     if longest > length_max:
-        raise BadCommand(f"{what} is {longest} bytes, over {length_max}")
+        raise BadCommand(f"{what} is {longest} bytes; the limit is {length_max}")
     return sum(lengths)
 
 
@@ -378,10 +383,10 @@ def decode_answer(data: bytes) -> Answer:
     try:
         fields = msgpack.unpackb(data, strict_map_key=True)
     except (ValueError, msgpack.UnpackException) as error:
-        raise BadCommand(f"answer is not msgpack: {error}") from error
+        raise BadCommand(f"result is not valid msgpack: {error}") from error
     if type(fields) is not list or not 1 <= len(fields) <= 1 + FACTS_MAX:
-        raise BadCommand("answer is not an array of a code and facts")
+        raise BadCommand("result must be an array of a code and its fields")
     code = _CODES.get(fields[0]) if type(fields[0]) is int else None
     if code is None:
-        raise BadCommand(f"answer of code {fields[0]!r}")
+        raise BadCommand(f"unknown result code {fields[0]!r}")
     return Answer(code, tuple(integer("fact", fact) for fact in fields[1:]))

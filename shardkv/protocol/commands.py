@@ -62,7 +62,7 @@ def counter_at(cursor: bytes) -> int | None:
     if not cursor.startswith(COPY_END):
         return None
     if len(cursor) != len(ROWS_DONE):
-        raise ValueError(f"no cursor: {cursor[:16].hex()}")
+        raise ValueError(f"invalid cursor: {cursor[:16].hex()}")
     counter: int = COUNTER.unpack_from(cursor, len(COPY_END))[0]
     return counter
 

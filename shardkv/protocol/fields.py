@@ -25,22 +25,22 @@ _NAME_CHARACTERS_MAX: Final = 300
 def integer(what: str, value: Any, lo: int = 0, hi: int = INTEGER_MAX) -> int:
     """`value` if it is a whole number in `[lo, hi]`, both included. (A bool is none.)"""
     if type(value) is not int or not lo <= value <= hi:
-        raise BadCommand(f"{what} must be a whole number in {lo} to {hi}, not {value!r:.32}")
+        raise BadCommand(f"{what} must be an integer from {lo} to {hi}, got {value!r:.32}")
     return value
 
 
 def octets(what: str, value: Any, length_max: int = INTEGER_MAX) -> bytes:
     if type(value) is not bytes:
-        raise BadCommand(f"{what} is a {type(value).__name__}, not bytes")
+        raise BadCommand(f"{what} must be bytes, got {type(value).__name__}")
     if len(value) > length_max:
-        raise BadCommand(f"{what} is {len(value)} bytes, over {length_max}")
+        raise BadCommand(f"{what} is {len(value)} bytes; the limit is {length_max}")
     return value
 
 
 def text(what: str, value: Any) -> str:
     """A short one."""
     if type(value) is not str or len(value) > _NAME_CHARACTERS_MAX:
-        raise BadCommand(f"{what} must be text of at most {_NAME_CHARACTERS_MAX} characters")
+        raise BadCommand(f"{what} must be a string of at most {_NAME_CHARACTERS_MAX} characters")
     return value
 
 
@@ -53,7 +53,7 @@ def shard_id(value: Any) -> ShardId:
 
 
 def copy_id(value: Any) -> CopyId:
-    return CopyId(integer("copy id", value, 1))
+    return CopyId(integer("transfer ID", value, 1))
 
 
 def config_number(value: Any) -> ConfigNumber:
@@ -73,16 +73,18 @@ def key_of(value: object) -> bytes:
 
 def request_name(value: object) -> IdempotencyKey:
     if type(value) is not list or len(value) != 1 or type(value[0]) is not bytes:
-        raise BadCommand("a request's name is a token")
+        raise BadCommand("an idempotency key must be an array that contains one digest")
     if len(value[0]) != TOKEN_BYTES:
-        raise BadCommand(f"a token has {TOKEN_BYTES} bytes, not {len(value[0])}")
+        raise BadCommand(
+            f"an idempotency key digest must be {TOKEN_BYTES} bytes, got {len(value[0])}"
+        )
     return IdempotencyKey(value[0])
 
 
 def take(fields: list[Any], what: str, count: int) -> list[Any]:
     """The fields of a command behind its format and kind."""
     if len(fields) != 2 + count:
-        raise BadCommand(f"{what} of {len(fields) - 2} fields, not {count}")
+        raise BadCommand(f"{what} must have {count} fields, got {len(fields) - 2}")
     return fields[2:]
 
 
@@ -104,7 +106,7 @@ def name(what: str) -> Callable[[Any], str]:
 def flag(what: str) -> Callable[[Any], bool]:
     def read(value: Any) -> bool:
         if type(value) is not bool:
-            raise BadCommand(f"{what} is true or false")
+            raise BadCommand(f"{what} must be a boolean")
         return value
 
     return read
@@ -119,7 +121,7 @@ def each(what: str, read: Callable[[Any], T], lo: int, hi: int) -> Callable[[Any
 
     def read_all(value: Any) -> tuple[T, ...]:
         if type(value) is not list or not lo <= len(value) <= hi:
-            raise BadCommand(f"there must be a list of {lo} to {hi} {what}")
+            raise BadCommand(f"expected a list of {lo} to {hi} {what}")
         return tuple([read(one) for one in value])
 
     return read_all
@@ -141,7 +143,7 @@ def array(
 
     def read(row: Any) -> T:
         if type(row) is not list or len(row) != len(readers):
-            raise BadCommand(f"{make.__name__} is an array of {len(readers)} fields")
+            raise BadCommand(f"{make.__name__} must be an array of {len(readers)} fields")
         made = make(*[check(field) for check, field in zip(readers, row, strict=True)])
         if rule is not None:
             rule(made)

@@ -102,7 +102,7 @@ def decode_head(value: bytes) -> Head:
     at = len(HEAD) + SEAL_BYTES
     body = value[at:]
     if value[len(HEAD) : at] != digest_of(body):
-        raise FileDamaged("what says where its bytes are was changed")
+        raise FileDamaged("the file's metadata is corrupt: its checksum does not match")
     return Head(*_fields(body, len(Head._fields)))
 
 
@@ -110,7 +110,7 @@ def decode_record(value: bytes) -> Record:
     """Raises FileDamaged."""
     _, key, chunks = _fields(value, 3)
     if type(key) is not bytes or type(chunks) is not int:
-        raise FileDamaged("it is no record of a file")
+        raise FileDamaged("the value is not a valid file record")
     return Record(key, chunks)
 
 
@@ -120,7 +120,7 @@ def _fields(body: bytes, count: int) -> list[Any]:
     except (ValueError, msgpack.UnpackException):
         fields = None
     if type(fields) is not list or len(fields) != count:
-        raise FileDamaged("a newer version wrote it, or it was changed")
+        raise FileDamaged("the file's metadata is corrupt or was written by a newer version")
     return fields
 
 
@@ -173,7 +173,9 @@ def unseal(key: bytes, value: bytes, length: int) -> bytes:
     """The data of a chunk that should be `length` bytes long. Raises FileDamaged."""
     data = value[:-SEAL_BYTES]
     if len(data) != length or value[-SEAL_BYTES:] != _seal(key, digest_of(data)):
-        raise FileDamaged(f"chunk {key[len(_CHUNKS) :].decode()} is not what was written")
+        raise FileDamaged(
+            f"chunk {key[len(_CHUNKS) :].decode()} is corrupt: wrong length or checksum"
+        )
     return data
 
 

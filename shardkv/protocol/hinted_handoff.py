@@ -131,10 +131,10 @@ class HintQueueStatus(NamedTuple):
         """What an operator has to know of it; nothing if it keeps nothing."""
         keys = f"{self.keys:,} key" + "s" * (self.keys != 1)
         kept = (
-            f"{self.node} keeps writes to {keys} that no other disk has, "
-            f"the oldest for {self.age_ms // 1000:,} s"
+            f"{self.node} holds undelivered hinted writes to {keys}, stored on no other disk; "
+            f"the oldest is {self.age_ms // 1000:,} s old"
         )
-        lost = f"{self.node} cannot read {self.damaged:,} kept writes: its log names the keys"
+        lost = f"{self.node} cannot read {self.damaged:,} hinted writes; its log lists the keys"
         return (kept,) * bool(self.keys) + (lost,) * bool(self.damaged)
 
 

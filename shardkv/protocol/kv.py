@@ -87,7 +87,7 @@ _ROW_WITH_TTL: Final = 202
 _ONE_OPERATION_BYTES_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX + 1024
 _ONE_BATCH_BYTES_MAX: Final = BATCH_BYTES_MAX + 32 * BATCH_OPERATIONS_MAX + 1024
 assert max(_ONE_OPERATION_BYTES_MAX, _ONE_BATCH_BYTES_MAX) <= FRAME_BYTES_MAX, (
-    "the largest operation fits into a frame"
+    "the largest operation must fit in a frame"
 )
 
 
@@ -238,15 +238,15 @@ def decode_frame(body: bytes, method: str = KV) -> Frame:
     BadFrame: not a frame of this method, or one past a limit, which the message names.
     """
     if len(body) > FRAME_BYTES_MAX:
-        raise BadFrame(f"a frame is at most {FRAME_BYTES_MAX} bytes, not {len(body)}")
+        raise BadFrame(f"a frame must be at most {FRAME_BYTES_MAX} bytes, got {len(body)}")
     try:
         fields = unpack(body, 3, most=5)
         gid, config_number, rows = fields[0], fields[1], fields[2]
         marks = len(fields) > 3 and fields[3]
         if type(marks) is not bool:
-            raise BadFrame("marks are wanted or not: a flag")
+            raise BadFrame("the marks flag must be a boolean")
         if type(rows) is not list or not 1 <= len(rows) <= FRAME_OPERATIONS_MAX:
-            raise BadFrame(f"a frame holds 1 to {FRAME_OPERATIONS_MAX} operations")
+            raise BadFrame(f"a frame must contain 1 to {FRAME_OPERATIONS_MAX} operations")
         operations = tuple(map(_operation, rows)) if method == KV else _transactions(rows, method)
         frame = (
             integer("gid", gid, 0, GID_MAX),
@@ -273,13 +273,13 @@ def _is_timed(operation: Operation) -> bool:
 
 def _traces(rows: Any, operations: int) -> tuple[tuple[int, str], ...]:
     if type(rows) is not list or len(rows) > TRACES_MAX:
-        raise BadFrame(f"a frame has at most {TRACES_MAX} traces")
+        raise BadFrame(f"a frame must contain at most {TRACES_MAX} traces")
     found = []
     for row in rows:
         if type(row) is not list or len(row) != 2 or type(row[1]) is not str:
-            raise BadFrame("a trace is a position and a traceparent")
+            raise BadFrame("a trace must be an array of a position and a traceparent")
         if len(row[1]) > CONTEXT_CHARACTERS_MAX:
-            raise BadFrame(f"a traceparent is at most {CONTEXT_CHARACTERS_MAX} characters")
+            raise BadFrame(f"a traceparent must be at most {CONTEXT_CHARACTERS_MAX} characters")
         found.append((integer("position", row[0], 0, operations - 1), row[1]))
     return tuple(found)
 
@@ -300,19 +300,19 @@ def decode_reply(body: bytes, marks: int | None = None) -> Reply:
     try:
         status, config_number, leader, rows, *more = unpack(body, 4, most=6)
         if type(rows) is not list or len(rows) > FRAME_OPERATIONS_MAX:
-            raise BadFrame("a reply holds a list of results")
+            raise BadFrame("a reply must contain a list of results")
         is_plain = type(status) is type(config_number) is int and leader is None and not more
         if is_plain and status == 0 and 0 <= config_number <= INTEGER_MAX:  # the hot path
             results = tuple(map(_result, rows))
             return _new(Reply, (_STATUSES[0], config_number, None, results, 0, ()))
         if len(more) not in (0, 2):
-            raise BadFrame("an applied index and epochs come together")
+            raise BadFrame("a reply must contain both the applied index and the epochs, or neither")
         applied, epochs = more or (0, [])
         if type(epochs) is not list or len(epochs) not in (
             0,
             len(rows) if marks is None else marks,
         ):
-            raise BadFrame("a reply holds one epoch for each shard of each operation")
+            raise BadFrame("a reply must contain one epoch for each shard of each operation")
         return Reply(
             _STATUSES[integer("status", status, 0, len(_STATUSES) - 1)],
             integer("config number", config_number),
@@ -337,20 +337,20 @@ def _transaction(row: object, method: str) -> Operation:
         if method == KV_4 and len(row) == 3 and row[1] is row[2] is True:
             return GetWithTtl(key_of(row[0]))
     if type(row) is not bytes:
-        raise BadFrame("a transaction is the bytes of a command")
+        raise BadFrame("a transaction operation must be an encoded command")
     command = decode(row)
     if isinstance(command, OpenSession):
         return Proposal(row, command)
     if isinstance(command, _OF_TRANSACTIONS):
         if method == KV_2 and not (isinstance(command, Commit) and commit_format(command) == 2):
-            raise BadFrame(f"this {type(command).__name__} travels by {KV_3}")
+            raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_3}")
         is_newer = isinstance(command, Commit | Prepare | Prolong) and (
             oldest_format(command) > LIFE_FORMAT
         )
         if method == KV_3 and is_newer:
-            raise BadFrame(f"this {type(command).__name__} travels by {KV_4}")
+            raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_4}")
         return Proposal(row, command)
-    raise BadFrame(f"{type(command).__name__} is no transaction")
+    raise BadFrame(f"{type(command).__name__} is not a transaction command")
 
 
 def _operation(row: object) -> Operation:
@@ -358,11 +358,11 @@ def _operation(row: object) -> Operation:
         command = decode(row)
         if isinstance(command, _ASKED):
             return _new(Proposal, (row, command))
-        raise BadFrame(f"{type(command).__name__} is no command of a client")
+        raise BadFrame(f"{type(command).__name__} is not a client command")
     if type(row) is list and len(row) == 1 and type(row[0]) is bytes:
         commands.check_key(row[0])
         return _new(Get, row)
-    raise BadFrame("an operation is an array of a key, or the bytes of a command")
+    raise BadFrame("an operation must be an array with one key, or an encoded command")
 
 
 def _wire_result(result: Result) -> tuple[object, ...]:
@@ -392,7 +392,7 @@ _TROUBLES: Final = {int(trouble): trouble for trouble in FailureReason}
 
 def _result(row: Any) -> Result:
     if type(row) is not list or not row or type(row[0]) is not int:
-        raise BadFrame("a result is an array that begins with its code")
+        raise BadFrame("a result must be an array that starts with its code")
     number = row[0]
     # The good case of a write first, which is the hot path.
     if number == 0 and len(row) == 2:
@@ -402,20 +402,20 @@ def _result(row: Any) -> Result:
     if number == _ROW and len(row) == 3:
         value = row[2]
         if value is not None and (type(value) is not bytes or len(value) > VALUE_BYTES_MAX):
-            raise BadFrame(f"a value is at most {VALUE_BYTES_MAX} bytes")
+            raise BadFrame(f"a value must be at most {VALUE_BYTES_MAX} bytes")
         version = row[1]
         if type(version) is not int or not 0 <= version <= INTEGER_MAX:
             integer("version", version)  # raises
         return _new(Row, (value, version))
     if number == _TTL_RESULT and len(row) == 4 and type(row[3]) is bool:
-        left = None if row[2] is None else integer("time left", row[2])
+        left = None if row[2] is None else integer("remaining TTL", row[2])
         return TtlResult(Version(integer("version", row[1])), left, row[3])
     if number == _ROW_WITH_TTL and len(row) == 4:
         version, value, left = row[1:]
         return RowWithTtl(
             None if value is None else octets("value", value, VALUE_BYTES_MAX),
             Version(integer("version", version)),
-            None if left is None else integer("time left", left),
+            None if left is None else integer("remaining TTL", left),
         )
     if number == DENIED:
         return denied_of(row)
@@ -424,19 +424,19 @@ def _result(row: Any) -> Result:
         return Answer(code, tuple([integer("fact", fact) for fact in row[1:]]))
     trouble = _TROUBLES.get(number)
     if trouble is None or len(row) != 1:
-        raise BadFrame(f"no result of code {number} has {len(row) - 1} fields")
+        raise BadFrame(f"invalid result: code {number} with {len(row) - 1} fields")
     return trouble
 
 
 def denied_of(row: list[Any]) -> Denied:
     if len(row) != 2 or type(row[1]) is not str:
-        raise BadFrame("what is not allowed comes with a text")
+        raise BadFrame("a permission-denied result must contain a reason")
     return Denied(row[1])
 
 
 def _leader(row: Any) -> Leader:
     if type(row) is not list or len(row) != 2:
-        raise BadFrame("a leader is a node and an address")
+        raise BadFrame("a leader must be an array of a node and an address")
     return Leader(NodeId(text("node", row[0])), text("address", row[1]))
 
 
@@ -458,7 +458,7 @@ def message(
 
     def decode(body: bytes) -> T:
         if len(body) > bytes_max:
-            raise BadFrame(f"such a message is at most {bytes_max} bytes, not {len(body)}")
+            raise BadFrame(f"this message must be at most {bytes_max} bytes, got {len(body)}")
         try:
             return read(unpack(body, len(readers)))
         except InvalidArgument as error:
@@ -477,12 +477,14 @@ def unpack(body: bytes, count: int, *, most: int = 0) -> list[Any]:
     try:
         fields = msgpack.unpackb(body)
     except (ValueError, msgpack.UnpackException) as error:
-        raise BadFrame(f"not msgpack: {type(error).__name__}") from None
+        raise BadFrame(f"invalid msgpack: {type(error).__name__}") from None
     if type(fields) is not list or not fields or type(fields[0]) is not int:
-        raise BadFrame("not an array that begins with a format number")
+        raise BadFrame("a message must be an array that starts with a format number")
     if fields[0] != FORMAT:
-        raise BadFrame(f"format {fields[0]}; this version speaks {FORMAT}")
+        raise BadFrame(
+            f"unsupported message format {fields[0]}; this version supports format {FORMAT}"
+        )
     del fields[0]
     if not count <= len(fields) <= (most or count):
-        raise BadFrame(f"{len(fields)} fields where {count} are expected")
+        raise BadFrame(f"expected {count} fields, got {len(fields)}")
     return fields

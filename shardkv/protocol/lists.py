@@ -150,7 +150,7 @@ def encode_list_reply(reply: ListReply) -> bytes:
 def _parts(rows: Any) -> Parts:
     """Most parts of a reply are equal: one is only read if it differs from the one before it."""
     if type(rows) is not list or len(rows) > FRAME_OPERATIONS_MAX:
-        raise BadFrame("a reply holds a list of parts")
+        raise BadFrame("a reply must contain a list of shard results")
     found: list[ShardPage | Answer | Refusal] = []
     last: Any = None
     for fields in rows:
@@ -170,10 +170,10 @@ def _part(fields: Any) -> ShardPage | Answer | Refusal:
 
 def _more_follow_some(reply: ListReply) -> None:
     if not reply.rows and any(isinstance(part, ShardPage) and part.more for part in reply.parts):
-        raise BadFrame("more rows follow none")
+        raise BadFrame("an empty page must not report that more rows follow")
 
 
-_more: Final = flag("whether more follow")
+_more: Final = flag("more-rows flag")
 listed: Final = array(
     Listed, raw("key", KEY_BYTES_MAX), whole("version"), optional(raw("value", VALUE_BYTES_MAX))
 )

@@ -88,7 +88,7 @@ def encode_queue(question: QueueQuestion) -> bytes:
 
 def _in_queue(question: QueueQuestion) -> None:
     if not question.key.startswith(question.prefix):
-        raise BadFrame("the key does not begin with the prefix")
+        raise BadFrame("the key must start with the queue prefix")
 
 
 decode_queue: Final = message(

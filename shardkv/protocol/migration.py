@@ -103,10 +103,10 @@ def _cursor(value: Any) -> bytes:
 
 
 _PLACE: Final = (whole("gid", 1, GID_MAX), shard_id, config_number)
-_copy_id: Final = whole("copy id")  # or NO_COPY
+_copy_id: Final = whole("transfer ID")  # or NO_COPY
 decode_pull: Final = message(
     PullRequest, *_PLACE, _copy_id, _cursor, whole("bytes_max", 1, CHUNK_BYTES_MAX),
-    flag("whether to freeze"),
+    flag("freeze flag"),
 )  # fmt: skip
 
 
@@ -119,7 +119,7 @@ def encode_pull_reply(reply: PullReply) -> bytes:
 def _code(value: object) -> Code:
     code = _CODES.get(integer("code", value))
     if code is None:
-        raise BadFrame(f"no answer has code {value}")
+        raise BadFrame(f"unknown result code {value}")
     return code
 
 
@@ -129,15 +129,15 @@ def _pull_reply(data: bytes | None, *rest: Any) -> PullReply:
     try:
         chunk = decode(data)
     except StopReplica as error:
-        raise BadFrame(f"no chunk: {error}") from None
+        raise BadFrame(f"cannot decode the chunk: {error}") from None
     if not isinstance(chunk, Chunk):
-        raise BadFrame(f"a {type(chunk).__name__} is no chunk")
+        raise BadFrame(f"expected a Chunk, got {type(chunk).__name__}")
     return PullReply(chunk, data, *rest)
 
 
 decode_pull_reply: Final = message(
-    _pull_reply, optional(raw("a chunk", 2 * MIB)), _code, optional(whole("end")),
-    whole("change rows left"), whole("bytes of the shard"), name("leader"),
+    _pull_reply, optional(raw("chunk", 2 * MIB)), _code, optional(whole("end")),
+    whole("remaining change rows"), whole("shard size"), name("leader"),
 )  # fmt: skip
 
 
@@ -153,5 +153,5 @@ def encode_settled_reply(reply: SettledReply) -> bytes:
 
 
 decode_settled_reply: Final = message(
-    SettledReply, flag("whether it is in"), whole("config number"), _copy_id, name("leader")
+    SettledReply, flag("settled flag"), whole("config number"), _copy_id, name("leader")
 )

@@ -151,14 +151,14 @@ def wire_refusal(result: Answer | Refusal) -> tuple[object, ...]:
 
 def refusal_of(row: Any) -> Answer | Refusal:
     if type(row) is not list or not 1 <= len(row) <= 5:
-        raise BadFrame("a result is an array that begins with its code")
-    number, *facts = [integer("a field of a result", field) for field in row]
+        raise BadFrame("a result must be an array that starts with its code")
+    number, *facts = [integer("result field", field) for field in row]
     trouble = _TROUBLES.get(number)
     if trouble is not None and len(facts) == 1:
         return Refusal(trouble, facts[0])
     code = _CODES.get(number)
     if code is None:
-        raise BadFrame(f"no result of code {number} has {len(facts)} fields")
+        raise BadFrame(f"invalid result: code {number} with {len(facts)} fields")
     return Answer(code, tuple(facts))
 
 

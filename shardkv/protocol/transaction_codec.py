@@ -108,7 +108,7 @@ def _commit(fields: list[Any]) -> Commit:
             after = _others(others, [part.shard for part in plain])
             return _new(Commit, (home, session, seq, floor, plain, after, None))
     if type(rows) is not list:
-        raise BadCommand(f"parts are a {type(rows).__name__}")
+        raise BadCommand(f"parts must be an array, got {type(rows).__name__}")
     if len(rows) > TRANSACTION_OPERATIONS_MAX:
         raise TransactionCount(len(rows))
     parts = tuple([_part(row, fields[0]) for row in rows])
@@ -116,12 +116,15 @@ def _commit(fields: list[Any]) -> Commit:
     shards = [part.shard for part in parts]
     rest = shards[1:]
     if shards[0] != home or (rest and rest != sorted(set(rest) - {home}, reverse=True)):
-        raise BadCommand("parts are of one shard each: the home's first, then the highest")
+        raise BadCommand(
+            "parts must have distinct shards: the home shard first, then the others in "
+            "descending order"
+        )
     if fields[0] == FORMAT:
         if others != [] or once is not None:
-            raise _later("transaction over several groups, or with a name")
+            raise _later("cross-group transaction or idempotency key in format 2")
         if rest and rest[0] > home:
-            raise BadCommand("the home is the highest shard")
+            raise BadCommand("in format 2, the home shard must be the highest shard")
     command = Commit(
         shards[0],
         session_id(session),
@@ -132,7 +135,7 @@ def _commit(fields: list[Any]) -> Commit:
         None if once is None else _name(once, shards, others),
     )
     if fields[0] != FORMAT and commit_format(command) != fields[0]:  # format 2 is checked by now
-        raise BadCommand(f"format {commit_format(command)} has all that this transaction says")
+        raise BadCommand(f"this transaction must be encoded in format {commit_format(command)}")
     return command
 
 
@@ -195,18 +198,21 @@ def plain_parts(rows: Any) -> tuple[Part, ...] | None:
 
 def _others(others: Any, shards: Sequence[ShardId]) -> tuple[ShardId, ...]:
     if type(others) is not list or len(others) > TRANSACTION_OPERATIONS_MAX:
-        raise BadCommand("the other shards are a list")
+        raise BadCommand("the participant shards must be a list")
     found = [shard_id(other) for other in others]
     if len(found) == 1 and found[0] not in shards:  # as nearly always
         return (found[0],)
     if found != sorted(set(found) - set(shards)):
-        raise BadCommand("the other shards ascend, and have no part here")
+        raise BadCommand(
+            "the participant shards must be in ascending order and must not have a part in "
+            "the Commit"
+        )
     return tuple(found)
 
 
 def _name(once: Any, shards: Sequence[ShardId], others: Any) -> IdempotencyKey:
     if len(shards) > 1 or others:
-        raise BadCommand("a request with a name is of one shard")
+        raise BadCommand("a transaction with an idempotency key must stay within one shard")
     return request_name(once)
 
 
@@ -220,7 +226,7 @@ def checks_and_writes(
 ) -> tuple[tuple[Check, ...], tuple[BatchWrite | Addition, ...]]:
     """What a shard has of a transaction, in a command of format `version`."""
     if type(checks) is not list or type(writes) is not list or not (checks or writes):
-        raise BadCommand("a part has checks, or writes")
+        raise BadCommand("a part must have at least one check or write")
     if len(checks) + len(writes) > TRANSACTION_OPERATIONS_MAX:
         raise TransactionCount(len(checks) + len(writes))
     return (
@@ -233,7 +239,7 @@ def _check(row: Any) -> Check:
     number, key, operand = several(row, "check", 3)
     kind = _CHECKS.get(integer("check", number, 1))
     if kind is None:
-        raise _later(f"check of kind {number}")
+        raise _later(f"check kind {number}")
     octets("key", key, INTEGER_MAX)
     match kind:
         case CheckKind.VERSION:
@@ -263,25 +269,25 @@ def _write(row: Any, version: int) -> BatchWrite | Addition:
     if op is None:
         raise _later(f"operation {number}")
     if op is Op.DELETE and (value != b"" or ttl_ms is not None):
-        raise BadCommand("a delete has no value, and no ttl")
+        raise BadCommand("a delete must not have a value or a TTL")
     return BatchWrite(op, key, octets("value", value, INTEGER_MAX), if_version, ttl_ms)
 
 
 def _ttl_ms(ttl: object, version: int) -> int:
     """How long a key lives that a write of format `version` makes."""
     if version == FORMAT:
-        raise _later("write that ends, in format 2,")
+        raise _later("TTL in format 2")
     return integer("ttl", ttl, 0)
 
 
 def several(row: Any, what: str, count: int) -> list[Any]:
     if type(row) is not list or len(row) != count:
-        raise BadCommand(f"a {what} has {count} fields")
+        raise BadCommand(f"a {what} must have {count} fields")
     return row
 
 
 def _later(what: str) -> StopReplica:
-    return StopReplica(f"{what}: a later version wrote it")
+    return StopReplica(f"unsupported {what}; a newer version wrote this command")
 
 
 FIELDS: Final[dict[type, Callable[[Any], tuple[Any, ...]]]] = {

@@ -112,7 +112,7 @@ def _at_fields(command: At) -> tuple[Any, ...]:
 def _at(fields: list[Any]) -> At:
     times, wall, command = take(fields, "At", 3)
     if type(times) is not list or len(times) > SLOTS:
-        raise BadCommand("the time is told of some shards")
+        raise BadCommand("times must be a list with at most one entry per shard")
     pairs = [_pair(each, "a shard and its time") for each in times]
     return At(
         tuple([(shard_id(shard), integer("time", time, 0)) for shard, time in pairs]),
@@ -129,7 +129,7 @@ def _prolong(fields: list[Any]) -> Prolong:
     renews = len(fields) == 4
     shard, keys, *more = take(fields, "Prolong", 2 if renews else 6)
     if type(keys) is not list or not 1 <= len(keys) <= PROLONG_KEYS_MAX:
-        raise BadCommand(f"Prolong names 1 to {PROLONG_KEYS_MAX} keys")
+        raise BadCommand(f"Prolong must have 1 to {PROLONG_KEYS_MAX} keys")
     pairs = [_pair(each, "a key and its version") for each in keys]
     least = 1 if renews else 0
     renewal = Prolong(
@@ -140,11 +140,11 @@ def _prolong(fields: list[Any]) -> Prolong:
     )
     if renews:
         if fields[0] != FORMAT:
-            raise BadCommand("a renewal is of format 3")
+            raise BadCommand("a renewal must be encoded in format 3")
         return renewal
     ttls, session, seq, floor = more
     if type(ttls) is not list or len(ttls) != len(keys):
-        raise BadCommand("Prolong has a ttl for each key, or for none")
+        raise BadCommand("Prolong must have either one TTL per key or none")
     for ttl in ttls:
         check_ttl(None if ttl is None else integer("ttl", ttl, 0) or None)
     given = renewal._replace(
@@ -154,20 +154,20 @@ def _prolong(fields: list[Any]) -> Prolong:
         floor=integer("floor", floor, 1),
     )
     if fields[0] != oldest_format(given):
-        raise BadCommand(f"format {oldest_format(given)} has such ttls")
+        raise BadCommand(f"these TTLs must be encoded in format {oldest_format(given)}")
     return given
 
 
 def _pair(row: Any, what: str) -> list[Any]:
     if type(row) is not list or len(row) != 2:
-        raise BadCommand(f"it must be {what}")
+        raise BadCommand(f"expected {what}")
     return row
 
 
 PLAIN: Final[tuple[Plain, ...]] = (
     plain(
         Expire, FORMAT, 36, shard_id, whole("time"), whole("wall clock"),
-        whole("how many", 0, EXPIRE_KEYS_MAX), each("keys", key_of, 0, PROLONG_KEYS_MAX),
+        whole("key limit", 0, EXPIRE_KEYS_MAX), each("keys", key_of, 0, PROLONG_KEYS_MAX),
     ),
 )  # fmt: skip
 FIELDS: Final[dict[type, Callable[[Any], tuple[Any, ...]]]] = {

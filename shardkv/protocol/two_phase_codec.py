@@ -83,16 +83,18 @@ def _prepare(fields: list[Any]) -> Prepare:
     part = Part(shard_id(shard), *checks_and_writes(checks, writes, FORMAT))
     check_transaction((part,))
     if fields[0] != (FINE_FORMAT if needs_fine_grained_ttl(part.writes) else FORMAT):
-        raise BadCommand(f"a part with such ttls is not of format {fields[0]}")
+        raise BadCommand(f"a Prepare with these TTLs must not be encoded in format {fields[0]}")
     if home == shard:
-        raise BadCommand("what a home does for a transaction stands in its Commit")
+        raise BadCommand(
+            "a Prepare must not target the home shard, whose part belongs in the Commit"
+        )
     return Prepare(
         part.shard,
         session_id(session),
         integer("seq", seq, 1),
         integer("floor", floor, 0, seq),
         _transaction_id([home, home_session, home_seq]),
-        integer("home's floor", home_floor, 0, home_seq),
+        integer("home floor", home_floor, 0, home_seq),
         part.checks,
         part.writes,
     )
@@ -104,12 +106,12 @@ def _floor_fits(settle: Settle) -> None:
 
 def _own_only(forget: Forget) -> None:
     if any(each.home != forget.shard for each in forget.ids):
-        raise BadCommand("a home forgets its own transactions")
+        raise BadCommand("Forget must list only transactions whose home is this shard")
 
 
 _transaction_id: Final = array(TransactionId, shard_id, session_id, whole("seq", 1))
 PLAIN: Final[tuple[Plain, ...]] = (
-    plain(Finish, FORMAT, 32, shard_id, _transaction_id, flag("whether it was done")),
+    plain(Finish, FORMAT, 32, shard_id, _transaction_id, flag("commit flag")),
     plain(
         Settle, FORMAT, 33, shard_id, session_id, whole("seq", 1), whole("floor"), rule=_floor_fits
     ),

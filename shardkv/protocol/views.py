@@ -36,7 +36,7 @@ def _decoded(read: Callable[[bytes], T]) -> Callable[[Any], T | None]:
 
     def decoded(data: Any) -> T | None:
         try:
-            return None if data is None else read(octets("a configuration", data))
+            return None if data is None else read(octets("configuration", data))
         except BadConfig as error:
             raise BadFrame(str(error)) from None
 

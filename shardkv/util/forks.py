@@ -3,7 +3,9 @@
 import os
 from typing import Final
 
-STAYS: Final = "it stays with the process that opened it: let each process open its own"
+STAYS: Final = (
+    "a store can be used only by the process that opened it; open a separate one in each process"
+)
 
 _forks = 0
 

@@ -31,8 +31,8 @@ def check_packages_not_shadowed(packages: tuple[str, ...] = PACKAGES) -> None:
         places = [Path(place).resolve() for place in spec.submodule_search_locations or ()]
         if here / name not in places:
             raise ImportError(
-                f"{spec.origin} hides the package {name!r}, which shardkv needs: give it another "
-                "name, or start the program from another directory",
+                f"{spec.origin} shadows the package {name!r}, which shardkv needs; rename it, "
+                "or start the program from another directory",
                 name=name,
                 path=spec.origin,
             )
@@ -51,8 +51,8 @@ class MissingServerFinder:
 
 def _refuse(name: str) -> NoReturn:
     raise ModuleNotFoundError(
-        f"{name!r} is not in the distribution `shardkv-client`, which is here: `shardkv` has what "
-        "runs a store, too; install it from the same address, without `#subdirectory=client`",
+        f"{name!r} is not part of the installed distribution `shardkv-client`; to run a store, "
+        "install `shardkv` from the same URL, without `#subdirectory=client`",
         name=name,
     )
 

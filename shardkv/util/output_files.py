@@ -197,7 +197,7 @@ class _Stream(Output):
 
     def _expect_wanted(self) -> None:
         if self._given_up:
-            raise BrokenPipeError(errno.EPIPE, "what was being written was given up")
+            raise BrokenPipeError(errno.EPIPE, "the output was discarded")
 
 
 class _Replacement(Output):

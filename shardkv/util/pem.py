@@ -17,7 +17,7 @@ from typing import Final, TypeAlias
 
 from shardkv.util import text_files
 
-HIDDEN: Final = "(a text that is not shown)"
+HIDDEN: Final = "(redacted)"
 CERTIFICATE: Final = "CERTIFICATE"
 KEY: Final = "PRIVATE KEY"
 ENCRYPTED: Final = "ENCRYPTED PRIVATE KEY"
@@ -69,7 +69,7 @@ def source_of(text: str, path_of: Callable[[str], Path | None]) -> Path | Pem | 
     if not is_text(text):
         return path_of(text)
     if not blocks(text):
-        raise ValueError("is no path, and no PEM with its first and last line")
+        raise ValueError("is neither a path nor PEM text with BEGIN and END lines")
     return Pem(text)
 
 

@@ -61,7 +61,9 @@ def unescaped(text: str) -> bytes:
         if word in _UNESCAPES:
             return _UNESCAPES[word]
         if word == "\\":
-            raise ValueError("has a backslash that begins no escape; one that is meant is \\\\")
+            raise ValueError(
+                "contains an invalid escape sequence; write a literal backslash as \\\\"
+            )
         code = int(word[2:], 16)
         is_byte = word[1] == "x" and code >= 0x80  # below that it is a character, too
         return chr(code + 0xDC00 if is_byte else code)
@@ -69,7 +71,7 @@ def unescaped(text: str) -> bytes:
     try:
         return _ESCAPE.sub(meant, text).encode("utf-8", "surrogateescape")
     except UnicodeEncodeError as error:
-        raise ValueError("has an escape that stands for no character") from error
+        raise ValueError("contains an escape sequence that is not a valid character") from error
 
 
 def escaped(character: str) -> str:
