@@ -168,7 +168,7 @@ def test_a_fault_of_a_handler_is_logged_there_and_told_by_number(
 
             text, number = caught.value.message.rsplit(" ", 1)
             assert caught.value.code == "INTERNAL"
-            assert text == "internal error; the server's log has it under"
+            assert text == "internal error; search the server's log for"
             assert number in caplog.text
 
     with caplog.at_level(logging.ERROR):

@@ -257,7 +257,7 @@ def test_a_frame_that_its_handler_cannot_take_costs_only_itself(
 
     with caplog.at_level(logging.ERROR):
         run(scenario())
-    assert "a frame of 3 bytes could not be handled" in caplog.text
+    assert "failed to handle a frame of 3 bytes" in caplog.text
 
 
 def test_another_cluster_hears_nothing(caplog: pytest.LogCaptureFixture) -> None:
@@ -314,7 +314,7 @@ def test_a_stream_with_too_many_frames_in_a_message_is_ended() -> None:
             hello = wire.Hello(cluster=CLUSTER, version=1)
             await stream.write(wire.Frames(hello=hello).SerializeToString())
             await stream.write(wire.Frames(frames=[b""] * 1025).SerializeToString())
-            with pytest.raises(grpc.aio.AioRpcError, match="1025 frames in one message"):
+            with pytest.raises(grpc.aio.AioRpcError, match="too many frames in one message: 1025"):
                 while await stream.read() is not grpc.aio.EOF:
                     pass
             assert got == []
@@ -362,7 +362,7 @@ def test_a_mistake_at_this_end_costs_a_dial_and_not_the_peer(
             await until(lambda: got == [b"arrives"])
 
     run(scenario())
-    assert "it is dialled again" in caplog.text
+    assert "failed unexpectedly; reconnecting" in caplog.text
 
 
 def test_who_only_asks_lets_go_of_who_is_away_too(go: Run, monkeypatch: pytest.MonkeyPatch) -> None:

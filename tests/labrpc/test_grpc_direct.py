@@ -190,7 +190,7 @@ def test_a_stranger_is_dropped(said: bytes) -> None:
         assert await reader.read() == b""
 
         writer.close()
-        with pytest.raises(NoDirectWay, match="does not know the key"):
+        with pytest.raises(NoDirectWay, match="did not accept the key"):
             await connect(HOST, port.number, bytes(KEY_BYTES), None, PATIENCE)
         assert not offer.taken.done()
         offer.close()
@@ -319,7 +319,7 @@ def test_where_nobody_can_connect_all_goes_by_grpc(
             assert len(closed) == 2  # once a stream, and not again
 
     go(scenario())
-    assert "is spoken to by gRPC alone: Connection refused" in caplog.text
+    assert "falling back to gRPC: Connection refused" in caplog.text
 
 
 def test_a_direct_way_that_was_missed_once_is_tried_again(
@@ -425,7 +425,7 @@ def test_a_partner_that_says_no_hello_is_not_waited_for_for_ever(
 
     async def scenario() -> None:
         async with Fake(silent) as address, client() as me:
-            with pytest.raises(Unreachable, match="is connected to and says nothing"):
+            with pytest.raises(Unreachable, match="did not complete the handshake"):
                 await me.call(address, "echo", b"", timeout=SOON)
 
     run(scenario())
@@ -631,7 +631,7 @@ def test_a_port_that_cannot_be_had_is_said_and_costs_nothing_else(
 
     run(scenario())
     assert taken == []
-    assert "no port for direct connections: no port is free" in caplog.text
+    assert "cannot open a port for direct connections: no port is free" in caplog.text
 
 
 def test_a_dead_machine_is_noticed_by_the_kernel_as_soon_as_by_grpc() -> None:

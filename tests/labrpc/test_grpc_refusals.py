@@ -35,9 +35,9 @@ pytestmark = pytest.mark.retryable
 @pytest.mark.parametrize(
     ("limits", "bound"),
     [
-        (PortLimits(connection_operations_max=2), "2 operations of one connection"),
-        (PortLimits(connection_bytes_max=25), "25 bytes of one connection"),
-        (PortLimits(node_operations_max=2), "2 operations of this node"),
+        (PortLimits(connection_operations_max=2), "2 in-flight operations per connection"),
+        (PortLimits(connection_bytes_max=25), "25 in-flight bytes per connection"),
+        (PortLimits(node_operations_max=2), "2 in-flight operations per node"),
     ],
 )
 def test_what_is_too_much_is_refused_with_a_hint(limits: PortLimits, bound: str) -> None:
@@ -55,7 +55,8 @@ def test_what_is_too_much_is_refused_with_a_hint(limits: PortLimits, bound: str)
 
             assert caught.value.code == "RESOURCE_EXHAUSTED"
             assert (
-                caught.value.message == f"{bound} are in flight; ask again in 100 ms, or elsewhere"
+                caught.value.message
+                == f"reached the limit of {bound}; retry in 100 ms, or on another node"
             )
             assert (peer.server.operations, peer.server.refused) == (2, 1)
             gate.open.set()
@@ -205,7 +206,7 @@ def test_one_client_too_many_is_told_so_and_nodes_still_get_in(
             for clerk in clerks[:2]:
                 assert await clerk.call(peer.address, "echo", b"a", timeout=SOON) == b"a"
             for _ in range(10):  # and however often it comes, it takes no room from others
-                with pytest.raises(Refused, match="2 clients, its limit"):
+                with pytest.raises(Refused, match="its limit of 2 clients"):
                     await clerks[2].call(peer.address, "echo", b"a", timeout=SOON)
                 await asyncio.sleep(0.02)
             assert await node.call(peer.address, "echo", b"a", timeout=SOON) == b"a"
@@ -299,12 +300,12 @@ HELLO = wire.Requests(hello=wire.Hello(cluster=CLUSTER, version=1)).SerializeToS
 @pytest.mark.parametrize(
     ("messages", "text"),
     [
-        ([b"\xff\xff\xff"], "the first message is broken"),
-        ([b""], "the first message has no hello"),
-        ([HELLO, b"\xff\xff\xff"], "a message is broken"),
+        ([b"\xff\xff\xff"], "malformed handshake message"),
+        ([b""], "the first message must contain a Hello"),
+        ([HELLO, b"\xff\xff\xff"], "malformed message"),
         (
             [HELLO, wire.Requests(requests=[wire.Request()] * 1025).SerializeToString()],
-            "1025 requests in one message",
+            "too many requests in one message: 1025",
         ),
     ],
 )

@@ -201,7 +201,7 @@ def test_each_operation_reaches_its_handler() -> None:
         (Refused("NO_SUCH_CODE", "odd"), "UNKNOWN", "odd"),
         (Unreachable("no leader"), "UNAVAILABLE", "no leader"),
         (Unknown("no answer"), "DEADLINE_EXCEEDED", "outcome unknown: no answer"),
-        (ValueError("hunter2"), "INTERNAL", "internal error; the server's log has it under "),
+        (ValueError("hunter2"), "INTERNAL", "internal error; search the server's log for "),
     ],
 )
 def test_each_failure_has_its_status(failure: Exception, code: str, text: str) -> None:

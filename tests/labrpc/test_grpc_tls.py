@@ -137,7 +137,7 @@ def test_while_certificates_are_exchanged_a_stream_that_is_dialled_goes_by_grpc(
             assert await me.call(peer.address, "echo", b"one", timeout=SOON) == b"one"
 
     run(scenario())
-    assert "is spoken to by gRPC alone: TLS: is not the key of tls.crt" in caplog.text
+    assert "falling back to gRPC: TLS: is not the key of tls.crt" in caplog.text
 
 
 def test_calls_and_frames_cross_a_connection_that_both_sides_trust(pki: Pki) -> None:
@@ -172,10 +172,18 @@ def test_a_port_that_asks_for_no_certificate_takes_who_knows_its_ca(pki: Pki) ->
         pytest.param("node", "ca_only", "asks for a certificate", id="no certificate"),
         pytest.param("node", "stranger", "this end shows was not signed", id="of another CA"),
         pytest.param("node", "expired", "end shows has expired", id="one that has expired"),
-        pytest.param("foreign", "client", "not signed by the CA", id="a port of another CA"),
-        pytest.param("node", "foreign_ca", "not signed by the CA", id="the wrong CA to check by"),
-        pytest.param("expired", "client", "its certificate has expired", id="a port's has expired"),
-        pytest.param("elsewhere", "client", "does not name the host", id="of another host"),
+        pytest.param(
+            "foreign", "client", "not signed by the trusted CA", id="a port of another CA"
+        ),
+        pytest.param(
+            "node", "foreign_ca", "not signed by the trusted CA", id="the wrong CA to check by"
+        ),
+        pytest.param(
+            "expired", "client", "the peer's certificate has expired", id="a port's has expired"
+        ),
+        pytest.param(
+            "elsewhere", "client", "not valid for the requested host", id="of another host"
+        ),
     ],
 )
 def test_who_does_not_belong_is_refused_and_told_why(
@@ -220,12 +228,12 @@ def test_a_channel_that_is_kept_out_says_why_in_the_log(
             me.channel(peer.address).send(b"let me in")
 
             def told() -> list[str]:
-                return [m for m in caplog.messages if m.startswith("no connection")]
+                return [m for m in caplog.messages if m.startswith("cannot connect")]
 
             await until(told)
             await asyncio.sleep(0.1)  # looked at several times, and told once
-            expected = f"no connection to {peer.address}: the certificate that this end shows"
-            assert told() == [f"{expected} was not signed by the CA that this end trusts"]
+            expected = f"cannot connect to {peer.address}: the certificate that this end shows"
+            assert told() == [f"{expected} was not signed by the trusted CA"]
 
     run(scenario())
 
@@ -305,7 +313,9 @@ def test_a_node_says_why_it_calls_another_in_vain(
             with pytest.raises(Unreachable):
                 await me.call(peer.address, "echo", b"one", timeout=SOON)
 
-            await until(lambda: "its certificate does not name the host" in caplog.text)
+            await until(
+                lambda: "the peer's certificate is not valid for the requested host" in caplog.text
+            )
 
     run(scenario())
 
@@ -386,7 +396,7 @@ def test_certificates_that_were_half_exchanged_keep_nobody_out_for_ever(
             channel = me.channel(peer.address)
             channel.send(b"with the old one")
             put(pki.node._replace(key=pki.expired.key), tmp_path / "in-use")
-            kept_out = f"no connection to {peer.address}: "
+            kept_out = f"cannot connect to {peer.address}: "
             await until(
                 lambda: any(
                     m.startswith(kept_out) and "is not the key of" in m for m in caplog.messages

@@ -54,7 +54,7 @@ def test_it_speaks_tls(tmp_path: Path) -> None:
         await port.start()
         async with client(tls=files.dialling(), direct=False) as me:
             assert await me.call(port.address, "echo", b"hello", timeout=SOON) == b"hello"
-        with pytest.raises(Refused, match="it speaks TLS and this end does not"):
+        with pytest.raises(Refused, match="the peer uses TLS but this process does not"):
             await cluster_at(port.address, timeout=SOON)
         await port.close()
 

@@ -19,10 +19,10 @@ def test_what_is_over_takes_no_room_any_more() -> None:
 
     for _ in range(10):
         work.admit(share, 60)
-        with pytest.raises(Refused, match="100 bytes of one connection"):
+        with pytest.raises(Refused, match="100 in-flight bytes per connection"):
             work.admit(share, 60)
         work.admit(share, 40)
-        with pytest.raises(Refused, match="2 operations of one connection"):
+        with pytest.raises(Refused, match="2 in-flight operations per connection"):
             work.admit(share, 0)
         work.release(share, 60)
         work.release(share, 40)
@@ -106,12 +106,12 @@ def test_all_connections_together_take_no_more_than_the_nodes_bound() -> None:
     shares = [ConnectionInFlight() for _ in range(3)]
 
     work.admit(shares[0], 60)
-    with pytest.raises(Refused, match="100 bytes of this node") as refused:
+    with pytest.raises(Refused, match="100 in-flight bytes per node") as refused:
         work.admit(shares[1], 60)
     assert refused.value.code == "RESOURCE_EXHAUSTED", "nothing of it was done"
     work.admit(shares[1], 1)
     work.admit(shares[2], 1)
-    with pytest.raises(Refused, match="100 bytes of this node") as refused:
+    with pytest.raises(Refused, match="100 in-flight bytes per node") as refused:
         work.keep(shares[2], 60)
     assert refused.value.code == "INTERNAL", "it was carried out"
     work.keep(shares[1], 30)

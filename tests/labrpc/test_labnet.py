@@ -449,7 +449,7 @@ def test_what_is_fatal_in_the_labs_raises() -> None:
     async def scenario(network: LabNetwork) -> None:
         network.add_server("s", JunkServer().server())
         end = end_to(network, "s")
-        with pytest.raises(ValueError, match="exists already"):
+        with pytest.raises(ValueError, match="already exists"):
             network.make_end("end")
         network.delete_server("s")
         with pytest.raises(LookupError, match="was deleted"):
@@ -457,7 +457,7 @@ def test_what_is_fatal_in_the_labs_raises() -> None:
         network.add_server("s", JunkServer().server())
         await end.call("Junk.nothing", b"")
 
-    with pytest.raises(Unhandled, match=r"no method 'Junk\.nothing'"):
+    with pytest.raises(Unhandled, match=r"unknown method 'Junk\.nothing'"):
         play(scenario)
 
 

@@ -73,7 +73,9 @@ def test_a_late_row_that_changes_after_it_was_handed_over_is_found(end: str) -> 
         else:
             await disk.flush()
 
-    with pytest.raises(AssertionError, match="a late row changed after it was handed over: b'b'"):
+    with pytest.raises(
+        AssertionError, match="a lazily encoded row changed after it was written: b'b'"
+    ):
         run(scenario(SimDrive(Random(1))))
 
 

@@ -133,7 +133,7 @@ def test_a_spin_without_time_is_an_error(monkeypatch: pytest.MonkeyPatch) -> Non
         while True:  # noqa: ASYNC110 - spinning is the point
             await asyncio.sleep(0)
 
-    with pytest.raises(Stalled, match="somebody spins"):
+    with pytest.raises(Stalled, match="busy loop"):
         run(main())
 
 
@@ -219,7 +219,7 @@ def test_threads_are_refused() -> None:
     async def main() -> None:
         await asyncio.to_thread(print)
 
-    with pytest.raises(SimulationError, match="no threads"):
+    with pytest.raises(SimulationError, match="threads are not allowed"):
         run(main())
 
 

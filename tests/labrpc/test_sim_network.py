@@ -56,9 +56,9 @@ def test_a_hop_takes_half_a_millisecond_to_one_and_a_half() -> None:
 
 
 def test_a_link_without_delay_is_refused() -> None:
-    with pytest.raises(ValueError, match="the clock never moves"):
+    with pytest.raises(ValueError, match="so that the clock advances"):
         Faults(delay_seconds_min=0.0)
-    with pytest.raises(ValueError, match="the clock never moves"):
+    with pytest.raises(ValueError, match="so that the clock advances"):
         Faults(delay_seconds_min=0.002)
 
 

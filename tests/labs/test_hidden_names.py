@@ -29,8 +29,8 @@ def test_who_hides_a_package_is_told_which_file_it_is(name: str, tmp_path: Path)
 
     assert done.returncode == 1
     assert done.stderr.splitlines()[-1] == (
-        f"ImportError: {hiding} hides the package {name!r}, which shardkv needs: give it another "
-        "name, or start the program from another directory"
+        f"ImportError: {hiding} shadows the package {name!r}, which shardkv needs; rename it, "
+        "or start the program from another directory"
     )
 
 

@@ -142,7 +142,10 @@ def test_a_kept_write_whose_node_is_killed_comes_back_and_is_drained(tmp_path: P
         cluster.kill(keeper)
         cluster.restart(keeper)
         wait_for(lambda: kept_keys(cluster).get(keeper) == 1, "it still keeps the write")
-        assert f"{keeper} keeps writes to 1 key" in cluster.cli("status").out.decode()
+        assert (
+            f"{keeper} holds undelivered hinted writes to 1 key"
+            in cluster.cli("status").out.decode()
+        )
         with shardkv.connect(cluster.nodes[keeper].client) as kv:
             assert kv.get("cart/7", consistency="one") == b"tea"
         run(is_waited_for(cluster, keeper))
@@ -153,11 +156,17 @@ def test_a_kept_write_whose_node_is_killed_comes_back_and_is_drained(tmp_path: P
             cluster.restart(name)
         wait_for(lambda: cluster.cli("get", "cart/7").status == 1, "a majority without it")
         drained = cluster.cli("ctl", "drain", keeper)
-        assert drained.status == 3 and f"{keeper} keeps writes to 1 key" in drained.err
+        assert (
+            drained.status == 3
+            and f"{keeper} holds undelivered hinted writes to 1 key" in drained.err
+        )
         backup = cluster.cli("backup", str(tmp_path / "backup"))
         assert f"{keeper} does not answer: writes that" in backup.err
         refused = cluster.cli("ctl", "forget", keeper)
-        assert refused.status == 1 and f"{keeper} keeps writes to 1 key" in refused.err
+        assert (
+            refused.status == 1
+            and f"{keeper} holds undelivered hinted writes to 1 key" in refused.err
+        )
 
         cluster.restart(keeper)
         wait_for(lambda: keeper in kept_keys(cluster), "it runs")

@@ -128,5 +128,5 @@ def test_a_certificate_for_another_host_is_named_by_the_node_and_by_those_who_ca
     wait_for(
         lambda: f"others cannot connect to client {hosts.at(4)}" in hosts.log("n3"), "its own log"
     )
-    kept_out = "its certificate does not name the host that was dialled"
+    kept_out = "the peer's certificate is not valid for the requested host name"
     wait_for(lambda: kept_out in hosts.log("n1"), "the log of another", 30)

@@ -107,9 +107,9 @@ def test_a_command_that_is_not_let_in_says_why(
 ) -> None:
     other = Authority(tmp_path, "other").sign("stranger", ("someone",))
     env, reason = {
-        "nothing": ({}, "it speaks TLS and this end does not"),
+        "nothing": ({}, "the peer uses TLS but this process does not"),
         "only the CA": ({"SHARDKV_TLS_CA": str(client.ca)}, "this end shows none"),
-        "another CA": (variables(other), "was not signed by the CA that this end trusts"),
+        "another CA": (variables(other), "was not signed by the trusted CA"),
     }[kind]
 
     done = run_program("get", "a", SHARDKV_ENDPOINTS=",".join(cluster.endpoints), **env)

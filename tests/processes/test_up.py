@@ -268,7 +268,7 @@ def _nobody_else_gets_in(cluster: Cluster) -> None:
     elsewhere = cluster.directory / "elsewhere"
     taken = run_program("up", "--data", str(elsewhere), "--base-port", str(cluster.base_port))
     assert taken.status == 5
-    assert "the address is in use" in taken.err
+    assert "address already in use" in taken.err
     assert [path.name for path in elsewhere.iterdir()] == ["up.lock"]
 
 

@@ -141,7 +141,10 @@ def test_who_has_no_right_sees_the_cluster_and_is_refused_all_else(cluster: Clus
         *("ctl move 1 1", "ctl join 2=n1,n2,n3", "ctl transfer 1 n1", "ctl verify", "lock"),
         *(f"backup {cluster.directory}/backup", "user list", "access who", "access off"),
     )
-    refusal = "user watcher may not operate this cluster; `shardkv whoami` shows what it may"
+    refusal = (
+        "user watcher may not operate this cluster; "
+        "run `shardkv whoami` to see the user's permissions"
+    )
 
     for line in sees:
         seen = cluster.cli(*line.split(), **env)

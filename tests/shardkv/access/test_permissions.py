@@ -96,11 +96,11 @@ def test_a_table_is_read_as_it_was_written() -> None:
 @pytest.mark.parametrize(
     ("table", "why"),
     [
-        (TABLE.without_user("ops"), "nobody could operate"),
-        (TABLE.with_user(OPS._replace(secrets=())), "nobody could operate"),
-        (TABLE._replace(users=(OPS, User(ANYBODY))), "comes first"),
-        (TABLE._replace(users=(*TABLE.users, WEB)), "different names"),
-        (TABLE.with_user(User(ANYBODY, secrets=OPS.secrets)), "no secret"),
+        (TABLE.without_user("ops"), "no user who can operate"),
+        (TABLE.with_user(OPS._replace(secrets=())), "no user who can operate"),
+        (TABLE._replace(users=(OPS, User(ANYBODY))), "must be first"),
+        (TABLE._replace(users=(*TABLE.users, WEB)), "must be unique"),
+        (TABLE.with_user(User(ANYBODY, secrets=OPS.secrets)), "cannot have credentials"),
         (TABLE.with_user(User("other", certificates=("web.example",))), "certificates"),
     ],
 )

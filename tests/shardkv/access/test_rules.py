@@ -43,7 +43,7 @@ def test_who_may_do_what(rule: AccessRule | None, refused: dict[User, type[Shard
 
 def test_a_refusal_is_made_of_the_request_alone() -> None:
     assert str(denial_message("web", "write", b"billing/7\n")) == (
-        r"user web may not write 'billing/7\n'; `shardkv whoami` shows what it may"
+        r"user web may not write 'billing/7\n'; run `shardkv whoami` to see the user's permissions"
     )
     assert len(str(denial_message("web", "write", b"k" * 4096))) < 160
     assert type(denial_message(ANYBODY, "read", b"k")) is NotLoggedIn

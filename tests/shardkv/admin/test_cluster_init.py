@@ -205,7 +205,7 @@ def taken() -> Iterator[int]:
 
 
 def test_a_port_in_use_is_found_before_anything_is_made(tmp_path: Path, taken: int) -> None:
-    with pytest.raises(AddressInUse, match=f"127.0.0.1:{taken}: the address is in use"):
+    with pytest.raises(AddressInUse, match=f"127.0.0.1:{taken}: address already in use"):
         prepare(plan(tmp_path, base_port=taken - 1))
 
     assert list(tmp_path.iterdir()) == []

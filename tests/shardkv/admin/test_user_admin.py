@@ -76,7 +76,7 @@ def test_no_table_reaches_the_controller_beside_an_older_node_or_without_an_oper
         cluster = Cluster(2)
         (ops,) = await cluster.admins(1)
 
-        with pytest.raises(InvalidArgument, match="nobody could operate"):
+        with pytest.raises(InvalidArgument, match="no user who can operate"):
             await ops.change(
                 partial(users.with_permissions, name=ANYBODY, rights=users.NO_PERMISSIONS)
             )
@@ -160,7 +160,7 @@ def test_a_token_is_exchanged_in_two_steps_and_the_password_stays() -> None:
     ("edit", "words"),
     [
         (partial(users.with_new_user, name=OPS.name), "there is a user ops already"),
-        (partial(users.with_new_user, name="Ops"), "a user's name has"),
+        (partial(users.with_new_user, name="Ops"), "a user name must be"),
         (partial(users.with_user_removed, name=ANYBODY), "`shardkv access on`"),
         (partial(users.with_user_removed, name="nobody"), "there is no user 'nobody'"),
         (partial(users.with_password, name=WRITER.name, password="short"), "12 to 1024"),

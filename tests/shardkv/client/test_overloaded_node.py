@@ -25,7 +25,7 @@ def test_a_client_too_many_reads_which_limit_it_met() -> None:
             controller = ControllerClient(second, [node.address], Random(1))
             clerk = Clerk(second, controller, rng=Random(1))
 
-            with pytest.raises(Unavailable, match="1 clients, its limit"):
+            with pytest.raises(Unavailable, match="its limit of 1 clients"):
                 await clerk.put("a", "1", timeout=1)
 
             await clerk.close()

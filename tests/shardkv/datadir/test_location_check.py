@@ -103,4 +103,4 @@ def test_a_port_that_is_in_use_is_no_matter_of_the_place(
         status = run(["up", "--nodes", "1", "--base-port", port, "--data", str(tmp_path / "d")])
 
     assert status == 5
-    assert f"cannot listen on 127.0.0.1:{port}: the address is in use" in capsys.readouterr().err
+    assert f"cannot listen on 127.0.0.1:{port}: address already in use" in capsys.readouterr().err

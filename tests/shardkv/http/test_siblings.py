@@ -54,7 +54,10 @@ def test_by_http(tmp_path: Path) -> None:
         asked = "/kv/cart/9?consistency=one&timeout=1"
         assert (await http.put(asked, "gin", if_none_match="*")).status in (503, 504)
         assert (await http.put("/kv/cart/9?consistency=stale", "gin")).status == 400
-        assert "n1 keeps writes to 2 keys" in (await http.get("/health")).body.decode()
+        assert (
+            "n1 holds undelivered hinted writes to 2 keys"
+            in (await http.get("/health")).body.decode()
+        )
         assert (await http.get("/cluster")).json()["nodes"][0]["kept"]["keys"] == 2
         figures = series((await http.get("/metrics")).body)
         kinds = ("keys", "age_seconds", "damaged")

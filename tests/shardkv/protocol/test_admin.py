@@ -48,11 +48,11 @@ def test_what_was_written_is_read(message: tuple[object, ...]) -> None:
 @pytest.mark.parametrize(
     ("fields", "said"),
     [
-        ([-1, 5], "CreateGroup.gid must be a whole number"),
-        ([2**63, 5], "CreateGroup.gid must be a whole number"),
-        (["1", 5], "CreateGroup.gid must be a whole number"),
-        ([True, 5], "CreateGroup.gid must be a whole number"),
-        ([1.0, 5], "CreateGroup.gid must be a whole number"),
+        ([-1, 5], "CreateGroup.gid must be an integer"),
+        ([2**63, 5], "CreateGroup.gid must be an integer"),
+        (["1", 5], "CreateGroup.gid must be an integer"),
+        ([True, 5], "CreateGroup.gid must be an integer"),
+        ([1.0, 5], "CreateGroup.gid must be an integer"),
         ([1], "CreateGroup must have 2 fields"),
         ({"gid": 1}, "CreateGroup must be an array"),
     ],
@@ -63,7 +63,7 @@ def test_a_field_that_does_not_fit_is_named(fields: object, said: str) -> None:
 
 
 def test_another_format_is_refused() -> None:
-    with pytest.raises(BadAdmin, match="not of format 1"):
+    with pytest.raises(BadAdmin, match="expected a message of format 1"):
         admin.decode(admin.Nothing, msgpack.packb([2, []]))
 
 

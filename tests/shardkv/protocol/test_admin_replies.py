@@ -41,8 +41,8 @@ def test_missing_trailing_fields_of_a_reply_take_their_defaults() -> None:
     ("fields", "message"),
     [
         (LOAD[:-1], "NodeLoad must have at least 9 fields"),
-        ([*LOAD, "ten"], "NodeLoad.read_us must be a whole number"),
-        ([-1, *LOAD[1:], 0, 0, [], "new"], "NodeLoad.boot must be a whole number"),
+        ([*LOAD, "ten"], "NodeLoad.read_us must be an integer"),
+        ([-1, *LOAD[1:], 0, 0, [], "new"], "NodeLoad.boot must be an integer"),
         ([0] * (admin.ITEMS_MAX + 1), "NodeLoad must be an array"),
     ],
     ids=["required field", "type", "range", "length"],

@@ -121,11 +121,11 @@ def test_a_reply_without_results_is_read(status: Status) -> None:
 @pytest.mark.parametrize(
     ("body", "says"),
     [
-        pytest.param(b"", "not msgpack", id="nothing"),
-        pytest.param(b"\xc1", "not msgpack", id="a byte that msgpack never uses"),
-        pytest.param(msgpack.packb({}), "not an array", id="a map"),
+        pytest.param(b"", "invalid msgpack", id="nothing"),
+        pytest.param(b"\xc1", "invalid msgpack", id="a byte that msgpack never uses"),
+        pytest.param(msgpack.packb({}), "must be an array", id="a map"),
         pytest.param(
-            msgpack.packb([2, 1, 0, []]), "format 2; this version speaks 1", id="format 2"
+            msgpack.packb([2, 1, 0, []]), "format 2; this version supports format 1", id="format 2"
         ),
         pytest.param(msgpack.packb([1, 1, 0]), "2 fields where 3", id="a field too few"),
         pytest.param(msgpack.packb([1, -1, 0, [[b"k"]]]), "gid must be", id="a gid below 0"),
@@ -133,9 +133,11 @@ def test_a_reply_without_results_is_read(status: Status) -> None:
         pytest.param(
             msgpack.packb([1, 1, 2**63, [[b"k"]]]), "config number", id="a number too big"
         ),
-        pytest.param(frame(), "holds 1 to 1024", id="no operation"),
+        pytest.param(frame(), "must contain 1 to 1024", id="no operation"),
         pytest.param(
-            frame(*[[b"k"]] * (FRAME_OPERATIONS_MAX + 1)), "holds 1 to 1024", id="1,025 operations"
+            frame(*[[b"k"]] * (FRAME_OPERATIONS_MAX + 1)),
+            "must contain 1 to 1024",
+            id="1,025 operations",
         ),
         pytest.param(frame([b"k"], b"v" * FRAME_BYTES_MAX), "at most 2097152", id="too many bytes"),
         pytest.param(frame([b""]), "key must be 1 to 4096 bytes, not 0", id="an empty key"),
@@ -149,14 +151,14 @@ def test_a_reply_without_results_is_read(status: Status) -> None:
             "value must be at most 1048576 bytes",
             id="a long value",
         ),
-        pytest.param(frame(["text"]), "an operation is", id="a key that is text"),
+        pytest.param(frame(["text"]), "an operation must be", id="a key that is text"),
         pytest.param(frame(b"\x93\x02\x01\x01"), "format 2", id="a command of format 2"),
         pytest.param(
-            frame(encode(Configure(b""))), "Configure is no command of a client", id="a Configure"
+            frame(encode(Configure(b""))), "Configure is not a client command", id="a Configure"
         ),
         pytest.param(
             frame(encode(Install(ShardId(1), ConfigNumber(1), CopyId(1), 0))),
-            "Install is no command of a client",
+            "Install is not a client command",
             id="an Install",
         ),
     ],
@@ -231,5 +233,5 @@ def test_questions_about_copies_are_read_as_they_were_written() -> None:
 def test_a_pull_is_answered_by_a_chunk_and_nothing_else() -> None:
     body = msgpack.packb([FORMAT, encode(OpenSession(ShardId(1))), 0, None, 0, 0, ""])
 
-    with pytest.raises(BadFrame, match="OpenSession is no chunk"):
+    with pytest.raises(BadFrame, match="expected a Chunk, got OpenSession"):
         migration.decode_pull_reply(body)

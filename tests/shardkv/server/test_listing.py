@@ -182,7 +182,7 @@ def test_a_page_has_its_bounds_whoever_asks_for_more() -> None:
 
 
 def test_more_that_follow_no_row_are_refused() -> None:
-    with pytest.raises(BadFrame, match="follow none"):
+    with pytest.raises(BadFrame, match="an empty page must not"):
         protocol_lists.decode_list_reply(pack([1, 0, 7, 100, [[200, 4, True]], []]))
 
 

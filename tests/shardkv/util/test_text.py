@@ -25,7 +25,7 @@ def test_what_is_shown_is_read_back_to_the_byte() -> None:
 
 @pytest.mark.parametrize("text", ["\\", "a\\q", "\\x4", "\\u12", "\\ud800", "\\U00110000"])
 def test_what_is_never_shown_is_refused(text: str) -> None:
-    with pytest.raises(ValueError, match="has a"):
+    with pytest.raises(ValueError, match="contains an"):
         unescaped(text)
 
 

@@ -59,7 +59,7 @@ def test_rights_that_go_end_what_lasts() -> None:
 
     store.reach = KeyPermissions("web", (b"shared/a",), ())
 
-    with pytest.raises(NotAllowed, match="list keys that begin with 'shared/'"):
+    with pytest.raises(NotAllowed, match="list keys with prefix 'shared/'"):
         store.still()
 
 

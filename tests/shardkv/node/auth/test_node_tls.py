@@ -77,7 +77,7 @@ def test_a_certificate_of_another_ca_than_the_one_trusted_is_seen_at_home(tmp_pa
     mine = Authority(tmp_path / "a").sign("n1", ("n1",))
     other = Authority(tmp_path / "b", "other")
 
-    assert "was not signed by the CA" in mine._replace(ca=other.certificate).flaw()
+    assert "was not signed by the trusted CA" in mine._replace(ca=other.certificate).flaw()
 
 
 def test_a_clients_certificates_come_from_the_environment(tmp_path: Path) -> None:
@@ -242,7 +242,7 @@ def test_a_new_ca_counts_at_once(tmp_path: Path) -> None:
     now += LOOK_SECONDS
 
     assert watched.current().ca == new.certificate.read_bytes()
-    assert "was not signed by the CA" in watched.flaw()
+    assert "was not signed by the trusted CA" in watched.flaw()
 
 
 def test_addresses_that_the_certificate_does_not_name_are_told(

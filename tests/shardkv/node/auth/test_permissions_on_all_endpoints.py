@@ -192,12 +192,13 @@ def in_the_model(stored: dict[str, str], step: Step) -> object:
     def lacks(key: str, *prefixes: str) -> bool:
         return not key.replace("{", "").replace("}", "").startswith(prefixes)
 
-    reads_ = "list keys that begin with" if step.kind == "list" else "read"
+    reads_ = "list keys with prefix" if step.kind == "list" else "read"
     refused = [f"{reads_} '{key}'" for key in step.keys if lacks(key, "shared/", "web/", "app")]
     refused += [f"write '{key}'" for key in step.writes if lacks(key, "web/", "app")]
     if refused:
         texts = [
-            f"user twin may not {what}; `shardkv whoami` shows what it may" for what in refused
+            f"user twin may not {what}; run `shardkv whoami` to see the user's permissions"
+            for what in refused
         ]
         return No(frozenset(texts))
     match step.kind:
