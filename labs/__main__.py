@@ -17,7 +17,7 @@ examples:
   python -m labs run 3C figure8_unreliable --edition 2025 --repeat 100 --jobs 2
   python -m labs run raft --impl mymodule:MyRaft        (docs/labs-interface.md)
   python -m labs run kvraft --impl mymodule:MyServer --edition 2025
-  python -m labs simulate --seed 4711 --trace story.txt --history operations.jsonl
+  python -m labs simulate --seed 4711 --trace trace.txt --history operations.jsonl
   python -m labs simulate --seeds 1..200 --jobs 2
   python -m labs simulate --seeds 1..40 --also bereft --seconds 8     (or: extinct, death)
 """
@@ -25,9 +25,9 @@ examples:
 
 _ROOT: Final = Path(__file__).resolve().parents[1]
 _NO_TESTS: Final = """\
-the labs' tests are in the sources of the project, and not in the package that pip installs. In a
-checkout: make && .venv/bin/python -m labs list
-Without one, `python -m labs simulate` works here."""
+the lab tests are in the source repository and are not installed by pip. From a checkout, run:
+make && .venv/bin/python -m labs list
+`python -m labs simulate` works without a checkout."""
 
 
 def _verb(name: str) -> Command:
@@ -43,7 +43,7 @@ def _verb(name: str) -> Command:
             if error.name != "pytest":
                 raise
             wanted = shlex.quote(f"{_ROOT}[dev]")
-            raise SystemExit(f"the labs' tests need pytest: pip install {wanted}") from error
+            raise SystemExit(f"the lab tests require pytest: pip install {wanted}") from error
         return verb(arguments)
 
     return call
@@ -52,15 +52,17 @@ def _verb(name: str) -> Command:
 def _at_least_1(text: str) -> int:
     number = int(text)
     if number < 1:
-        raise argparse.ArgumentTypeError("at least 1")
+        raise argparse.ArgumentTypeError("must be at least 1")
     return number
 
 
 def _add_selection(verb: argparse.ArgumentParser, part: str | None) -> None:
-    help_part = "a lab or a part of one: 3B, raft, kvraft1, 4, mr, all ..."
+    help_part = "lab or lab part, such as 3B, raft, kvraft1, 4, mr or all"
     verb.add_argument("part", nargs="?" if part else None, default=part, help=help_part)
-    verb.add_argument("test", nargs="?", help="only tests with this in their name")
-    verb.add_argument("--edition", choices=["2024", "2025"], help="of the suites; both by default")
+    verb.add_argument("test", nargs="?", help="select only tests whose name contains this text")
+    verb.add_argument(
+        "--edition", choices=["2024", "2025"], help="edition of the test suites (default: both)"
+    )
 
 
 def parser() -> argparse.ArgumentParser:
@@ -72,52 +74,54 @@ def parser() -> argparse.ArgumentParser:
     )
     verbs = whole.add_subparsers(dest="verb", required=True)
 
-    verb = verbs.add_parser("list", help="the official tests that are here")
+    verb = verbs.add_parser("list", help="list the official lab tests")
     _add_selection(verb, "all")
     verb.set_defaults(call=_verb("list_tests"))
 
-    verb = verbs.add_parser("run", help="official tests, a line each")
+    verb = verbs.add_parser("run", help="run lab tests and print one line per run")
     _add_selection(verb, None)
-    verb.add_argument("--seed", help="the seed to play; with --repeat, the first run's")
+    verb.add_argument("--seed", help="random seed; with --repeat, the seed of the first run")
     verb.add_argument(
         "--repeat",
         type=_at_least_1,
         default=1,
-        help="runs of each test, each with a seed of its own",
+        help="run each test this many times, each with a different seed",
     )
     verb.add_argument(
-        "--jobs", type=_at_least_1, default=1, help="processes that run at the same time"
+        "--jobs", type=_at_least_1, default=1, help="number of parallel processes (default: 1)"
     )
     verb.add_argument(
         "--impl",
         dest="implementation",
         metavar="MODULE:CLASS",
-        help="test this Raft (3A to 3D), or this key/value server (kvraft), instead of the "
+        help="test your own Raft (3A to 3D) or key/value server (kvraft) instead of the "
         "project's; see docs/labs-interface.md",
     )
     verb.add_argument(
-        "--real-time", action="store_true", help="run on the real clock, not in virtual time"
+        "--real-time", action="store_true", help="run in real time instead of virtual time"
     )
     verb.add_argument(
-        "--traceback", action="store_true", help="show the whole traceback of a failure"
+        "--traceback", action="store_true", help="show the full traceback of a failure"
     )
     verb.add_argument(
         "--page",
         metavar="FILE",
-        help="draw the run on this page, even if it passes; a failed run leaves one in any case, "
-        "in labs-pages/",
+        help="write an HTML visualization to FILE even if the run passes; a failed run "
+        "always writes one, by default to labs-pages/",
     )
     verb.set_defaults(call=_verb("run_tests"))
 
     verb = verbs.add_parser(
-        "table", help="run all, and print a table of what passed, with their seconds"
+        "table", help="run all tests and print a table of results and durations"
     )
     verb.add_argument(
-        "--jobs", type=_at_least_1, default=1, help="processes that run at the same time"
+        "--jobs", type=_at_least_1, default=1, help="number of parallel processes (default: 1)"
     )
     verb.set_defaults(call=_verb("write_table"))
 
-    verb = verbs.add_parser("simulate", help="a cluster under faults, from a seed")
+    verb = verbs.add_parser(
+        "simulate", help="run a deterministic simulation of a cluster under faults"
+    )
     cli.add_arguments(verb)
     verb.set_defaults(call=cli.simulate)
     return whole

@@ -240,7 +240,7 @@ class Lock:
 
     async def acquire(self) -> None:
         """Return when the lock is ours."""
-        assert not self._held, "the handle holds the lock already"
+        assert not self._held, "this handle already holds the lock"
         while True:
             read = await self._clerk.get(self._name)
             if read.value == self._id:  # a put that may have been done was
@@ -254,7 +254,7 @@ class Lock:
 
     async def release(self) -> None:
         """Return when it is free, or another's."""
-        assert self._held, "the handle does not hold the lock"
+        assert self._held, "this handle does not hold the lock"
         while (read := await self._clerk.get(self._name)).value == self._id:
             if await self._clerk.put(self._name, "", read.version) is Err.OK:
                 break

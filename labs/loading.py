@@ -20,7 +20,7 @@ def load(name: str) -> Any:
     """
     where, colon, attribute = name.partition(":")
     if not colon:
-        raise LookupError(f"{name!r} is not module:Name, nor file.py:Name")
+        raise LookupError(f"expected module:Name or file.py:Name, got {name!r}")
     try:
         module = (
             _load_file(Path(where)) if where.endswith(".py") else importlib.import_module(where)
@@ -29,9 +29,9 @@ def load(name: str) -> Any:
         raise LookupError(f"cannot load {name!r}: {error}") from error
     except Exception as error:  # somebody else's code may raise anything while it is imported
         told = f"{type(error).__name__}: {error}"
-        raise LookupError(f"cannot load {name!r}: its import raised {told}") from error
+        raise LookupError(f"cannot load {name!r}: importing it raised {told}") from error
     if not hasattr(module, attribute):
-        raise LookupError(f"cannot load {name!r}: there is no {attribute!r} in {where}")
+        raise LookupError(f"cannot load {name!r}: {where} does not define {attribute!r}")
     return getattr(module, attribute)
 
 
@@ -40,7 +40,7 @@ def _load_file(path: Path) -> Any:
     key = f"labs.loading:{path}"  # no name that any import could mean
     if key not in sys.modules:
         spec = importlib.util.spec_from_file_location(key, path)
-        assert spec is not None and spec.loader is not None, "a .py file has a loader"
+        assert spec is not None and spec.loader is not None, "a .py file always has a loader"
         if str(path.parent) not in sys.path:
             sys.path.append(str(path.parent))
         module = sys.modules[key] = importlib.util.module_from_spec(spec)

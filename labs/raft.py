@@ -243,7 +243,9 @@ class _ServiceMachine:
         if index <= _read_snapshot(rows)[0]:
             return ()  # a newer one was received meanwhile
         value = rows.get(_command_key(index))
-        assert value is not None, f"the service cannot know command {index} yet"
+        assert value is not None, (
+            f"the snapshot includes command {index}, which has not been applied yet"
+        )
         replaced = rows.range(_command_key(0), _command_key(index + 1))
         stored = (SNAPSHOT_KEY, index.to_bytes(8, "big") + value[:8] + data)
         return [stored, *((key, None) for key, _ in replaced)]

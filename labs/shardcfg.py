@@ -78,7 +78,7 @@ class ShardConfig:
             BadGroups: no group is named, or a server that another group has.
         """
         if not groups:
-            raise BadGroups("join of no group")
+            raise BadGroups("join requires at least one group")
         if any(gid in self.groups for gid in groups):
             return False
         names = [
@@ -97,7 +97,7 @@ class ShardConfig:
             BadGroups: no group is named.
         """
         if not gids:
-            raise BadGroups("leave of no group")
+            raise BadGroups("leave requires at least one group")
         if any(gid not in self.groups for gid in gids):
             return False
         for gid in gids:
@@ -137,8 +137,12 @@ class ShardConfig:
             AssertionError: what is not so.
         """
         expected = sorted(gids)
-        assert sorted(self.groups) == expected, f"groups {sorted(self.groups)}, not {expected}"
+        assert sorted(self.groups) == expected, (
+            f"got groups {sorted(self.groups)}, wanted {expected}"
+        )
         if expected:
-            assert set(self.shards) <= set(expected), f"a shard is on no group: {self.shards}"
+            assert set(self.shards) <= set(expected), (
+                f"a shard is not assigned to a valid group: {self.shards}"
+            )
             loads = [self.shards.count(gid) for gid in expected]
             assert max(loads) - min(loads) <= 1, f"not balanced: {self.shards}"

@@ -301,7 +301,7 @@ class _NullController:
 
 
 def _never_asked() -> NoReturn:
-    raise AssertionError("a shard group asks for no configuration")
+    raise AssertionError("a shard group never requests configurations")
 
 
 class Deposed(Exception):
@@ -360,7 +360,9 @@ class GroupClerk:
                 case Status.OK | Status.GONE:
                     return reply
                 case Status.OLD:
-                    raise Deposed(f"configuration {number} is over: {reply.number} is here")
+                    raise Deposed(
+                        f"configuration {number} is superseded: the group is at {reply.number}"
+                    )
                 case Status.BEHIND:
                     missed = [change.caught_up(n) for n in range(reply.number + 1, number)]
                     request = request._replace(configs=(*map(encode_config, missed), newest))

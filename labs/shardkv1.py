@@ -110,9 +110,9 @@ class ShardCtrler:
     async def current(self) -> GroupsConfig:
         """The current configuration, as groups take it."""
         number = await self._store.get(CURRENT)
-        assert number.err is Err.OK, "init_config comes first"
+        assert number.err is Err.OK, "init_config must be called first"
         config = await self._posted(int(number.value))
-        assert config is not None, f"{number} is published and not posted"
+        assert config is not None, f"{number} was published without being posted"
         return config
 
     # Posting and publishing

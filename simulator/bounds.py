@@ -66,21 +66,26 @@ class ResourceBounds:
                 total += held
                 if held > most:
                     self._cluster.observer.broke(
-                        "B5", f"{node.name}, group {replica.gid}: {held} bytes {what}, {most} may"
+                        "B5",
+                        f"{node.name}, group {replica.gid}: {held} bytes {what}, over the "
+                        f"limit of {most}",
                     )
         memory = node.host.entry_memory
         held, most = _in_memory(node.host.replicas.values(), memory.bytes_max)
         if held > most or held != memory.used:
             self._cluster.observer.broke(
                 "B5",
-                f"{node.name}: {held} bytes of logs in memory, {most} may; counted {memory.used}",
+                f"{node.name}: the logs hold {held} bytes in memory; the limit is {most} and "
+                f"the node's own count is {memory.used}",
             )
         total += held
         for channel in node.transport.channels:
             total += channel.queued_bytes
             if channel.queued_bytes > CHANNEL_QUEUED_BYTES_MAX + BODY_BYTES_MAX:
                 self._cluster.observer.broke(
-                    "B5", f"{node.name}: {channel.queued_bytes} bytes wait in one channel"
+                    "B5",
+                    f"{node.name}: {channel.queued_bytes} bytes are queued in one channel, "
+                    "over the limit",
                 )
         self.most_queued = max(self.most_queued, total)
 
@@ -104,8 +109,8 @@ class ResourceBounds:
         if looks == LOOKS_MAX:
             self._cluster.observer.broke(
                 "B7",
-                f"{node.name} keeps {size} bytes of data on its disk; its groups {list(held)} "
-                f"never had more than {live}",
+                f"{node.name} stores {size} bytes of data on disk, but its groups {list(held)} "
+                f"never had more than {live} bytes of live data",
             )
 
 
@@ -118,10 +123,10 @@ def _queues(replica: Replica) -> Iterator[tuple[str, int, int]]:
         proposed = [size for _, size in leader._uncommitted]
         # One command alone is always taken, however large it is.
         most = config.uncommitted_bytes_max if len(proposed) > 1 else sum(proposed)
-        yield "wait for commit", leader.uncommitted_bytes, max(most, sum(proposed[:1]))
+        yield "are uncommitted", leader.uncommitted_bytes, max(most, sum(proposed[:1]))
     handed_out = [size for _, size in state._unapplied]
     last = handed_out[-1] if handed_out else 0  # the page that passed the bound
-    yield "wait to be applied", state._unapplied_bytes, config.unapplied_bytes_max + last
+    yield "are waiting to be applied", state._unapplied_bytes, config.unapplied_bytes_max + last
     # A leader goes on while the disks of others commit, and its own lags behind. How much that is
     # has its bound at the door: whoever asked waits until it is applied here, and so durable.
     begin = max(log.durable, state.commit) + 1
@@ -130,7 +135,7 @@ def _queues(replica: Replica) -> Iterator[tuple[str, int, int]]:
     window = config.inflight_bytes_max + config.append_bytes_max
     # Two bounds that a single entry may pass, however large it is.
     single = 2 * max(sizes, default=0)
-    yield "wait for the disk", sum(sizes), config.uncommitted_bytes_max + window + single
+    yield "are waiting for fsync", sum(sizes), config.uncommitted_bytes_max + window + single
 
 
 def _in_memory(replicas: Iterable[Replica], bytes_max: int) -> tuple[int, int]:

@@ -89,28 +89,28 @@ def _cut_always(put: Put) -> None:
 BUGS: Final = (
     Bug(
         name="two-votes",
-        what="a server votes again in a term in which it has voted",
+        what="a server votes twice in the same term",
         plant=_two_votes,
         faults=("second-candidate", "transfer"),
         seed=61,
     ),
     Bug(
         name="half",
-        what="an entry counts as committed once half of the servers have it",
+        what="the leader commits an entry that only half of the servers have",
         plant=_half_is_enough,
         faults=("partition", "isolate", "crash"),
         seed=5,
     ),
     Bug(
         name="stale-reads",
-        what="a leader answers reads without asking a majority whether it still leads",
+        what="the leader serves reads without confirming its leadership with a quorum",
         plant=_stale_reads,
         faults=("partition", "isolate"),
         seed=4,
     ),
     Bug(
         name="cut-always",
-        what="a follower cuts its log at each append, also where nothing conflicts",
+        what="a follower truncates its log on every AppendEntries, even without a conflict",
         plant=_cut_always,
         faults=("reordering", "duplication", "delay", "loss"),
         seed=1,

@@ -106,7 +106,7 @@ class SnapshotInvariants:
     def sent(self, node: str, replica: Replica, first: SnapshotChunk) -> None:
         """The first chunk of a snapshot leaves, in the step in which the snapshot was taken."""
         if first.meta.last.index == replica.applied:  # else it is repeated, some time later
-            self.seen(node, replica, "gives out")
+            self.seen(node, replica, "sent")
 
     def seen(self, node: str, replica: Replica, does: str) -> None:
         """A replica gives out its state, or has installed it: at one index there is one state."""
@@ -117,5 +117,6 @@ class SnapshotInvariants:
         if known != here:
             self._observer.broke(
                 "R13",
-                f"group {self._gid}: {node} {does} another state at {index} than {other} had",
+                f"group {self._gid}: {node} {does} a snapshot at index {index} that differs "
+                f"from the state of {other}",
             )

@@ -275,26 +275,31 @@ class RaftInvariants:
         if self._picture is not None:
             self._picture.started(self.observer.now(), name, core._state)
         if not (durable.exists):
-            self._broke("R18", f"{name} starts a replica that it never stored")
+            self._broke("R18", f"{name} started a replica that it never persisted")
         if (core.term, core.vote) != durable.hard_state:
             self._broke(
                 "R18",
-                f"{name} starts with {(core.term, core.vote)}, it had synced {durable.hard_state}",
+                f"{name} started with term and vote {(core.term, core.vote)}, but had synced "
+                f"{durable.hard_state}",
             )
         if not (log.start == durable.start.meta and log.last == durable.tail.last):
             self._broke(
                 "R18",
-                f"{name} starts with {log.start.last}..{log.last}, it had synced "
+                f"{name} started with log {log.start.last}..{log.last}, but had synced "
                 f"{durable.start.meta.last}..{durable.tail.last}",
             )
         for index in range(log.first, log.last.index + 1):
             if durable.term_at(index) != log.term(Index(index)):
-                self._broke("R18", f"{name} loads another entry {index} than it had synced")
+                self._broke(
+                    "R18", f"{name} loaded entry {index} with a different term than it had synced"
+                )
         hi = Index(log.last.index + 1)
         for entry in log.slice(log.first, hi, PAGE_BYTES) if hi > log.first else ():
             known = self._entries.get((entry.index, entry.term))
             if known is not None and known[1] != (entry.kind, entry.data):
-                self._broke("R18", f"{name} loads {entry.id} with other content than it had synced")
+                self._broke(
+                    "R18", f"{name} loaded {entry.id} with different content than it had synced"
+                )
 
     def stopped(self, name: str) -> None:
         """A replica is gone until its node starts again."""
@@ -369,12 +374,14 @@ class RaftInvariants:
             else:
                 start = decode_start(self.gid, value)
                 if not (start.meta.last.index >= durable.start.meta.last.index):
-                    self._broke("R7", f"{node}: its log's start falls to {start.meta.last}")
+                    self._broke(
+                        "R7", f"{node}: the start of the log moved back to {start.meta.last}"
+                    )
                 if not (start.meta.last.index <= durable.applied):
                     self._broke(
                         "R7",
-                        f"{node}: its log is cut at {start.meta.last}, durably applied is "
-                        f"{durable.applied}",
+                        f"{node}: the log was compacted up to {start.meta.last}, but the "
+                        f"durable applied index is {durable.applied}",
                     )
                 held = durable.term_at(start.meta.last.index)
                 if held not in (None, start.meta.last.term):
@@ -396,7 +403,9 @@ class RaftInvariants:
                     progress.applied.index >= durable.applied
                     or progress.incarnation != durable.incarnation
                 ):
-                    self._broke("R7", f"{node}: durably applied falls to {progress.applied}")
+                    self._broke(
+                        "R7", f"{node}: the durable applied index decreased to {progress.applied}"
+                    )
                 durable.applied = progress.applied.index
                 durable.incarnation = progress.incarnation
 
@@ -408,15 +417,19 @@ class RaftInvariants:
         if vow.replica > durable.vow_of:  # a later replica of the group on this node
             durable.vow_of, durable.vow = vow.replica, NO_STATE
         if not (vow.hard_state.term >= durable.vow.term):
-            self._broke("R12", f"{node}: its promise {durable.vow} becomes {vow.hard_state}")
+            self._broke(
+                "R12",
+                f"{node}: the term in the promise file decreased from {durable.vow} to "
+                f"{vow.hard_state}",
+            )
         durable.vow = vow.hard_state
 
     def _vote_durable(self, node: str, durable: _Durable, new: HardState) -> None:
         old = durable.hard_state
         if not (new.term >= old.term):
-            self._broke("R12", f"{node}: {old} becomes {new}")
+            self._broke("R12", f"{node}: the durable term decreased from {old} to {new}")
         if new.term == old.term and old.vote not in (NO_REPLICA, new.vote):
-            self._broke("R2", f"{node}: its vote {old} becomes {new}")
+            self._broke("R2", f"{node}: the durable vote changed from {old} to {new}")
         durable.hard_state = new
 
     def _entry_durable(
@@ -432,7 +445,7 @@ class RaftInvariants:
                 else durable.entries.get(index - 1)
             )
             if previous is None:
-                self._broke("R3", f"{node}: stores {index} without what is before it")
+                self._broke("R3", f"{node}: stored entry {index} without the preceding entry")
                 return
             proven = self._proven.get(index)
             if proven is not None and proven[0] == value and proven[1] == previous:
@@ -445,9 +458,7 @@ class RaftInvariants:
         if before is None or before[0] == term or index <= durable.start.meta.last.index:
             return
         if index < len(self._canonical) and self._canonical[index][0] == before[0]:
-            self._broke(
-                "R8", f"{node}: loses entry {index} of term {before[0]}, which was committed"
-            )
+            self._broke("R8", f"{node}: lost committed entry {index} of term {before[0]}")
         self.observer.probe("uncommitted tail overwritten")
 
     def _prove(
@@ -461,8 +472,8 @@ class RaftInvariants:
         if known != content:
             self._broke(
                 "R3",
-                f"{node}: entry {index} of term {entry.term} differs from another node's, or "
-                f"follows an entry of term {previous[0]} instead of {known[0]}",
+                f"{node}: entry {index} of term {entry.term} differs from the same entry on "
+                f"another node, or follows an entry of term {previous[0]} instead of {known[0]}",
             )
         return entry.term, chain
 
@@ -497,11 +508,11 @@ class RaftInvariants:
             if term > durable.hard_state.term or term > durable.vow.term:
                 self._broke(
                     "R9",
-                    f"{node} shows term {message.term}, synced is {durable.hard_state}, promised "
-                    f"{durable.vow}: {message!r:.200}",
+                    f"{node} sent term {message.term}, but has synced {durable.hard_state} and "
+                    f"its promise file holds {durable.vow}: {message!r:.200}",
                 )
             if term > now:
-                self._broke("R17", f"{node} of term {now} says {message!r}")
+                self._broke("R17", f"{node} is in term {now} but sent {message!r}")
         if self.observer.wire:
             to = self._nodes.get(message.target) or _node_of(life, message.target)
             self.observer.tell_wire(f"g{self.gid} {node}->{to} {message_text(message)}")
@@ -510,12 +521,14 @@ class RaftInvariants:
         elif kind is Heartbeat or kind is AppendEntries:
             leads_now = term == now and state.role is Role.LEADER
             if not (leads_now or self.leaders.get(term) == node):
-                self._broke("R17", f"{node} does not lead term {term} and says {message!r:.200}")
+                self._broke(
+                    "R17", f"{node} is not the leader of term {term} but sent {message!r:.200}"
+                )
             if kind is AppendEntries and leads_now:
                 progress = life.replica.core.progress.get(message.target)
                 if progress is not None and not self._in_window(life, progress):
-                    told = f"{len(progress.flights)} messages of {progress.flight_bytes} bytes"
-                    self._broke("B3", f"{node} has {told} under way to {progress.id}")
+                    told = f"{len(progress.flights)} messages ({progress.flight_bytes} bytes)"
+                    self._broke("B3", f"{node} has {told} in flight to {progress.id}")
         elif isinstance(message, AppendReply) and message.rejected == 0:
             self._check_acknowledgement(node, durable, message)
         elif kind is not AppendReply:
@@ -526,7 +539,10 @@ class RaftInvariants:
         where it says less than what was acknowledged, and that is never cut."""
         held = max(durable.tail.last.index, durable.start.meta.last.index)
         if last > held + durable.cut_by:
-            self._broke("R9", f"{node} claims entries up to {last}, it has {held} durable")
+            self._broke(
+                "R9",
+                f"{node} reported entries up to {last}, but its log is durable only up to {held}",
+            )
 
     def _in_window(self, life: _Incarnation, progress: Progress) -> bool:
         """Below the bound one message more is sent: a whole one, or a single entry of any size."""
@@ -543,7 +559,11 @@ class RaftInvariants:
         streams = self._streams.setdefault(key, {})
         streams[chunk.stream] = None
         if len(streams) > STREAMS_MAX:
-            self._broke("L11", f"{node} sends {chunk.target} the snapshot at {key[1]} once more")
+            self._broke(
+                "L11",
+                f"{node} sent the snapshot at index {key[1]} to replica {chunk.target} too "
+                "many times",
+            )
 
     def _check_promise(self, node: str, durable: _Durable, message: AnyMessage) -> None:
         match message:
@@ -556,7 +576,9 @@ class RaftInvariants:
                     and (durable.vow == voted or durable.vow.term > message.term)
                 ):
                     self._broke(
-                        "R9", f"{node} campaigns with {durable.hard_state} on disk: {message!r}"
+                        "R9",
+                        f"{node} requested votes with only {durable.hard_state} on disk: "
+                        f"{message!r}",
                     )
             case VoteReply(pre=True, granted=False):
                 self.probes.refuses_to_hear(self._lives[node].replica)
@@ -568,7 +590,9 @@ class RaftInvariants:
                 # A newer term may have come since; the vote in this one was durable then (R2).
                 if not (durable.hard_state == voted or durable.hard_state.term > message.term):
                     self._broke(
-                        "R9", f"{node} grants a vote with {durable.hard_state} on disk: {message!r}"
+                        "R9",
+                        f"{node} granted a vote with only {durable.hard_state} on disk: "
+                        f"{message!r}",
                     )
 
     def _check_acknowledgement(self, node: str, durable: _Durable, message: AppendReply) -> None:
@@ -584,7 +608,9 @@ class RaftInvariants:
         replaced = durable.hard_state.term > message.term
         if not (term is not None or replaced):
             self._broke(
-                "R9", f"{node} acknowledges {match} and has synced {start}..{durable.tail.last}"
+                "R9",
+                f"{node} acknowledged index {match}, but has synced only "
+                f"{start}..{durable.tail.last}",
             )
         leader = self.leaders.get(message.term)
         life = self._lives.get(leader) if leader is not None else None
@@ -595,8 +621,8 @@ class RaftInvariants:
         if life.state.term == message.term and in_log and log.term(match) != term:
             self._broke(
                 "R9",
-                f"{node} acknowledges {match} with an entry of term {term}, the leader "
-                f"{leader} has one of term {log.term(match)}",
+                f"{node} acknowledged index {match} with an entry of term {term}, but the "
+                f"entry on leader {leader} has term {log.term(match)}",
             )
 
     # What is decided
@@ -636,20 +662,22 @@ class RaftInvariants:
         installing = log.durable < start
         if not (start <= commit and applied <= commit <= last and (start <= applied or installing)):
             self._broke(
-                "R7", f"{node}: start {start}, applied {applied}, commit {commit}, last {last}"
+                "R7",
+                f"{node}: indexes are out of order: start {start}, applied {applied}, commit "
+                f"{commit}, last {last}",
             )
         if applied < life.applied:
-            self._broke("R7", f"{node}: applied falls to {applied}")
+            self._broke("R7", f"{node}: the applied index decreased to {applied}")
         life.applied = applied
         if commit < life.commit:
-            self._broke("R7", f"{node}: commit falls to {commit}")
+            self._broke("R7", f"{node}: the commit index decreased to {commit}")
         elif commit > life.commit:
             self._look_at_commit(node, life, leads, proposed)
             life.commit = commit
 
     def _deposed(self, node: str, life: _Incarnation) -> None:
         core = life.replica.core
-        self.observer.tell(f"g{self.gid} {node} leads no more term={life.led}")
+        self.observer.tell(f"g{self.gid} {node} steps down term={life.led}")
         if life.last.index > core.commit:
             self.observer.probe("leader deposed with uncommitted tail")
         if core.term == life.led:
@@ -666,7 +694,7 @@ class RaftInvariants:
         if life.led != term:
             other = self.leaders.get(term)
             if other is not None:
-                self._broke("R1", f"{node} leads term {term}, which {other} has led already")
+                self._broke("R1", f"{node} leads term {term}, which {other} has already led")
             self.leaders[term] = node
             self.probes.leads(term, life.replica.id)
             self.observer.tell(f"g{self.gid} {node} leads term={term} last={last.index}")
@@ -677,7 +705,9 @@ class RaftInvariants:
                 life.last.index < log.start.last.index or log.holds(life.last)
             )
             if not (kept):
-                self._broke("R4", f"{node} leads term {term} and replaces its own {life.last}")
+                self._broke(
+                    "R4", f"{node} overwrote {life.last} in its own log while leading term {term}"
+                )
         life.last = last
         if log.memberships[-1][0] != life.members_at:
             self._look_at_members(node, life)
@@ -696,22 +726,24 @@ class RaftInvariants:
         if proposed_here and log.term(core.commit) != core.term:
             self._broke(
                 "R11",
-                f"{node} changes members at {at} in term {core.term}, and has committed only "
-                f"{log.id_at(core.commit)}",
+                f"{node} proposed a membership change at index {at} in term {core.term}, but "
+                f"has committed only up to {log.id_at(core.commit)}",
             )
         # A leader of a group that was restarted does not know yet what had been committed.
         committed = max(core.commit, len(self._canonical) - 1)
         open_ = [index for index, _ in log.memberships if index > committed]
         if not (len(open_) <= 1):
-            self._broke("R11", f"{node}: uncommitted changes of members at {open_}")
+            self._broke(
+                "R11", f"{node}: multiple uncommitted membership changes, at indexes {open_}"
+            )
         for (_, before), (index, after) in pairwise(log.memberships):
             if index == self._reborn_at:
                 continue  # that is what a recovery does
             if not (not before.voters or quorums_meet(before, after)):
                 self._broke(
                     "R11",
-                    f"{node}: a majority of {VoterConfig.of(before)} and one of "
-                    f"{VoterConfig.of(after)}, at {index}, need not meet",
+                    f"{node}: the quorums of {VoterConfig.of(before)} and of "
+                    f"{VoterConfig.of(after)}, at index {index}, do not always intersect",
                 )
 
     def _look_at_transfer(self, node: str, life: _Incarnation, target: ReplicaId) -> None:
@@ -725,7 +757,9 @@ class RaftInvariants:
             # It is given up when the leader's next timer rings.
             longest = core.config.election_seconds_max + core.config.heartbeat_seconds
             if not (lasted <= longest):
-                self._broke("R16", f"{node}: a transfer lasts {lasted:.3f} s")
+                self._broke(
+                    "R16", f"{node}: a leadership transfer has been pending for {lasted:.3f} s"
+                )
 
     def _look_at_victory(self, node: str, life: _Incarnation) -> None:
         """R5: by R3 it is enough that the last entry committed in an earlier term is there."""
@@ -737,8 +771,8 @@ class RaftInvariants:
         if not (core.log.holds(entry)):
             self._broke(
                 "R5",
-                f"{node} leads term {core.term} with a log up to {core.log.last}, without the "
-                f"committed {entry}",
+                f"{node} became leader of term {core.term} with a log up to {core.log.last}, "
+                f"which lacks the committed {entry}",
             )
 
     def _look_at_commit(self, node: str, life: _Incarnation, leads: bool, proposed: bool) -> None:
@@ -752,7 +786,7 @@ class RaftInvariants:
             if log.term(lo) != term:
                 self.observer.probe("entry of an old term committed with a new one")
             if log.term(commit) != term:
-                self._broke("R10", f"{node} leads term {term} and commits {log.id_at(commit)}")
+                self._broke("R10", f"{node} leads term {term} but committed {log.id_at(commit)}")
             memberships = [log.membership]
             if proposed and log.membership_index > commit:
                 # In this turn, after the commit was counted by the one before.
@@ -760,7 +794,9 @@ class RaftInvariants:
             holds = partial(self._holds, commit, term)
             agreed = max(VoterConfig.of(one).committed(holds) for one in memberships)
             if not (agreed >= commit):
-                self._broke("R10", f"{node} commits {commit}, which no majority holds durably")
+                self._broke(
+                    "R10", f"{node} committed index {commit}, which is not durable on a majority"
+                )
         canonical = self._canonical
         known = len(canonical)
         # All that is new, and the last of what is known: by R3 that covers what is before it.
@@ -772,8 +808,8 @@ class RaftInvariants:
                 if canonical[index] != content:
                     self._broke(
                         "R6",
-                        f"{node} commits another entry {EntryId(index, entry_term)} than "
-                        f"{canonical[index][0]}",
+                        f"{node} committed {EntryId(index, entry_term)}, but a different entry "
+                        f"of term {canonical[index][0]} was already committed at that index",
                     )
             elif index == len(canonical):
                 canonical.append(content)
@@ -796,7 +832,7 @@ class RaftInvariants:
         self.probes.installed()
         life = self._lives.get(node)
         if life is not None:
-            self.snapshots.seen(node, life.replica, "has installed")
+            self.snapshots.seen(node, life.replica, "installed")
 
     def _applied(self, node: str, entries: Sequence[Entry]) -> None:
         life = self._lives.get(node)
@@ -804,13 +840,13 @@ class RaftInvariants:
         next_ = entries[0].index if life is None else Index(life.replica.applied + 1)
         for index, term, kind, data in entries:
             if index != next_:
-                self._broke("R6", f"{node} applies {index} at {next_ - 1}")
+                self._broke("R6", f"{node} applied index {index} directly after index {next_ - 1}")
             if index < len(canonical) and canonical[index] != (term, (kind, data)):
                 what = EntryId(index, term)
-                self._broke("R6", f"{node} applies another entry {what} than was committed")
+                self._broke("R6", f"{node} applied {what}, which differs from the committed entry")
             if durable.term_at(index) != term:
                 what = EntryId(index, term)
-                self._broke("R9", f"{node} applies {what} before it is durable there")
+                self._broke("R9", f"{node} applied {what} before it was durable locally")
             next_ = Index(index + 1)
 
 

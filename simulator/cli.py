@@ -78,118 +78,129 @@ class Result:
 def add_arguments(verb: argparse.ArgumentParser) -> None:
     """The flags of the verb."""
     usual = ScenarioConfig()
-    verb.add_argument("--seed", help="play this one run (1 by default)")
+    verb.add_argument("--seed", help="run a single seed (default: 1)")
     verb.add_argument(
-        "--seeds", metavar="A..B", type=_seeds, help="play a campaign: each seed from A to B"
+        "--seeds", metavar="A..B", type=_seeds, help="run a campaign of every seed from A to B"
     )
     verb.add_argument(
-        "--fresh", action="store_true", help="play a campaign of seeds drawn from the commit's hash"
+        "--fresh",
+        action="store_true",
+        help="run a campaign of seeds derived from the current commit hash",
     )
     verb.add_argument(
         "--corpus",
         type=Path,
         metavar="FILE",
-        help="play a campaign of seeds that were kept in a file",
+        help="run a campaign of the regression seeds listed in FILE",
     )
     verb.add_argument(
         "--budget",
         type=_seconds,
         metavar="SECONDS",
-        help="begin no further run after this many real seconds",
+        help="start no new runs after this many seconds of wall-clock time",
     )
     verb.add_argument(
-        "--jobs", type=_count(JOBS_MAX), default=1, help="processes that run at the same time"
+        "--jobs", type=_count(JOBS_MAX), default=1, help="number of parallel processes (default: 1)"
     )
     verb.add_argument(
-        "--seconds", type=_seconds, help=f"simulated time with faults ({usual.seconds:g})"
+        "--seconds",
+        type=_seconds,
+        help=f"simulated seconds of fault injection (default: {usual.seconds:g})",
     )
-    verb.add_argument("--minutes", type=_seconds, help="the same in minutes")
+    verb.add_argument("--minutes", type=_seconds, help="like --seconds, but in minutes")
     verb.add_argument(
         "--topology",
         choices=list(WEIGHTS),
-        help="who holds what (simulator/topology.py); drawn by default",
+        help="cluster layout, see simulator/topology.py (default: chosen by the seed)",
     )
     verb.add_argument(
-        "--nodes", type=_count(NODES_MAX), help="how many nodes, instead of a topology"
+        "--nodes", type=_count(NODES_MAX), help="number of nodes; overrides --topology"
     )
     verb.add_argument(
         "--groups",
         type=_count(GROUPS_MAX),
-        help=f"how many groups beside the controller, instead of a topology ({usual.groups})",
+        help="number of groups besides the controller, instead of a topology (default: "
+        f"{usual.groups})",
     )
     verb.add_argument(
         "--clients",
         type=_count(CLIENTS_MAX),
         default=usual.workload.clients,
-        help=f"clients that ask at the same time ({usual.workload.clients})",
+        help=f"number of concurrent clients (default: {usual.workload.clients})",
     )
     verb.add_argument(
         "--faults",
         type=_faults,
         metavar="A,B",
-        help=f"these kinds of fault instead of the seed's, or none: {', '.join(KINDS)}",
+        help="fault types to inject instead of those chosen by the seed, or none. Choices: "
+        f"{', '.join(KINDS)}",
     )
     verb.add_argument(
         "--also",
         type=_faults,
         default=(),
         metavar="A,B",
-        help="kinds besides those of the seed. One at most of death (nodes are gone for good, the "
-        "cluster mends itself), bereft (a group has no majority any more, and goes on from what is "
-        "left: ctl recover) and extinct (nothing is left of a group, and it is given up: "
-        "ctl abandon)",
+        help="fault types to inject in addition to those chosen by the seed. At most one "
+        "of: death (nodes are lost permanently and the cluster repairs itself), "
+        "bereft (a group loses its quorum and is recovered with ctl recover), extinct "
+        "(a group loses all replicas and is abandoned with ctl abandon) and kept "
+        "(hinted handoff under partitions)",
     )
     verb.add_argument(
         "--bug",
         choices=list(NAMES),
-        help="plant a mistake into Raft, to show what comes of it: "
+        help="inject a known bug into Raft to see how it is detected. "
         + "; ".join(f"{bug.name}: {bug.what}" for bug in BUGS),
     )
     verb.add_argument(
         "--as-built",
         action="store_true",
-        help="put nothing into the sources: a compiled build (make fast) tells the same story then",
+        help="disable faults and knobs that patch the code, so that a compiled build (make "
+        "fast) produces the same trace",
     )
     verb.add_argument(
         "--trace",
         metavar="FILE",
-        help="write what happens, a line of text for each event",
+        help="write the event trace to FILE, one line per event",
     )
     verb.add_argument(
         "--history",
         metavar="FILE",
-        help="write what clients saw, a line of JSON for each operation",
+        help="write the client history to FILE, one line of JSON per operation",
     )
     verb.add_argument(
         "--transactions",
         metavar="FILE.edn",
-        help="write what clients saw of transactions, as Jepsen does: for Elle (elle-cli)",
+        help="write the transaction history in Jepsen's format, for the Elle checker (elle-cli)",
     )
     verb.add_argument(
         "--page",
         metavar="FILE",
-        help="draw the run on this page, even if it was right; a failed run leaves one in any "
-        "case, in labs-pages/",
+        help="write an HTML visualization to FILE even if the run passes; a failed run "
+        "always writes one, by default to labs-pages/",
     )
     verb.add_argument(
         "--shrink-seconds",
         type=_seconds,
         default=SHRINK_SECONDS,
-        help="real time to look for a smaller run that fails alike; 0: none",
+        help="wall-clock seconds to spend shrinking a failure to a smaller run that "
+        "violates the same invariant; 0 disables shrinking",
     )
 
 
 def _seeds(text: str) -> range:
     first, _, last = text.partition("..")
     if not (first.isdigit() and last.isdigit() and int(first) <= int(last)):
-        raise argparse.ArgumentTypeError("two numbers, as 1..200")
+        raise argparse.ArgumentTypeError("expected a range of seeds, such as 1..200")
     return range(int(first), int(last) + 1)
 
 
 def _count(most: int) -> Callable[[str], int]:
     def count(text: str) -> int:
         if not (text.isdigit() and 1 <= int(text) <= most):
-            raise argparse.ArgumentTypeError(f"a number from 1 to {most}, not {text!r:.40}")
+            raise argparse.ArgumentTypeError(
+                f"expected a number from 1 to {most}, got {text!r:.40}"
+            )
         return int(text)
 
     return count
@@ -201,7 +212,9 @@ def _seconds(text: str) -> float:
     except ValueError:
         number = nan
     if not 0 <= number < inf:
-        raise argparse.ArgumentTypeError(f"a number, 0 or more, not {text!r:.40}")
+        raise argparse.ArgumentTypeError(
+            f"expected a number that is 0 or greater, got {text!r:.40}"
+        )
     return number
 
 
@@ -209,7 +222,7 @@ def _faults(text: str) -> tuple[str, ...]:
     kinds = tuple(kind.strip() for kind in text.split(",") if kind.strip() not in ("", "none"))
     if unknown := [kind for kind in kinds if kind not in KINDS]:
         raise argparse.ArgumentTypeError(
-            f"no such kind: {unknown[0]}; there are {', '.join(KINDS)}"
+            f"unknown fault type {unknown[0]}; choose from {', '.join(KINDS)}"
         )
     return kinds
 
@@ -245,7 +258,10 @@ def simulate(arguments: argparse.Namespace) -> int:
         if getattr(arguments, name) is not None
     ]
     if given:
-        sys.stderr.write(f"labs simulate: --{given[0]} is for one run, not for a campaign\n")
+        sys.stderr.write(
+            f"labs simulate: --{given[0]} applies to a single run and cannot be used with a "
+            "campaign\n"
+        )
         return 2
     return _Campaign(chain(runs, ((seed, config) for seed in seeds)), config, arguments).run()
 
@@ -333,16 +349,17 @@ def _one(seed: int | str, config: ScenarioConfig, arguments: argparse.Namespace)
         return 1
     assert outcome is not None
     _say(
-        f"seed {seed}: right. {outcome.acknowledged} acknowledged, {outcome.unknown} unknown, "
-        f"{outcome.refused} refused, {outcome.hand_overs} hand-overs, {outcome.configs} "
-        f"configurations, {outcome.crashes} crashes; at rest {outcome.rest_seconds:.1f} s after "
-        f"healing"
+        f"seed {seed}: passed. {outcome.acknowledged} acknowledged, {outcome.unknown} unknown, "
+        f"{outcome.refused} failed, {outcome.hand_overs} shard handoffs, {outcome.configs} "
+        f"configurations, {outcome.crashes} crashes; converged {outcome.rest_seconds:.1f} s "
+        "after healing"
     )
     _say(f"  {outcome.topology}, faults: {', '.join(outcome.faults) or 'none'}")
     _say(f"  probes: {_probes(outcome.probes)}")
     _say(
-        f"  story {outcome.story_hash}; {outcome.seconds:.1f} simulated s, "
-        f"{outcome.events} events, {took:.1f} s of one core: {outcome.seconds / took:.0f} x"
+        f"  trace hash {outcome.story_hash}; {outcome.seconds:.1f} s simulated, "
+        f"{outcome.events} events, {took:.1f} s of CPU time ({outcome.seconds / took:.0f}x "
+        "real time)"
     )
     if arguments.page is not None:
         _say(f"  page: {_draw(recorder, seed, config, None, arguments.page)}")
@@ -412,18 +429,18 @@ def _tell_failure(
     page: str,
 ) -> None:
     faults = drawn_faults(seed) if config.faults is None else config.faults
-    _say(f"seed {seed}: BROKEN {text}")
+    _say(f"seed {seed}: FAILED {text}")
     if config.bug is not None:
-        _say(f"  planted: {NAMES[config.bug].what}")
+        _say(f"  injected bug: {NAMES[config.bug].what}")
     if invariant in MEANINGS:
-        _say("  the rule: {} ({})".format(*MEANINGS[invariant]))
+        _say("  invariant: {} ({})".format(*MEANINGS[invariant]))
     elif invariant in INVARIANTS:
-        _say(f"  the rule: {INVARIANTS[invariant]}")
+        _say(f"  invariant: {INVARIANTS[invariant]}")
     _say(f"  commit {commit()}, faults: {', '.join(faults) or 'none'}")
-    _say("  the last events:")
+    _say("  last events:")
     for line in last:
         _say(f"    {line[:300]}")
-    _say(f"  again: {_again(seed, config, invariant)}")
+    _say(f"  replay: {_again(seed, config, invariant)}")
     if page:
         _say(f"  page: {page}")
 
@@ -453,7 +470,7 @@ def _shrink(seed: int | str, config: ScenarioConfig, invariant: str, budget: flo
         else:
             break
     if tries:
-        _say(f"  shrunk, in {tries} tries: {_again(seed, smallest, invariant)}")
+        _say(f"  shrunk after {tries} attempts: {_again(seed, smallest, invariant)}")
         if page := _page_of(seed, smallest):
             _say(f"  page: {page}")
 
@@ -512,7 +529,7 @@ def _run_quietly(seed: int | str, config: ScenarioConfig) -> Result:
     if isinstance(seed, int) and seed % AGAIN_EVERY == 0:
         told = _told(seed, config)
         if told != outcome.story_hash:
-            text = f"H2: two runs tell {outcome.story_hash} and {told}"
+            text = f"H2: two runs of the same seed differ: {outcome.story_hash} and {told}"
             return Result(seed, config, None, text, "H2", (), took)
     return Result(seed, config, outcome, "", "", (), took)
 
@@ -611,19 +628,19 @@ class _Campaign:
     def _tell(self, took: float) -> None:
         _say(f"probes: {_probes(self._probes)}")
         if (unvisited := missing(self._probes)) and not self._config.also:
-            _say(f"never visited, of {len(REQUIRED_PROBES)}: {', '.join(unvisited)}")
+            _say(f"probes never hit (of {len(REQUIRED_PROBES)}): {', '.join(unvisited)}")
         if lacks := self._lacks():
-            _say(f"so many seeds must visit these: {', '.join(lacks)}")
+            _say(f"a campaign of this size must hit these probes: {', '.join(lacks)}")
         cpu = max(self._cpu, 1e-9)
         _say(
             f"{self._done} seeds in {took:.1f} s: {self._done / took:.2f} seeds/s, "
-            f"{self._events / cpu:.0f} events/s and core, {self._simulated / 60:.1f} simulated "
-            f"minutes, {self._simulated / cpu:.0f} simulated s per s and core"
+            f"{self._events / cpu:.0f} events per CPU second, {self._simulated / 60:.1f} "
+            f"simulated minutes, {self._simulated / cpu:.0f} simulated seconds per CPU second"
         )
         told = " ".join(f"{seed}:{story}" for seed, story in sorted(self._stories))
         _say(f"stories {hashlib.sha256(told.encode()).hexdigest()[:16]}")  # H2: of any --jobs
         for result in self._failed[:1]:
             shrink_seconds = self._arguments.shrink_seconds
             _shrink(result.seed, result.config, result.invariant, shrink_seconds)
-        verdict = f"{len(self._failed)} FAILED" if self._failed else "all right"
-        _say(f"{verdict}{', but probes were not visited' if self._lacks() else ''}")
+        verdict = f"{len(self._failed)} FAILED" if self._failed else "all passed"
+        _say(f"{verdict}{', but required probes were not hit' if self._lacks() else ''}")

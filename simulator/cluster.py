@@ -108,7 +108,7 @@ class SimCluster:
     def _mistaken(self, node: Address, method: str, error: Exception) -> None:
         """H1: whoever asked hears that the server failed; that must never be why."""
         if not isinstance(error, DiskFailed):  # then the node ends
-            self.observer.broke("H1", f"{node}: the handler of {method} failed: {error!r}")
+            self.observer.broke("H1", f"{node}: the handler for {method} failed: {error!r}")
 
     @property
     def controller(self) -> GroupId:
@@ -137,7 +137,9 @@ class SimCluster:
         """A group that lost its majority goes on from a survivor with this log, as another one."""
         self.watchers[gid], agreed = self.watchers[gid].reborn(log)
         self.uuids[gid] = uuid
-        self.observer.tell(f"g{gid} is born again from entry {log.last.index}, agreed {agreed}")
+        self.observer.tell(
+            f"g{gid} is recovered from entry {log.last.index}, committed prefix {agreed}"
+        )
         if gid != CONTROLLER:
             self.oracle.memory.recall(gid, agreed, log.last.index)
 

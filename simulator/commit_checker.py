@@ -33,18 +33,18 @@ def find_violation(
     code, values = expected(checks, [w for part in command.parts for w in part.writes], before)
     if answer.code is not Code.OK:
         if before != after:
-            return "it is refused, and has changed a row"
+            return "the transaction was rejected but modified a key"
         if answer.code in REFUSALS and answer.code is not code:
-            return f"it is refused, where {code.name} belongs"
+            return f"the transaction was rejected, but the expected result is {code.name}"
         return ""
     if code is not Code.OK:
-        return f"it is done, where {code.name} belongs"
+        return f"the transaction committed, but the expected result is {code.name}"
     found = {key: value for key, (value, _) in after.items()}
     if found != values:
-        return f"it leaves {found}, where {values} belongs"
+        return f"the transaction left {found}, expected {values}"
     for key, (value, version) in after.items():
         if value is not None and value != before[key][0] and version <= before[key][1]:
-            return f"{key!r} has another value, and no higher version"
+            return f"the value of {key!r} changed, but its version did not increase"
     return ""
 
 

@@ -102,8 +102,9 @@ class ConvergenceChecker:
             if self._loop.time() > until:
                 raise InvariantBroken(
                     invariant,
-                    f"{what} is not so {self._loop.time() - self._healed:.1f} s after healing "
-                    f"({times} E are {times * self._longest:g} s):\n{picture(self._cluster)}",
+                    f"expected {what}, but the condition does not hold "
+                    f"{self._loop.time() - self._healed:.1f} s after healing ({times} E = "
+                    f"{times * self._longest:g} s):\n{picture(self._cluster)}",
                 )
             await asyncio.sleep(POLL_SECONDS)
 
@@ -116,18 +117,22 @@ class ConvergenceChecker:
         until = self._healed + self.answer_seconds
         await asyncio.gather(*[self._read_all(client, until) for client in range(self._clients)])
         transactions = cluster.oracle.transactions.map
-        await self._within("X6", UNLOCKED_E, "no key locked", lambda: not transactions.parts)
-        await self._within("X6", CLEAN_E, "nothing to settle", lambda: not transactions.left())
+        await self._within(
+            "X6", UNLOCKED_E, "all transaction locks to be released", lambda: not transactions.parts
+        )
+        await self._within(
+            "X6", CLEAN_E, "all transactions to be resolved", lambda: not transactions.left()
+        )
         await self._converge()
         took = self._loop.time() - self._healed
-        await self._within("L6", CLEAN_E, "no garbage", self._clean)
+        await self._within("L6", CLEAN_E, "all garbage to be collected", self._clean)
         worth = compaction.log_entries_max // WORTH  # less than that is not cut
         bound = max(compaction.log_entries_max, compaction.keep_entries + worth)
         await self._within(
-            "B1", CLEAN_E, f"every log at {bound} entries or fewer", lambda: self._short(bound)
+            "B1", CLEAN_E, f"every log to have at most {bound} entries", lambda: self._short(bound)
         )
-        await self._within("B2", CLEAN_E, "everything committed", self._all_committed)
-        await self._within("B7", CLEAN_E, "nothing needless on a disk", self._tidy)
+        await self._within("B2", CLEAN_E, "all proposals to be committed", self._all_committed)
+        await self._within("B7", CLEAN_E, "no orphan keys on any disk", self._tidy)
         config = await self.newest()
         self._check_at_rest(config)
         return took
@@ -135,17 +140,22 @@ class ConvergenceChecker:
     async def _converge(self) -> None:
         cluster = self._cluster
         number = (await self.newest()).number
-        await self._within("L4", MIGRATED_E, "at rest", lambda: cluster.quiet(number))
+        await self._within(
+            "L4", MIGRATED_E, "all shard migrations to be complete", lambda: cluster.quiet(number)
+        )
         if cluster.heal is not None:
             await self._within(
-                "L13", CONVERGED_E, "every group whole", lambda: not missing(cluster)
+                "L13",
+                CONVERGED_E,
+                "every group to be fully replicated",
+                lambda: not missing(cluster),
             )
         await self._within(
-            "L5", CONVERGED_E, "no change of members under way",
+            "L5", CONVERGED_E, "no membership change in progress",
             lambda: all(map(cluster.settled, self._gids)),
         )  # fmt: skip
         await self._within(
-            "L3", CONVERGED_E, "every replica at its leader's end",
+            "L3", CONVERGED_E, "every replica to be caught up with its leader",
             lambda: all(map(cluster.converged, self._gids)),
         )  # fmt: skip
 
@@ -163,7 +173,8 @@ class ConvergenceChecker:
                 if not asked.happened:
                     raise InvariantBroken(
                         "L2",
-                        f"a healed cluster does not answer: {asked}\n{picture(self._cluster)}",
+                        f"the cluster does not respond after healing: {asked}\n"
+                        f"{picture(self._cluster)}",
                     )
 
     async def newest(self) -> ShardConfig:
@@ -171,7 +182,8 @@ class ConvergenceChecker:
             return (await self._admin.newest(timeout=self.answer_seconds)).config
         except ShardCtrlerError as error:
             raise InvariantBroken(
-                "L2", f"the controller does not answer: {error}\n{picture(self._cluster)}"
+                "L2",
+                f"the controller does not respond after healing: {error}\n{picture(self._cluster)}",
             ) from error
 
     def _clean(self) -> bool:
@@ -201,7 +213,10 @@ class ConvergenceChecker:
                     if server.machine.record(shard).phase is Phase.SERVING:
                         sessions = sum(1 for _ in server.machine.survey(rows, shard))
                         if sessions > SESSIONS_MAX:
-                            text = f"group {gid}: shard {shard} keeps {sessions} sessions"
+                            text = (
+                                f"group {gid}: shard {shard} has {sessions} sessions, over the "
+                                "limit"
+                            )
                             raise InvariantBroken("B4", text)
         self._compare_states()
 
@@ -218,7 +233,9 @@ class ConvergenceChecker:
             there, other = known.setdefault(at, (here, node))
             if there != here:
                 raise InvariantBroken(
-                    "R6", f"group {at[0]}: {node.name} and {other.name} differ at {at[1]}"
+                    "R6",
+                    f"group {at[0]}: the states of {node.name} and {other.name} differ at "
+                    f"index {at[1]}",
                 )
 
     # A while without faults, and those who come back
@@ -235,7 +252,7 @@ class ConvergenceChecker:
         said = {gid: watchers[gid].messages for gid in self._gids}
         parting = {gid: self._removed_and_waited_for(gid) for gid in self._gids}
         await asyncio.sleep(QUIET_E * self._longest)
-        self._compare_elections("L7", before, 0, "nothing went wrong")
+        self._compare_elections("L7", before, 0, "no fault was injected")
         beats = QUIET_E * self._longest / raft.heartbeat_seconds + 2
         for gid in self._gids:
             peers = len(self._cluster.voters(gid)) + len(self._cluster.learners.get(gid, ())) - 1
@@ -243,7 +260,9 @@ class ConvergenceChecker:
             now, most = watchers[gid].messages - said[gid], 4 * peers * beats + SPARE_MESSAGES
             if now > most:
                 raise InvariantBroken(
-                    "B6", f"group {gid} says {now} messages in {beats:.0f} beats to {peers} peers"
+                    "B6",
+                    f"idle group {gid} sent {now} messages to {peers} peers in {beats:.0f} "
+                    "heartbeat intervals",
                 )
 
     def _removed_and_waited_for(self, gid: GroupId) -> int:
@@ -262,7 +281,7 @@ class ConvergenceChecker:
             if now - before[gid] > most:
                 raise InvariantBroken(
                     invariant,
-                    f"group {gid}: {now - before[gid]} elections, and {why}\n"
+                    f"group {gid}: {now - before[gid]} elections, although {why}\n"
                     f"{picture(self._cluster)}",
                 )
 
@@ -292,8 +311,8 @@ class ConvergenceChecker:
         if windows[0] < AVAILABLE * windows[1] - 1:
             raise InvariantBroken(
                 "L8",
-                f"{windows[0]} of {windows[1]} questions answered within E, while only "
-                f"{[node.name for node in outsiders]} came and went\n{picture(cluster)}",
+                f"{windows[0]} of {windows[1]} reads completed within E, although only "
+                f"{[node.name for node in outsiders]} were flapping\n{picture(cluster)}",
             )
 
     async def _flap(self, node: SimNode, rng: Random, until: float) -> None:
@@ -324,8 +343,8 @@ class ConvergenceChecker:
         await self._converge()
         await asyncio.sleep(self._longest)
         names = [node.name for node in outsiders]
-        self._compare_elections("L9", before, len(outsiders), f"only {names} came back")
-        await self._within("L6", CLEAN_E, "no garbage", self._clean)
+        self._compare_elections("L9", before, len(outsiders), f"only {names} rejoined")
+        await self._within("L6", CLEAN_E, "all garbage to be collected", self._clean)
         self._compare_states()
 
 
@@ -339,7 +358,9 @@ async def check_clean_shutdown(cluster: SimCluster, election_seconds: float) -> 
     left = [task for task in loop.tasks() if task is not asyncio.current_task()]
     if left:
         names = ", ".join(task.get_name() for task in left[:5])
-        raise InvariantBroken("B8", f"{len(left)} tasks outlive their processes: {names}")
+        raise InvariantBroken(
+            "B8", f"{len(left)} tasks are still running after their processes exited: {names}"
+        )
 
 
 def picture(cluster: SimCluster) -> str:

@@ -63,10 +63,13 @@ def read_corpus(path: Path, faults: Callable[[str], tuple[str, ...]]) -> list[Co
         except (BadCorpus, ValueError) as error:
             raise BadCorpus(f"{path.name}, line {number}: {error}") from None
         if not found.strip():
-            raise BadCorpus(f"{path.name}, line {number}: say after ' # ' what it found")
+            raise BadCorpus(
+                f"{path.name}, line {number}: missing description; add ' # ' and the bug that "
+                "the seed found"
+            )
         kept.append(CorpusEntry(read.seed, config, found.strip()))
     if len(kept) > SEEDS_MAX:
-        raise BadCorpus(f"{path.name}: {len(kept)} seeds, {SEEDS_MAX} may be kept")
+        raise BadCorpus(f"{path.name}: {len(kept)} seeds exceed the limit of {SEEDS_MAX}")
     return kept
 
 

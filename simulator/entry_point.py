@@ -33,5 +33,5 @@ def exit_status(main: Callable[[], int]) -> int:
         status = 1
     lost = output.finish()
     if lost is not None and not lost.nobody_reads:
-        sys.stderr.write(f"the output could not be written: {lost.why}\n")
+        sys.stderr.write(f"cannot write output: {lost.why}\n")
     return status if lost is None else output.NOBODY_READS if lost.nobody_reads else 1

@@ -69,7 +69,7 @@ class Administrators(Operator):
         to, old = rng.choice(free), rng.choice(voters)
         change = MemberChange(int(gid), (to,), (old,))
         patience = rng.choice((0.0, 0.05, 1.0)) if rng.random() < 0.3 else COMMAND_SECONDS
-        cluster.observer.tell(f"admin replaces in g{gid} {old} by {to}")
+        cluster.observer.tell(f"admin replaces {old} with {to} in g{gid}")
         number = len(self._commands) + 1
         work = self._command(f"operator{number}", change, patience)
         self._commands.append(asyncio.get_running_loop().create_task(work))
@@ -116,7 +116,7 @@ def _lacks(cluster: SimCluster, gid: GroupId) -> list[str]:
         return ["a leader"]
     membership = node.host.replicas[gid].core.membership
     if membership.outgoing or membership.promote:
-        return ["the end of a change"]
+        return ["completion of a membership change"]
     taken = [member.node for member in (*membership.voters, *membership.learners)]
     free = [name for name, other in cluster.nodes.items() if other.running and name not in taken]
     lacks = []
@@ -128,5 +128,5 @@ def _lacks(cluster: SimCluster, gid: GroupId) -> list[str]:
             if held is None or held.id != member.id:
                 lacks.append(f"{member.node}, which lost its replica {member.id}")
         elif free:
-            lacks.append(f"{member.node}, which is dead, with {', '.join(free)} to take its place")
+            lacks.append(f"{member.node}, which is dead and could be replaced by {', '.join(free)}")
     return lacks

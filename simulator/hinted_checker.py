@@ -138,7 +138,7 @@ class _KeyHistory:
         elif self._is_on_lost_disk(one):
             self.run.probe("kept write lost with its disk")
         else:
-            raise InvariantBroken("W1", f"a hinted write is lost: {one}")
+            raise InvariantBroken("W1", f"a hinted write was lost: {one}")
 
     def _took_effect(self, one: ClientWrite) -> bool:
         """An acknowledged write counts, because W1 is checked for it in turn."""
@@ -158,8 +158,8 @@ class _KeyHistory:
         if not any(self._may_replace(one, before) for one in self._causes(after)):
             raise InvariantBroken(
                 "W3",
-                f"{before} of {self.key!r} became {after} by a write that had not seen it: "
-                f"{self._causes(after)}",
+                f"{self.key!r} changed from {before} to {after} through a write that had not "
+                f"seen the old state: {self._causes(after)}",
             )
 
     def _causes(self, state: State) -> list[ClientWrite]:
@@ -189,10 +189,12 @@ class _KeyHistory:
         last = self.writes[acknowledged[-1] :] if acknowledged else []
         final = self.states[-1].value
         if last and all(one.operation.value != final for one in last):
-            raise InvariantBroken("W6", f"{self.key!r} ends as {final!r} after {last[0]}")
+            raise InvariantBroken(
+                "W6", f"the final value of {self.key!r} is {final!r} after {last[0]}"
+            )
         if self.siblings:
             raise InvariantBroken(
-                "W4", f"one client wrote {self.key!r}, and it has siblings: {[*self.siblings]}"
+                "W4", f"{self.key!r} has a single writer but has siblings: {[*self.siblings]}"
             )
 
 

@@ -148,7 +148,7 @@ class HintedRun:
             sides: tuple[list[Address], list[Address]] = (everybody[:at], everybody[at:])
             for client in cluster.client_addresses:
                 rng.choice(sides).append(client)
-            self.observer.tell(f"parted {sides[0]} | {sides[1]}")
+            self.observer.tell(f"partition {sides[0]} | {sides[1]}")
             cluster.network.partition(*sides)
             await asyncio.sleep(rng.choice((0.5, 3.0, 8.0)) * rng.uniform(0.5, 1.0))
             cluster.network.heal()
@@ -298,7 +298,9 @@ class HintedRun:
             if not keeping:
                 return loop.time() - began
             if loop.time() > began + seconds:
-                raise InvariantBroken("W5", f"after {seconds:g} s nodes still keep {keeping}")
+                raise InvariantBroken(
+                    "W5", f"nodes still hold hinted writes after {seconds:g} s: {keeping}"
+                )
             await asyncio.sleep(0.1)
 
     async def _check_siblings(self, clerk: Clerk, seconds: float) -> None:
@@ -313,4 +315,6 @@ class HintedRun:
                 if copy.startswith(place) and states[-1].value is not None
             }
             if found != there:
-                raise InvariantBroken("W4", f"copies of {key!r}: {found}, and there are {there}")
+                raise InvariantBroken(
+                    "W4", f"listing the siblings of {key!r} returned {found}, expected {there}"
+                )

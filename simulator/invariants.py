@@ -16,284 +16,309 @@ from typing import Final
 INVARIANTS: Final[Mapping[str, str]] = {
     # Raft.
     "R1": (
-        "at most one leader a group and term, across crashes; no node wins a term twice [each turn]"
+        "a group has at most one leader per term, across crashes, and no node wins the same "
+        "term twice [every event loop iteration]"
     ),
-    "R2": "a durable vote never changes within its term [each durable batch]",
+    "R2": "a durable vote never changes within its term [every durable batch]",
     "R3": (
-        "entries of equal index and term are equal, and so is what is before them [each durable "
-        "entry]"
+        "entries with the same index and term are identical, and so are all preceding entries "
+        "[every durable entry]"
     ),
-    "R4": "a leader never cuts or replaces its own log [each turn]",
-    "R5": "a new leader has every entry committed in an earlier term [each victory]",
+    "R4": "a leader never truncates or overwrites its own log [every event loop iteration]",
+    "R5": "a new leader has every entry committed in an earlier term [every election won]",
     "R6": (
-        "every node applies the same entry at an index, in order, once a life, and answers it "
-        "alike; replicas that have applied as much hold the same rows [each apply, at rest]"
+        "every node applies the same entry at a given index, in order, once per incarnation, "
+        "and with the same result; replicas with the same applied index have identical state "
+        "[every apply, after convergence]"
     ),
     "R7": (
-        "start <= applied <= commit <= last; none falls; a log is never cut past what is durably "
-        "applied [each turn, each batch]"
+        "start <= applied <= commit <= last; start, applied and commit never decrease; a log "
+        "is never compacted past the durable applied index [every event loop iteration, every "
+        "batch]"
     ),
-    "R8": "a committed entry never leaves a durable log but into a snapshot [each durable batch]",
+    "R8": "a committed entry is removed from a durable log only when a snapshot covers it [every "
+    "durable batch]",
     "R9": (
-        "what a message promises (log, vote, term, and the promise beside the log) is durable "
-        "when it leaves [each message]"
+        "the state that a message depends on (log, vote, term and the promise file) is "
+        "durable before the message is sent [every message]"
     ),
     "R10": (
-        "a leader commits only an entry of its own term that a majority holds durably, of both "
-        "sets in joint consensus [each commit]"
+        "a leader commits only an entry of its own term that is durable on a majority, or on "
+        "both majorities during joint consensus [every commit]"
     ),
     "R11": (
-        "memberships that follow each other have only quorums that meet; one uncommitted change "
-        "at a time, proposed after an own-term commit [each change]"
+        "the quorums of consecutive memberships always intersect; at most one membership "
+        "change is uncommitted, and a leader proposes one only after committing an entry in "
+        "its own term [every membership change]"
     ),
-    "R12": "a durable term never falls [each durable batch]",
+    "R12": "a durable term never decreases [every durable batch]",
     "R13": (
-        "the state that a snapshot was taken from and the state after its installation are one: "
-        "of a group at an index (hash of rows and members) [each snapshot given out, each "
-        "installed]"
+        "the state after installing a snapshot equals the state it was taken from, compared "
+        "by a hash of the records and the membership per group and index [every snapshot sent "
+        "or installed]"
     ),
     "R14": (
-        "a read barrier that resolves, on any replica, shows what anybody had applied when it was "
-        "asked for (`weaker_reads.py`) [each barrier]"
+        "when a read barrier (ReadIndex) resolves on a replica, that replica has applied "
+        "everything that any replica had applied when the barrier was requested "
+        "(`weaker_reads.py`) [every barrier]"
     ),
-    "R16": "a transfer ends within E and a heartbeat [each turn]",
+    "R16": "a leadership transfer completes or is aborted within E plus one heartbeat interval "
+    "[every event loop iteration]",
     "R17": (
-        "a message carries the term its sender had; only a term's leader appends in it [each "
-        "message]"
+        "a message carries a term that its sender has reached, and only the leader of a term "
+        "sends appends in that term [every message]"
     ),
-    "R18": "what a replica starts from is what it had made durable [each start]",
+    "R18": "a replica restarts with exactly the state that it had made durable [every start]",
     # Shards and configurations.
-    "S1": "at most one group serves a shard in canonical state [each change of phase]",
+    "S1": "at most one group serves a shard in the canonical state [every phase change]",
     "S2": (
-        "a shard's owners follow the configurations; an install follows the freeze of the owner "
-        "before [configure, install]"
+        "shard ownership follows the configurations, and a shard is installed only after its "
+        "previous owner has frozen it [configure, install]"
     ),
     "S3": (
-        "the rows of a shard at the install are those at the freeze (hashes), although they were "
-        "copied while it was written [freeze, install]"
+        "a shard's data at install equals its data at freeze (compared by hash), even though "
+        "it was copied while accepting writes [freeze, install]"
     ),
     "S4": (
-        "so are its sessions, floors and counter; the counter never falls [install, open session]"
+        "a shard's sessions, their floors and the session counter at install equal those at "
+        "freeze, and the counter never decreases [install, open session]"
     ),
-    "S5": "a group takes configurations one by one, with no shard unsettled [configure]",
-    "S6": "configuration *n* is the same in every group [configure]",
-    "S7": "a step that is late, repeated or out of place changes nothing [each step]",
-    "S8": "a frozen copy is dropped only after a later owner has the shard [drop]",
+    "S5": "a group applies configurations one at a time, and only when none of its shards is "
+    "migrating [configure]",
+    "S6": "configuration *n* is identical in every group [configure]",
+    "S7": "a late, duplicate or out-of-order migration step changes nothing [every step]",
+    "S8": "a frozen shard is dropped only after a later owner has installed it [drop]",
     "S9": (
-        "a write takes effect only in the group that serves its shard when it is applied [each "
-        "write]"
+        "a write takes effect only in the group that serves its shard at apply time [every write]"
     ),
     "S10": (
-        "after a join or a leave the groups own equally many shards, give or take one, and as few "
-        "moved as that takes [each configuration]"
+        "after a join or leave, the groups' shard counts differ by at most one, and "
+        "rebalancing moves the minimum number of shards [every configuration]"
     ),
     "S11": (
-        "a shard that stays with its group is served there throughout: no step and no refusal "
-        "comes between [configure, each write, each rejection (`rejection_checker.py`)]"
+        "a shard that stays with its group is served without interruption: no migration step "
+        "touches it and no request for it is redirected [configure, every write, every "
+        "rejection (`rejection_checker.py`)]"
     ),
     "S12": (
-        "at rest no group holds data, sessions or a frozen copy of a shard that is not its own "
-        "[end]"
+        "after convergence, no group holds data, sessions or frozen state of a shard that it "
+        "does not own [end of run]"
     ),
     # Clients.
     "C1": (
-        "what clients saw of a key is linearizable: a legal order exists (black box; a search "
-        "that gives up fails too) [end]; so is what they saw of two keys that only batches write, "
-        "together (`pair_linearizability.py`) [end]"
+        "the client history of each key is linearizable (a black-box check that also fails if "
+        "its search runs out of budget); so is the joint history of two keys that are written "
+        "only by batches (`pair_linearizability.py`) [end of run]"
     ),
     "C2": (
-        "a read shows a canonical state that is no older than what any client had been told "
-        "before the call [each answer]"
+        "a read returns a canonical state at least as new as any state that a client had "
+        "observed before the read started [every response]"
     ),
     "C3": (
-        "no write takes effect twice, by its session's number and by its value [each write applied]"
+        "no write takes effect twice, whether identified by its sequence number or by its "
+        "value [every write applied]"
     ),
     "C4": (
-        'told "not done", it never is; told "done", it is, once, after the call [each answer, '
-        "each write applied]"
+        "a write reported as failed never takes effect; a write reported as successful took "
+        "effect exactly once, after it was invoked [every response, every write applied]"
     ),
-    "C5": "a repeated write gets its first answer [each write applied]",
+    "C5": "a retried write returns its original result [every write applied]",
     "C6": (
-        "a stale read shows no state that was replaced more than its bound before the call; in a "
-        "session a read shows the session's own writes and nothing older than it was shown, key "
-        "by key, across clerks and moves [each answer (`weaker_reads.py`)]"
+        "a stale read never returns a state that was overwritten more than `max_age` before "
+        "the read started; a session reads its own writes and its reads are monotonic per "
+        "key, across clerks and shard migrations [every response (`weaker_reads.py`)]"
     ),
     "C7": (
-        "an operation ends within its deadline and E [each answer, and where none has come by then]"
+        "every operation completes within its deadline plus E [every response, or when that "
+        "time passes without one]"
     ),
-    "C8": "the last read of each key shows the last canonical write, whatever lost its power [end]",
+    "C8": "the final read of each key returns the last canonical write, regardless of power "
+    "failures [end of run]",
     "C9": (
-        "a list is in order, none twice; a key present from its begin to its end is in it; what "
-        "it shows of a key stood at some moment in between [each list (`weaker_reads.py`)]"
+        "a listing is sorted, has no duplicates, includes every key that existed throughout "
+        "it, and returns only values that were current at some point during it [every listing "
+        "(`weaker_reads.py`)]"
     ),
     "C10": (
-        "a batch does all of its writes, in their order, or none: rows and answered versions are "
-        "those of the writes one after the other [each batch applied]; whoever was told of one "
-        "write of a batch is told of all (by C2 from then on); a list that shows both halves of a "
-        "pair shows one batch's [each answer (`weaker_reads.py`)]"
+        "a batch is atomic: it applies all of its writes in order, or none, and its stored "
+        "and returned versions match sequential execution [every batch applied]; once a "
+        "client observes one write of a batch, all of them are visible (enforced by C2); a "
+        "listing that includes both keys of a pair returns values from the same batch [every "
+        "response (`weaker_reads.py`)]"
     ),
     "C11": (
-        "a version of a key is never another value's, whatever was lost in between; but what a "
-        "survivor's log held and was never committed [each write applied]"
+        "a version of a key is never reused for a different value, even after data loss, "
+        "except by uncommitted entries in the log of a recovery's survivor [every write "
+        "applied]"
     ),
     "C12": (
-        "whoever wrote a key alone is told the version that it has then [each answer]; a "
-        "conditional write is done if its key has the version that it names, and else refused and "
-        "told which one it has; so is each of a batch, after those before it [each write applied]"
+        "a single-key write returns the version that it gave the key [every response]; a "
+        "conditional write succeeds if the key has the expected version, and otherwise fails "
+        "and returns the current version; the same holds for each write in a batch, after the "
+        "preceding ones [every write applied]"
     ),
     # Transactions.
     # C1, C2 and C8 judge by the map, too.
     "X1": (
-        "at a transaction that is done all its checks are true in the map, each shard that "
-        "prepared it has its part, and its writes lead to what the rows are; one that is refused "
-        "has a reason in the map, and changes no row [each transaction applied]"
+        "when a transaction commits, all of its checks hold in the map, every participant "
+        "shard is still prepared, and its writes produce the stored state; a rejected "
+        "transaction has a cause in the map and modifies nothing [every transaction applied]"
     ),
     "X2": (
-        "the rows of its keys are what the map says, before it is prepared or done in one entry, "
-        "and when its parts are finished [each of its steps]"
+        "the stored state of a transaction's keys matches the map before it is prepared or "
+        "committed in a single entry, and after its participants finish [every transaction "
+        "step]"
     ),
     "X3": (
-        "all that is said about one transaction agrees: to whoever commits it, settles it or "
-        "finishes it [each of its steps]"
+        "commit, resolve and finish all agree on the outcome of a transaction [every "
+        "transaction step]"
     ),
     "X4": (
-        "nobody writes a key that a part has locked, and nobody is refused for a lock that is not "
-        "there, but by a home that remembers as much as it may; no read shows what the map had "
-        "replaced before the call [each write applied, each answer]"
+        "no write modifies a key locked by a prepared participant; a request fails with a "
+        "lock conflict only if the lock exists or the home shard's outcome table is full; no "
+        "read returns a state that was overwritten in the map before the read started [every "
+        "write applied, every response]"
     ),
     "X5": (
-        "its home forgets that it was done only when no shard has a part of it to write [each of "
-        "its steps]"
+        "the home shard (coordinator) discards a commit record only after every participant "
+        "has applied its writes [every transaction step]"
     ),
     "X6": (
-        "once the core is healed no part is left within 40 E, and no outcome within 150 E, "
-        "whoever has died [at rest]"
+        "after the core is healed, all prepared participants are resolved within 40 E and all "
+        "commit records are discarded within 150 E, regardless of which processes crashed "
+        "[after convergence]"
     ),
     "X7": (
-        "a backup that is taken meanwhile has each transaction whole, or not at all "
-        "(`tests/simulation/test_backup_transactions.py`) [each backup]"
+        "a concurrent backup contains each transaction completely or not at all "
+        "(`tests/simulation/test_backup_transactions.py`) [every backup]"
     ),
     "X8": (
-        "transactions have an order that fits what each list holds, what each client saw, and "
-        "what ended before what began [end]"
+        "transactions are strictly serializable: some order is consistent with the final "
+        "lists, with every client's reads and with real time [end of run]"
     ),
     # Coordination.
     "K1": (
-        "no key ends before its ttl has passed by the true clock; less the drift, and half a "
-        "second for each jump of a clock [each end, each renewal]"
+        "no key expires before its TTL has elapsed in true time, allowing for clock drift and "
+        "0.5 s per clock jump [every expiry, every renewal]"
     ),
     "K2": (
-        "what is due ends within 2 s where the leader is stable (in a run of its own); in the end "
-        "all of it has ended [each end, at rest]"
+        "under a stable leader, a key expires within 2 s of its expiry time (in a dedicated "
+        "run); every key with a TTL expires eventually [every expiry, after convergence]"
     ),
     "K3": (
-        "a key that ends by itself has one place in the order of ends, and a life with it [each "
-        "change of these rows]"
+        "a key with a TTL has exactly one entry in the expiry index and a matching TTL record "
+        "[every change to these records]"
     ),
     "K4": (
-        "a counter that clients read, and write plus one, under a lock loses nothing, whatever "
-        "shard it is in (`lock_runs.py`, in runs of their own) [end]"
+        "a counter that clients increment by read-modify-write under a lock loses no updates, "
+        "whichever shard it is in (`lock_runs.py`, in dedicated runs) [end of run]"
     ),
     "K5": (
-        "at no moment are two clients sure that they hold a lock; each holder's token is higher "
-        "than those before it [every 20 ms, each lock]"
+        "two clients are never certain at the same time that they hold a lock, and fencing "
+        "tokens strictly increase [every 20 ms, every acquisition]"
     ),
     "K6": (
-        "at rest what a watch has told equals the store, and no key goes back to an older version "
-        "(in runs of their own) [each change, at rest]"
+        "after convergence, the state built from a watch's events equals the store, and a "
+        "watch never reports an older version of a key (in dedicated runs) [every change, "
+        "after convergence]"
     ),
     "K7": (
-        "who lives and goes on asking keeps its leases: over elections, moves, and ten minutes "
-        "without a majority (in runs of their own) [end]"
+        "a live client that keeps renewing retains its leases across elections, shard "
+        "migrations and 10 minutes without a quorum (in dedicated runs) [end of run]"
     ),
     # Hinted writes (`hinted_checker.py`), in runs with the fault `kept`.
     "W1": (
-        "every acknowledged put and delete reaches its key, becomes a sibling, is superseded by a "
-        "later write of the same client or node, or is on a disk that never came back [end]"
+        "every acknowledged put and delete reaches its key, becomes a sibling, is superseded "
+        "by a later write from the same client or node, or is on a permanently lost disk [end "
+        "of run]"
     ),
     "W2": (
         "a value is written to its key at most once, and not to a sibling as well, unless its "
-        "group has expired the write's session [end]"
+        "group has expired the write's session [end of run]"
     ),
     "W3": (
-        "a hinted write replaces no put or delete that was applied after it was acknowledged, "
-        "except earlier writes of the same client or node [end]"
+        "a hinted write never overwrites a put or delete that was applied after the hinted "
+        "write was acknowledged, except earlier writes from the same client or node [end of "
+        "run]"
     ),
-    "W4": "a key has siblings only if it had several writers, and `copies` returns them all [end]",
-    "W5": "once all faults are healed, every hinted write is delivered within 25 E and 30 s",
-    "W6": "a key with a single writer ends up as its last acknowledged write left it [end]",
+    "W4": "a key has siblings only if it had multiple writers, and `copies` returns all of them "
+    "[end of run]",
+    "W5": "once all faults are healed, every hinted write is delivered within 25 E plus 30 s",
+    "W6": "the final state of a key with a single writer reflects its last acknowledged write "
+    "[end of run]",
     # Liveness.
     # The clock starts when the core is healed. In half of the runs a minority of the nodes stays
     # down at first. Five seconds are added for messages that were on their way. Clocks may drift by
     # a tenth, which E includes.
     "L1": "every group has a leader within 20 E",
-    "L2": "every key is answered within 25 E, and so is a question to the controller",
-    "L3": "every replica of the core has applied all that its leader's log holds within 60 E",
-    "L4": "every migration has ended within 100 E",
+    "L2": "every key can be read and the controller responds within 25 E",
+    "L3": "every replica in the core applies its leader's entire log within 60 E",
+    "L4": "every shard migration completes within 100 E",
     "L5": (
-        "no change of members is under way within 60 E, and whoever was on a damaged disk has "
-        "been replaced"
+        "within 60 E, no membership change is in progress and every replica on a corrupted "
+        "disk has been replaced"
     ),
-    "L6": "garbage of shards that left is gone within 150 E",
-    "L7": "nobody is elected in 5 E without faults",
-    "L8": (
-        "while the nodes outside of the core come and go for 20 E, 99 % of questions are answered "
-        "within E"
-    ),
+    "L6": "the data of outgoing shards is garbage collected within 150 E",
+    "L7": "no election occurs during 5 E without faults",
+    "L8": ("while the nodes outside the core flap for 20 E, 99% of reads complete within E"),
     "L9": (
-        "those nodes coming back for good cost a group one election each at most, and they catch up"
+        "when the nodes outside the core rejoin, each causes at most one election per group, "
+        "and they catch up"
     ),
     "L10": (
-        "after 5 s of five times the load, over links that carry little more than the usual one, "
-        "the usual clients get 90 % of the answers that they got before (at least one each in 3 "
-        "s), within 30 s (`overload.py`; in runs with the fault `overload`, one in four)"
+        "within 30 s after 5 s at five times the normal load, on links with little spare "
+        "capacity, normal clients regain 90% of their earlier goodput, which must be at least "
+        "one response per client in 3 s (`overload.py`; in runs with the fault `overload`, "
+        "one in four)"
     ),
-    "L11": "nobody is sent one snapshot more than three times",
+    "L11": "no follower is sent the same snapshot more than three times",
     "L12": (
-        "in a hand-over a group waits only for groups at an older configuration, so no circle can "
-        "form; a group that waits still hands out the shards that it has (`wait_graph.py`) "
-        "[throughout]"
+        "shard migration cannot deadlock: a group waits only for groups on an older "
+        "configuration, so no cycle can form, and a waiting group still serves pulls for the "
+        "shards that it has (`wait_graph.py`) [continuously]"
     ),
     "L13": (
-        "in runs with the fault `death`, where the cluster mends itself: within 60 E and what "
-        "healing waits for (its grace period, a node that it passes over for a while) every voter "
-        "of every group lives and holds its replica, as long as a living node is free to take a "
-        "dead one's place (`healing.py`)"
+        "with self-healing (the fault `death`), every voter of every group is running and has "
+        "its replica within 60 E plus the healer's delays (its grace period and its backoff "
+        "from a node), provided that a live node is free to replace each dead one "
+        "(`healing.py`)"
     ),
     # Bounds.
     # What a process takes of a machine's memory, and LevelDB of its disk beside the rows, is
     # measured on real processes (`bench/`).
     "B1": (
-        "a log at rest is no longer than it may be before it is cut, or than what is kept and "
-        "what is too little for a cut [at rest]"
+        "after convergence, a log is no longer than the compaction threshold, or than the "
+        "retained entries plus a remainder too small to compact [after convergence]"
     ),
-    "B2": "a leader at rest waits for the commit of nothing [at rest]",
+    "B2": "after convergence, no leader has uncommitted proposals [after convergence]",
     "B3": (
-        "what is under way to a follower stays within its window, by messages and by bytes [each "
-        "append]"
+        "the messages and bytes in flight to a follower stay within its flow control window "
+        "[every append]"
     ),
-    "B4": "a shard keeps no more sessions than it may [at rest]",
+    "B4": "a shard's session count stays within its limit [after convergence]",
     "B5": (
-        "each queue of a node (to be committed, to be applied, to be durable, the log in memory, "
-        "a channel) stays within its bound in bytes, give or take one entry or page (`bounds.py`) "
-        "[every 0.5 s]"
+        "every queue on a node (uncommitted, unapplied and unsynced entries, the in-memory "
+        "log, and each channel) stays within its byte limit, plus at most one entry or page "
+        "(`bounds.py`) [every 0.5 s]"
     ),
     "B6": (
-        "a group at rest says its heartbeats, their answers, and next to nothing else [5 E at rest]"
+        "an idle group sends almost nothing except heartbeats and their replies [for 5 E "
+        "after convergence]"
     ),
     "B7": (
-        "a node's disk holds the data of its groups at most four times over; at rest every row on "
-        "it is of a replica that is there, of its present install and a living copy, or of its "
-        "log (`bounds.py`) [every 0.5 s, at rest]"
+        "a node's disk holds at most four times the live data of its groups; after "
+        "convergence, every record belongs to an existing replica, either to its log or to a "
+        "live shard generation under its current install number (`bounds.py`) [every 0.5 s, "
+        "after convergence]"
     ),
-    "B8": "when all processes have ended, no task of theirs is left [end]",
+    "B8": "no task is still running after all processes have exited [end of run]",
     # Hygiene.
     "H1": (
-        "nothing fails unhandled, not even in the handler of a call; nothing waits for ever or "
-        "spins, no replica stops but by a fault"
+        "no exception goes unhandled, including in RPC handlers; nothing deadlocks or "
+        "livelocks; a replica stops only because of an injected fault"
     ),
     "H2": (
-        "the same seed tells the same story, in any process, whatever order sets of strings have "
-        "there"
+        "the same seed produces the same trace in any process, regardless of string hash "
+        "randomization"
     ),
 }

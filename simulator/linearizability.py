@@ -129,7 +129,8 @@ def check_linearizable(
             shown = _smallest(known, model, window, states)
             text = "\n".join(f"  {operation}" for operation in shown)
             raise NotLinearizable(
-                f"no legal order of:\n{text}{_before(model, states)}", *_last_first(shown)
+                f"no legal order exists for these operations:\n{text}{_before(model, states)}",
+                *_last_first(shown),
             )
         states = ends
 
@@ -180,7 +181,7 @@ class _Search(Generic[Op]):
         while stack:
             self.steps -= 1
             if self.steps < 0:
-                raise Undecided(f"gave up after all steps allowed, near {answered[:1]}")
+                raise Undecided(f"the search exhausted its step budget near {answered[:1]}")
             done, low, state, open_ = stack.pop()
             if done == complete:
                 ends[state, open_] = None
@@ -278,7 +279,7 @@ def _before(model: Model[Any], states: Sequence[_State]) -> str:
     told = [f"{state!r:.100}" for state in possible[:SHOWN_STATES_MAX]]
     if len(possible) > SHOWN_STATES_MAX:
         told.append("others")
-    return f"\n  where there was before: {' or '.join(told)}"
+    return f"\n  state before these operations: {' or '.join(told)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,7 +291,7 @@ class _Cut(Generic[Op]):
     ended: float
 
     def __str__(self) -> str:
-        return f"{self.inner}{' (still open then)' if self.ended == inf else ''}"
+        return f"{self.inner}{' (still pending)' if self.ended == inf else ''}"
 
 
 class _CutModel(Generic[Op]):
@@ -454,14 +455,16 @@ def _check_reads(operations: Sequence[Operation], start: bytes | None) -> bool:
             continue
         put = puts.get(read.value)
         if put is None:
-            raise NotLinearizable(f"read what nobody wrote:\n  {read}", read)
+            raise NotLinearizable(f"read a value that no client wrote:\n  {read}", read)
         if put.began > read.ended:
-            raise NotLinearizable(f"read before it was written:\n  {read}\n  {put}", read, put)
+            raise NotLinearizable(
+                f"read a value before it was written:\n  {read}\n  {put}", read, put
+            )
         after = bisect_right(begins, put.ended)
         if after < len(writes) and first_done[after].ended < read.began:
             overwrote = first_done[after]
             raise NotLinearizable(
-                f"read what had been overwritten:\n  {put}\n  {overwrote}\n  {read}",
+                f"read a value that had been overwritten:\n  {put}\n  {overwrote}\n  {read}",
                 read, put, overwrote,
             )  # fmt: skip
     return True
@@ -496,19 +499,23 @@ def check_list(
     for element in elements:
         operation = appends.get(element)
         if operation is None:
-            raise NotLinearizable(f"{element!r} is there and nobody appended it")
+            raise NotLinearizable(f"{element!r} is in the list, but no client appended it")
         if operation.happened is False:
-            raise NotLinearizable(f"said not to be done, and is there: {operation}", operation)
+            raise NotLinearizable(
+                f"an append that was reported as failed is in the list: {operation}", operation
+            )
     for element, operation in appends.items():
         if operation.happened and element not in at:
-            raise NotLinearizable(f"acknowledged, and lost: {operation}", operation)
+            raise NotLinearizable(f"an acknowledged append was lost: {operation}", operation)
     _against_the_clocks(operations, elements, at, separator)
 
 
 def _elements(value: bytes | None, separator: bytes) -> list[bytes]:
     *elements, rest = (value or b"").split(separator)
     if rest:
-        raise NotLinearizable(f"half an element at the end: {value!r:.200} ends in {rest!r:.80}")
+        raise NotLinearizable(
+            f"partial element at the end of the list: {value!r:.200} ends in {rest!r:.80}"
+        )
     return elements
 
 
@@ -530,7 +537,7 @@ def _against_the_clocks(
             read = _elements(operation.value, separator)
             if read != list(elements[: len(read)]):
                 raise NotLinearizable(
-                    f"read what is no beginning of the final list: {operation}", operation
+                    f"read a value that is not a prefix of the final list: {operation}", operation
                 )
             places.append((operation, len(read) - 0.5))
     # Sweep by time: the highest place of what has ended is a floor for what begins later.
@@ -544,7 +551,9 @@ def _against_the_clocks(
         if begins:
             if position < floor:
                 raise NotLinearizable(
-                    f"an order against the clocks:\n  {highest}\n  {moment}", moment, highest
+                    f"the list violates the real-time order of:\n  {highest}\n  {moment}",
+                    moment,
+                    highest,
                 )
         elif position > floor:
             floor, highest = position, moment

@@ -54,7 +54,7 @@ class Links:
 def describe_partition(nodes: Sequence[Address], cut: set[tuple[Address, Address]]) -> str:
     """`cut n1 n3 | n2 n4`, `cut n1->n2 n4->n2`, or `all hear each other`."""
     if not cut:
-        return "all hear each other"
+        return "fully connected"
     sides: list[list[Address]] = []
     for node in nodes:
         for side in sides:

@@ -78,7 +78,9 @@ class LockWorkload:
                 await asyncio.sleep(rng.uniform(0, 0.5))
                 continue
             if held.token <= self._last:
-                raise InvariantBroken("K5", f"token {held.token} after {self._last}")
+                raise InvariantBroken(
+                    "K5", f"fencing token {held.token} was issued after {self._last}"
+                )
             self._last = held.token
             self._held[number] = held
             try:
@@ -138,7 +140,9 @@ class LockWorkload:
         while not self._over:
             sure = [(number, held.token) for number, held in self._held.items() if held.sure]
             if len(sure) > 1:
-                raise InvariantBroken("K5", f"these are sure at one moment: {sure}")
+                raise InvariantBroken(
+                    "K5", f"multiple clients are certain that they hold the lock: {sure}"
+                )
             await asyncio.sleep(LOOK_SECONDS)
 
     async def end(self) -> None:
@@ -158,7 +162,7 @@ class LockWorkload:
             found = int(await clerk.get(counter, timeout=WAIT_SECONDS) or 0)
             least, most = self.done[counter], self.done[counter] + self.unknown[counter]
             if not least <= found <= most:
-                raise InvariantBroken("K4", f"{counter} is {found}, and must be {least} to {most}")
+                raise InvariantBroken("K4", f"{counter} is {found}, expected {least} to {most}")
         for each, controller in self._pairs:
             await each.close()
             await controller.close()

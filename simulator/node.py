@@ -193,7 +193,7 @@ class SimNode:
         Returns:
             Whether it runs; False: it was ended while it started, or its disk failed.
         """
-        assert not self.alive, f"{self.name} runs"
+        assert not self.alive, f"{self.name} is already running"
         self.lives += 1
         self._steps_told = 0
         self._cluster.observer.tell(f"{self.name} starts life={self.lives}")
@@ -211,7 +211,7 @@ class SimNode:
         self.refused = ""
         if isinstance(error, DataUnusable) and (self.condemned or self._cluster.may_be_ruined):
             self.refused = str(error)
-            self._end(f"refuses: {error}", self.drive.end_process)
+            self._end(f"refuses to start: {error}", self.drive.end_process)
         self._starting = None
         if error is not None and not isinstance(error, DiskFailed) and not self.refused:
             raise error
@@ -283,7 +283,7 @@ class SimNode:
         assert self._cluster.heal is not None
 
         async def retire(gid: GroupId) -> None:
-            self._cluster.observer.tell(f"{self.name} lets g{gid} go")
+            self._cluster.observer.tell(f"{self.name} retires g{gid}")
             self._cluster.watchers[gid].dropped(str(self.name))
             await assembly.retire(gid)
 
@@ -332,13 +332,13 @@ class SimNode:
 
     def pause(self) -> None:
         """SIGSTOP: nothing runs here, frames and timers wait, the clock goes on."""
-        self._cluster.observer.tell(f"{self.name} stands still")
+        self._cluster.observer.tell(f"{self.name} pauses")
         self._loop.pause(self.name)
 
     def resume(self) -> None:
         """SIGCONT."""
         if self.paused:
-            self._cluster.observer.tell(f"{self.name} goes on")
+            self._cluster.observer.tell(f"{self.name} resumes")
             for watcher in self._cluster.watchers.values():
                 watcher.went_on(self.name)
             self._loop.resume(self.name)
@@ -351,7 +351,7 @@ class SimNode:
 
     def crash(self) -> None:
         """A power cut: what was not durable may be gone."""
-        self._end("power cut", self.drive.crash)
+        self._end("loses power", self.drive.crash)
 
     def kill(self) -> None:
         """kill -9: the process is gone, what it handed to the disk lands."""
@@ -411,7 +411,7 @@ class SimNode:
     def lose_disk(self) -> None:
         """The disk of a node that is down is gone. What comes under its name next is a stranger
         that knows where others are, and nothing else."""
-        assert not self.alive, f"{self.name} runs"
+        assert not self.alive, f"{self.name} is still running"
         for name in (LOG, DATA, KEPT, *PROMISES):
             self.drive.wipe(name)
         for watcher in self._cluster.watchers.values():

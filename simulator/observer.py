@@ -152,7 +152,7 @@ class InvariantBroken(AssertionError):
     def __init__(self, invariant: str, text: str) -> None:
         super().__init__(f"{invariant}: {text}")
         if invariant in INVARIANTS:
-            self.add_note(f"{invariant} holds if {INVARIANTS[invariant]}")
+            self.add_note(f"invariant {invariant}: {INVARIANTS[invariant]}")
         self.invariant = invariant
 
 
@@ -220,7 +220,7 @@ class Observer:
         """Note a broken invariant, and fail the run."""
         error = InvariantBroken(invariant, text)
         self.broken.append(error)
-        self.tell(f"BROKEN {error}")
+        self.tell(f"VIOLATION {error}")
         # Raised into the loop, not here: the driver would stop the replica and go on.
         self._loop.call_soon(_throw, error)
 

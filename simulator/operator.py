@@ -87,10 +87,10 @@ class Operator:
             elif gid in config.groups:
                 if any(machine.unsettled for machine in cluster.machines(gid)):
                     cluster.observer.probe("group left while its hand-over ran")
-                cluster.observer.tell(f"admin lets g{gid} leave")
+                cluster.observer.tell(f"admin removes g{gid}")
                 await admin.leave([gid], timeout=ASK_SECONDS)
             else:
-                cluster.observer.tell(f"admin lets g{gid} join")
+                cluster.observer.tell(f"admin adds g{gid}")
                 await admin.join([cluster.joining(gid)], timeout=ASK_SECONDS)
         except ShardCtrlerError as error:
             cluster.observer.tell(f"admin: {type(error).__name__}")
@@ -107,7 +107,9 @@ class Operator:
             leader.context.run(replica.transfer, to.id)
         except (TransferRefused, NotLeader):
             return
-        cluster.observer.tell(f"admin hands g{gid} from {leader.name} to {to.node}")
+        cluster.observer.tell(
+            f"admin transfers leadership of g{gid} from {leader.name} to {to.node}"
+        )
         self._transfers[gid] = to.node
 
     def _look_at_transfers(self) -> None:
@@ -130,7 +132,7 @@ class Operator:
         add = [(node.name, str(node.address)) for node in rng.sample(free, min(1, len(free)))]
         remove = [rng.choice(membership.voters).id] if add or len(membership.voters) > 3 else []
         if self._change(leader, gid, add, remove):
-            cluster.observer.tell(f"admin replaces in g{gid} {remove} by {add}")
+            cluster.observer.tell(f"admin replaces {remove} with {add} in g{gid}")
             if any(m.id in remove and m.node == leader.name for m in membership.voters):
                 cluster.observer.probe("leader removed from its group")
 
@@ -194,12 +196,12 @@ class Operator:
         tell = self._cluster.observer.tell
         if learners:
             if self._change(leader, gid, [], learners):
-                tell(f"admin lets go of g{gid} {learners}")
+                tell(f"admin removes learners {learners} from g{gid}")
         elif voters and not membership.outgoing and not membership.promote:
             free = [node for node in self._free(membership) if node.running][-1:]
             add = [(node.name, str(node.address)) for node in free]
             if add and self._change(leader, gid, add, voters[:1]):
-                tell(f"admin replaces in g{gid} condemned {voters[:1]} by {add}")
+                tell(f"admin replaces condemned {voters[:1]} with {add} in g{gid}")
                 self._cluster.observer.probe("node re-added with new id")
 
     async def _match(

@@ -48,7 +48,7 @@ def outcome_of(
         node.tell_counts()
     ends = [operation.happened for operation in history.operations]
     checks = [watcher.checks for watcher in cluster.watchers.values()]
-    assert all(checks), "a run that checked nothing shows nothing"
+    assert all(checks), "the invariant checker never ran for at least one group"
     return Outcome(
         acknowledged=ends.count(True),
         unknown=ends.count(None),

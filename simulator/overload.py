@@ -81,8 +81,8 @@ class Overload:
         if usual < USUAL_MIN:
             raise InvariantBroken(
                 "L10",
-                f"{usual} answers to {CLIENTS} clients in {WINDOW_SECONDS:g} s, over slow links "
-                f"and disks and before any overload",
+                f"{usual} responses to {CLIENTS} clients in {WINDOW_SECONDS:g} s is too few "
+                "for a baseline, measured on slow links and disks before the overload",
             )
         await self._press(BUSY_SECONDS)
         ended = self._loop.time()
@@ -91,8 +91,8 @@ class Overload:
             if self._loop.time() > ended + RECOVERS_SECONDS:
                 raise InvariantBroken(
                     "L10",
-                    f"{usual} answers in {WINDOW_SECONDS:g} s before {TIMES} times the load, "
-                    f"{after} {self._loop.time() - ended:.0f} s after it ended",
+                    f"{usual} responses per {WINDOW_SECONDS:g} s before the {TIMES}x overload, "
+                    f"but only {after} at {self._loop.time() - ended:.0f} s after it ended",
                 )
             after = await self._served(WINDOW_SECONDS)
         network.set_faults(HEALTHY)

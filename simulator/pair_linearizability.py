@@ -70,7 +70,7 @@ def _wholes(keys: tuple[bytes, bytes], operations: Iterable[Operation]) -> list[
         if one.key not in keys or one.happened is False:
             continue
         if one.writes:
-            assert one.batch, f"a half is written alone: {one}"
+            assert one.batch, f"one key of a pair was written outside a batch: {one}"
             batches.setdefault(one.batch, []).append(one)
         elif one.happened:
             at = keys.index(one.key)

@@ -12,37 +12,44 @@ from simulator.page.record import Blame, Finding, Recorder, Span, short
 
 MEANINGS: Final = {
     "R1": (
-        "a term has one leader: a server gives one vote a term, and a candidate needs the votes of "
-        "more than half",
+        "a term has at most one leader, because each server votes once per term and a "
+        "candidate needs a majority",
         "Raft, section 5.2",
     ),
-    "R2": ("a vote never changes within its term, also across a restart", "Raft, figure 2"),
-    "R3": ("logs that have an entry in common are equal up to there", "Raft, section 5.3"),
-    "R4": ("a leader never cuts or replaces entries of its own log", "Raft, section 5.3"),
+    "R2": ("a vote never changes within its term, even across a restart", "Raft, figure 2"),
+    "R3": (
+        "if two logs contain an entry with the same index and term, they are identical up to "
+        "that entry",
+        "Raft, section 5.3",
+    ),
+    "R4": ("a leader never truncates or overwrites its own log", "Raft, section 5.3"),
     "R5": (
-        "a new leader has every entry that was committed: a vote goes only to a log that is at "
-        "least as up to date",
+        "a new leader has every committed entry, because a server votes only for a candidate "
+        "whose log is at least as up to date as its own",
         "Raft, section 5.4.1",
     ),
-    "R6": ("all replicas apply the same entry at an index", "Raft, section 5.4.3"),
-    "R8": ("what was committed never leaves a log again", "Raft, section 5.4"),
+    "R6": ("all replicas apply the same entry at a given index", "Raft, section 5.4.3"),
+    "R8": ("a committed entry is never lost from a log", "Raft, section 5.4"),
     "R9": (
-        "what a message promises (a vote, a term, entries) is on disk before the message leaves",
+        "a server persists its term, vote and entries before it sends a message that depends "
+        "on them",
         "Raft, figure 2",
     ),
     "R10": (
-        "a leader commits an entry once a majority has it, and only one of its own term",
+        "a leader commits an entry only when a majority has it, and only if the entry is from "
+        "its own term",
         "Raft, sections 5.3 and 5.4.2, figure 8",
     ),
-    "R12": ("a term never falls, also across a restart", "Raft, section 5.1 and figure 2"),
+    "R12": ("a term never decreases, even across a restart", "Raft, section 5.1 and figure 2"),
     "R14": (
-        "a read shows everything that was answered before it was asked for: a leader asks a "
-        "majority whether it still leads",
+        "a read reflects every write that completed before it started, so the leader must "
+        "confirm its leadership with a majority",
         "Raft, section 8",
     ),
-    "R18": ("a server starts from what it had saved, all of it", "Raft, figure 2"),
+    "R18": ("a server restarts with all of the state that it persisted", "Raft, figure 2"),
     "C1": (
-        "each operation takes effect once, at one instant between call and answer",
+        "each operation takes effect exactly once, at a single instant between its invocation "
+        "and its response",
         "Herlihy and Wing, 1990",
     ),
 }
@@ -56,7 +63,7 @@ def findings(recorder: Recorder, text: str, invariant: str) -> list[Finding]:
     first = _plain(text.splitlines()[0].removeprefix(f"{invariant}: "))
     for span in recorder.operations():
         if span.blame is Blame.WITHOUT_PLACE:
-            first = f"{span.client}: {span.text} has no place in any legal order"
+            first = f"{span.client}: {span.text} cannot be linearized"
             at = span.began if span.ended is None else span.ended
             return [Finding(text=first, at=at, hint=hint, source=source)]
     return [Finding(text=first, at=recorder.seconds, hint=hint, source=source)]
@@ -65,7 +72,7 @@ def findings(recorder: Recorder, text: str, invariant: str) -> list[Finding]:
 def _plain(text: str) -> str:
     """Without the notation of our own types."""
     text = re.sub(r"EntryId\(index=(\d+), term=(\d+)\)", r"entry \1 of term \2", text)
-    return re.sub(r"HardState\(term=(\d+), vote=(\d+)\)", r"(term \1, for replica \2)", text)
+    return re.sub(r"HardState\(term=(\d+), vote=(\d+)\)", r"(term \1, voted for replica \2)", text)
 
 
 def spans(operations: Iterable[Operation], error: BaseException | None) -> Sequence[Span]:
@@ -92,7 +99,7 @@ def spans(operations: Iterable[Operation], error: BaseException | None) -> Seque
 
 def _key(operation: object) -> object:
     """A judge may have changed when it ended: unknown writes are narrowed."""
-    assert isinstance(operation, Operation), "a simulated history has no others"
+    assert isinstance(operation, Operation), "a simulated history contains only Operation objects"
     return (operation.client, operation.began, operation.key)
 
 
@@ -105,7 +112,7 @@ def _blame(blamed: Sequence[object], operation: Operation) -> Blame:
 def _told(operation: Operation) -> str:
     key = operation.key.decode("latin-1")
     value = "nothing" if operation.value is None else short(operation.value.decode("latin-1"))
-    failed = " (not done)" if operation.happened is False else ""
+    failed = " (failed)" if operation.happened is False else ""
     match operation.kind:
         case Kind.GET:
             return f"get {key}" + (f" → {value}" if operation.happened else failed)

@@ -88,7 +88,7 @@ class _WatchedAbandoner(Abandoner):
         self.memory.announced = dict.fromkeys(lost.lost)
         for group in self.cluster.gids:
             if group != gid and (node := self.cluster.leader(group)) is not None:
-                assert node.assembly is not None, "who leads runs"
+                assert node.assembly is not None, "a leader's node must be running"
                 machine = node.assembly.groups[group].server.machine
                 await self._judge(client, view, machine, lost, gid)
         return lost
@@ -106,7 +106,7 @@ class _WatchedAbandoner(Abandoner):
         for shard in served:
             if {config.shards[shard] for config in later} <= {machine.gid, gone}:
                 self.cluster.observer.broke(
-                    "C8", f"shard {shard} is said to be lost, and group {machine.gid} serves it"
+                    "C8", f"shard {shard} was reported as lost, but group {machine.gid} serves it"
                 )
 
 
@@ -359,7 +359,7 @@ class QuorumLossRun:
 
     def _not_for_ever(self, ends: float) -> None:
         if asyncio.get_running_loop().time() > ends:
-            raise InvariantBroken("L4", f"group {self._gid} is not recovered in time")
+            raise InvariantBroken("L4", f"group {self._gid} was not recovered in time")
 
     # Whether it was right
 
@@ -370,7 +370,9 @@ class QuorumLossRun:
             for key in workload.keys:
                 last = await workload.ask(0, Kind.GET, key, None, rest.answer_seconds)
                 if not last.happened:
-                    raise InvariantBroken("L2", f"a healed cluster does not answer: {last}")
+                    raise InvariantBroken(
+                        "L2", f"the cluster does not respond after healing: {last}"
+                    )
                 oracle.check_final_reads(last)
                 seen = [*[one for one in operations if one.key == key], last]
                 if key in workload.lists:

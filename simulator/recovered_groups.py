@@ -190,8 +190,8 @@ class RecoveryOracle:
             if stands != self._last(name):
                 oracle.observer.broke(
                     "C8",
-                    f"group {machine.gid} takes shard {shard} after a recovery with {stands} at "
-                    f"{name!r}; what the plan left of it is {self._last(name)}",
+                    f"group {machine.gid} took over shard {shard} after a recovery with "
+                    f"{stands} at {name!r}, but the recovery plan implies {self._last(name)}",
                 )
 
     def _last(self, name: bytes) -> tuple[bytes | None, int]:

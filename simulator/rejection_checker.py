@@ -47,8 +47,8 @@ def _watched(
             if sent_away and shard in served and _serves(machine, shard):
                 observer.broke(
                     "S11",
-                    f"group {server.gid}: {operation} is answered {result} at the door, and shard "
-                    f"{shard} is served there",
+                    f"group {server.gid}: {operation} was rejected with {result} before being "
+                    f"proposed, but the group serves shard {shard}",
                 )
         return reply
 

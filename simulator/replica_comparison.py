@@ -43,6 +43,8 @@ async def judge_alike(cluster: SimCluster, gid: GroupId) -> bool:
     if verdict.odd or verdict.undecided:
         names = [one.node for one in verdict.odd] or list(found.held)
         cluster.observer.broke(
-            "R6", f"group {gid}: of {list(found.held)} {names} differ at {found.index}"
+            "R6",
+            f"group {gid}: among replicas {list(found.held)}, {names} differ at index "
+            f"{found.index}",
         )
     return len(found.held) > 1

@@ -93,7 +93,8 @@ class ScenarioConfig:
         named = [kind for kind in NAMED_FAULTS if kind in (*(self.faults or ()), *self.also)]
         if len(named) > 1:
             raise ValueError(
-                f"{' and '.join(named)} make runs of different kinds: name one of them"
+                f"the faults {' and '.join(named)} select different types of run; specify only "
+                "one of them"
             )
 
 
@@ -331,7 +332,9 @@ class Scenario:
             for key in workload.keys:
                 last = await workload.ask(0, Kind.GET, key, None, rest.answer_seconds)
                 if not last.happened:
-                    raise InvariantBroken("L2", f"a healed cluster does not answer: {last}")
+                    raise InvariantBroken(
+                        "L2", f"the cluster does not respond after healing: {last}"
+                    )
                 oracle.check_final_reads(last)
                 seen = [*operations.get(key, ()), last]
                 if key in workload.lists:
@@ -454,7 +457,7 @@ def play(
         if not runs:
             raise
         played = Played(error, runs[0])
-        played.add_note(f"again: {command_of(seed, config or ScenarioConfig())}")
+        played.add_note(f"replay: {command_of(seed, config or ScenarioConfig())}")
         raise played from error
     if recorder is not None:
         recorder.seconds = outcome.seconds

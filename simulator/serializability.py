@@ -37,14 +37,14 @@ def find_anomaly(steps: Sequence[Step], lists: Mapping[bytes, Sequence[str]]) ->
     known = {step.name: step for step in steps}
     for key, elements in lists.items():
         if len(set(elements)) != len(elements):
-            return f"an element is in {key!r} twice"
+            return f"{key!r} contains a duplicate element"
         for name in elements:
             if name not in known or key not in known[name].appended:
-                return f"{key!r} has {name}, which nobody appended there"
+                return f"{key!r} contains {name}, which no transaction appended to it"
     done = [step for step in steps if _is_done(step, lists)]
     for step in done:
         if missing := [key for key in step.appended if step.name not in lists.get(key, ())]:
-            return f"{step.name} is done, and missing in {missing}"
+            return f"{step.name} committed but is missing from {missing}"
     before: dict[str, set[str]] = {step.name: set() for step in done}
     for elements in lists.values():
         for earlier, later in pairwise(elements):
@@ -60,7 +60,7 @@ def find_anomaly(steps: Sequence[Step], lists: Mapping[bytes, Sequence[str]]) ->
     try:
         TopologicalSorter(before).prepare()
     except CycleError as error:
-        return f"a cycle: {' -> '.join(error.args[1])}"
+        return f"dependency cycle: {' -> '.join(error.args[1])}"
     return ""
 
 

@@ -212,8 +212,8 @@ class StoreInvariants:
             if answer != group.answers[index, at]:
                 self.observer.broke(
                     "R6",
-                    f"group {machine.gid}: entry {index}/{at} is answered {answer} here, "
-                    f"{group.answers[index, at]} elsewhere",
+                    f"group {machine.gid}: entry {index}/{at} returned {answer} on this "
+                    f"replica but {group.answers[index, at]} on another",
                 )
             return answer
         decoded = machine._decode(command) if isinstance(command, bytes) else command
@@ -389,7 +389,9 @@ class StoreInvariants:
         if machine.number == before:
             if machine.facts.records != records:
                 self.observer.broke(
-                    "S7", f"group {gid}: a configuration answered {answer} at {index} moved shards"
+                    "S7",
+                    f"group {gid}: a configuration that was not adopted (result {answer} at "
+                    f"index {index}) changed shard records",
                 )
             return
         config = machine.config
@@ -397,12 +399,14 @@ class StoreInvariants:
         if not (machine.number == before + 1 and not busy):
             self.observer.broke(
                 "S5",
-                f"group {gid} goes from configuration {before} to {machine.number}, "
-                f"unsettled: {busy}",
+                f"group {gid} went from configuration {before} to {machine.number}; migrations "
+                f"in progress: {busy}",
             )
         known = self._configs.setdefault(config.number, config)
         if known != config:
-            self.observer.broke("S6", f"configuration {config.number} is {known} and {config}")
+            self.observer.broke(
+                "S6", f"configuration {config.number} differs between groups: {known} and {config}"
+            )
         if known is config:
             self._look_at_history(config)
         if self._groups[gid].number + 3 <= max(self._configs):
@@ -421,13 +425,14 @@ class StoreInvariants:
             if record.phase is Phase.SERVING and config.shards[shard] == gid:
                 self.observer.broke(
                     "S11",
-                    f"group {gid}: shard {shard} stays, and is {after.phase.name} by "
-                    f"configuration {config}",
+                    f"group {gid}: shard {shard} did not change owner but is "
+                    f"{after.phase.name} under configuration {config}",
                 )
             if (config.shards[shard] == gid) != (after.phase in (Phase.SERVING, Phase.ARRIVING)):
                 self.observer.broke(
                     "S2",
-                    f"group {gid}: shard {shard} is {after.phase.name} by configuration {config}",
+                    f"group {gid}: shard {shard} is {after.phase.name}, which contradicts "
+                    f"configuration {config}",
                 )
             if after.phase is Phase.MOVING:
                 self.observer.tell(f"g{gid} moves shard={shard} config={machine.number}")
@@ -482,7 +487,9 @@ class StoreInvariants:
         if not loads:
             return
         if max(loads.values()) - min(loads.values()) > 1:
-            self.observer.broke("S10", f"configuration {config.number} spreads shards as {loads}")
+            self.observer.broke(
+                "S10", f"configuration {config.number} is unbalanced; shards per group: {loads}"
+            )
         stood = [
             holder if owner in config.abandoned else owner
             for owner, holder in zip(before.shards, config.previous, strict=True)
@@ -495,7 +502,8 @@ class StoreInvariants:
         moved = sum(a != b for a, b in zip(stood, config.shards, strict=True))
         if moved > fewest:
             self.observer.broke(
-                "S10", f"configuration {config.number} moves {moved} shards, {fewest} would do"
+                "S10",
+                f"configuration {config.number} moves {moved} shards, but {fewest} would be enough",
             )
 
     def _hashes(self, machine: "WatchedMachine", shard: ShardId, rows: Reader) -> _Frozen:
@@ -540,14 +548,16 @@ class StoreInvariants:
         self._to_come.pop((gid, shard), None)
         owner = self._serving[shard]
         if owner is not None:
-            self.observer.broke("S1", f"groups {owner} and {gid} serve shard {shard} at once")
+            self.observer.broke("S1", f"groups {owner} and {gid} both serve shard {shard}")
         self.memory.compare(machine, machine.entry, shard, rows)
         if taken and taken[-1] == (number, gid):  # it was recovered, and goes on
             self._serving[shard] = gid
             return
         if not (not taken or number > taken[-1][0]):
             self.observer.broke(
-                "S2", f"group {gid} takes shard {shard} under {number} after {taken[-3:]}"
+                "S2",
+                f"group {gid} took over shard {shard} under configuration {number}, after the "
+                f"owners {taken[-3:]}",
             )
         self.observer.tell(f"g{gid} serves shard={shard} config={number}")
         if len(taken) > 1 and taken[-2][1] == gid != taken[-1][1]:
@@ -573,8 +583,8 @@ class StoreInvariants:
         if not (answer.code is Code.OK and step.number == before.number == after.number):
             self.observer.broke(
                 "S7",
-                f"group {gid}: {type(step).__name__} of {step.number}, answered {answer}, makes of "
-                f"{before} {after}",
+                f"group {gid}: {type(step).__name__} for configuration {step.number} returned "
+                f"{answer} but changed {before} to {after}",
             )
         if isinstance(step, Install):
             self.on_step("installs", gid)
@@ -582,15 +592,19 @@ class StoreInvariants:
             if not (frozen is not None and frozen.gid == before.peer):
                 self.observer.broke(
                     "S2",
-                    f"group {gid} installs shard {shard} of {step.number}; frozen was {frozen}",
+                    f"group {gid} installed shard {shard} for configuration {step.number} "
+                    f"without a matching freeze; found {frozen}",
                 )
             here = self._hashes(machine, shard, rows)
             if frozen is not None:
-                text = f"shard {shard} of {step.number}: group {frozen.gid} froze other"
+                text = (
+                    f"shard {shard}, configuration {step.number}: group {frozen.gid} froze "
+                    "different"
+                )
                 if here.data != frozen.data:
-                    self.observer.broke("S3", f"{text} rows than {gid} installs")
+                    self.observer.broke("S3", f"{text} data than group {gid} installed")
                 if here.sessions != frozen.sessions:
-                    self.observer.broke("S4", f"{text} sessions than {gid} has")
+                    self.observer.broke("S4", f"{text} sessions than group {gid} installed")
             self._takes(machine, shard, step.number, rows)
             if step.end:
                 self.observer.probe("shard moved while written")
@@ -617,7 +631,8 @@ class StoreInvariants:
             if not (bool(taken) and taken[-1][0] >= step.number):
                 self.observer.broke(
                     "S8",
-                    f"group {gid} drops shard {shard} of {step.number}, taken was {taken}",
+                    f"group {gid} dropped shard {shard} for configuration {step.number} before "
+                    f"a later owner installed it; owners: {taken}",
                 )
 
     def _opened(self, machine: "WatchedMachine", opening: OpenSession, answer: Answer) -> None:
@@ -626,8 +641,8 @@ class StoreInvariants:
             if not (answer.facts[0] > counter):
                 self.observer.broke(
                     "S4",
-                    f"group {machine.gid}: session {answer.facts[0]} of shard {opening.shard} is "
-                    f"opened after {counter}",
+                    f"group {machine.gid}: session {answer.facts[0]} of shard {opening.shard} "
+                    f"was opened after session {counter}",
                 )
             self._counters[opening.shard] = answer.facts[0]
 
@@ -654,24 +669,29 @@ class StoreInvariants:
             if not (answer.code in _REFUSED_HERE and not changed):
                 self.observer.broke(
                     "S9",
-                    f"group {gid}: {write} is answered {answer} at {index}, while shard "
-                    f"{write.shard} is {record.phase.name} there",
+                    f"group {gid}: {write} returned {answer} at index {index}, while shard "
+                    f"{write.shard} is {record.phase.name} in that group",
                 )
             self.observer.probe("op refused at apply")
             return
         if answer.code in _REFUSED_HERE:
             self.observer.broke(
-                "S11", f"group {gid}: {write} is answered {answer} at {index}, and is served there"
+                "S11",
+                f"group {gid}: {write} returned {answer} at index {index}, but the group "
+                "serves its shard",
             )
         request = (write.shard, write.session, write.seq)
         first = self._answers.get(request)
         if first is not None:
             if changed:
-                self.observer.broke("C3", f"group {gid}: {write} takes effect again at {index}")
+                self.observer.broke(
+                    "C3", f"group {gid}: {write} took effect again at index {index}"
+                )
             if not (answer == first[0] or answer.code in _FORGOTTEN):
                 self.observer.broke(
                     "C5",
-                    f"group {gid}: {write} is answered {answer} at {index}, {first[0]} at first",
+                    f"group {gid}: {write} returned {answer} at index {index}, but originally "
+                    f"returned {first[0]}",
                 )
             self._repeated(machine, index, answer, first)
             if isinstance(write, Batch):
@@ -683,10 +703,13 @@ class StoreInvariants:
         if answer == LOCKED:
             self.observer.probe("write that met a lock")
             if all(locks.locked(one.key, writes=True) is None for one in _writes(write)):
-                self.observer.broke("X4", f"group {gid}: nobody has locked the keys of {write}")
+                self.observer.broke(
+                    "X4",
+                    f"group {gid}: {write} hit a lock conflict, but none of its keys is locked",
+                )
         if changed:
             for one in _writes(write):
-                locks.written(one.key, f"group {gid}: {write} at {index}")
+                locks.written(one.key, f"group {gid}: {write} at index {index}")
         if answer.code is Code.VALUE_TOO_LONG:
             batch = isinstance(write, Batch)
             self.observer.probe(f"{'batch' if batch else 'append'} refused at the value limit")
@@ -698,7 +721,7 @@ class StoreInvariants:
             self._batched(gid, index, write, answer, keys, before, after)
         elif changed and answer.code is not Code.OK:
             self.observer.broke(
-                "C4", f"group {gid}: {write} is answered {answer}, and changed the row"
+                "C4", f"group {gid}: {write} failed with {answer} but modified the key"
             )
         if changed and record.phase is Phase.MOVING:
             self.observer.probe("shard written while it moved")
@@ -727,10 +750,12 @@ class StoreInvariants:
         kind = "batch" if isinstance(write, Batch) else "write"
         self.observer.probe(f"named {kind} answered from the table")
         if changed:
-            self.observer.broke("C3", f"group {gid}: {write} takes effect again at {index}")
+            self.observer.broke("C3", f"group {gid}: {write} took effect again at index {index}")
         if answer != known[0]:
             self.observer.broke(
-                "C5", f"group {gid}: {write} is answered {answer} at {index}, {known[0]} at first"
+                "C5",
+                f"group {gid}: {write} returned {answer} at index {index}, but originally "
+                f"returned {known[0]}",
             )
         return True
 
@@ -758,7 +783,7 @@ class StoreInvariants:
             if met == refused or (refused and answer.facts[0] != version):
                 self.observer.broke(
                     "C12",
-                    f"group {gid}: {write} is answered {answer} at {index}, where {key!r} had "
+                    f"group {gid}: {write} returned {answer} at index {index}, but {key!r} had "
                     f"version {version}",
                 )
             if done:
@@ -796,8 +821,8 @@ class StoreInvariants:
             if found != (values[key], versions[key]):
                 self.observer.broke(
                     "C10",
-                    f"group {gid}: {batch} is answered {answer} at {index} and leaves {found} "
-                    f"at {key!r}, where {(values[key], versions[key])} belongs",
+                    f"group {gid}: {batch} returned {answer} at index {index} and left {found} "
+                    f"at {key!r}, expected {(values[key], versions[key])}",
                 )
 
     def _repeated(
@@ -856,12 +881,14 @@ class StoreInvariants:
         if known != at:
             self.observer.broke(
                 "C3",
-                f"group {gid}: {written!r} is written to {key!r} twice, the second time at {index}",
+                f"group {gid}: {written!r} was written to {key!r} twice, the second time at "
+                f"index {index}",
             )
         if named in self._undone and not self.memory.may_be_done_after_all(gid, index):
             self.observer.broke(
                 "C4",
-                f"group {gid}: {written!r} for {key!r} was told not to be done, and is, at {index}",
+                f"group {gid}: the write of {written!r} to {key!r} was reported as failed but "
+                f"took effect at index {index}",
             )
         return at
 
@@ -874,8 +901,8 @@ class StoreInvariants:
         if value != state.value:
             self.observer.broke(
                 "C11",
-                f"group {gid}: version {state.version} of {key!r} was {value!r:.80}, and is "
-                f"{state.value!r:.80} at {index}",
+                f"group {gid}: version {state.version} of {key!r} was {value!r:.80} but is "
+                f"{state.value!r:.80} at index {index}",
             )
 
     # What clients are told
@@ -897,7 +924,7 @@ class StoreInvariants:
     def _overdue(self, deadline: float, asked: object) -> None:
         now = self._now()
         self.observer.broke(
-            "C7", f"not ended at {now:.3f}, its deadline was {deadline:.3f}: {asked}"
+            "C7", f"still pending at {now:.3f}, past its deadline of {deadline:.3f}: {asked}"
         )
 
     def ended(self, operation: Operation, told: int, deadline: float) -> None:
@@ -906,7 +933,7 @@ class StoreInvariants:
         self.observer.tell(f"op {operation}")
         if not (now <= deadline + self._grace):
             self.observer.broke(
-                "C7", f"ended at {now:.3f}, its deadline was {deadline:.3f}: {operation}"
+                "C7", f"completed at {now:.3f}, past its deadline of {deadline:.3f}: {operation}"
             )
         key = self._keys[operation.key]
         if operation.began <= key.cut[0]:  # what was known when it began may be lost
@@ -921,15 +948,21 @@ class StoreInvariants:
             at = self.effects.get(named, 0)
             if operation.happened:
                 if not (at > 0 and key.states[at].since >= operation.began):
-                    self.observer.broke("C4", f"told to be done, and is not: {operation}")
+                    self.observer.broke(
+                        "C4", f"the write was acknowledged but did not take effect: {operation}"
+                    )
                 if not operation.batch and operation.version != key.states[at].version:
                     self.observer.broke(
-                        "C12", f"its key has version {key.states[at].version}: {operation}"
+                        "C12",
+                        "the write returned the wrong version, expected "
+                        f"{key.states[at].version}: {operation}",
                     )
                 self._tell(key, at)
             elif operation.happened is False:
                 if at != 0:
-                    self.observer.broke("C4", f"told not to be done, and is: {operation}")
+                    self.observer.broke(
+                        "C4", f"the write was reported as failed but took effect: {operation}"
+                    )
                 self._undone[named] = None
 
     def _tell(self, key: KeyTimeline, at: int) -> None:
@@ -946,12 +979,14 @@ class StoreInvariants:
             if (state.value, state.version) == (read.value, read.version):
                 if at + 1 < len(key.states) and key.states[at + 1].since < read.began:
                     self.observer.broke(
-                        "X4", f"replaced at {key.states[at + 1].since:.6f}, before the call: {read}"
+                        "X4",
+                        f"the value was overwritten at {key.states[at + 1].since:.6f}, before "
+                        f"the read started: {read}",
                     )
                 return at
         self.observer.broke(
             "C2",
-            f"no such value stood since the call, when the newest told was "
+            "the read returned a stale or unknown value; clients had already observed "
             f"{key.states[told].value!r:.80} v{key.states[told].version}: {read}",
         )
         return 0
@@ -974,7 +1009,9 @@ class StoreInvariants:
         last = self._keys[read.key].states[-1]
         if (read.value, read.version) != (last.value, last.version):
             self.observer.broke(
-                "C8", f"the last write left v{last.version} {last.value!r:.80}, and read is {read}"
+                "C8",
+                f"the last write left v{last.version} {last.value!r:.80}, but the final read "
+                f"was {read}",
             )
 
     def check_at_rest(self, machine: StoreMachine, rows: Reader, config: ShardConfig) -> None:
@@ -983,7 +1020,8 @@ class StoreInvariants:
         change = next(iter(rows.range(*CHANGES)), None)
         if change is not None and not machine.unsettled:
             self.observer.broke(
-                "S12", f"group {machine.gid} at rest keeps change row {change!r:.80}"
+                "S12",
+                f"group {machine.gid} still has change record {change!r:.80} after convergence",
             )
         for number, record in enumerate(machine.facts.records):
             owns = config.shards[number] == machine.gid
@@ -992,7 +1030,8 @@ class StoreInvariants:
                 and (record.phase in (Phase.SERVING, Phase.ABSENT) or not config.groups)
             ):
                 self.observer.broke(
-                    "S12", f"group {machine.gid} at rest: shard {number} is {record.phase.name}"
+                    "S12",
+                    f"group {machine.gid}: shard {number} is {record.phase.name} after convergence",
                 )
             if not owns and record.phase is Phase.ABSENT:
                 left = next(
@@ -1001,7 +1040,8 @@ class StoreInvariants:
                 if left is not None:
                     self.observer.broke(
                         "S12",
-                        f"group {machine.gid} at rest: of shard {number} is left {left!r:.80}",
+                        f"group {machine.gid} still has {left!r:.80} of shard {number} after "
+                        "convergence",
                     )
 
 

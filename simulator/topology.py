@@ -53,7 +53,7 @@ def topology(name: str, rng: Random) -> Topology:
             return made
         case "T4":
             return _of(name, 1, 4, [1, 1, 1])
-    raise ValueError(f"no such topology: {name}; there are {', '.join(WEIGHTS)}")
+    raise ValueError(f"unknown topology {name}; choose from {', '.join(WEIGHTS)}")
 
 
 def custom(nodes: int, groups: int, nshards: int, replicas: int = 3) -> Topology:

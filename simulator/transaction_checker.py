@@ -103,15 +103,15 @@ class TransactionChecker:
         """`command` was applied, and the rows of its keys were `before` and are `after`."""
         kind = type(command).__name__.lower()
         self._observer.probe(f"{kind} {answer.code.name}")
-        what = f"group {gid}: {command} is answered {answer} at {index}"
+        what = f"group {gid}: {command} returned {answer} at index {index}"
         if answer.code in NOT_HERE or answer.code in FORGOTTEN:
             if before != after:
-                self._observer.broke("X1", f"{what}, and has changed a row")
+                self._observer.broke("X1", f"{what}, but modified a key")
             if answer == LOCKED and isinstance(command, Commit) and not self._taken(command):
-                self._observer.broke("X4", f"{what}, and nobody has locked its keys")
+                self._observer.broke("X4", f"{what}, but none of its keys is locked")
             return
         if not self._canonical.serves(gid, command.shard):
-            self._observer.broke("S9", f"{what}, where it is not served")
+            self._observer.broke("S9", f"{what}, but the group does not serve its shard")
         match command:
             case Finish(shard, id_, done):
                 if (id_, shard) in self.map.parts:
@@ -148,16 +148,16 @@ class TransactionChecker:
         if first is not None:
             self._observer.probe("transaction repeated")
             if before != after:
-                self._observer.broke("C3", f"{what}, and done again")
+                self._observer.broke("C3", f"{what} and was applied again")
             if answer != first:
-                self._observer.broke("X3", f"{what}, and was {first}")
+                self._observer.broke("X3", f"{what}, but originally returned {first}")
             return
         if answer.code not in FINAL:
             return
         self._canonical.answered(request, answer, gid, index)
         if isinstance(command, Prepare):
             if before != after:
-                self._observer.broke("X1", f"{what}, and has changed a row")
+                self._observer.broke("X1", f"{what}, but modified a key")
             checks, writes = command.checks, command.writes
             self.map.prepared(command.id, command.shard, checks, writes, answer, before)
             if answer.code is Code.OK:
@@ -177,18 +177,18 @@ class TransactionChecker:
     ) -> None:
         self._observer.probe(f"transaction {answer.code.name}")
         if not all(self._canonical.serves(gid, part.shard) for part in command.parts):
-            self._observer.broke("S9", f"{what}, where some of it is not served")
+            self._observer.broke("S9", f"{what}, but the group does not serve all of its shards")
         writes = [write for part in command.parts for write in part.writes]
         other = self._taken(command)
         if other is not None or not (command.others and self.map.is_full(command.shard)):
             if (other is not None) is not (answer.code is Code.TAKEN):
-                self._observer.broke("X4", f"{what}, and its keys are locked for {other}")
+                self._observer.broke("X4", f"{what}, but the lock holder of its keys is {other}")
         elif answer.code is Code.TAKEN:
             self._observer.probe("home with all its outcomes open")
         if answer.code is not Code.TAKEN:
             for key, state in before.items():
                 if state != self._canonical.state_of(key):
-                    self._observer.broke("X2", f"{what}: {key!r} is not as the map has it")
+                    self._observer.broke("X2", f"{what}: {key!r} does not match the map")
         if trouble := commit_checker.find_violation(command, answer, before, after):
             self._observer.broke("X1", f"{what}: {trouble}")
         made = self.map.committed(command.id, command.others, answer)

@@ -104,7 +104,7 @@ class TransactionMap:
     def written(self, key: bytes, what: object) -> None:
         """X4: `what` has changed a key, and is of no transaction over groups."""
         if (id_ := self.locked(key, writes=True)) is not None:
-            self._broke("X4", f"{what} changes {key!r}, which is locked for {id_}")
+            self._broke("X4", f"{what} modified {key!r}, which is locked by {id_}")
 
     # The steps
 
@@ -119,25 +119,25 @@ class TransactionMap:
     ) -> None:
         """A shard was asked for a part, for the first time. The rows of its keys were and are
         `rows`: nothing is written yet."""
-        what = f"{id_} in shard {shard}, answered {answer},"
+        what = f"{id_} in shard {shard} (result {answer})"
         other = self.excluded(checks, writes, id_)
         if answer.code is Code.TAKEN:
             if other is None and sum(at == shard for _, at in self.parts) < PARTS_MAX:
-                self._broke("X4", f"{what} is refused, and nobody has locked its keys")
+                self._broke("X4", f"{what} hit a lock conflict, but none of its keys is locked")
             return
         if answer.code is not Code.OK and answer.code not in REFUSALS:
             return
         if other is not None:
-            self._broke("X4", f"{what} takes keys that are locked for {other}")
+            self._broke("X4", f"{what} uses keys that are locked by {other}")
         self._compare(what, rows, "X2")
         belongs = expected(checks, writes, rows)[0]
         if answer.code is not belongs:
-            self._broke("X1", f"{what} is answered so, where {belongs.name} belongs")
+            self._broke("X1", f"{what} should have returned {belongs.name}")
         if answer.code is not Code.OK:
             return
         course = self._course(id_)
         if course.done:
-            self._broke("X2", f"{what} is prepared after it was done")
+            self._broke("X2", f"{what} was prepared after it committed")
         course.asked[shard] = None
         versions = dict(versions_of(writes, answer.facts))
         self.parts[id_, shard] = PreparedPart(tuple(checks), tuple(writes), versions, self._now())
@@ -148,17 +148,20 @@ class TransactionMap:
         """The home has decided, for the first time. `others` are the shards that are said to hold
         parts. Returns what these write, and what the keys are from now on."""
         course = self._course(id_)
-        self._decides(id_, answer.code is Code.OK, f"its commit is answered {answer}")
+        self._decides(id_, answer.code is Code.OK, f"its commit returned {answer}")
         if answer.code is not Code.OK:
             return []
         made: list[tuple[Write, State]] = []
         for shard in dict.fromkeys((*course.asked, *others)):
             held = self.parts.get((id_, shard))
             if held is None:
-                self._broke("X1", f"{id_} is done without its part in shard {shard}")
+                self._broke("X1", f"{id_} committed without being prepared in shard {shard}")
                 continue
             if held.writes and shard not in others:
-                self._broke("X1", f"{id_} is done for shards {others}, and writes in {shard}")
+                self._broke(
+                    "X1",
+                    f"{id_} committed with participants {others}, but also writes to shard {shard}",
+                )
             made += self._made(id_, held)
         if others:
             self.outcomes[id_] = None
@@ -169,10 +172,10 @@ class TransactionMap:
         before = {key: self._state_of(key) for key in keys}
         untrue = [check for check in held.checks if not holds(check, before[check.key])]
         if untrue:
-            self._broke("X1", f"{id_} is done, and {untrue[0]} is not true: {before}")
+            self._broke("X1", f"{id_} committed, but {untrue[0]} does not hold: {before}")
         code, values = expected((), held.writes, before)
         if code is not Code.OK:
-            self._broke("X1", f"{id_} is done, where {code.name} belongs: {before}")
+            self._broke("X1", f"{id_} committed, but the expected result is {code.name}: {before}")
         for write in held.writes:
             yield write, (values[write.key], held.versions[write.key])
 
@@ -184,18 +187,18 @@ class TransactionMap:
         held = self.parts.pop((id_, shard), None)
         if held is None:
             return
-        what = f"shard {shard} finishes {id_}, done: {done},"
+        what = f"shard {shard} finished {id_} with done={done}"
         if held.writes and done is not (self.is_done(id_) is True):
-            self._broke("X3", f"{what} and that is {self.is_done(id_)}")
+            self._broke("X3", f"{what}, but the decision was done={self.is_done(id_)}")
         self._compare(what, rows, "X2")
 
     def settled(self, id_: TransactionId, answer: Answer) -> None:
         """The home was asked what became of a transaction."""
-        what = f"who asks is answered {answer}"
+        what = f"a query for its outcome returned {answer}"
         if answer.code is Code.OK:
             self._decides(id_, answer.facts[0] == 1, what)
         elif answer.code is Code.GONE and self.is_done(id_) and self._waits(id_):
-            self._broke("X3", f"{id_} is done, and {what}")
+            self._broke("X3", f"{id_} committed, but {what}")
 
     def forgotten(self, id_: TransactionId) -> None:
         """The home has forgotten that it is done."""
@@ -203,7 +206,11 @@ class TransactionMap:
             return
         del self.outcomes[id_]
         if self._waits(id_):
-            self._broke("X5", f"{id_} is forgotten while shards {self._waits(id_)} have its parts")
+            self._broke(
+                "X5",
+                f"the commit record of {id_} was discarded while shards {self._waits(id_)} are "
+                "still prepared",
+            )
 
     def is_full(self, home: int) -> bool:
         """Whether a home remembers as many as it may."""
@@ -216,14 +223,14 @@ class TransactionMap:
     def _decides(self, id_: TransactionId, done: bool, what: str) -> None:
         course = self._course(id_)
         if course.done is not None and course.done is not done:
-            self._broke("X3", f"{id_} is done: {course.done}; and {what}")
+            self._broke("X3", f"{id_} was decided as done={course.done}, but {what}")
         course.done = done
 
     def _compare(self, what: str, rows: Mapping[bytes, State], invariant: str) -> None:
         for key, state in rows.items():
             if state != self._state_of(key):
                 self._broke(
-                    invariant, f"{what} where {key!r} is {state}, not {self._state_of(key)}"
+                    invariant, f"{what}: {key!r} is {state}, expected {self._state_of(key)}"
                 )
 
     # At rest
@@ -232,8 +239,12 @@ class TransactionMap:
         """What transactions have left behind; "" if nothing."""
         if self.parts:
             (id_, shard), held = next(iter(self.parts.items()))
-            return f"shard {shard} has a part of {id_} since {held.since:.3f}"
-        return f"the outcome of {next(iter(self.outcomes))} is kept" if self.outcomes else ""
+            return f"shard {shard} has been prepared for {id_} since {held.since:.3f}"
+        return (
+            f"the commit record of {next(iter(self.outcomes))} is still stored"
+            if self.outcomes
+            else ""
+        )
 
 
 def versions_of(writes: Sequence[Write], facts: Sequence[int]) -> Iterator[tuple[bytes, int]]:

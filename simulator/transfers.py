@@ -178,7 +178,9 @@ class Transfers:
             int(await clerk.get(account, timeout=timeout) or b"0") for account in self.accounts
         ]
         if sum(balances) != OPENING * len(balances) or min(balances) < 0:
-            raise InvariantBroken("X8", f"the accounts hold {balances}")
+            raise InvariantBroken(
+                "X8", f"the balances are negative or have the wrong total: {balances}"
+            )
         loop, lists = asyncio.get_running_loop(), {}
         for account in self.accounts:
             began, key = loop.time(), list_of(account)

@@ -122,7 +122,7 @@ class TtlChecker:
         """The key was written at this version, or renewed (None: with the ttl that it has)."""
         known = self._truths.get((shard, key, version))
         if ttl_ms is None and known is None:
-            self.observer.broke("K1", f"{key!r} is renewed, and had no ttl at version {version}")
+            self.observer.broke("K1", f"{key!r} was renewed, but had no TTL at version {version}")
             return
         ttl = known.ttl if ttl_ms is None and known is not None else (ttl_ms or 0) / 1000
         begun = self._said.get(at, 0.0)
@@ -160,14 +160,14 @@ class TtlChecker:
     def ended(self, gid: GroupId, command: Expire, key: bytes, version: int) -> None:
         truth = self._truths.pop((command.shard, key, version), None)
         if truth is None:
-            self.observer.broke("K1", f"{key!r} ended at version {version}, which has no ttl")
+            self.observer.broke("K1", f"{key!r} expired at version {version}, which has no TTL")
             return
         now = self._asked.get((gid, command.shard, command.time), self._now())
         lived = now - truth.begun
         jumps = sum(truth.begun <= jump <= now for jump in self.jumps)
         if lived < truth.ttl * (1 - DRIFT) - jumps * STEP_SECONDS_MAX - ROUNDED:
             self.observer.broke(
-                "K1", f"{key!r} ended after {lived:.3f} s, and had a ttl of {truth.ttl:g} s"
+                "K1", f"{key!r} expired after {lived:.3f} s, but had a TTL of {truth.ttl:g} s"
             )
         self.late.append(lived - truth.ttl)
         self.observer.probe("key ended")
@@ -184,7 +184,10 @@ class TtlChecker:
             elif kind == b"l":
                 lives.append(rest)
         if sorted(places) != sorted(lives):
-            self.observer.broke("K3", f"shard {shard}: places {places}, and lives {lives}")
+            self.observer.broke(
+                "K3",
+                f"shard {shard}: the expiry index has {places}, but the TTL records are {lives}",
+            )
 
     def overdue(self, seconds: float) -> list[bytes]:
         """Keys that should have ended so long ago, and whose row was not written since."""
@@ -253,7 +256,7 @@ class TimedMachine(WatchedMachine):
         before = [rows.get(row_key) for row_key in lives]
         answer = super()._prolong(held, command, rows)
         if self._first and (answer.code is Code.OK or answer == LOCKED):
-            assert self._heard is not None, "a renewal says the time"
+            assert self._heard is not None, "a renewal must carry a timestamp"
             ttls = command.ttls or (None,) * len(command.keys)
             for at, ((key, named), ttl) in enumerate(zip(command.keys, ttls, strict=True)):
                 version = named or _version(rows, held, key)
@@ -272,7 +275,7 @@ class TimedMachine(WatchedMachine):
     def _check_renewal(self, held: HeldShard, key: bytes, named: int, rows: Reader) -> None:
         found = _version(rows, held, key)
         if found != named:
-            text = f"{key!r} is said to be renewed at version {named}, and has {found}"
+            text = f"{key!r} was reported as renewed at version {named}, but has version {found}"
             self.judge.observer.broke("K1", text)
 
     def _expire(self, held: HeldShard, command: Expire, rows: Rows) -> Answer:
@@ -414,7 +417,7 @@ class TtlWorkload:
             if not left:
                 return
             if loop.time() > until:
-                raise InvariantBroken("K2", f"{left} never ended")
+                raise InvariantBroken("K2", f"{left} never expired")
             await asyncio.sleep(LOOK_SECONDS)
 
 

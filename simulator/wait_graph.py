@@ -58,14 +58,15 @@ class WaitGraph:
         self._numbers[gid], self._waits[gid] = number, waits
         for wait in waits:
             if wait.peer in (GroupId(0), gid):
-                self._observer.broke("L12", f"group {gid} waits for nobody: {wait}")
+                self._observer.broke("L12", f"group {gid} is waiting for an invalid peer: {wait}")
         circle = self.circle(gid)
         if circle:
             told = ", ".join(
-                f"group {one} (configuration {self._numbers.get(one, 0)}) for {self._waits[one]}"
+                f"group {one} (configuration {self._numbers.get(one, 0)}) waits for "
+                f"{self._waits[one]}"
                 for one in circle
             )
-            self._observer.broke("L12", f"groups wait in a circle: {told}")
+            self._observer.broke("L12", f"groups are waiting in a cycle: {told}")
 
     def waits_for(self, gid: GroupId) -> list[GroupId]:
         """The groups that must come to a later configuration first, in order of their ids."""
@@ -112,7 +113,7 @@ class WaitGraph:
             reply = await usual(source, request)
             record = source.machine.record(request.shard)
             if could and _could_give(source, request) and not _gives(reply, record):
-                self._withheld(source, request, f"answers {reply}")
+                self._withheld(source, request, f"replied {reply}")
             return reply
 
         return pull
@@ -123,7 +124,7 @@ class WaitGraph:
             record = server.machine.record(request.shard)
             serves = record.phase is Phase.SERVING and record.number >= request.number
             if serves and server.is_meant and not reply.settled:
-                self._withheld(server, request, "says that it has it not")
+                self._withheld(server, request, "replied that it does not have the shard")
             return reply
 
         return settled
@@ -134,7 +135,8 @@ class WaitGraph:
         record = asked.machine.record(request.shard)
         self._observer.broke(
             "L12",
-            f"group {asked.machine.gid} is asked {request}, {what}, and its shard is {record}",
+            f"group {asked.machine.gid} received {request} and {what}, although its shard "
+            f"record is {record}",
         )
 
 

@@ -72,7 +72,7 @@ class Watcher:
             if change.value is not None:
                 if change.version < known:
                     raise InvariantBroken(
-                        "K6", f"{change.key!r} went back from {known} to {change.version}"
+                        "K6", f"{change.key!r} went back from version {known} to {change.version}"
                     )
                 self.told[change.key] = change.version
 
@@ -119,7 +119,11 @@ class WatchWorkload:
                         for key in sorted({*expected, *told})
                         if told.get(key) != expected.get(key)
                     }
-                    raise InvariantBroken("K6", f"told, and there: {differ}")
+                    raise InvariantBroken(
+                        "K6",
+                        "a watch disagrees with the store, as (watched, stored) versions: "
+                        f"{differ}",
+                    )
                 await asyncio.sleep(0.1)
         for each, controller in self._pairs:
             await each.close()

@@ -68,8 +68,8 @@ def watch_barrier(
         if replica.applied < known:
             watcher.observer.broke(
                 "R14",
-                f"group {watcher.gid}: {node} lets a read be served at {replica.applied}, when it "
-                f"was asked for {known} was applied",
+                f"group {watcher.gid}: {node} served a read at index {replica.applied}, but "
+                f"index {known} had been applied when the read was requested",
             )
         if not replica.leads:
             probe("read confirmed on a follower")
@@ -147,12 +147,14 @@ class WeakerReads(Workload):
             return
         states = self._oracle.states(key)
         at = _newest(states, row)
-        told = f"{key!r} is {row.value!r:.60} v{row.version} for a read at {began:.6f}"
+        told = f"a read of {key!r} at {began:.6f} returned {row.value!r:.60} v{row.version}"
         if at is None:
-            self._observer.broke("C6", f"no such value ever stood: {told}")
+            self._observer.broke("C6", f"the key never had this value: {told}")
         elif at + 1 < len(states) and states[at + 1].since <= began - bound:
             self._observer.broke(
-                "C6", f"replaced at {states[at + 1].since:.6f}, bound {bound:g} s: {told}"
+                "C6",
+                f"the value was overwritten at {states[at + 1].since:.6f} and max_age is "
+                f"{bound:g} s: {told}",
             )
         elif at + 1 < len(states) and states[at + 1].since < began:
             self._observer.probe("stale read that showed an old state")
@@ -198,8 +200,9 @@ class WeakerReads(Workload):
         if at is None:
             self._observer.broke(
                 "C6",
-                f"{key!r} is {row.value!r:.60} v{row.version} in a session that has seen state "
-                f"{least}: {states[least].value!r:.60} v{states[least].version}",
+                f"a read of {key!r} returned {row.value!r:.60} v{row.version} in a session "
+                f"that had already seen state {least}: {states[least].value!r:.60} "
+                f"v{states[least].version}",
             )
             return
         seen.states[key] = at
@@ -230,15 +233,21 @@ class WeakerReads(Workload):
         self._observer.probe("list")
         listed = [row.key for row in rows]
         if listed != sorted(set(listed)):
-            self._observer.broke("C9", f"a list of {prefix!r} is out of order: {listed}")
+            self._observer.broke(
+                "C9", f"a listing of {prefix!r} is unsorted or has duplicates: {listed}"
+            )
         for row in rows:
             states = self._oracle.states(row.key)[standing.get(row.key, 0) :]
             if _newest(states, Row(row.value, row.version)) is None:
-                self._observer.broke("C9", f"what a list shows did not stand during it: {row}")
+                self._observer.broke(
+                    "C9", f"a listing returned a value that was never current during it: {row}"
+                )
         self._look_at_pairs(rows, prefix, consistency)
         for key in _missing(keys, listed):
             if all(state.value is not None for state in self._oracle.states(key)[standing[key] :]):
-                self._observer.broke("C9", f"{key!r} was there all the time, and a list lacks it")
+                self._observer.broke(
+                    "C9", f"{key!r} existed throughout a listing but is missing from it"
+                )
 
     def _look_at_pairs(self, rows: Sequence[Listed], prefix: bytes, consistency: str) -> None:
         """C10: the rows of a pair that is together lie beside each other in one shard, and so come
@@ -251,8 +260,8 @@ class WeakerReads(Workload):
             if shown.get(left) != shown.get(right):
                 self._observer.broke(
                     "C10",
-                    f"a {consistency} list shows half a batch: {left!r} is {shown.get(left)!r}, "
-                    f"{right!r} is {shown.get(right)!r}",
+                    f"a {consistency} listing returned half of a batch: {left!r} is "
+                    f"{shown.get(left)!r}, {right!r} is {shown.get(right)!r}",
                 )
             elif left in shown:
                 self._observer.probe("list that showed a whole batch")

@@ -213,11 +213,11 @@ class Workload:
             told.append(await ask(self._clerks[(client + 1) % len(self._clerks)]))
         except (OutcomeUnknown, Unavailable):
             if lost:  # what the second one did not do, the first may have done
-                raise OutcomeUnknown("nobody was told") from None
+                raise OutcomeUnknown("neither attempt received a response") from None
             if not told:
                 raise
         if told[0] != told[-1] and not self._may_be_lost(keys, began):
-            raise InvariantBroken("C5", f"{once} is answered {told[0]}, and then {told[1]}")
+            raise InvariantBroken("C5", f"{once} returned {told[0]} and then {told[1]}")
         return told[-1]
 
     def _may_be_lost(self, keys: Sequence[bytes], began: float) -> bool:

@@ -150,7 +150,7 @@ def table(
             passed = not any(test.nodeid in failed for test in own)
             rows.append((edition, official, f"`{place_of(own)}`", "yes" if passed else "**no**"))
         if not here:
-            rows.append((official.edition, official, "", "not there yet"))
+            rows.append((official.edition, official, "", "not implemented"))
     lines = [f"| {e} | {of.lab} | {of.name} | {ours} | {passed} |" for e, of, ours, passed in rows]
     if spent:
         lines += ["", _TIMES_HEAD]
@@ -161,20 +161,20 @@ def table(
 
 
 _TABLE_HEAD: Final = """\
-# The labs, test by test
+# Lab test results
 
-An edition is `both` where the two suites are one in this test; a test that runs as each has a row
-for each.
+The edition is `both` if the test is the same in both suites. A test that runs once per edition has
+one row for each.
 
-| edition | lab | official test | here | passed |
+| edition | lab | official test | pytest ID | passed |
 |---|---|---|---|---|"""
 
 _TIMES_HEAD: Final = """\
-## How long it takes
+## Running time
 
-Seconds by the wall of the run that wrote this, one test a core, beside those of the official suites
-in Go, which wait in real time. (About what the course states or has shown for a right solution;
-where nothing was found the field is empty.)
+Wall-clock seconds of the run that produced this table, with one test per core, compared with the
+official Go suites, which wait in real time. The Go figures approximate what the course states or
+shows for a correct solution; the field is empty where no figure was found.
 
 | lab | runs | seconds here | simulated seconds | seconds in Go |
 |---|---|---|---|---|"""

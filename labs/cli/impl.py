@@ -9,9 +9,9 @@ from labs.loading import load
 
 RAFT, KVRAFT, RAFT_PLUS = "tests/labs/raft", "tests/labs/kvraft", "tests/labs/raft_plus"
 LABS: Final = {
-    RAFT: "the raft lab (raft, 3A to 3D)",
+    RAFT: "the Raft lab (raft, 3A to 3D)",
     KVRAFT: "the kvraft lab (kvraft, kvraft1)",
-    RAFT_PLUS: "what is beyond it (raft+)",
+    RAFT_PLUS: "the extra Raft tests (raft+)",
 }
 
 
@@ -38,19 +38,19 @@ def applicable_tests(name: str, part: str, edition: str | None) -> ApplicableTes
         if place in LABS and edition in (None, *catalog.editions_of(part, place))
     ]
     if len(places) != 1:
-        of = f" of {edition}" if edition is not None else ""
+        of = f" in edition {edition}" if edition is not None else ""
         *most, last = LABS.values()
         listed = f"{', '.join(most)} and {last}"
-        raise InterfaceMismatch(f"--impl is for {listed}, not for {part}{of}")
+        raise InterfaceMismatch(f"--impl applies to {listed}, not to {part}{of}")
     (place,) = places
     found = load(name)
     if place == KVRAFT:
         return ApplicableTests(place, _edition_of_server(found, part, edition))
     if foreign_kv.is_server(found):
         raise InterfaceMismatch(
-            f"{name} is a key/value server: it is for {LABS[KVRAFT]}, not for {part}"
+            f"{name} is a key/value server, so it can run {LABS[KVRAFT]} but not {part}"
         )
-    foreign.check_interface(found, foreign.RAFT_METHODS, "a Raft")
+    foreign.check_interface(found, foreign.RAFT_METHODS, "a Raft server")
     return ApplicableTests(place, edition)
 
 
@@ -63,7 +63,8 @@ def _edition_of_server(found: object, part: str, wanted: str | None) -> str | No
     if not common:
         parts = {"2024": "4A and 4B", "2025": "4B and 4C"}[have[0]]
         raise InterfaceMismatch(
-            f"{getattr(found, '__name__', found)} has no clerk of {' or '.join(asked)}, only of "
-            f"{' and '.join(have)}; its tests are {parts} with --edition {have[0]}"
+            f"{getattr(found, '__name__', found)} has no clerk for edition "
+            f"{' or '.join(asked)}, only for {' and '.join(have)}; run {parts} with --edition "
+            f"{have[0]}"
         )
     return common[0] if len(common) == 1 else None

@@ -101,7 +101,14 @@ class ProgressPrinter:
     def _printed(self, ran: RunResult) -> list[str]:
         lines = ran.output.splitlines()
         cut = 0 if self._tracebacks else max(0, len(lines) - PRINTED_LINES_MAX)
-        before = [f"printed: (of {len(lines)} lines the last; all with --traceback)"] if cut else []
+        before = (
+            [
+                f"printed: (last {PRINTED_LINES_MAX} of {len(lines)} lines; use --traceback to see "
+                "all)"
+            ]
+            if cut
+            else []
+        )
         return [*before, *(f"printed: {text}" for text in lines[cut:])]
 
     def _write(self, text: str) -> None:

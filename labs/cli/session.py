@@ -118,7 +118,7 @@ def _test_of(nodeid: str, told: dict[str, Any]) -> LabTest:
     """From what the plugin told; of a process that died nothing was told."""
     found, edition = told.get(plugin.TEST, (plain_id(nodeid), None))
     test = catalog.recognise(found, edition)
-    assert test is not None, f"{nodeid} was chosen, so it was recognised"
+    assert test is not None, f"{nodeid} was selected but is not in the catalog"
     return test
 
 

@@ -89,7 +89,7 @@ def _choice(arguments: argparse.Namespace) -> RunOptions:
 
 
 def _nothing(arguments: argparse.Namespace) -> int:
-    edition = f" in the edition {arguments.edition}" if arguments.edition else ""
+    edition = f" in edition {arguments.edition}" if arguments.edition else ""
     named = f"{arguments.part} {arguments.test or ''}".strip()
     sys.stderr.write(f"no such test{edition}: {named}; see `labs list`\n")
     return 2

@@ -88,8 +88,8 @@ class Recorder:
     def out_of_time(self) -> LabFailure:
         """What to say of a test that has waited for too long: for whom."""
         waiting = [f"\n  {call}" for call in self.calls if call.ended == inf]
-        told = "".join(waiting[:UNANSWERED_MAX]) or " (every call was answered)"
-        return LabFailure(f"out of time after {self._loop.time():.1f} s; without an answer:{told}")
+        told = "".join(waiting[:UNANSWERED_MAX]) or " none"
+        return LabFailure(f"timed out after {self._loop.time():.1f} s; pending calls:{told}")
 
 
 class RecordedStringsClerk:
@@ -122,7 +122,7 @@ class RecordedStringsClerk:
         found = await self.get(key)
         if found != value:
             brought, expected = format_difference(found, value)
-            raise LabFailure(f"Get({key!r}) brought {brought}, expected {expected}")
+            raise LabFailure(f"Get({key!r}) returned {brought}, expected {expected}")
 
     async def close(self) -> None:
         await self._inner.close()
@@ -152,7 +152,7 @@ class RecordedVersionedClerk:
     async def check_get(self, key: str, value: str, version: int) -> None:
         found = await self.get(key)
         if found != (value, version, Err.OK):
-            raise LabFailure(f"Get({key!r}) brought {found}, expected {value!r} v{version}")
+            raise LabFailure(f"Get({key!r}) returned {found}, expected {value!r} v{version}")
 
     async def put_at_least_once(self, key: str, value: str, version: int) -> int:
         """Put until it is done, at the version asked for or a later one; returns the version
@@ -162,7 +162,7 @@ class RecordedVersionedClerk:
             if err is Err.OK:
                 return version + 1
             if err not in (Err.MAYBE, Err.VERSION) and version != 0:
-                raise LabFailure(f"Put({key!r}, v{version}) says {err.value}")
+                raise LabFailure(f"Put({key!r}, v{version}) failed with {err.value}")
             version += 1
 
     async def close(self) -> None:

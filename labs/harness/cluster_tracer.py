@@ -124,7 +124,7 @@ class ClusterTracer:
         source, life, target = way
         if life != self._lives[source]:
             return  # somebody who was killed calls on, and nobody hears him
-        assert self._recorder is not None, "without one nobody watches"
+        assert self._recorder is not None, "tracing requires a recorder"
         self._look()
         leads = self._leading.get(source, False)
         group = self._recorder.group(GROUP)
@@ -146,7 +146,7 @@ class ClusterTracer:
         answer.add_done_callback(ended)
 
     def _look(self) -> None:
-        assert self._recorder is not None, "without one nobody looks"
+        assert self._recorder is not None, "tracing requires a recorder"
         now, group = self._loop.time(), self._recorder.group(GROUP)
         for number, server in enumerate(self._servers):
             if not hasattr(server, "inner"):
@@ -163,7 +163,7 @@ class ClusterTracer:
             self._look_at_log(now, number, server.inner)
 
     def _look_at_log(self, now: float, number: int, inner: object) -> None:
-        assert self._recorder is not None, "without one nobody looks"
+        assert self._recorder is not None, "tracing requires a recorder"
         seen = self._logs.read(number, inner)
         if seen is None:
             return

@@ -218,8 +218,9 @@ async def late_acknowledgement(cluster: RaftCluster) -> None:
         await asyncio.sleep(max(began + HELD_SECONDS + 2.0 - loop.time(), 0.0))
         if cluster.n_committed(placed[0].at)[0]:
             raise LabFailure(
-                f"committed without a majority: servers {first} and {others[0]} alone have index "
-                f"{placed[0].at}, and {second} has acknowledged another entry there"
+                f"committed without a majority: only servers {first} and {others[0]} have "
+                f"index {placed[0].at}; server {second} acknowledged a different entry at that "
+                "index"
             )
     await heal_and_check(cluster)
 
@@ -238,7 +239,7 @@ async def lead(cluster: RaftCluster, chosen: int) -> None:
         cluster.partition([leader])
         await asyncio.sleep(1.5)
         cluster.partition([])
-    raise LabFailure(f"server {chosen} was never elected, though it could be, in {TRIES_MAX} tries")
+    raise LabFailure(f"server {chosen} was eligible but was not elected in {TRIES_MAX} attempts")
 
 
 async def stale_candidate(cluster: RaftCluster) -> None:
@@ -265,8 +266,8 @@ async def stale_candidate(cluster: RaftCluster) -> None:
             await cluster.one(f"{round_} goes on", cluster.count - 1, retry=True)
         except LabFailure as failure:
             raise LabFailure(
-                f"no new leader for 10 s: server {stale} asks for votes and cannot win, and holds "
-                "the others up"
+                f"no new leader for 10 s: server {stale} cannot win an election, but its "
+                "RequestVote RPCs keep the others from starting one"
             ) from failure
         cluster.set_fates(None)
         cluster.partition([])

@@ -29,112 +29,118 @@ class Hint(NamedTuple):
 
 VOTES: Final = Hint(
     r"both lead term|leads term \d+, which",
-    "a server gives one vote a term, and saves term and vote before it answers; a candidate counts "
-    "an answer only in the term in which it asked",
+    "a server must vote at most once per term and persist currentTerm and votedFor before "
+    "replying; a candidate must count a vote only in the term in which it requested it",
     "Raft, section 5.2 and figure 2",
 )
 ORDER: Final = Hint(
-    r"no legal order|overwritten|nobody wrote|is there twice|against the clocks",
-    "each operation takes effect once, at one instant between call and answer: reads go through "
-    "the log, too, and a repeated request is recognised by its client's number",
+    r"no legal order|overwritten|no client wrote|appears twice|real-time order",
+    "each operation must take effect exactly once, between its invocation and its response: "
+    "send reads through the log too, and detect duplicate requests by client ID and sequence "
+    "number",
     "Raft, section 8",
 )
 NO_LEADER: Final = Hint(
     r"expected one leader, got none",
-    "a server that hears no leader for its time-out begins an election; each time-out is drawn "
-    "anew, and is a few times as long as the pause between heartbeats",
+    "a server must start an election when its election timeout elapses without hearing from a "
+    "leader; pick a new random timeout each time, several times longer than the heartbeat "
+    "interval",
     "Raft, sections 5.2 and 5.6",
 )
 AGREEMENT: Final = Hint(
     r"failed to reach agreement|decided for index",
-    "a leader sends AppendEntries again until it is answered, goes back in a log that does not "
-    "match, and tells of the new commitIndex in the next message",
+    "the leader must retry AppendEntries until it gets a reply, decrease nextIndex when the "
+    "follower's log does not match, and send the new commitIndex in its next message",
     "Raft, section 5.3 and figure 2",
 )
 HINTS: Final = (
     VOTES,
     Hint(
         r"index \d+ is .* at server|committed values",
-        "two servers have committed different entries at one index: a leader commits by counting "
-        "only entries of its own term, a vote goes only to a log that is up to date, and a "
-        "follower takes entries only behind one that matches",
+        "two servers committed different entries at the same index. Check that the leader "
+        "commits by counting replicas only for entries of its current term, that a server "
+        "votes only for a candidate with an up-to-date log, and that a follower appends only "
+        "if prevLogIndex and prevLogTerm match",
         "Raft, sections 5.3, 5.4.1 and 5.4.2, figure 8",
     ),
     Hint(
         r"a command that was committed is gone",
-        "what was committed must be in the log of every later leader: look at who gets a vote, and "
-        "at what is saved before an answer",
+        "a committed entry must be in the log of every later leader; check the election "
+        "restriction in RequestVote, and that you persist state before replying",
         "Raft, section 5.4.1 and figure 2",
     ),
     Hint(
         r"committed without a majority",
-        "commitIndex rises only to what a majority has acknowledged, the leader counted once",
+        "advance commitIndex only to an index that a majority has acknowledged, and count the "
+        "leader only once",
         "Raft, section 5.3 and figure 2",
     ),
     Hint(
-        r"each command comes once",
-        "lastApplied never falls while a server lives; one task alone puts into the queue",
+        r"must be applied only once",
+        "lastApplied must never decrease while a server is running; send to the apply queue "
+        "from a single task",
         "Raft, figure 2",
     ),
     Hint(
-        r"applies \d+(, and| after)",
-        "commands are put into the queue in the order of the log, and a snapshot never takes the "
-        "service back behind what it has applied",
+        r"applied index \d+ (after|without)",
+        "send commands to the apply queue in log order, and never deliver a snapshot that is "
+        "older than what the service has already applied",
         "Raft, figures 2 and 13",
     ),
     Hint(
-        r"storm of messages",
-        "whoever is refused asks again at once, and each answer starts more than one call: have "
-        "one call under way to each peer, and leave the rest to the next heartbeat",
+        r"RPC storm",
+        "a rejected RPC is probably retried immediately, and each reply triggers more than "
+        "one new RPC; keep one RPC in flight per peer and leave the rest to the next heartbeat",
         "Raft, section 5.3",
     ),
     Hint(
-        r"cannot win, and holds",
-        "a request for a vote that is refused does not restart the election timer: only a granted "
-        "vote and the present leader do",
+        r"cannot win an election",
+        "do not reset the election timer when you reject a RequestVote; reset it only when "
+        "you grant a vote or hear from the current leader",
         "Raft, figure 2, rules for followers",
     ),
     NO_LEADER,
     Hint(
         r"QueueFull",
-        "the queue holds one message: wait until the service has taken it, with await "
-        "apply_queue.put(...)",
+        "the apply queue holds only one message; use await apply_queue.put(...) to wait until "
+        "the service has read it",
         "docs/labs-interface.md",
     ),
     Hint(
         r"expected no leader",
-        "a minority elects nobody: a candidate needs the votes of more than half of all servers, "
-        "not of those that it reaches",
+        "a minority must not elect a leader: a candidate needs votes from a majority of all "
+        "servers, not just of those it can reach",
         "Raft, section 5.2",
     ),
     Hint(
         r"disagree on the term|the term changed",
-        "whoever sees a higher term takes it and follows; heartbeats keep the others from "
-        "campaigning",
+        "a server that sees a higher term must adopt it and become a follower; the leader's "
+        "heartbeats must keep the other servers from starting elections",
         "Raft, section 5.1",
     ),
     Hint(
-        r"have applied index \d+, as",
-        "another command stands where start() had promised this one: is an entry's index its place "
-        "in your list, also when it is applied?",
+        r"have applied index \d+, with command",
+        "a different command was applied at the index that start() returned; check that "
+        "start() and the apply loop map list positions to log indexes in the same way",
         "Raft, figure 2",
     ),
     AGREEMENT,
     Hint(
         r"too many( or too few)? RPCs",
-        "send what is new once, not entry by entry; an idle leader sends a heartbeat every 100 ms",
-        "Raft, section 5.3; docs/labs-interface.md has the bounds",
+        "send new entries once and in batches, not one RPC per entry; an idle leader should "
+        "send a heartbeat every 100 ms",
+        "Raft, section 5.3; see docs/labs-interface.md for the limits",
     ),
     Hint(
-        r"log is too large|log was not cut",
-        "after snapshot(index) drop the entries up to index, and save the shorter state with the "
-        "snapshot",
+        r"log is too large|log was not trimmed",
+        "in snapshot(index), discard the log entries up to index and persist the trimmed "
+        "state together with the snapshot",
         "Raft, section 7",
     ),
     ORDER,
     Hint(
-        r"is at version|brought ",
-        "a request that comes again after its answer was lost must not be done again",
+        r"is at version|(Get\(.*\)|minority partition) returned ",
+        "a request that is retried after a lost reply must not be executed again",
         "Raft, section 8",
     ),
 )
@@ -144,8 +150,9 @@ BESIDES: Final = "besides: "
 ASKED_SECONDS: Final = 3.0
 BACK_STEPS: Final = Hint(
     "",
-    "Going back by one entry a refusal is right by the paper's rules, and too slow for this test: "
-    "let the follower say where its conflicting term begins, and go back a term at a time",
+    "Backing up nextIndex by one entry per rejection is correct, but too slow for this test: "
+    "have the follower return the first index of its conflicting term, and back up one term "
+    "at a time",
     "Raft, end of section 5.3",
 )
 
@@ -177,7 +184,10 @@ def findings_of(error: BaseException, recorder: Recorder | None) -> list[Finding
     besides = [note for note in getattr(error, "__notes__", ()) if note.startswith(BESIDES)]
     if besides and not earlier:
         reason = besides[0].removeprefix(BESIDES)
-        why = f"a task or callback of yours has failed, and that may be why: {reason:.300}"
+        why = (
+            "one of your tasks or callbacks raised an exception, which may be the cause: "
+            f"{reason:.300}"
+        )
         first = replace(first, hint=why, source="")
     return [first, *(one for one in earlier if one.text not in text)]
 
@@ -188,19 +198,20 @@ def _leaderless(recorder: Recorder, finding: Finding) -> Finding:
         terms = group.campaigns(recorder.seconds - ASKED_SECONDS)
         if not terms:
             hint = (
-                f"nobody has asked for votes for {ASKED_SECONDS:g} s: does the time-out end, and "
-                "does the task that looks at it still run?"
+                f"no server has requested votes for {ASKED_SECONDS:g} s; check that the "
+                "election timeout expires and that the task that checks it is still running"
             )
         elif 2 * sum(len(asking) > 1 for asking in terms.values()) > len(terms):
             hint = (
-                f"in most of the last {len(terms)} terms several servers asked for votes at once, "
-                "and shared them: draw each time-out anew, from a range that is wide enough"
+                f"most of the last {len(terms)} terms ended in a split vote, because several "
+                "servers became candidates at once; pick a new random election timeout each "
+                "time, from a wide enough range"
             )
         else:
             hint = (
-                f"servers asked for votes in each of the last {len(terms)} terms, and nobody won: "
-                "a new term begins without a vote given (votedFor), a vote is refused only for a "
-                "reason, and each answer is counted"
+                f"servers requested votes in each of the last {len(terms)} terms, but none "
+                "won; check that you reset votedFor in a new term, reject a vote only for a "
+                "valid reason, and count every reply"
             )
         return replace(finding, hint=hint, source="Raft, section 5.2 and figure 2")
     return finding
@@ -212,8 +223,8 @@ def _behind(recorder: Recorder, finding: Finding) -> Finding | None:
         found = group.behind()
         if found is not None:
             hint = (
-                f"{found.server} has answered {found.answered} messages of {found.leader}, which "
-                f"leads, and still lacks {found.lacks} entries. {BACK_STEPS.text}"
+                f"{found.server} has replied to {found.answered} messages from the leader, "
+                f"{found.leader}, but is still missing {found.lacks} entries. {BACK_STEPS.text}"
             )
             return replace(finding, hint=hint, source=BACK_STEPS.source)
     return None
@@ -228,11 +239,11 @@ def describe_error(error: BaseException) -> str:
     if isinstance(error, LabFailure) or (isinstance(error, AssertionError) and lines[0]):
         return lines[0]
     if isinstance(error, Deadlock):
-        return "everybody waits, and no timer is left that could wake anybody"
+        return "deadlock: all tasks are blocked and no timer is pending"
     if isinstance(error, Stalled):
-        return "a task spins: it goes on and on, and the clock does not move"
+        return "livelock: a task keeps running without letting virtual time advance"
     if type(error).__name__ == "Failed" and lines[0].startswith("Timeout"):
-        return f"{lines[0]}: no time passes in the run, or it does far too much"
+        return f"{lines[0]}: virtual time is not advancing, or the run is doing far too much work"
     return f"{type(error).__name__}{_place(error)}{': ' * bool(lines[0])}{lines[0]}"
 
 
@@ -266,7 +277,7 @@ def _without_place(recorder: Recorder) -> Iterable[Finding]:
     for span in recorder.operations():
         if span.blame is Blame.WITHOUT_PLACE:
             at = recorder.since(span.began if span.ended is None else span.ended)
-            yield _with(f"{span.client}: {span.text} has no place in any legal order", at, ORDER)
+            yield _with(f"{span.client}: {span.text} cannot be linearized", at, ORDER)
 
 
 def _number(server: str) -> str:
@@ -278,7 +289,7 @@ def lines(findings: Sequence[Finding]) -> list[str]:
     shown = []
     for number, one in enumerate(findings):
         moment = "" if one.at is None else f"{one.at:.3f} s: "
-        earlier = "it began before that: " if number and one.at is not None else ""
+        earlier = "earlier, at " if number and one.at is not None else ""
         shown.append(f"{earlier}{moment}{one.text}")
     hinted = [one for one in findings if one.hint]
     for one in hinted[-1:]:  # of where it began

@@ -35,17 +35,18 @@ def check_interface(found: Any, methods: Sequence[str], what: str, *, plain: boo
     """
     name = getattr(found, "__name__", repr(found))
     if not isinstance(found, type):
-        raise InterfaceMismatch(f"{name} is not a class, so it is not {what}")
+        raise InterfaceMismatch(f"{name} is not a class, so it cannot be used as {what}")
     lacking = [method for method in methods if not callable(getattr(found, method, None))]
     if lacking:
         told = ", ".join(f"{method}()" for method in lacking)
         raise InterfaceMismatch(
-            f"{name} is not {what}: it lacks {told}; see docs/labs-interface.md"
+            f"{name} cannot be used as {what}: it is missing {told}; see docs/labs-interface.md"
         )
     for method in methods:
         if plain and iscoroutinefunction(getattr(found, method)):
             raise InterfaceMismatch(
-                f"{name}.{method}() is async, and is called without await: make it plain"
+                f"{name}.{method}() is async, but the tester calls it without await; define it "
+                "with def"
             )
 
 
@@ -159,5 +160,5 @@ class ForeignMaker:
 def maker_of(name: str) -> ForeignMaker:
     """Of `module:Class` or `file.py:Class`. Raises LookupError; Unfit is one."""
     found: Any = load(name)
-    check_interface(found, RAFT_METHODS, "a Raft")
+    check_interface(found, RAFT_METHODS, "a Raft server")
     return ForeignMaker(found)

@@ -137,7 +137,7 @@ class ForeignKvMaker:
         if edition not in editions(found):
             have = ", ".join(one.value for one in editions(found))
             raise InterfaceMismatch(
-                f"{found.__name__} has no clerk of {edition.value}, only of {have}"
+                f"{found.__name__} has no clerk for edition {edition.value}, only for {have}"
             )
         self._make, self._clerk = found, found.clerks[edition.value]
         self._lives = ServerLifecycle()
@@ -193,8 +193,8 @@ def check_server(found: Any) -> None:
     """
     if not is_server(found):
         raise InterfaceMismatch(
-            f"{_name(found)} has no clerks: a server brings them, {{'2024': MyClerk}} or "
-            "{'2025': MyClerk}; see docs/labs-interface.md"
+            f"{_name(found)} has no clerks attribute; set it to {{'2024': MyClerk}} or "
+            f"{{'2025': MyClerk}}; see docs/labs-interface.md"
         )
     check_interface(found, SERVER_METHODS, "a key/value server")
     known = [edition.value for edition in Edition]
@@ -202,11 +202,12 @@ def check_server(found: Any) -> None:
         raise InterfaceMismatch(f"{_name(found)}.clerks must map {' or '.join(known)} to a class")
     if strange := sorted(set(found.clerks) - set(known)):
         raise InterfaceMismatch(
-            f"{_name(found)}.clerks names {strange[0]!r}; there are {', '.join(known)}"
+            f"{_name(found)}.clerks has an unknown edition {strange[0]!r}; the editions are "
+            f"{', '.join(known)}"
         )
     for edition in editions(found):
         clerk, methods = found.clerks[edition.value], CLERK_METHODS[edition]
-        check_interface(clerk, methods, f"a clerk of {edition.value}", plain=False)
+        check_interface(clerk, methods, f"a {edition.value} clerk", plain=False)
 
 
 def _name(found: Any) -> str:

@@ -110,7 +110,7 @@ class KvCluster(Tester):
     def _judge(self) -> None:
         self.check_linearizable()
         if self._watched and self.group.invariants.checks == 0:
-            raise LabFailure("a run that looked at nothing proves nothing")
+            raise LabFailure("the invariant checker never ran")
 
     def _explain(self) -> None:
         self.recorder.look_for_contradiction(self.edition)
@@ -174,6 +174,9 @@ class KvCluster(Tester):
         if self.maxraftstate > 0:
             size, most = self.group.log_size(), RAFT_STATE_FACTOR * self.maxraftstate
             if size > most:
-                raise LabFailure(f"a log was not cut: {size} > {most} bytes")
+                raise LabFailure(f"a log was not trimmed: {size} > {most} bytes")
         elif (size := self.group.snapshot_size()) > 0:
-            raise LabFailure(f"a snapshot of {size} bytes, and none was asked for")
+            raise LabFailure(
+                f"found a snapshot of {size} bytes, but snapshots must not be used when "
+                "maxraftstate is -1"
+            )

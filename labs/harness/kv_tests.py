@@ -120,9 +120,9 @@ def check_elements(client: int, value: str, count: int) -> None:
         wanted = element(client, number)
         at = value.find(wanted)
         if at < 0:
-            raise LabFailure(f"client {client} misses its element {wanted!r} in {value!r:.200}")
+            raise LabFailure(f"client {client}: element {wanted!r} is missing from {value!r:.200}")
         if value.rfind(wanted) != at:
-            raise LabFailure(f"client {client}: {wanted!r} is there twice")
+            raise LabFailure(f"client {client}: {wanted!r} appears twice")
         if at <= last:
             raise LabFailure(f"client {client}: {wanted!r} is out of order")
         last = at
@@ -158,7 +158,9 @@ class StringsClient:
             added = element(self._number, self.elements)
             before = await self._clerk.append(key, added)
             if self._old_values and before != self._last:
-                raise LabFailure(f"an append to {self._last!r:.60} says it was {before!r:.60}")
+                raise LabFailure(
+                    f"Append returned the old value {before!r:.60}, expected {self._last!r:.60}"
+                )
             self._last += added
             self.elements += 1
         else:
@@ -222,7 +224,7 @@ async def strings_speed(cluster: KvCluster) -> None:
             await clerk.append("x", element(0, number))
     value = await clerk.get("x")
     if value != "".join(element(0, number) for number in range(SPEED_CALLS)):
-        raise LabFailure("the appends are not there, once each and in order")
+        raise LabFailure("the appended values are missing, duplicated or out of order")
 
 
 async def strings_one_partition(cluster: KvCluster) -> None:
@@ -232,7 +234,7 @@ async def strings_one_partition(cluster: KvCluster) -> None:
 
     leader = cluster.group.leader()
     if leader is None:
-        raise LabFailure("nobody leads right after a put")
+        raise LabFailure("no leader immediately after a successful Put")
     p1, p2 = cluster.group.make_partition(leader)
     cluster.group.partition(p1, p2)
     ckp1, ckp2a, ckp2b = cluster.strings(p1), cluster.strings(p2), cluster.strings(p2)
@@ -243,7 +245,7 @@ async def strings_one_partition(cluster: KvCluster) -> None:
     getting = asyncio.ensure_future(ckp2b.get("1"))
     await asyncio.sleep(1.0)
     if putting.done() or getting.done():
-        raise LabFailure("a minority has put or got")
+        raise LabFailure("a Put or Get completed in the minority partition")
     await ckp1.check_get("1", "14")
     await ckp1.put("1", "16")
     await ckp1.check_get("1", "16")
@@ -257,7 +259,7 @@ async def strings_one_partition(cluster: KvCluster) -> None:
     async with asyncio.timeout(3.0):
         read = await getting
     if read not in ("15", "16"):
-        raise LabFailure(f"the get of the minority brought {read!r}")
+        raise LabFailure(f"the Get sent to the minority partition returned {read!r}")
     await clerk.check_get("1", "15")
 
 
@@ -273,7 +275,9 @@ class _in_time:
     async def __aexit__(self, kind: object, *_: object) -> None:
         took, most = self._loop.time() - self._began, SPEED_CALLS * CALL_SECONDS_MAX
         if kind is None and took > most:
-            raise LabFailure(f"{SPEED_CALLS} {self._what} took {took:.1f} s, more than {most:.1f}")
+            raise LabFailure(
+                f"{SPEED_CALLS} {self._what} took {took:.1f} s; the limit is {most:.1f} s"
+            )
 
 
 # 2025: versions
@@ -300,14 +304,16 @@ async def one_put(
     while True:
         err = await clerk.put(key, json.dumps({"Id": client, "V": version}), version)
         if err not in (Err.OK, Err.VERSION, Err.MAYBE):
-            raise LabFailure(f"Put({key!r}, v{version}) says {err.value}")
+            raise LabFailure(f"Put({key!r}, v{version}) failed with {err.value}")
         found = await clerk.get(key)
         if found.err is not Err.OK:
-            raise LabFailure(f"Get({key!r}) after a put says {found.err.value}")
+            raise LabFailure(f"Get({key!r}) after a Put failed with {found.err.value}")
         value: dict[str, Any] = json.loads(found.value)
         ours = value["Id"] == client and value["V"] == version
         if err is Err.OK and found.version == version + 1 and not ours:
-            raise LabFailure(f"put {version} of client {client} was OK, and {value} is there")
+            raise LabFailure(
+                f"client {client}'s Put at version {version} returned OK, but the value is {value}"
+            )
         version = found.version
         if err in (Err.OK, Err.MAYBE):
             return version, err is Err.OK
@@ -358,9 +364,9 @@ async def check_puts(
     """CheckPutConcurrent: every version of the key is a put that somebody made."""
     found = await clerk.get(key)
     if reliable and found.version != puts.ok:
-        raise LabFailure(f"{puts.ok} puts were OK, and {key!r} is at version {found.version}")
+        raise LabFailure(f"{puts.ok} Puts returned OK, but {key!r} is at version {found.version}")
     if not puts.ok <= found.version <= puts.ok + puts.maybe:
-        raise LabFailure(f"{puts}, and {key!r} is at version {found.version}")
+        raise LabFailure(f"clients counted {puts}, but {key!r} is at version {found.version}")
 
 
 async def many_versioned(cluster: KvCluster, trouble: FaultOptions) -> None:
@@ -394,7 +400,7 @@ async def versioned_speed(cluster: KvCluster) -> None:
     async with _in_time("puts"):
         for number in range(SPEED_CALLS):
             if (err := await clerk.put("k", str(number), number)) is not Err.OK:
-                raise LabFailure(f"put {number} says {err.value}")
+                raise LabFailure(f"Put {number} failed with {err.value}")
     await clerk.check_get("k", str(SPEED_CALLS - 1), SPEED_CALLS)
 
 
@@ -405,7 +411,7 @@ async def versioned_one_partition(cluster: KvCluster) -> None:
 
     leader = cluster.group.leader()
     if leader is None:
-        raise LabFailure("nobody leads right after a put")
+        raise LabFailure("no leader immediately after a successful Put")
     p1, p2 = cluster.group.make_partition(leader)
     cluster.group.partition(p1, p2)
     ckp1, ckp2a, ckp2b = cluster.versioned(p1), cluster.versioned(p2), cluster.versioned(p2)
@@ -416,7 +422,7 @@ async def versioned_one_partition(cluster: KvCluster) -> None:
     getting = asyncio.ensure_future(ckp2b.get("1"))
     await asyncio.sleep(1.0)
     if putting.done() or getting.done():
-        raise LabFailure("a minority has put or got")
+        raise LabFailure("a Put or Get completed in the minority partition")
     await ckp1.check_get("1", "14", ver1)
     ver2 = await ckp1.put_at_least_once("1", "16", ver1)
     await ckp1.check_get("1", "16", ver2)
@@ -430,5 +436,5 @@ async def versioned_one_partition(cluster: KvCluster) -> None:
     async with asyncio.timeout(3.0):
         read = await getting
     if read.value not in ("15", "16"):  # its version: a put at least once may have written twice
-        raise LabFailure(f"the get of the minority brought {read}")
+        raise LabFailure(f"the Get sent to the minority partition returned {read}")
     await clerk.check_get("1", "15", ver15)

@@ -299,7 +299,9 @@ class RaftCluster(Tester):
     def check_no_leader(self) -> None:
         for i, server in enumerate(self.servers):
             if server is not None and self.connected[i] and server.get_state()[1]:
-                raise LabFailure(f"expected no leader among the connected, but {i} says it leads")
+                raise LabFailure(
+                    f"expected no leader among connected servers, but {i} claims to be leader"
+                )
 
     def check_terms(self) -> int:
         """The term, on which all connected servers must agree."""
@@ -379,11 +381,14 @@ class RaftCluster(Tester):
     def _told(self, index: int) -> str:
         """What there is where the last leader had put a command."""
         if index < 0:
-            return "nobody who is connected leads"
+            return "no connected server is the leader"
         committed, found = self.n_committed(index)
         if not committed:
-            return f"nobody has applied index {index}"
-        return f"{committed} of {self.count} servers have applied index {index}, as {found!r:.40}"
+            return f"no server has applied index {index}"
+        return (
+            f"{committed} of {self.count} servers have applied index {index}, with command "
+            f"{found!r:.40}"
+        )
 
     # Readers
 
@@ -426,8 +431,9 @@ class _Reader:
         if message.command_valid:
             if message.command_index <= self.last_applied:
                 raise LabFailure(
-                    f"server {self.i} applies {message.command_index} after {self.last_applied}: "
-                    "each command comes once in a server's life"
+                    f"server {self.i} applied index {message.command_index} after index "
+                    f"{self.last_applied}: each command must be applied only once between "
+                    "restarts"
                 )
             self.record(message)
             self.last_applied = message.command_index
@@ -441,7 +447,9 @@ class _Reader:
                     f"index {index} is {mine} at server {self.i} and {theirs} at server {j}"
                 )
         if index > 1 and index - 1 not in self.log:
-            raise LabFailure(f"server {self.i} applies {index}, and {index - 1} never came")
+            raise LabFailure(
+                f"server {self.i} applied index {index} without applying index {index - 1}"
+            )
         self.log[index] = command
         self.cluster.applied(self.i, index, command)
         self.cluster.index_max = max(self.cluster.index_max, index)
@@ -470,8 +478,8 @@ class _SnapshotReader(_Reader):
         elif message.command_valid:
             if message.command_index != self.last_applied + 1:
                 raise LabFailure(
-                    f"server {self.i} applies {message.command_index} after "
-                    f"{self.last_applied}: {self.last_applied + 1} is next"
+                    f"server {self.i} applied index {message.command_index} after index "
+                    f"{self.last_applied}; expected index {self.last_applied + 1}"
                 )
             self.record(message)
             self.last_applied = message.command_index
@@ -486,7 +494,10 @@ class _SnapshotReader(_Reader):
     def ingest(self, snapshot: bytes, index: int) -> None:
         included, commands = msgpack.unpackb(snapshot)
         if index != included:
-            raise LabFailure(f"server {self.i} snapshot says {included}, the message {index}")
+            raise LabFailure(
+                f"server {self.i}: the snapshot's last included index is {included}, but it "
+                f"was delivered with index {index}"
+            )
         self.log.clear()
         self.log.update((at, command) for at, command in enumerate(commands) if command is not None)
         self.cluster.applied(self.i, index, None)

@@ -37,7 +37,7 @@ class Counter:
             return self.count
         if request == NULL:
             return None
-        raise LabFailure(f"carried out {request!r}")
+        raise LabFailure(f"executed {request!r}, which must never be committed")
 
     def snapshot(self) -> bytes:
         return self.count.to_bytes(8, "big")
@@ -128,7 +128,7 @@ class RsmCluster(Tester):
         """Increment; returns the counter after it."""
         reply = await self.one(INC, among)
         if not isinstance(reply, int):
-            raise LabFailure(f"nobody increments within {AGREE_SECONDS_MAX} s")
+            raise LabFailure(f"no server completed an increment within {AGREE_SECONDS_MAX} s")
         return reply
 
     async def check_counter(self, value: int, servers: int) -> None:
@@ -140,7 +140,9 @@ class RsmCluster(Tester):
             await asyncio.sleep(pause)
             pause = min(2 * pause, 1.28)
         counts = [counter.count for counter in self.counters]
-        raise LabFailure(f"{servers} servers should have counted to {value}, they are at {counts}")
+        raise LabFailure(
+            f"expected {servers} servers to reach {value}, but the counters are {counts}"
+        )
 
     def _counted(self, value: int) -> int:
         return sum(

@@ -19,7 +19,7 @@ class Persister:
         """
         for given in (state, b"" if snapshot is None else snapshot):
             if not isinstance(given, bytes):
-                raise TypeError(f"persister.save() takes bytes, not {type(given).__name__}")
+                raise TypeError(f"persister.save() requires bytes, not {type(given).__name__}")
         self.state = state
         if snapshot is not None:
             self.snapshot = snapshot
@@ -82,7 +82,8 @@ class ServerLifecycle:
             if _is_unasked(task):
                 task.get_loop().call_exception_handler(
                     {
-                        "message": f"{task.get_name()} failed, and nobody asked",
+                        "message": f"{task.get_name()} raised an exception that was never "
+                        "retrieved",
                         "exception": task.exception(),
                         "task": task,
                     }

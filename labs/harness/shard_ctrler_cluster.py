@@ -71,7 +71,7 @@ class ShardCtrlerCluster(Tester):
             if len(leaders) == 1:
                 return leaders[0]
             await asyncio.sleep(QUERY_SECONDS)
-        raise LabFailure(f"no single leader for {LEADER_SECONDS_MAX} s")
+        raise LabFailure(f"no unique leader within {LEADER_SECONDS_MAX} s")
 
 
 class _CountedClerk(Clerk):
@@ -102,12 +102,14 @@ async def check(clerk: Clerk, gids: Iterable[int]) -> Config:
 def check_config(config: Config, gids: Iterable[int]) -> None:
     expected = sorted(gids)
     if sorted(config.groups) != expected:
-        raise LabFailure(f"groups {sorted(config.groups)}, wanted {expected}")
+        raise LabFailure(f"got groups {sorted(config.groups)}, wanted {expected}")
     if not expected:
         return
     for shard, gid in enumerate(config.shards):
         if gid not in config.groups:
-            raise LabFailure(f"shard {shard} is on {gid}, which is no group of {expected}")
+            raise LabFailure(
+                f"shard {shard} is assigned to group {gid}, which is not in {expected}"
+            )
     loads = [config.shards.count(gid) for gid in expected]
     if max(loads) - min(loads) > 1:
         raise LabFailure(f"not balanced: {dict(zip(expected, loads, strict=True))}")
@@ -125,5 +127,6 @@ def check_stays(before: Config, after: Config, gids: Iterable[int]) -> None:
         for shard, owner in enumerate(after.shards):
             if owner == gid and before.shards[shard] != gid:
                 raise LabFailure(
-                    f"shard {shard} moved from {before.shards[shard]} to {gid} without need"
+                    f"shard {shard} moved unnecessarily from group {before.shards[shard]} to "
+                    f"group {gid}"
                 )

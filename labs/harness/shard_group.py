@@ -139,7 +139,7 @@ class Group(Generic[S]):
 
     async def start_server(self, i: int) -> None:
         """Start a server from what its drive holds; it is connected at once."""
-        assert self.servers[i] is None, f"{self.names[i]} runs"
+        assert self.servers[i] is None, f"{self.names[i]} is already running"
         self._lives[i] += 1
         life = f"{self.names[i]}.{self._birth}.{self._lives[i]}"
         ends = self._ends[i] = Ends(self._network, life, self.names)

@@ -121,7 +121,7 @@ class ShardGroupsCluster(Tester):
     async def start_group(self, gid: GroupId) -> Group[ShardGrp]:
         """Make a group and start its servers."""
         names = [Address(f"server-{gid}-{i}") for i in range(SERVERS)]
-        assert gid not in self.groups, f"group {gid} is there"
+        assert gid not in self.groups, f"group {gid} already exists"
         self._births += 1
         start = self._starter(gid, names)
         group = Group(self.network, self._chance, gid, names, start, birth=self._births)
@@ -167,7 +167,7 @@ class ShardGroupsCluster(Tester):
     async def join(self, ctrler: ShardCtrler, gid: GroupId) -> None:
         config = await ctrler.query()
         if not config.join_balance({gid: self.groups[gid].names}):
-            raise LabFailure(f"group {gid} is in configuration {config} already")
+            raise LabFailure(f"group {gid} is already in configuration {config}")
         await ctrler.change_config_to(config)
 
     async def leave(self, ctrler: ShardCtrler, gid: GroupId) -> None:
@@ -225,12 +225,18 @@ class ShardGroupsCluster(Tester):
         await new.init_controller()
         config = await new.query()
         if config.num <= number:
-            raise LabFailure(f"configuration {config.num} after {number}: nothing was finished")
+            raise LabFailure(
+                f"the new controller did not finish the change: configuration {config.num} is "
+                f"not newer than {number}"
+            )
         member = config.is_member(changing.gid)
         if member != changing.joining:
-            raise LabFailure(f"group {changing.gid} {member=}, {changing.joining=}, after recovery")
+            raise LabFailure(
+                f"group {changing.gid} has the wrong membership after recovery: {member=}, "
+                f"{changing.joining=}"
+            )
         if member and not await self.leave_groups(new, [changing.gid]):
-            raise LabFailure(f"group {changing.gid} cannot leave")
+            raise LabFailure(f"group {changing.gid} failed to leave")
 
         if reconnect:
             old.reconnect()
@@ -270,7 +276,7 @@ class ShardGroupsCluster(Tester):
             values.of[key] = "".join(self.rng.choices(string.ascii_letters, k=length))
             err = await clerk.put(key, values.of[key], 0)
             if err is not Err.OK:
-                raise LabFailure(f"the first put to {key} says {err.value}")
+                raise LabFailure(f"the first Put to {key} failed with {err.value}")
         await values.check()
         return values
 
@@ -294,7 +300,10 @@ class ShardGroupsCluster(Tester):
                 task.cancel()
         await asyncio.gather(*gets, return_exceptions=True)
         if done in (0, len(gets)):
-            raise LabFailure(f"{done} of {len(gets)} keys are served with group {down} down")
+            raise LabFailure(
+                f"{done} of {len(gets)} Gets completed with group {down} down; expected some "
+                "but not all"
+            )
         await self.groups[down].start()
 
     async def put_meanwhile(
@@ -315,7 +324,7 @@ class ShardGroupsCluster(Tester):
         putting.stopped = True
         puts = await running
         if not sum(put.ok for put in puts):
-            raise LabFailure("no put was done")
+            raise LabFailure("no Put succeeded")
         self.recorder.judge(Edition.E2025)
         return result
 

@@ -120,9 +120,15 @@ class ShardKVCluster(Tester):
                 name, size = server.node.name, server.persist_bytes()
                 if self.maxraftstate == NEVER:
                     if server.snapshot_bytes() > 0:
-                        raise LabFailure(f"{name} has cut its log, which it must not")
+                        raise LabFailure(
+                            f"{name} trimmed its log, but snapshots must not be used when "
+                            "maxraftstate is -1"
+                        )
                 elif size > LOG_FACTOR_MAX * self.maxraftstate:
-                    raise LabFailure(f"{name}: a log of {size} bytes for {self.maxraftstate}")
+                    raise LabFailure(
+                        f"{name}: the log has {size} bytes, too large for maxraftstate "
+                        f"{self.maxraftstate}"
+                    )
 
     def stored_bytes(self) -> int:
         """Raft state and snapshots of all servers that run."""

@@ -39,7 +39,7 @@ class ShardInvariantChecker:
         self._seen[gid] = (index, place)
         before = self._numbers.get(gid, 0)
         if not before <= machine.number <= before + 1:
-            self._fail(f"S5: group {gid} goes from configuration {before} to {machine.number}")
+            self._fail(f"S5: group {gid} went from configuration {before} to {machine.number}")
         self._numbers[gid] = machine.number
         for shard, owner in enumerate(self._serving):
             serves = machine.record(ShardId(shard)).phase is Phase.SERVING
@@ -63,7 +63,7 @@ class ShardInvariantChecker:
         """
         served = [shard for shard, owner in enumerate(self._serving) if owner == gid]
         if served:
-            raise LabFailure(f"group {gid} goes, and serves {served}")
+            raise LabFailure(f"group {gid} was shut down while still serving shards {served}")
         self._seen.pop(gid, None)
         self._numbers.pop(gid, None)
 

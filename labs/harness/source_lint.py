@@ -45,13 +45,15 @@ def lint_source(source: str) -> list[LintWarning]:
 def _instead_of(called: str) -> str | None:
     module, _, name = called.partition(".")
     if module == "time" and name in CLOCKS:
-        return "the tests run in virtual time, and that clock stands still; take loop.time()"
+        return "the tests run in virtual time, which this clock does not follow; use loop.time()"
     if called == "time.sleep":
-        return "it stops every server, and no virtual time passes; await asyncio.sleep()"
+        return (
+            "this blocks every server and does not advance virtual time; use await asyncio.sleep()"
+        )
     if module == "random" and name and name not in CLASSES:
-        return "a seed does not repeat it; take the rng that the class is given"
+        return "the seed cannot reproduce its results; use the rng passed to your class"
     if called in ("threading.Thread", "threading.Timer"):
-        return "a seed does not repeat what a thread does; take a task of asyncio"
+        return "the seed cannot reproduce thread scheduling; use an asyncio task"
     return None
 
 

@@ -35,7 +35,7 @@ class StormGuard:
             self._over = True
             source, _, target = str(end).partition("->")
             error = LabFailure(
-                f"a storm of messages: {_name(source)} has called {_name(target)} with {method!r} "
+                f"RPC storm: {_name(source)} called {method!r} on {_name(target)} "
                 f"{CALLS_MAX:,} times within {WINDOW_SECONDS} s"
             )
             # Raised into the loop, not into whoever calls: he might go on.

@@ -22,5 +22,5 @@ def format_difference(one: object, other: object) -> tuple[str, str]:
 
 def _window(text: str, begin: int) -> str:
     shown = text[begin : begin + SHOWN_MAX]
-    before = f"({begin} signs) …" if begin else ""
+    before = f"({begin} characters) …" if begin else ""
     return f"{before}{shown}{'…' if begin + SHOWN_MAX < len(text) else ''}"

@@ -64,28 +64,35 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     verbs = parser.add_subparsers(dest="verb", required=True)
-    apps_help = f"one of {', '.join(apps.APPS)}, or module:Class, or path.py:Class"
-    seed_help = "of the chance that the app draws; without one every run is another"
+    apps_help = f"one of {', '.join(apps.APPS)}, or a custom app as module:Class or path.py:Class"
+    seed_help = "seed for the app's RNG (default: random)"
 
-    verb = verbs.add_parser("coordinator", help="a job: one map task a file")
+    verb = verbs.add_parser("coordinator", help="coordinate a job with one map task per file")
     verb.add_argument("files", nargs="+")
     _add_socket(verb)
-    verb.add_argument("--linger", type=float, default=LINGER_SECONDS, help="seconds after the job")
+    verb.add_argument(
+        "--linger",
+        type=float,
+        default=LINGER_SECONDS,
+        help="seconds to keep running after the job finishes",
+    )
     verb.set_defaults(run=_coordinator)
 
-    verb = verbs.add_parser("worker", help="works until the job is over")
+    verb = verbs.add_parser("worker", help="run tasks until the job finishes")
     verb.add_argument("app", help=apps_help)
     _add_socket(verb)
     verb.add_argument("--seed", help=seed_help)
     verb.set_defaults(run=_worker)
 
-    verb = verbs.add_parser("sequential", help="the reference, into mr-out-0")
+    verb = verbs.add_parser(
+        "sequential", help="run the sequential reference implementation and write mr-out-0"
+    )
     verb.add_argument("app", help=apps_help)
     verb.add_argument("files", nargs="+")
     verb.add_argument("--seed", help=seed_help)
     verb.set_defaults(run=_sequential)
 
-    verb = verbs.add_parser("texts", help="write the eight inputs")
+    verb = verbs.add_parser("texts", help="generate the eight input files")
     verb.add_argument("--seed", default=texts.SEED)
     verb.set_defaults(run=_texts)
     return parser

@@ -167,7 +167,9 @@ def load_app(name: str) -> MakeApp:
     if name in APPS:
         return APPS[name]
     if ":" not in name:
-        raise LookupError(f"no app {name!r}; there are {', '.join(APPS)}, or name a module:Class")
+        raise LookupError(
+            f"unknown app {name!r}; choose from {', '.join(APPS)}, or use module:Class"
+        )
     return cast(MakeApp, load(name))
 
 

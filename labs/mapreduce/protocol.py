@@ -78,7 +78,7 @@ def decode_work(body: bytes) -> Work:
             return Wait()
         case ["exit"]:
             return Exit()
-    raise ValueError(f"no work: {body[:100]!r}")
+    raise ValueError(f"invalid task message: {body[:100]!r}")
 
 
 def encode_done(done: Assignment) -> bytes:
@@ -90,7 +90,7 @@ def decode_done(body: bytes) -> Assignment:
     match _unpack(body):
         case [str(phase), int(task), int(attempt)]:
             return Assignment(Phase(phase), task, attempt)
-    raise ValueError(f"no report: {body[:100]!r}")
+    raise ValueError(f"invalid task report: {body[:100]!r}")
 
 
 def _pack(value: Any) -> bytes:
@@ -102,7 +102,7 @@ def _unpack(body: bytes) -> Any:
     try:
         return msgpack.unpackb(body)
     except (msgpack.UnpackException, ValueError) as error:
-        raise ValueError(f"no msgpack: {body[:100]!r}") from error
+        raise ValueError(f"invalid msgpack data: {body[:100]!r}") from error
 
 
 def _ints(values: list[Any]) -> bool:

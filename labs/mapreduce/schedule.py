@@ -62,7 +62,7 @@ class Schedule:
     def map_attempts(self) -> list[int]:
         """The attempt that counts of each map task. Only when all are done."""
         attempts = [task.counts for task in self._tasks[Phase.MAP] if task.counts is not None]
-        assert self._left[Phase.MAP] == 0, "reduce tasks read what all map tasks have written"
+        assert self._left[Phase.MAP] == 0, "all map tasks must finish before a reduce task starts"
         return attempts
 
     def assign(self, now: float) -> Assignment | None:
@@ -84,7 +84,7 @@ class Schedule:
         phase, number, attempt = done
         tasks = self._tasks[phase]
         if not (0 <= number < len(tasks) and 0 <= attempt < tasks[number].attempts):
-            raise ValueError(f"{done} was never handed out")
+            raise ValueError(f"{done} was never assigned")
         task = tasks[number]
         if task.counts is not None:
             return False

@@ -87,7 +87,8 @@ async def work_for(app: App, *, socket: Path, directory: Path) -> None:
                     return  # it ends only when the job is over
                 if asyncio.get_running_loop().time() >= until:
                     raise NoCoordinator(
-                        f"no coordinator at {socket}: the job is over, or none was begun here"
+                        f"no coordinator at {socket}: the job has finished or was not started "
+                        "in this directory"
                     ) from error
                 await asyncio.sleep(WAIT_SECONDS)
             except Unknown:

@@ -131,7 +131,7 @@ class CallSender:
             if isinstance(parcel.content, SnapshotChunk) and calls < CHUNK_CALLS_MAX:
                 self._ask(address, parcel, calls + 1)
             return
-        assert body[:NUMBER_BYTES] == number, "an answer names its request"
+        assert body[:NUMBER_BYTES] == number, "a reply must carry the number of its request"
         if len(body) > NUMBER_BYTES:
             self._unpack(body)
 

@@ -43,14 +43,14 @@ class LabTransport:
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         end = self._ends.get(to)
         if end is None:
-            raise Unreachable(f"no way to {to}")
+            raise Unreachable(f"no route to {to}")
         try:
             async with asyncio.timeout(timeout):
                 answer = await end.call(method, body)
         except TimeoutError:
-            raise Unknown(f"{to} did not answer in {timeout:g} s") from None
+            raise Unknown(f"{to} did not respond within {timeout:g} s") from None
         if answer is None:
-            raise Unknown(f"the request to {to} or its answer was lost")
+            raise Unknown(f"the request to {to} or its reply was lost")
         if answer[:1] == ANSWERED:
             return answer[1:]
         raise Refused(*msgpack.unpackb(answer[1:]))
@@ -60,10 +60,10 @@ class LabTransport:
 
     def channel(self, to: Address, *, bulk: bool = False) -> NoReturn:
         """Refused: the labs' servers speak to their peers by calls (`labs.courier`)."""
-        raise NotImplementedError("the labs' network has calls only")
+        raise NotImplementedError("the lab network supports only RPCs")
 
     def listen(self, handler: FrameHandler) -> NoReturn:
-        raise NotImplementedError("the labs' network has calls only")
+        raise NotImplementedError("the lab network supports only RPCs")
 
     def on_peer_down(self, handler: PeerDownHandler) -> None:
         """Never call `handler`, because the labs' network has no connections that could close."""

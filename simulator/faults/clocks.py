@@ -27,7 +27,7 @@ class ClockFaults:
         for node in self._arena.some():
             if self._rng.random() < 0.8:
                 seconds = self._rng.uniform(-JUMP_SECONDS, JUMP_SECONDS)
-                self._arena.cluster.observer.tell(f"{node.name}: the clock jumps {seconds:+.0f} s")
+                self._arena.cluster.observer.tell(f"{node.name}: clock jumps by {seconds:+.0f} s")
                 node.jump(seconds)
                 self._arena.probe("clock jumped")
             elif node.alive:

@@ -25,7 +25,7 @@ _PAGE: Final = """\
 <style>{style}</style>
 </head>
 <body>
-<noscript>This page draws a run with a script, and scripts are off.</noscript>
+<noscript>This page requires JavaScript to display the run.</noscript>
 <main id="picture"></main>
 <script type="application/json" id="record">{record}</script>
 <script type="module">{script}</script>

@@ -105,7 +105,7 @@ def test_the_table_says_what_passed_what_failed_and_what_is_missing() -> None:
 
     assert f"| 2024 | 3 raft | TestCount3B | `{ids[0]}` | yes |" in lines
     assert f"| 2025 | 3 raft | TestCount3B | `{ids[1]}` | **no** |" in lines
-    assert "| both | 3 raft | TestBackup3B |  | not there yet |" in lines
+    assert "| both | 3 raft | TestBackup3B |  | not implemented |" in lines
 
 
 def test_the_table_puts_our_seconds_beside_those_of_the_official_suite() -> None:

@@ -39,8 +39,8 @@ def test_what_it_began_with_is_told_too() -> None:
         failure_report.findings_of(LabFailure("index 2 is 1 at server 2 ..."), recorder)
     )
 
-    assert lines[1] == "it began before that: 2.500 s: servers 0 and 2 both lead term 3"
-    assert "one vote a term" in lines[2], "the hint is about the beginning"
+    assert lines[1] == "earlier, at 2.500 s: servers 0 and 2 both lead term 3"
+    assert "at most once per term" in lines[2], "the hint is about the beginning"
 
 
 @pytest.mark.parametrize(
@@ -103,10 +103,10 @@ def test_a_storm_of_messages_ends_the_run_at_once_and_says_whose_it_is() -> None
         run_lab(main(), seed="1", test="t")
 
     text = str(failure.value)
-    assert text.startswith("a storm of messages: server 1 has called server 0 with 'append' 1,000")
+    assert text.startswith("RPC storm: server 1 called 'append' on server 0 1,000")
     assert made[0].total_count < 3 * CALLS_MAX
     hint = failure_report.hint_for(text)
-    assert hint is not None and "one call under way" in hint.text
+    assert hint is not None and "one RPC in flight" in hint.text
 
 
 def test_every_check_of_the_raft_labs_tester_has_a_hint() -> None:
@@ -114,15 +114,15 @@ def test_every_check_of_the_raft_labs_tester_has_a_hint() -> None:
     for text in (
         "servers 1 and 2 both lead term 3",
         "expected one leader, got none",
-        "expected no leader among the connected, but 1 says it leads",
+        "expected no leader among connected servers, but 1 claims to be leader",
         "servers disagree on the term: {0: 1, 1: 2}",
         "the term changed though nothing failed",
         "index 3 is 5 at server 1 and 6 at server 0",
         "only 1 decided for index 3; wanted 2",
         "one('x') failed to reach agreement",
-        "server 1 applies 3 after 3: each command comes once in a server's life",
-        "server 1 applies 5 after 3: 4 is next",
-        "server 1 applies 5, and 4 never came",
+        "server 1 applied index 3 after index 3: each command must be applied only once",
+        "server 1 applied index 5 after index 3; expected index 4",
+        "server 1 applied index 5 without applying index 4",
         "committed without a majority",
         "a command that was committed is gone",
         "the log is too large",
@@ -140,13 +140,16 @@ def test_every_check_of_the_raft_labs_tester_has_a_hint() -> None:
             "x.py, line 3 calls time.time(): the tests",
         ),
         ("from time import monotonic as now\nnow()", "x.py, line 2 calls time.monotonic(): "),
-        ("import time\ntime.sleep(1)", "x.py, line 2 calls time.sleep(): it stops every server"),
-        ("import random\nrandom.uniform(1, 2)", "x.py, line 2 calls random.uniform(): a seed"),
+        ("import time\ntime.sleep(1)", "x.py, line 2 calls time.sleep(): this blocks every server"),
+        ("import random\nrandom.uniform(1, 2)", "x.py, line 2 calls random.uniform(): the seed"),
         (
             "from random import randint\nrandint(1, 2)",
-            "x.py, line 2 calls random.randint(): a",
+            "x.py, line 2 calls random.randint(): the seed",
         ),
-        ("import threading\nthreading.Timer(1, f)", "x.py, line 2 calls threading.Timer(): a seed"),
+        (
+            "import threading\nthreading.Timer(1, f)",
+            "x.py, line 2 calls threading.Timer(): the seed",
+        ),
     ],
 )
 def test_a_habit_that_virtual_time_does_not_bear_is_named(source: str, told: str) -> None:
@@ -166,9 +169,9 @@ def test_what_the_interface_asks_for_is_no_habit() -> None:
 @pytest.mark.parametrize(
     ("asking", "told"),
     [
-        ({}, "nobody has asked for votes for 3 s"),
-        ({4: "ab", 5: "ab", 6: "a"}, "in most of the last 3 terms several servers asked"),
-        ({4: "a", 5: "b", 6: "a"}, "servers asked for votes in each of the last 3 terms"),
+        ({}, "no server has requested votes for 3 s"),
+        ({4: "ab", 5: "ab", 6: "a"}, "most of the last 3 terms ended in a split vote"),
+        ({4: "a", 5: "b", 6: "a"}, "servers requested votes in each of the last 3 terms"),
     ],
 )
 def test_why_nobody_leads_is_told_from_what_was_asked(asking: dict[int, str], told: str) -> None:
@@ -194,5 +197,5 @@ def test_an_exception_that_nobody_saw_is_the_likely_reason() -> None:
 
     assert first.endswith("expected one leader, got none")
     assert hint.endswith(
-        "why: KeyError('x') in my_raft.py, line 3: a task failed, and nobody asked"
+        "cause: KeyError('x') in my_raft.py, line 3: a task failed, and nobody asked"
     )

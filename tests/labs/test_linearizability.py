@@ -84,7 +84,7 @@ def test_an_illegal_register_is_caught(lines: list[str]) -> None:
 
 
 def test_a_read_before_its_write_is_told_without_a_search() -> None:
-    with pytest.raises(NotLinearizable, match="read before it was written"):
+    with pytest.raises(NotLinearizable, match="read a value before it was written"):
         check_register(history("0 get a 0-1", "0 put a 2-3"))
 
 
@@ -181,42 +181,42 @@ def test_what_begins_in_the_moment_in_which_another_ends_is_beside_it() -> None:
 @pytest.mark.parametrize(
     ("lines", "final", "says"),
     [
-        pytest.param(GOOD, "a,b,", "acknowledged, and lost", id="a lost append"),
+        pytest.param(GOOD, "a,b,", "acknowledged append was lost", id="a lost append"),
         pytest.param(GOOD, "a,b,c,b,", "appended twice", id="a doubled append"),
-        pytest.param(GOOD, "a,b,c,z,", "nobody appended it", id="an element from nowhere"),
-        pytest.param(GOOD, "b,a,c,", "no beginning of the final list", id="a read of another list"),
+        pytest.param(GOOD, "a,b,c,z,", "no client appended it", id="an element from nowhere"),
+        pytest.param(GOOD, "b,a,c,", "not a prefix of the final list", id="a read of another list"),
         pytest.param(
-            ["0 append a, 0-1", "1 append b, 2-3"], "b,a,", "against the clocks", id="order of time"
+            ["0 append a, 0-1", "1 append b, 2-3"], "b,a,", "real-time order", id="order of time"
         ),
         pytest.param(
-            ["0 append a, 0-1", "1 get - 2-3"], "a,", "against the clocks", id="a stale read"
+            ["0 append a, 0-1", "1 get - 2-3"], "a,", "real-time order", id="a stale read"
         ),
         pytest.param(
             ["0 get a, 0-1", "1 append a, 2-3"],
             "a,",
-            "against the clocks",
+            "real-time order",
             id="read before written",
         ),
         pytest.param(
             ["0 append a, 0-1", "1 append b, 0-1", "2 get c,b, 2-3"],
             "a,b,",
-            "no beginning of the final list",
+            "not a prefix of the final list",
             id="a read that ends as the list does and begins otherwise",
         ),
         pytest.param(
             ["0 append b, 0-2", "1 append a, 0-1", "2 append c, 3-4"],
             "b,c,a,",
-            "against the clocks",
+            "real-time order",
             id="before one that ended, though not before the last that did",
         ),
         pytest.param(
-            ["0 append a, 0-1!"], "a,", "said not to be done", id="a definite error that lied"
+            ["0 append a, 0-1!"], "a,", "reported as failed", id="a definite error that lied"
         ),
-        pytest.param(GOOD, "a,b,c,d", "half an element", id="a last element that was cut"),
+        pytest.param(GOOD, "a,b,c,d", "partial element", id="a last element that was cut"),
         pytest.param(
             ["0 append a, 0-1", "0 append bcd, 2-5", "1 get a,bc 3-4"],
             "a,bcd,",
-            "half an element",
+            "partial element",
             id="a read that shows half of an append",
         ),
     ],
@@ -227,7 +227,7 @@ def test_an_illegal_list_is_caught(lines: list[str], final: str, says: str) -> N
 
 
 def test_a_read_that_is_wrong_alone_is_shown_with_what_was_there() -> None:
-    told = r"get b'k' absent .*\n  where there was before: b'a'"
+    told = r"get b'k' absent .*\n  state before these operations: b'a'"
 
     with pytest.raises(NotLinearizable, match=told):
         check_register(history("0 put a 0-1", "1 get - 2-3"))

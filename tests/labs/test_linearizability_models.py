@@ -51,8 +51,8 @@ def test_the_smallest_window_is_shown() -> None:
         check_register([*before, *bad, *idle, *after])
 
     story = str(violation.value).splitlines()[1:]
-    assert len(story) == 4 and story[3].endswith("before: b'old 49'"), story
-    assert "b'new'" in story[0] and "still open then" in story[0]
+    assert len(story) == 4 and story[3].endswith("before these operations: b'old 49'"), story
+    assert "b'new'" in story[0] and "still pending" in story[0]
     assert "get" in story[1] and "b'new'" in story[1]
     assert "get" in story[2] and "b'old 49'" in story[2]
 

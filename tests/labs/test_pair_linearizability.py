@@ -111,7 +111,7 @@ def test_what_was_told_not_to_be_done_is_left_out() -> None:
 def test_a_half_that_is_written_alone_is_a_mistake_of_the_workload() -> None:
     lonely = Operation(0, Kind.PUT, L, b"1", 0.0, 1.0, happened=True)
 
-    with pytest.raises(AssertionError, match="written alone"):
+    with pytest.raises(AssertionError, match="written outside a batch"):
         check_pair(L, R, [lonely])
 
 

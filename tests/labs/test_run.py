@@ -153,9 +153,9 @@ class Deaf(CompactRaft):
     ("named", "test", "told"),
     some(
         [
-            ("Twice", "TestBasicAgree3B", ["applies 1 after 1: each command comes once"]),
+            ("Twice", "TestBasicAgree3B", ["applied index 1 after index 1: each command must be"]),
             # A list that is saved once would be changed with the server's own.
-            ("Sharing", "TestBasicAgree3B", ["persister.save() takes bytes, not list"]),
+            ("Sharing", "TestBasicAgree3B", ["persister.save() requires bytes, not list"]),
             # asyncio says nothing of a task that has failed and is cancelled afterwards.
             (
                 "Deaf",
@@ -215,7 +215,7 @@ def test_a_right_server_of_somebody_else_passes_both_editions(named: str, parts:
 @pytest.mark.release
 @pytest.mark.parametrize(
     ("edition", "part", "told"),
-    some([("2025", "4B", "'k' is at version 22"), ("2024", "4A", "'x 1 2 y' is there twice")]),
+    some([("2025", "4B", "'k' is at version 22"), ("2024", "4A", "'x 1 2 y' appears twice")]),
 )
 def test_a_wrong_server_fails_in_either_edition(edition: str, part: str, told: str) -> None:
     run = labs("run", part, "unreliable", "--impl", WRONG_KV, "--edition", edition, "--seed", "1")
@@ -247,7 +247,7 @@ def test_a_server_that_never_answers_is_told_by_the_calls_that_wait(tmp_path: Pa
     run = labs("run", "4A", "TestBasic4A", "--impl", f"{tmp_path / 'forgotten.py'}:Forgotten")
 
     assert verdicts(run.stdout) == {"TestBasic4A": ["FAILED"]}, run.stdout
-    assert "out of time after 120.0 s; without an answer:\n" in run.stdout
+    assert "timed out after 120.0 s; pending calls:\n" in run.stdout
     assert re.search(r"^ +clerk \d+ \w+ '0'[^K]* never\]", run.stdout, re.MULTILINE)
 
 
@@ -311,24 +311,54 @@ class Versioned(Server):
     [
         ("3A", None, "nowhere:Nothing", "cannot load 'nowhere:Nothing': No module named 'nowhere'"),
         ("3A", None, "nowhere.py:Nothing", "cannot load 'nowhere.py:Nothing': "),
-        ("3A", None, "broken.py:Raft", "its import raised ZeroDivisionError: division by zero"),
-        ("3A", None, "unfit.py:Nothing", "there is no 'Nothing' in unfit.py"),
-        ("3A", None, "unfit.py", "'unfit.py' is not module:Name, nor file.py:Name"),
-        ("3A", None, "unfit.py:function", "function is not a class, so it is not a Raft"),
-        ("3A", None, "unfit.py:Lame", "Lame is not a Raft: it lacks snapshot()"),
-        ("3A", None, "unfit.py:Awaited", "Awaited.snapshot() is async, and is called without"),
-        ("3A", None, "unfit.py:Server", "is a key/value server: it is for the kvraft lab"),
-        ("4A", "2024", "unfit.py:Bare", "Bare has no clerks: a server brings them"),
-        ("4A", "2024", "unfit.py:Server", "StringsClerk is not a clerk of 2024: it lacks append()"),
+        ("3A", None, "broken.py:Raft", "importing it raised ZeroDivisionError: division by zero"),
+        ("3A", None, "unfit.py:Nothing", "unfit.py does not define 'Nothing'"),
+        ("3A", None, "unfit.py", "expected module:Name or file.py:Name, got 'unfit.py'"),
+        (
+            "3A",
+            None,
+            "unfit.py:function",
+            "function is not a class, so it cannot be used as a Raft",
+        ),
+        (
+            "3A",
+            None,
+            "unfit.py:Lame",
+            "Lame cannot be used as a Raft server: it is missing snapshot()",
+        ),
+        (
+            "3A",
+            None,
+            "unfit.py:Awaited",
+            "Awaited.snapshot() is async, but the tester calls it without",
+        ),
+        ("3A", None, "unfit.py:Server", "is a key/value server, so it can run the kvraft lab"),
+        ("4A", "2024", "unfit.py:Bare", "Bare has no clerks attribute; set it to"),
+        (
+            "4A",
+            "2024",
+            "unfit.py:Server",
+            "StringsClerk cannot be used as a 2024 clerk: it is missing append()",
+        ),
         ("4A", "2024", "unfit.py:Unpaired", "Unpaired.clerks must map 2024 or 2025 to a class"),
-        ("kvraft", "2024", "unfit.py:Versioned", "Versioned has no clerk of 2024, only of 2025"),
+        (
+            "kvraft",
+            "2024",
+            "unfit.py:Versioned",
+            "Versioned has no clerk for edition 2024, only for 2025",
+        ),
         (
             "4A",
             "2025",
             "unfit.py:Versioned",
-            "lab (kvraft, kvraft1) and what is beyond it (raft+), not for 4A of 2025",
+            "lab (kvraft, kvraft1) and the extra Raft tests (raft+), not to 4A in edition 2025",
         ),
-        ("5A", None, "unfit.py:Server", "--impl is for the raft lab (raft, 3A to 3D), the kvraft"),
+        (
+            "5A",
+            None,
+            "unfit.py:Server",
+            "--impl applies to the Raft lab (raft, 3A to 3D), the kvraft",
+        ),
     ],
 )
 def test_what_cannot_be_tested_is_told_in_one_line(
@@ -411,7 +441,7 @@ def test_an_installed_package_says_that_the_tests_are_in_the_sources(tmp_path: P
     )  # fmt: skip
 
     assert (ended.returncode, ended.stdout) == (1, "")
-    assert "the labs' tests are in the sources" in ended.stderr
+    assert "the lab tests are in the source repository" in ended.stderr
     assert "pytest" not in ended.stderr
 
 

@@ -50,7 +50,7 @@ LABS: dict[str, Outcome] = {
     "python -m labs run 3A --impl docs/examples/compact_raft.py:CompactRaft": (
         0, r"^6 passed, 0 failed"
     ),
-    "python -m labs simulate --seed 4711": (0, r"^seed 4711: right\."),
+    "python -m labs simulate --seed 4711": (0, r"^seed 4711: passed\."),
     "python -m labs.mapreduce --help": (0, r"^usage: "),
 }  # fmt: skip
 

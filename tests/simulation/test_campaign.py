@@ -68,7 +68,7 @@ def test_a_run_that_failed_counts_although_the_time_was_up_before_a_longer_one_e
 
     told = capsys.readouterr().out
     assert status == 1
-    assert "seed 3: BROKEN C1: stale" in told
+    assert "seed 3: FAILED C1: stale" in told
     assert "3 seeds in 11.0 s" in told
 
 
@@ -90,7 +90,7 @@ def test_a_kept_seed_that_failed_is_played_again_with_its_own_flags(
     campaign(monkeypatch, flags, play)
 
     told = capsys.readouterr().out
-    assert "again: python -m labs simulate --seed 5 --topology T1 --faults ruin,crash\n" in told
+    assert "replay: python -m labs simulate --seed 5 --topology T1 --faults ruin,crash\n" in told
     assert "10 seeds in" in told
     assert {config.topology for config in tried[10:]} == {"T1"}, "another run was shrunk"
 
@@ -114,7 +114,7 @@ def test_a_failure_of_a_seed_that_is_a_word_is_shrunk(
 
     told = capsys.readouterr().out
     shrunk = "--seed word --seconds 2 --topology T0 --clients 1 --faults loss"
-    assert f"tries: python -m labs simulate {shrunk}\n" in told
+    assert f"attempts: python -m labs simulate {shrunk}\n" in told
 
 
 @pytest.mark.slow
@@ -136,9 +136,9 @@ def test_a_run_that_does_not_repeat_is_played_twice_again(
         return capsys.readouterr().out
 
     first = told("simulate --seeds 40..41 --topology T0 --shrink-seconds 0")
-    again = re.search("again: python -m labs (.*)", first)
+    again = re.search("replay: python -m labs (.*)", first)
     assert again is not None
-    assert "BROKEN H2" in told(f"{again.group(1)} --shrink-seconds 0")
+    assert "FAILED H2" in told(f"{again.group(1)} --shrink-seconds 0")
 
 
 @pytest.mark.slow
@@ -183,7 +183,7 @@ def test_a_run_that_cannot_be_right_is_not_begun(
         parser().parse_args(["simulate", *flags.split()])
 
     assert refused.value.code == 2
-    assert f"argument {flags.split()[-2]}: a number" in capsys.readouterr().err
+    assert f"argument {flags.split()[-2]}: expected a number" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("flag", ["--trace", "--history", "--transactions"])

@@ -195,7 +195,7 @@ def test_reads_without_a_barrier_are_caught(monkeypatch: pytest.MonkeyPatch) -> 
 
     monkeypatch.setattr(GroupStateMachine, "read", at_once)
 
-    with pytest.raises(NotLinearizable, match="against the clocks"):
+    with pytest.raises(NotLinearizable, match="real-time order"):
         for seed in CUT_OFF_SEEDS:
             cut_off_the_leader(seed)
 
@@ -211,7 +211,7 @@ def test_a_source_that_drops_before_it_is_told_to_is_caught(
 
     monkeypatch.setattr(Peers, "settled", hasty)
 
-    with pytest.raises(Played, match=r"S8: .* drops shard"):
+    with pytest.raises(Played, match=r"S8: .* dropped shard"):
         list(plays(range(5), ScenarioConfig(seconds=6.0, faults=("changes", "loss"))))
 
 
@@ -222,7 +222,7 @@ def test_an_answer_that_calls_an_unknown_write_undone_is_caught(
     """C4: definite errors tell the truth."""
     monkeypatch.setattr(Pending, "unknown", property(lambda pending: False))
 
-    with pytest.raises(Played, match=r"C4: .* not to be done, and is"):
+    with pytest.raises(Played, match=r"C4: .* reported as failed but took effect"):
         list(plays(range(10), ScenarioConfig(faults=("loss", "isolate", "deadlines"))))
 
 
@@ -259,7 +259,9 @@ def test_a_shard_that_comes_without_its_sessions_is_caught(monkeypatch: pytest.M
     original = StoreMachine._install
     monkeypatch.setattr(StoreMachine, "_install", forgetful)
 
-    with pytest.raises(Played, match=r"S4: shard \d+ of \d+: group \d froze other sessions"):
+    with pytest.raises(
+        Played, match=r"S4: shard \d+, configuration \d+: group \d froze different sessions"
+    ):
         list(plays(range(8), ScenarioConfig(seconds=6.0, faults=("changes",))))
 
 
@@ -271,7 +273,9 @@ def test_a_delete_without_its_change_row_is_caught(monkeypatch: pytest.MonkeyPat
         seconds=6.0, faults=("changes",), knobs=Knobs(chunk_bytes=64), change_pause_max=0.3
     )
 
-    with pytest.raises(Played, match=r"S[34]: shard \d+ of \d+: group \d froze other"):
+    with pytest.raises(
+        Played, match=r"S[34]: shard \d+, configuration \d+: group \d froze different"
+    ):
         list(plays(range(12), config))
 
 

@@ -38,10 +38,10 @@ def test_a_line_holds_a_seed_its_flags_and_what_it_found(tmp_path: Path) -> None
     ("line", "says"),
     [
         ("seven # L1", "line 1: argument seed"),
-        ("7 --faults gremlins # L1", "no such kind: gremlins"),
+        ("7 --faults gremlins # L1", "unknown fault type gremlins"),
         ("7 --colour red # L1", "unrecognized arguments: --colour red"),
-        ("7", "say after ' # ' what it found"),
-        ("\n".join(["7 # L1"] * (SEEDS_MAX + 1)), "200 may be kept"),
+        ("7", "add ' # ' and the bug that the seed found"),
+        ("\n".join(["7 # L1"] * (SEEDS_MAX + 1)), "exceed the limit of 200"),
     ],
 )
 def test_a_line_that_cannot_be_played_is_named(tmp_path: Path, line: str, says: str) -> None:

@@ -107,4 +107,4 @@ def test_another_judge_comes_to_the_same(seed: int, tmp_path: Path) -> None:
     done = next(line for line in text if ":type :ok" in line and ":append" in line)
     key, element = APPEND.findall(done)[0]
     lost = [re.sub(rf"(:r {key} \[[^]]*)\b{element}\b ?", r"\1", line) for line in text]
-    assert f"{element} is done, and missing" in verdict(lost)
+    assert f"{element} committed but is missing" in verdict(lost)

@@ -136,7 +136,7 @@ def test_a_log_that_is_put_back_unnoticed_breaks_r18(monkeypatch: pytest.MonkeyP
         await admin.close()
         return [error.invariant for error in cluster.observer.broken]
 
-    with pytest.raises(Exception, match=r"R18: group \d: n\d starts with"):
+    with pytest.raises(Exception, match=r"R18: group \d: n\d started with"):
         run(main())
 
 

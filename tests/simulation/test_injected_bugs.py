@@ -224,7 +224,7 @@ def test_a_read_that_lacks_the_other_half_of_what_was_told_breaks_c2() -> None:
         await admin.close()
         oracle.observer.finish()
 
-    with pytest.raises((Unhandled, InvariantBroken), match="C2: no such value stood since"):
+    with pytest.raises((Unhandled, InvariantBroken), match="C2: the read returned a stale"):
         run(main())
 
 
@@ -250,7 +250,7 @@ def test_an_operation_that_never_ends_breaks_c7(
 
     monkeypatch.setattr(Clerk, "get_row", hang)
     monkeypatch.setattr(weaker_reads, "KINDS", {"stale": 1})
-    with pytest.raises(Unhandled, match="C7: not ended at"):
+    with pytest.raises(Unhandled, match="C7: still pending at"):
         run(main())
 
 

@@ -197,7 +197,7 @@ def test_nodes_that_come_and_go_break_l8_without_prevote(monkeypatch: Patch) -> 
     """Each time a node is heard again it deposes the leader with the terms that it has counted."""
     monkeypatch.setattr(RaftConfig, "checks_quorum", property(lambda self: False))
 
-    with pytest.raises(Played, match=r"only .* came and went") as failed:
+    with pytest.raises(Played, match=r"only .* were flapping") as failed:
         for seed in range(4, 40):  # one in ten or so
             play(f"teeth/{seed}", ScenarioConfig(seconds=1.0, topology="T0", faults=("loss",)))
 
@@ -221,7 +221,7 @@ def test_a_node_that_comes_back_and_does_not_believe_its_leader_breaks_l9(
     monkeypatch.setattr(Raft, "_hear", broken)
     monkeypatch.setattr(RaftConfig, "checks_quorum", property(lambda self: False))
 
-    with pytest.raises(Played, match=r"elections, and only .* came back") as failed:
+    with pytest.raises(Played, match=r"elections, although only .* rejoined") as failed:
         play("teeth/L9/21", ScenarioConfig(seconds=1.0, topology="T0", faults=("loss",)))
 
     assert failed.value.invariant == "L9"
@@ -235,7 +235,7 @@ def test_a_handler_that_fails_breaks_h1(monkeypatch: Patch) -> None:
 
     monkeypatch.setattr(TransferSource, "pull", broken)
 
-    with pytest.raises(Played, match=r"the handler of shard\.pull failed: TypeError") as failed:
+    with pytest.raises(Played, match=r"the handler for shard\.pull failed: TypeError") as failed:
         play("teeth/0", small("changes"))
 
     assert failed.value.invariant == "H1"
@@ -269,5 +269,7 @@ def test_a_shard_that_waits_for_its_own_group_is_told() -> None:
         WaitGraph(observer).moved_on(GroupId(7), ConfigNumber(2), ((ShardId(1), record),))
         observer.finish()
 
-    with pytest.raises((Unhandled, InvariantBroken), match="L12: group 7 waits for nobody"):
+    with pytest.raises(
+        (Unhandled, InvariantBroken), match="L12: group 7 is waiting for an invalid peer"
+    ):
         run(main())

@@ -57,7 +57,7 @@ def test_a_broken_invariant_says_what_it_means() -> None:
     broken = InvariantBroken("R2", "n1 voted twice")
 
     assert str(broken) == "R2: n1 voted twice"
-    assert broken.__notes__ == [f"R2 holds if {INVARIANTS['R2']}"]
+    assert broken.__notes__ == [f"invariant R2: {INVARIANTS['R2']}"]
 
 
 @pytest.mark.slow
@@ -243,14 +243,14 @@ def test_a_failure_says_all_and_is_shrunk(
 
     said = capsys.readouterr().out
     assert status == 1
-    assert re.search(r"seed 6: BROKEN C[14]:", said), (
+    assert re.search(r"seed 6: FAILED C[14]:", said), (
         "no legal order, or an answer that is not true"
     )
     assert "commit " in said
-    assert "the last events:" in said
-    again = "again: python -m labs simulate --seed 6 --seconds 4 --faults loss,isolate,deadlines\n"
+    assert "last events:" in said
+    again = "replay: python -m labs simulate --seed 6 --seconds 4 --faults loss,isolate,deadlines\n"
     assert again in said
-    shrunk = re.search(r"shrunk, in \d+ tries: python -m labs simulate (.*)", said)
+    shrunk = re.search(r"shrunk after \d+ attempts: python -m labs simulate (.*)", said)
     assert shrunk is not None
     assert len(shrunk[1]) < len(words) + 10
 
@@ -266,7 +266,7 @@ def test_a_campaign_prints_its_figures(
 
     said = capsys.readouterr().out
     assert "2 seeds in " in said
-    for figure in ("seeds/s", "events/s and core", "simulated s per s and core", "all right"):
+    for figure in ("seeds/s", "events per CPU second", "seconds per CPU second", "all passed"):
         assert figure in said
 
 

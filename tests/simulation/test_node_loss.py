@@ -51,7 +51,7 @@ def test_nodes_that_die_while_nobody_heals_break_l13(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr("simulator.scenario.POLICY", HealPolicy(heal=False))
     config = replace(DEATHS, topology="T1", faults=("crash",))
 
-    with pytest.raises(Played, match="every group whole") as failed:
+    with pytest.raises(Played, match="every group to be fully replicated") as failed:
         play("deaths/0", config)
 
     assert failed.value.invariant == "L13"

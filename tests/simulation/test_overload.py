@@ -88,7 +88,7 @@ def test_a_store_that_answers_nobody_before_the_overload_has_not_borne_it(
         overload = Overload(cluster, History(), Random(1), first_client=0, election_seconds=1.0)
         await overload.bear(cluster.raft)
 
-    with pytest.raises(InvariantBroken, match="L10: 0 answers"):
+    with pytest.raises(InvariantBroken, match="L10: 0 responses"):
         run(main())
 
 

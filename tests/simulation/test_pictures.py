@@ -38,7 +38,7 @@ def test_a_run_with_a_picture_tells_the_same_story() -> None:
 @pytest.mark.parametrize(
     ("cut", "text"),
     [
-        ([], "all hear each other"),
+        ([], "fully connected"),
         ([(A, B), (B, A), (A, C), (C, A)], "cut n1 | n2 n3"),
         ([(A, B)], "cut n1->n2"),
         ([(A, B), (B, A)], "cut n1->n2 n2->n1"),
@@ -73,7 +73,7 @@ def test_the_trace_names_nodes_wherever_it_speaks_of_them() -> None:
     sent = [line for line in lines if "AppendEntries" in line]
     assert sent and all(re.match(r"\d+\.\d+ g\d n\d->n\d AppendEntries ", line) for line in sent)
     assert any(re.search(r"^\d+\.\d+ cut n\d", line) for line in lines)
-    assert any(line.endswith(" all hear each other") for line in lines)
+    assert any(line.endswith(" fully connected") for line in lines)
 
 
 @pytest.mark.slow
@@ -115,6 +115,6 @@ def test_the_lectures_seed_has_five_nodes_a_partition_and_two_leaders() -> None:
     play(6, config, sink=lines.append)
 
     told = [line.partition(" ")[2] for line in lines]
-    story = [line for line in told if re.match(r"g1 n\d leads|cut |all hear", line)]
+    story = [line for line in told if re.match(r"g1 n\d leads|cut |fully connected", line)]
     assert story[1] == "cut n1 n3 | n2 n4 n5"
     assert [line[:11] for line in (story[0], story[2])] == ["g1 n1 leads", "g1 n4 leads"]

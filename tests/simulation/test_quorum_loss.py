@@ -66,7 +66,7 @@ def test_the_same_seed_tells_the_same_story() -> None:
 
 
 def test_one_kind_of_run_at_a_time() -> None:
-    with pytest.raises(ValueError, match="bereft and extinct make runs of different kinds"):
+    with pytest.raises(ValueError, match="bereft and extinct select different types of run"):
         ScenarioConfig(faults=("extinct",), also=("bereft",))
 
 

@@ -175,20 +175,21 @@ A, B = b"a", b"b"
         ),
         pytest.param(
             [Step("1", 0, 1, (A, B)), Step("2", 0, 1, (A, B))], {A: ["1", "2"], B: ["2", "1"]},
-            "a cycle", id="each before the other",
+            "dependency cycle", id="each before the other",
         ),
         pytest.param(
             [Step("1", 0, 1, (A, B)), Step("2", 0, 1, (A, B))], {A: ["1", "2"], B: ["1"]},
-            "2 is done, and missing", id="half of one",
+            "2 committed but is missing", id="half of one",
         ),
-        pytest.param([Step("1", 0, 1, (A,))], {A: ["1", "1"]}, "twice", id="done twice"),
+        pytest.param([Step("1", 0, 1, (A,))], {A: ["1", "1"]}, "duplicate element",
+            id="done twice"),
         pytest.param(
-            [Step("1", 0, 1, (A,)), Step("2", 2, 3, (A,))], {A: ["2", "1"]}, "a cycle",
+            [Step("1", 0, 1, (A,)), Step("2", 2, 3, (A,))], {A: ["2", "1"]}, "dependency cycle",
             id="what ended before the other began comes after it",
         ),
         pytest.param(
             [Step("1", 0, 1, (A, B)), Step("r", 0, 1, (), ((A, 1), (B, 0)))], {A: ["1"], B: ["1"]},
-            "a cycle", id="a reader saw half of it",
+            "dependency cycle", id="a reader saw half of it",
         ),
         pytest.param([Step("1", 0, appended=(A,))], {A: []}, "", id="unknown, and not done"),
         pytest.param(

@@ -72,7 +72,7 @@ test('operations are bars, the one without a place is red, and thousands of mess
   const page = await opened(browser, url)
   await page.waitForSelector('.span.without-place')
   expect(Date.now() - began).toBeLessThan(READY_MS_MAX)
-  expect(await page.textContent('.finding .what')).toContain('has no place in any legal order')
+  expect(await page.textContent('.finding .what')).toContain('cannot be linearized')
   await sound(page)
   await shot(page, 'labs-operations')
   expect(page.complaints).toEqual([])

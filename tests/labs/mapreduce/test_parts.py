@@ -74,7 +74,7 @@ def test_what_was_never_handed_out_cannot_be_done(report: Assignment) -> None:
     schedule = Schedule(2, 1)
     schedule.assign(0.0)
 
-    with pytest.raises(ValueError, match="never handed out"):
+    with pytest.raises(ValueError, match="never assigned"):
         schedule.report(report)
 
 
@@ -153,7 +153,7 @@ def test_work_survives_the_wire(work: Work) -> None:
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", b"\x90", b"\x91\xa3map", b"\x93\xa1x\x00\x00"])
 def test_garbage_is_refused(body: bytes) -> None:
-    with pytest.raises(ValueError, match="no "):
+    with pytest.raises(ValueError, match="invalid "):
         protocol.decode_work(body)
     with pytest.raises(ValueError):
         protocol.decode_done(body)
@@ -195,5 +195,5 @@ def test_an_app_is_loaded_by_name_module_or_path(tmp_path: Path) -> None:
     assert load_app("labs.mapreduce.apps:WordCount") is APPS["wc"]
     assert getattr(load_app(f"{tmp_path}/own.py:Mine"), "__name__", None) == "Mine"
     for nothing in ("cw", "labs.mapreduce.apps:None", "nowhere:X", f"{tmp_path}/no.py:X"):
-        with pytest.raises(LookupError, match=r"no app|cannot load"):
+        with pytest.raises(LookupError, match=r"unknown app|cannot load"):
             load_app(nothing)

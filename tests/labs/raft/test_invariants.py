@@ -271,7 +271,7 @@ def test_a_log_that_loads_with_another_term_in_its_middle_is_noticed(
             monkeypatch.setattr(LogStore, "load", other)
             await cluster.start(leader)
 
-    with pytest.raises(InvariantBroken, match=r"R18: .* loads another entry 2"):
+    with pytest.raises(InvariantBroken, match=r"R18: .* loaded entry 2 with a different term"):
         run(main())
 
 
