@@ -88,8 +88,8 @@ class Opening(AbstractAsyncContextManager[Clerk]):
 
         def __getattr__(self, name: str) -> NoReturn:
             raise AttributeError(
-                f"a store has no {name!r} before it is open: `async with shardkv.aio.connect(...) "
-                "as kv:`, or `kv = await shardkv.aio.connect(...)`",
+                f"cannot use {name!r} before the store is open; use `async with "
+                "shardkv.aio.connect(...) as kv:` or `kv = await shardkv.aio.connect(...)`",
                 name=name,
                 obj=self,
             )
@@ -166,10 +166,10 @@ def _several(endpoints: object) -> list[str]:
     given = list(several) if isinstance(several, Iterable) else [several]
     texts = [address.strip() for address in given if isinstance(address, str)]
     if len(texts) < len(given):
-        raise InvalidArgument("endpoints must be HOST:PORT as text, or several of them")
+        raise InvalidArgument("endpoints must be a HOST:PORT string or a sequence of such strings")
     addresses = list(dict.fromkeys(filter(None, texts)))
     if not addresses:
-        raise InvalidArgument("endpoints must name at least one HOST:PORT")
+        raise InvalidArgument("endpoints must contain at least one HOST:PORT")
     return addresses
 
 

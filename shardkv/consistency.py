@@ -79,7 +79,9 @@ def reading(consistency: Consistency | str, max_age: float | None = None) -> Rea
         ) from None
     if chosen is not Consistency.STALE:
         if max_age is not None:
-            raise InvalidArgument("max_age bounds stale reads; this one is not stale")
+            raise InvalidArgument(
+                "max_age applies only to stale reads; omit it or pass consistency='stale'"
+            )
         return Reading(chosen)
     seconds = STALE_SECONDS if max_age is None else max_age
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
@@ -103,4 +105,6 @@ def allows_hinted_write(consistency: object, *terms: object) -> bool:
     if consistency in (None, *REPLICAS, "linearizable", Consistency.LINEARIZABLE):
         return consistency == ONE and all(term is None for term in terms)
     names = ", ".join(("linearizable", *REPLICAS))
-    raise InvalidArgument(f"consistency of a write must be one of {names}, not {consistency!r:.40}")
+    raise InvalidArgument(
+        f"consistency for a write must be one of {names}, not {consistency!r:.40}"
+    )

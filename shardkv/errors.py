@@ -120,10 +120,10 @@ class ValueTooLong(InvalidArgument):
 
     def __init__(self, length: int) -> None:
         super().__init__(
-            "nothing can be added to a file: write it anew, by kv.files.open()"
+            "cannot append to a file; rewrite it with kv.files.open()"
             if length == INTEGER_MAX
-            else f"value must be at most {VALUE_BYTES_MAX} bytes, not {length}; kv.files, `shardkv "
-            "files` and HTTP's /files/ keep what is larger"
+            else f"value must be at most {VALUE_BYTES_MAX} bytes, not {length}; store larger data "
+            "as a file with kv.files, `shardkv files` or the HTTP /files/ endpoint"
         )
         self.length = length
 
@@ -159,8 +159,8 @@ class BatchTooLong(InvalidArgument):
 
     def __init__(self, length: int) -> None:
         super().__init__(
-            f"the keys and values of a batch must be at most {BATCH_BYTES_MAX} bytes together, "
-            f"not {length}"
+            f"the keys and values of a batch must total at most {BATCH_BYTES_MAX} bytes, not "
+            f"{length}"
         )
         self.length = length
 
@@ -175,11 +175,12 @@ class NotOneShard(InvalidArgument):
         operation: int | None,
         shard: ShardId,
         first: ShardId,
-        why: str = "a batch with a name is of one shard",
+        why: str = "a batch with an idempotency key must stay within one shard",
     ) -> None:
         super().__init__(
-            f"its key is in shard {shard}, that of operation 0 in shard {first}; {why}. Keys with "
-            "the same {tag} are: {user:7}name, {user:7}mail"
+            f"the key is in shard {shard}, but the key of operation 0 is in shard {first}; "
+            f"{why}. Use a common {{tag}} to put keys in one shard, as in {{user:7}}name and "
+            "{user:7}mail"
         )
         self.operation, self.shard, self.first = operation, shard, first
 
@@ -200,8 +201,8 @@ class TransactionTooLong(InvalidArgument):
 
     def __init__(self, length: int) -> None:
         super().__init__(
-            f"the keys and values of a transaction must be at most {TRANSACTION_BYTES_MAX} bytes "
-            f"together, not {length}"
+            f"the keys and values of a transaction must total at most {TRANSACTION_BYTES_MAX} "
+            f"bytes, not {length}"
         )
         self.length = length
 
@@ -226,7 +227,7 @@ class CheckFailed(ShardKVError):
 
     def __init__(self, check: int, version: Version) -> None:
         state = f"at version {version}" if version else "absent (version 0)"
-        super().__init__(f"check {check} of the transaction is not true: its key is {state}")
+        super().__init__(f"check {check} of the transaction failed: its key is {state}")
         self.check, self.version = check, version
 
 
@@ -235,7 +236,7 @@ class LockLost(ShardKVError):
     was written before is there, and whoever holds the lock now sees it."""
 
     def __init__(self) -> None:
-        super().__init__("the lock is not held any more")
+        super().__init__("the lock is no longer held")
 
 
 class LockTimeout(ShardKVError):
@@ -255,7 +256,8 @@ class NotANumber(ShardKVError):
 
     def __init__(self) -> None:
         super().__init__(
-            f"the key's value is no whole number, or the sum would be beyond {INTEGER_MAX}"
+            "the key's value is not an integer, or the magnitude of the sum would exceed "
+            f"{INTEGER_MAX}"
         )
 
 
@@ -264,7 +266,9 @@ class RequestNameReused(ShardKVError):
     Nothing was written."""
 
     def __init__(self) -> None:
-        super().__init__("this request's name belonged to a different request of the last 24 hours")
+        super().__init__(
+            "the idempotency key was already used for a different request in the last 24 hours"
+        )
 
 
 class WrongGroup(ShardKVError):
@@ -290,8 +294,8 @@ class ShardNotReady(ShardKVError):
         self, shard: ShardId, group: GroupId, config_number: ConfigNumber, source: GroupId
     ) -> None:
         super().__init__(
-            f"shard {shard} is still on its way from group {source} to group {group}"
-            f" in config {config_number}"
+            f"shard {shard} is still migrating from group {source} to group {group} in config "
+            f"{config_number}"
         )
         self.shard, self.group = shard, group
         self.config_number, self.source = config_number, source
@@ -329,15 +333,14 @@ class DiskFull(ShardKVError):
     def __init__(self, shard: ShardId, group: GroupId, *, is_embedded: bool = False) -> None:
         if is_embedded:
             text = (
-                "no room on the disk of the store's directory: nothing was written; free some "
-                "space there, or delete keys"
+                "not enough free disk space in the store's directory: nothing was written; "
+                "free some space or delete keys"
             )
         else:
             text = (
-                f"no room on the disk of the node that leads group {group}, or on those of most of "
-                "its voters (less than their free_percent_min is free): nothing was written; free "
-                "some space there, delete keys, or add a node (`shardkv ctl explain` names the "
-                "disks)"
+                f"not enough free disk space on the leader of group {group} or on a majority "
+                "of its voters (below free_percent_min): nothing was written; free some "
+                "space, delete keys or add a node (`shardkv ctl explain` lists the disks)"
             )
         super().__init__(text)
         self.shard, self.group = shard, group
@@ -366,7 +369,7 @@ def unavailable(outage: str) -> Unavailable:
 def no_node_reachable_error(troubles: Mapping[str, str]) -> Unavailable:
     """The error if no node answers at any of the addresses that were given; with each, why."""
     reasons = "; ".join(f"{address}: {trouble}" for address, trouble in troubles.items())
-    error = Unavailable(f"no node answers: {reasons}")
+    error = Unavailable(f"no node is reachable: {reasons}")
     error.silent = dict(troubles)
     return error
 
@@ -398,9 +401,14 @@ class TooStale(ShardKVError):
     retriable = True
 
     def __init__(self, max_age: float, age: float | None) -> None:
-        known = "no replica knows its age" if age is None else f"the youngest is {age:.1f} s old"
+        known = (
+            "no replica knows how stale it is"
+            if age is None
+            else f"the freshest is {age:.1f} s old"
+        )
         super().__init__(
-            f"no replica is known to be at most {max_age:g} s old: {known}, and no leader answers"
+            f"no replica is known to be at most {max_age:g} s old: {known}, and no leader is "
+            "responding"
         )
         self.max_age, self.age = max_age, age
 
@@ -428,14 +436,18 @@ class SequenceStale(SessionError):
     """The client said before that it no longer waits for this request."""
 
     def __init__(self) -> None:
-        super().__init__("the client has acknowledged this request; its answer is forgotten")
+        super().__init__(
+            "the client has already acknowledged this request, so its result was discarded"
+        )
 
 
 class SequenceReused(SessionError):
     """The client gave the number of one request to another."""
 
     def __init__(self) -> None:
-        super().__init__("request id reused: the session has recorded another command under it")
+        super().__init__(
+            "sequence number reused: the session has recorded a different command under it"
+        )
 
 
 class NamesFull(ShardKVError):
@@ -446,8 +458,8 @@ class NamesFull(ShardKVError):
 
     def __init__(self, names: int) -> None:
         super().__init__(
-            f"the key's shard knows {names} named requests, its limit, each for a day: come again "
-            "later, or without a name"
+            f"the shard has reached its limit of {names} idempotency keys, each retained for "
+            "24 hours; retry later or omit the idempotency key"
         )
         self.names = names
 
@@ -458,7 +470,7 @@ class WindowFull(SessionError):
     retriable = True
 
     def __init__(self, window: int) -> None:
-        super().__init__(f"a session has at most {window} requests unacknowledged")
+        super().__init__(f"a session can have at most {window} unacknowledged requests")
         self.window = window
 
 
@@ -466,7 +478,7 @@ class StepRefused(ShardKVError):
     """A configuration or a step of a copy does not fit the group's state; nothing was changed."""
 
     def __init__(self, code: Code, facts: tuple[int, ...]) -> None:
-        super().__init__(f"step refused: {code.name} {facts}")
+        super().__init__(f"step rejected: {code.name} {facts}")
         self.code, self.facts = code, facts
 
 
@@ -512,7 +524,7 @@ class StoreInUse(ShardKVError):
     """The directory is open already, in another process or in this one; nothing was touched."""
 
     def __init__(self, path: str) -> None:
-        super().__init__(f"{path} is in use: a store is opened by one process, once at a time")
+        super().__init__(f"{path} is in use: the store is already open in this or another process")
         self.path = path
 
 
@@ -566,17 +578,21 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
         case Code.TAKEN:
             return Unavailable(f"another transaction has locked a key in shard {shard}")
         case Code.SETTLED:
-            return Unavailable("the transaction was given up before it came to its home")
+            return Unavailable(
+                "the transaction was aborted before its commit reached the home shard"
+            )
         case Code.SUPERSEDED:
-            return Unavailable("the same client has written the key since: nothing was done")
+            return Unavailable(
+                "a later write by the same client superseded this one: nothing was done"
+            )
         case Code.GONE:
-            return OutcomeUnknown(f"shard {shard} knows nothing of the transaction any more")
+            return OutcomeUnknown(f"shard {shard} no longer has a record of the transaction")
         case Code.SEQUENCE_REUSED:
             return SequenceReused()
         case Code.SESSIONS_FULL:
             return Overloaded(
-                f"shard {shard} has {facts[0]} sessions open, its limit: those unused for two "
-                "minutes are closed"
+                f"shard {shard} has reached its limit of {facts[0]} open sessions; idle "
+                "sessions are closed after 2 minutes"
             )
         case Code.WRONG_GROUP:
             return WrongGroup(shard, group, ConfigNumber(facts[0]))
@@ -585,8 +601,8 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
         case Code.ELSEWHERE:
             return WrongGroup(ShardId(facts[0]), group, ConfigNumber(0))
         case Code.TOO_EARLY:
-            return Unavailable(f"group {group} takes no transactions yet")
+            return Unavailable(f"group {group} does not accept transactions yet")
         case Code.BAD_COMMAND:
-            return BadCommand(f"group {group} does not know the command")
+            return BadCommand(f"group {group} does not recognize the command")
         case Code.OLD | Code.NOT_NEXT | Code.UNSETTLED | Code.OUT_OF_STEP:
             return StepRefused(code, facts)

@@ -16,8 +16,8 @@ class IsAFile(FileError):
 
     def __init__(self, key: bytes) -> None:
         super().__init__(
-            f"{quoted(key)} is a file, not a value: kv.files.open() reads it, and so do "
-            "`shardkv files get` and GET /files/"
+            f"{quoted(key)} is a file, not a value; read it with kv.files.open(), `shardkv "
+            "files get` or GET /files/"
         )
         self.key = key
 
@@ -27,7 +27,7 @@ class NotAFile(FileError):
 
     def __init__(self, key: bytes) -> None:
         super().__init__(
-            f"{quoted(key)} is a value, not a file: kv.get() reads it, and so do `shardkv get` and "
+            f"{quoted(key)} is a value, not a file; read it with kv.get(), `shardkv get` or "
             "GET /kv/"
         )
         self.key = key
@@ -37,7 +37,7 @@ class NoSuchFile(FileError, FileNotFoundError):
     """There is nothing by this key."""
 
     def __init__(self, key: bytes) -> None:
-        super().__init__(f"there is no file {quoted(key)}")
+        super().__init__(f"no such file: {quoted(key)}")
         self.key = key
 
 
@@ -45,7 +45,7 @@ class FileIsThere(FileError, FileExistsError):
     """There is something by this key, and the file was to be a new one."""
 
     def __init__(self, key: bytes) -> None:
-        super().__init__(f"{quoted(key)} is there already; nothing was written")
+        super().__init__(f"{quoted(key)} already exists; nothing was written")
         self.key = key
 
 
@@ -58,8 +58,8 @@ class FileReplaced(FileError):
 
     def __init__(self, key: bytes) -> None:
         super().__init__(
-            f"{quoted(key)} was replaced or deleted while it was open, and not read for so long "
-            "that the old content is gone: open it again"
+            f"{quoted(key)} was replaced or deleted while it was open, and its old content "
+            "expired while the reader was idle; reopen the file"
         )
         self.key = key
 

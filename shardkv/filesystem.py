@@ -142,8 +142,8 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
     ) -> None:
         if unknown := sorted(options.keys() - OPTIONS_OF_ALL):
             raise TypeError(
-                f"shardkv:// has no option {unknown[0]!r}; it has endpoints, path, timeout, tls, "
-                f"{', '.join((*TLS_KEYS, *LOGIN_KEYS))}"
+                f"shardkv:// has no option {unknown[0]!r}; valid options are endpoints, path, "
+                f"timeout, tls, {', '.join((*TLS_KEYS, *LOGIN_KEYS))}"
             )
         super().__init__(**options)
         self._timeout = timeout
@@ -151,7 +151,10 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
         texts = dict(zip(TLS_KEYS, (tls_ca, tls_cert, tls_key), strict=True))
         if path is not None:
             if endpoints is not None or tls is not None or any(texts.values()):
-                raise TypeError("an embedded store (path=) has neither endpoints nor certificates")
+                raise TypeError(
+                    "path= opens an embedded store and cannot be combined with endpoints or "
+                    "TLS options"
+                )
             place = Path(path).resolve()
             key: object = (os.getpid(), place)
             opening = lambda: shardkv.open(place)  # noqa: E731
@@ -289,7 +292,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
     def modified(self, path: str) -> datetime:
         info = self.info(path)
         if info["type"] == "directory":
-            raise IsADirectoryError(errno.EISDIR, "a directory has no time", path)
+            raise IsADirectoryError(errno.EISDIR, "a directory has no modification time", path)
         return datetime.fromtimestamp(info["mtime"], UTC)
 
     # What names mean
@@ -377,7 +380,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
         try:
             place = {name: at for at, name in enumerate(TopologicalSorter(after).static_order())}
         except CycleError:
-            raise ValueError("files cannot take each other's places in one step") from None
+            raise ValueError("cannot copy or move files onto each other in a cycle") from None
         pairs = sorted(zip(names, targets, strict=True), key=lambda pair: place[pair[0]])
         path1, path2 = [name for name, _ in pairs], [target for _, target in pairs]
         on_error = on_error or ("ignore" if recursive else "raise")
@@ -582,7 +585,7 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # it has no types
         elif mode in ("wb", "xb"):
             self._writer = files.open(key, mode, timeout=timeout)
         else:
-            raise ValueError(f"a file is opened by 'rb', 'wb', 'xb' or 'ab', not by {mode!r:.20}")
+            raise ValueError(f"mode must be 'rb', 'wb', 'xb' or 'ab', not {mode!r:.20}")
 
     def _fetch_range(self, start: int, end: int) -> bytes:
         with self._lock:
@@ -724,12 +727,12 @@ def _apart(
         ValueError: There are not as many targets as files.
     """
     if len(paths) != len(targets):
-        raise ValueError(f"{len(paths)} files cannot go to {len(targets)} places")
+        raise ValueError(f"cannot copy {len(paths)} files to {len(targets)} destinations")
     doubled = {target for target, count in Counter(targets).items() if count > 1}
     taken: dict[str, str] = {}
     for path, target in zip(paths, targets, strict=True) if doubled else ():
         if target in doubled and not is_directory(path) and taken.setdefault(target, path) != path:
-            words = f"{taken[target]!r} and {path!r} would both go there"
+            words = f"{taken[target]!r} and {path!r} have the same destination"
             raise FileExistsError(errno.EEXIST, words, target)
     return targets
 

@@ -183,7 +183,9 @@ class Transaction:
 
     def _open(self) -> ReadWriteSet:
         if threading.get_ident() != self._thread:
-            raise InvalidArgument("`t` belongs to the thread that its function runs in")
+            raise InvalidArgument(
+                "a transaction can be used only from the thread that runs its function"
+            )
         self.notes.expect_open()
         return self.notes
 
@@ -203,8 +205,9 @@ def transact(
                 if isinstance(result, Coroutine):  # nothing of it was done, nor would be
                     result.close()
                     raise InvalidArgument(
-                        "the function must not be async: here `t[key]` is the value itself; "
-                        "shardkv.aio takes async functions"
+                        "the function must not be async with a blocking client, where "
+                        "`t[key]` returns the value directly; use shardkv.aio for async "
+                        "functions"
                     )
             except ShardKVError:
                 raise  # the store's own word: it was not about what the rows say

@@ -161,7 +161,9 @@ class ChangeFeedPoller:
                 others = [towed for towed in others if towed.goes_on(heard)]
                 if not goes_on:
                     return heard
-                assert heard.place is not None, "an answer that has more to do is not taken"
+                assert heard.place is not None, (
+                    "a response that needs further work must not be accepted"
+                )
                 question = question._replace(
                     config_number=heard.reply.config_number, places=(heard.place,)
                 )

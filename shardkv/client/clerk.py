@@ -684,7 +684,7 @@ class Clerk:
             error.operation = None  # there is but one
             raise
         (total,) = done.numbers
-        assert total is not None, "an addition is answered with its sum"
+        assert total is not None, "the result of an addition includes the sum"
         return total
 
     async def transact(
@@ -1066,7 +1066,7 @@ class Clerk:
 
     def shard_of(self, key: bytes) -> ShardId:
         """Of a key with a ttl that was written by this clerk."""
-        assert self._ttl is not None, "it was written"
+        assert self._ttl is not None, "a key with a TTL must have been written first"
         return self._ttl.shard_of(key)
 
     async def life(self, key: bytes | str, *, timeout: float | None = None) -> TtlResult:
@@ -1221,7 +1221,10 @@ class Clerk:
                 return False
             if not await self.give_life({key: life.version}, ms, timeout=trials.left):
                 return True
-        raise Unavailable("the key was written all the time; it has the life that its writers gave")
+        raise Unavailable(
+            "timed out changing the TTL because the key kept being overwritten; it has the "
+            "TTL of the latest write. Retry with a longer timeout"
+        )
 
     async def _by_shard(
         self,

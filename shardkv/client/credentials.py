@@ -53,7 +53,7 @@ STORED_WITH_BOM: Final = (
 _VERSION: Final = 2
 """Of the protocol: the first in which clients show who they are."""
 _IN_THE_CLEAR: Final = (
-    "whoever sees the traffic would have the login: connect by TLS, or allow it with "
+    "refusing to send credentials over an unencrypted connection; use TLS, or allow it with "
     f"`clear_login=True` or {CLEAR}=true"
 )
 
@@ -75,11 +75,11 @@ class Login:
 
     def __repr__(self) -> str:
         file = None if self.file is None else secret_files.name_of(self.file)
-        who = self.token.name if self.token is not None else self.name or file or "as kept"
+        who = self.token.name if self.token is not None else self.name or file or "saved login"
         return f"Login({who}, ***)"
 
     def __reduce_ex__(self, protocol: object) -> NoReturn:
-        raise TypeError(f"{self!r} is not pickled: it has a secret")
+        raise TypeError(f"{self!r} cannot be pickled because it contains a secret")
 
     def check(self, addresses: Iterable[str], tls: Tls | None) -> None:
         """Raises ConfigError: it would go in the clear to one of them."""
@@ -205,7 +205,7 @@ def read_file(file: Path) -> Credential:
         return found
     why = explain_invalid_token(line)
     del line
-    raise ConfigError(f"{secret_files.name_of(file)} has no token: {why}")
+    raise ConfigError(f"{secret_files.name_of(file)} does not contain a valid token: {why}")
 
 
 E = TypeVar("E")
@@ -227,7 +227,9 @@ def login_from_arguments(
         before, rest = split_login(endpoints, clear_login=clear_login)
         login = given(token, user, password, clear_login=clear_login)
         if before is not None and login is not None:
-            raise InvalidArgument("there is a login before the endpoints, and another beside them")
+            raise InvalidArgument(
+                "credentials were given both in endpoints and as arguments; pass them only once"
+            )
         return login or before, rest
     finally:
         endpoints = token = password = None  # type: ignore[assignment]
@@ -244,7 +246,10 @@ def given(
     try:
         if token is not None:
             if user is not None or password is not None:
-                raise InvalidArgument("a token says by itself who shows it: give no user= with it")
+                raise InvalidArgument(
+                    "token= already identifies the user and cannot be combined with user= or "
+                    "password="
+                )
             if not isinstance(token, str):
                 if has_token(Path(token).name) and not Path(token).exists():
                     raise InvalidArgument(
@@ -253,13 +258,14 @@ def given(
                 return Login(file=Path(token).absolute(), may_be_seen=clear_login)
             if (found := read_token(token)) is None:
                 raise InvalidArgument(
-                    f"token= takes a token or the Path of its file: {explain_invalid_token(token)}"
+                    "token= must be a token or the Path of a token file: "
+                    f"{explain_invalid_token(token)}"
                 )
             return Login(found, may_be_seen=clear_login)
         if user is None and password is None:
             return None
         if not user or not password:
-            raise InvalidArgument("user= and password= belong together")
+            raise InvalidArgument("user= and password= must be given together")
         if not _is_text(password):
             raise InvalidArgument(
                 "the password is not valid text; if it comes from a file, save that as UTF-8"
@@ -289,10 +295,14 @@ def split_login(endpoints: E, *, clear_login: bool = False) -> tuple[Login | Non
         name, _, secret = logins.pop().partition(":")
         name, secret = unquote(name), unquote(secret)
         if logins or not secret:
-            raise InvalidArgument("endpoints: one login may go before them: NAME:SECRET@HOST:PORT")
+            raise InvalidArgument(
+                "endpoints: expected at most one set of credentials, as NAME:SECRET@HOST:PORT"
+            )
         token = read_token(secret)
         if token is not None and token.name != name:
-            raise InvalidArgument(f"endpoints: the token before them is that of {token.name}")
+            raise InvalidArgument(
+                f"endpoints: the token belongs to user {token.name}, not to the user named with it"
+            )
         login = (
             given(None, name, secret, clear_login=clear_login)
             if token is None

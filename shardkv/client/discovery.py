@@ -62,7 +62,7 @@ async def find_cluster(
                 if len(answer.cluster) == CLUSTER_BYTES:
                     found[address] = answer
                     return
-                troubles[address] = "answers, and belongs to no cluster"
+                troubles[address] = "responds, but does not belong to a cluster"
             pause = min(pause, until - loop.time() - LAST_SECONDS)
             if is_in_vain or found or not again or pause < PAUSE_SECONDS_MIN:
                 return

@@ -98,7 +98,8 @@ class HintNodes:
                 if act is HintedOp.GET:
                     continue
                 raise OutcomeUnknown(
-                    f"{home} took the write and did not answer: it may be done, or kept there"
+                    f"{home} did not respond to the write: it may have been applied, or stored "
+                    "there as a hinted write"
                 ) from None
             except Refused as refusal:
                 if refusal.code in _NOT_TAKEN:
@@ -171,7 +172,7 @@ class HintNodes:
         many wait for it. Where nothing was kept the last time nobody waits."""
         if self._looking is None or self._looking.done():
             self._looking = start_background_task(
-                self._find(), "no node was found that keeps writes"
+                self._find(), "failed to find a node that accepts hinted writes"
             )
         if self._home is not None or self._heard_at == -inf:
             ended = asyncio.Event()
@@ -216,7 +217,10 @@ class HintNodes:
             return any(node not in said for node in nodes) and not any(a.prefixes for a in heard)
 
         asks = [
-            start_background_task(ask(node), "a node was not asked what it keeps") for node in nodes
+            start_background_task(
+                ask(node), "failed to query a node for its hinted handoff prefixes"
+            )
+            for node in nodes
         ]
         until = self._loop.time() + seconds
         try:

@@ -184,7 +184,10 @@ class PageFetcher:
         outage = self._network.outage()
         trouble = outage or self._route.trouble
         about = f" ({trouble})" if trouble else ""
-        error = Unavailable(f"no page in time{about}; the list can go on after its last key")
+        error = Unavailable(
+            f"timed out fetching the next page{about}; resume the listing after the last key "
+            "received"
+        )
         error.outage = outage
         return error
 
@@ -222,11 +225,11 @@ class PageFetcher:
                 silent = self._silent[gid] = self._silent.get(gid, 0) + 1
                 if silent % len(members) == 0:
                     self._route.unheard(view, gid, cursors)
-            return self._in_vain(gid, to, str(error) or "no answer in time", members)
+            return self._in_vain(gid, to, str(error) or "request timed out", members)
         self._silent.pop(gid, None)
         self._room = min(2 * self._room, PAGE_BYTES_MAX)
         if reply.status is not Status.ANSWERED or len(reply.parts) != len(cursors):
-            return self._in_vain(gid, to, f"cannot answer for group {gid} now", members)
+            return self._in_vain(gid, to, f"cannot serve group {gid} at the moment", members)
         return self._read(view, gid, cursors, reply)
 
     def _frame(
@@ -496,7 +499,7 @@ class Lists:
         _check_limit(limit)
         if token is not None:
             if after is not None:
-                raise InvalidArgument("give a token or a key to go on after, not both")
+                raise InvalidArgument("pass either token or after, not both")
             after = _after(token, prefix, values)
         most = min(limit, PAGE_ROWS_MAX)
         rows: list[Listed] = []
@@ -528,7 +531,7 @@ def _check_prefix(prefix: bytes) -> None:
 
 def _check_limit(limit: object) -> None:
     if type(limit) is not int or limit < 1:
-        raise InvalidArgument(f"limit must be a whole number from 1 on, not {limit!r:.40}")
+        raise InvalidArgument(f"limit must be a positive integer, not {limit!r:.40}")
 
 
 def _token(prefix: bytes, values: bool, after: bytes) -> str:
@@ -540,8 +543,10 @@ def _after(token: str, prefix: bytes, values: bool) -> bytes:
     """The key after which a token goes on; InvalidArgument if it is of another list."""
     fields = unseal(token, "page token")
     if len(fields) != 4 or fields[0] != _FORMAT or type(fields[3]) is not bytes:
-        raise InvalidArgument("this page token is of another version")
+        raise InvalidArgument("this page token has an unsupported format version")
     if fields[1] != prefix or fields[2] is not values:
-        raise InvalidArgument("this page token is of another list; begin without one")
+        raise InvalidArgument(
+            "this page token belongs to a different listing; start again without one"
+        )
     after: bytes = fields[3]
     return after

@@ -137,7 +137,7 @@ class Inbox:
         if os.getpid() != self._process:
             raise Forked(forks.STAYS)
         if sys.is_finalizing():
-            raise Closed("the interpreter is about to end")
+            raise Closed("the interpreter is shutting down")
         assert threading.get_ident() != self._thread, "the loop must not wait for itself"
         job = _Job(begin)
         try:
@@ -152,7 +152,7 @@ class Inbox:
             raise
         if job.error is not None:
             raise job.error
-        assert job.future is not None, "it has begun"
+        assert job.future is not None, "the job must have started"
         result: T = job.future.result()
         return result
 
@@ -301,8 +301,8 @@ class RunningStore(Generic[Own]):
         self._is_client = is_client
         if not is_client and green_threads.is_monkey_patched():
             raise InvalidArgument(
-                "a store cannot be open inside a process with gevent or eventlet, which have "
-                "exchanged its threads: run it by `shardkv up`, and use shardkv.connect"
+                "cannot open an embedded store in a process that gevent or eventlet has "
+                "monkey-patched; start a cluster with `shardkv up` and use shardkv.connect"
             )
         self._thread = shared() if is_client else LoopThread()
         try:
@@ -321,7 +321,7 @@ class RunningStore(Generic[Own]):
         if os.getpid() != self.process:
             raise Closed() if self.is_closed else Forked(forks.STAYS)
         if sys.is_finalizing():
-            raise Closed("the interpreter is about to end")
+            raise Closed("the interpreter is shutting down")
         with self._lock:
             if self.is_closed:
                 raise Closed()

@@ -67,7 +67,7 @@ class NotAllSeen(VersionMismatch):
     """A key or its copies are no longer what a merge was made from."""
 
     def __str__(self) -> str:
-        return "the key or its copies have changed since they were read: nothing was merged"
+        return "the key or its siblings have changed since they were read: nothing was merged"
 
 
 async def siblings(store: SiblingStore, key: bytes, timeout: float | None = None) -> Siblings:
@@ -131,7 +131,7 @@ async def merge(
     writes: list[Written] = [] if value is None else [Put(key, value, if_version)]
     for copy in collection_items(copies, "copies", "kv.copies(key)"):
         if not isinstance(copy, Listed) or original_of(copy.key) != key:
-            raise InvalidArgument(f"copies must be what copies({quoted(key)}) returns")
+            raise InvalidArgument(f"copies must be siblings returned by copies({quoted(key)})")
         checks.append(At(copy.key, copy.version))
         writes.append(Delete(copy.key))
     if not writes:
@@ -172,6 +172,6 @@ async def with_copies(clerk: "Clerk", prefix: bytes, seconds: float) -> list[byt
                         found[key] = None
     except TimeoutError:
         raise Unavailable(
-            "not all keys were looked at in time: name a longer prefix, or give more time"
+            "timed out scanning for siblings; use a longer prefix or a longer timeout"
         ) from None
     return sorted(found)

@@ -81,7 +81,7 @@ class _Shard:
 
 
 def too_many(most: int) -> InvalidArgument:
-    return InvalidArgument(f"a watch follows at most {most} keys: watch a longer prefix")
+    return InvalidArgument(f"a watch can track at most {most} keys; watch a longer prefix")
 
 
 class WatchState:

@@ -139,7 +139,9 @@ class Feed:
         except TimeoutError:
             outage = self._means.network.outage()
             trouble = outage or self._route.trouble
-            raise Unavailable(f"no watch began in time{trouble and f' ({trouble})'}") from None
+            raise Unavailable(
+                f"timed out starting the watch{trouble and f' ({trouble})'}"
+            ) from None
         if self.failure is not None:
             raise self.failure
         if self._closed:
@@ -343,7 +345,7 @@ class Feed:
     async def _ask(self, view: View, gid: GroupId, shards: Shards, stage: Stage) -> None:
         """Ask a group's leader about these shards, as long as the same is due for all of them."""
         following = self._following
-        assert following is not None, "there are shards"
+        assert following is not None, "the watch state must be initialized"
         members = self._route.members(view, gid, shards)
         if not members:
             await self._pause(gid)
@@ -440,7 +442,7 @@ class Feed:
     ) -> FeedResponse | None:
         """One question to one member; None if it brought nothing, after a pause."""
         following = self._following
-        assert following is not None, "there are shards"
+        assert following is not None, "the watch state must be initialized"
         to = self._route.member(gid, members)
         seconds = WAIT_SECONDS if stage is Stage.FOLLOW else 0.0
         key, whole, _ = self._wanted
@@ -457,7 +459,7 @@ class Feed:
                 heard = await self._questions.ask(to, question, timeout, members)
             reply = heard.reply
             if reply.status is Status.ANSWERED and not _names(reply, shards):
-                raise BadFrame("the answer is about other shards")
+                raise BadFrame("the response covers different shards than the request")
         except LeaderMoved as moved:
             self._route.trouble = f"{to}: {moved}"
             if moved.leader is not None:
@@ -472,9 +474,9 @@ class Feed:
                 raise denied from None
             if isinstance(error, Refused) and error.code == "INVALID_ARGUMENT":
                 raise InvalidArgument(error.message) from None
-            self._route.trouble = f"{to}: {error or 'no answer in time'}"
+            self._route.trouble = f"{to}: {error or 'request timed out'}"
             if isinstance(error, Refused) and error.code == "UNIMPLEMENTED":
-                self._route.trouble = f"{to} runs a version without watches"
+                self._route.trouble = f"{to} runs a version that does not support watches"
             await self._in_vain(view, gid, shards, to, members)
             return None
         if reply.status is Status.ANSWERED:
@@ -484,7 +486,7 @@ class Feed:
             if stage is Stage.LOST:  # A list and reads follow; they must not try the old leader.
                 self._means.network.led_by(gid, to)
             return heard
-        self._route.trouble = f"{to} does not lead group {gid}"
+        self._route.trouble = f"{to} is not the leader of group {gid}"
         leader = Address(reply.leader)
         if reply.status is Status.NOT_LEADER and leader in members and leader != to:
             self._route.led_by(gid, leader)
@@ -517,7 +519,7 @@ class Feed:
     async def _list(self, shards: Sequence[ShardId]) -> None:
         """List the keys of these shards, and tell what differs from what is known."""
         following = self._following
-        assert following is not None, "there are shards"
+        assert following is not None, "the watch state must be initialized"
         told = following.tells(shards)
         following.begin_list(shards)
         try:
@@ -712,7 +714,7 @@ class Watches:
     def watch(self, prefix: object, key: object, existing: bool, timeout: object) -> Watch:
         """See `Clerk.watch`."""
         if key is not None and prefix != b"" and prefix != "":
-            raise InvalidArgument("watch a prefix or a key, not both")
+            raise InvalidArgument("pass either prefix or key, not both")
         whole = key is not None
         wanted = WatchTarget(
             key_of(key) if whole else octets(prefix, "prefix"), whole, bool(existing)
@@ -777,7 +779,7 @@ class Changes(Iterator[Change]):
             if self._watch.failure is not None or type(error) is not Closed:
                 raise  # it failed, or this process is a fork
             raise StopIteration from None
-        assert change is not None, "it waits as long as it takes"
+        assert change is not None, "a wait without a timeout always returns a change"
         return change
 
     def next(self, timeout: float | None = None) -> Change | None:

@@ -76,7 +76,8 @@ def file_head_error() -> ShardKVError:
     """The error for a value that was taken from the key of a file. A second key with it would be a
     second name for the same chunks, and they end with the first one."""
     return InvalidArgument(
-        "this value is what the store keeps at the key of a file: copy the file by kv.files"
+        "this value is the internal header of a file and cannot be written directly; copy the "
+        "file with kv.files"
     )
 
 
@@ -96,7 +97,7 @@ def invalid_timeout_error(seconds: float, what: str = "timeout") -> ShardKVError
     """The error for a timeout that is not above 0, or is no number."""
     if math.isnan(seconds):
         return InvalidArgument(f"{what} must be a number of seconds, not NaN")
-    return Unavailable(f"a {what} of {seconds:g} s leaves no time: nothing was sent")
+    return Unavailable(f"{what} of {seconds:g} s leaves no time for the request: nothing was sent")
 
 
 def check_session(session: object, cluster: bytes) -> ReadSession | None:
@@ -110,11 +111,13 @@ def check_session(session: object, cluster: bytes) -> ReadSession | None:
         return None
     if isinstance(session, ReadSession):
         if session.cluster != cluster:
-            raise InvalidArgument("this session is of another cluster: begin one by session()")
+            raise InvalidArgument(
+                "this session belongs to another cluster; create a new one with session()"
+            )
         return session
     raise InvalidArgument(
-        f"session must be what session() returns, not {type(session).__name__}; "
-        "session(token) makes one of a token"
+        f"session must be a ReadSession, not {type(session).__name__}; create one with "
+        "session() or session(token)"
     )
 
 
@@ -192,7 +195,9 @@ def octets(value: object, what: str) -> bytes:
         try:
             return value.encode()
         except UnicodeEncodeError:
-            raise InvalidArgument(f"{what} is text that is not valid Unicode") from None
+            raise InvalidArgument(
+                f"{what} cannot be encoded as UTF-8 because it is not valid Unicode"
+            ) from None
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     raise InvalidArgument(f"{what} must be bytes or str, not {type(value).__name__}")
@@ -206,7 +211,7 @@ def version(given: object) -> Version | None:
         check_if_version(given)
         return Version(given)
     raise InvalidArgument(
-        f"if_version must be a whole number in 0 to {INTEGER_MAX}, not {type(given).__name__}"
+        f"if_version must be an integer from 0 to {INTEGER_MAX}, not {type(given).__name__}"
     )
 
 

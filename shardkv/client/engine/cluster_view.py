@@ -122,7 +122,7 @@ class ClusterView:
 
     def members(self, gid: GroupId) -> tuple[Address, ...]:
         """Where a group's members take clients' calls, as far as is known now."""
-        assert self.view is not None, "an operation is routed by a configuration"
+        assert self.view is not None, "routing requires a configuration"
         return members_of(self.view, gid)
 
     # Something newer
@@ -144,7 +144,7 @@ class ClusterView:
                 view = await self.controller.newest()
             except ShardCtrlerError as error:  # the operations' deadlines bound it
                 self.trouble = f"controller: {error}"
-                log.debug("no configuration from the controller: %s", error)
+                log.debug("failed to fetch the configuration from the controller: %s", error)
                 if denied := self._denial(error):
                     for subscriber in list(self._subscribers):
                         subscriber.denied(denied)
@@ -206,7 +206,7 @@ class ClusterView:
                 async with asyncio.timeout(None if self.view is None else REFRESH_SECONDS):
                     self.adopt(await self.controller.newest())
             except TimeoutError:
-                self.trouble = "controller: no answer in time"
+                self.trouble = "controller: request timed out"
             except ShardCtrlerError as error:  # the caller asks again, within its time
                 self.trouble = f"controller: {error}"
                 if denied := self._denial(error):
@@ -231,7 +231,9 @@ class ClusterView:
             if outage := self.outage(CONTROLLER):
                 raise unavailable(outage) from None
             trouble = f" ({self.trouble})" if self.trouble else ""
-            raise Unavailable(f"no configuration in time{trouble}: nothing was done") from None
+            raise Unavailable(
+                f"timed out fetching the configuration{trouble}: nothing was done"
+            ) from None
         return self.routing
 
     # Why nobody answers

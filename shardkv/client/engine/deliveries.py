@@ -66,7 +66,7 @@ class Delivery(Pending):
         if self.is_plain:
             return super().wire()
         session, key = self.session, self.key
-        assert session is not None and key is not None, "a write without a number"
+        assert session is not None and key is not None, "a write must have a sequence number"
         value = None if self.op is Op.DELETE else self.value
         number = (self.shard, session.number, self.seq, session.floor)
         return encode(HintedWrite(*number, key, value, self.base, self.stamp))
@@ -80,7 +80,7 @@ class Delivery(Pending):
     @property
     def number(self) -> tuple[SessionId, int]:
         """Under which it travels."""
-        assert self.session is not None, "it has one once it was sent"
+        assert self.session is not None, "the delivery has no sequence number yet"
         return self.session.number, self.seq
 
     @property
@@ -94,7 +94,7 @@ class Delivery(Pending):
 
     def noted(self) -> None:
         """Its owner knows the number that it has."""
-        assert self.session is not None, "it has one"
+        assert self.session is not None, "the delivery has no sequence number yet"
         self._noted = (self.session.number, self.seq)
 
     def resume(self, session: SessionId, seq: int, now: float) -> None:
@@ -107,7 +107,7 @@ class Delivery(Pending):
 
     def follow(self, before: "Delivery") -> None:
         """Ask anew for what an earlier one of this process has asked."""
-        assert before.session is not None, "it was sent"
+        assert before.session is not None, "the earlier delivery must have been sent"
         self._go_on(before.session, before.seq)
 
     def _go_on(self, session: Session, seq: int) -> None:
@@ -150,7 +150,7 @@ class Deliveries(Operations):
 
     def _route(self, pending: Pending) -> None:
         if isinstance(pending, Delivery) and self._known.routing is not None:
-            assert pending.key is not None, "it is a write"
+            assert pending.key is not None, "a write must have a key"
             pending.shard = self._known.routing(pending.key)
             self._sessions.setdefault(pending.shard, ShardSessions())
             if pending.has_to_be_noted:
@@ -169,7 +169,9 @@ class Deliveries(Operations):
     def _note(self, delivery: Delivery) -> None:
         """Send it when its number is durable."""
         session = delivery.session
-        assert delivery.note is not None and session is not None, "it has to be noted"
+        assert delivery.note is not None and session is not None, (
+            "the delivery needs a callback and a sequence number"
+        )
 
         def go_on(saved: "asyncio.Future[None]") -> None:
             if saved.cancelled() or saved.exception() is not None or delivery.future.done():

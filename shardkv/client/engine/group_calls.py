@@ -109,7 +109,7 @@ class Route:
 
     def elsewhere(self, view: View, gid: GroupId, shard: ShardId, answer: Answer) -> RetryAction:
         """The group that was asked does not serve the shard now (`redirects.py`)."""
-        self.trouble = f"group {gid} answers {answer.code.name} for shard {shard}"
+        self.trouble = f"group {gid} returned {answer.code.name} for shard {shard}"
         if answer.code is Code.NOT_READY:
             number, source = answer.facts
             return self.redirects.not_ready(view.config, shard, gid, number, GroupId(source))

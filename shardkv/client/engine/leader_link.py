@@ -285,11 +285,11 @@ class LeaderLink(Link[Pending]):
                 self._room = min(2 * self._room, PAYLOAD_BYTES_MAX)
                 self._on_results(to, batch, reply)
             case Status.NOT_LEADER:
-                self.trouble = f"{to}: group {self.gid} has another leader, or none"
+                self.trouble = f"{to}: not the leader of group {self.gid}"
                 self._again(batch)
                 self._redirect(to, reply.leader)
             case Status.NO_SUCH_GROUP:
-                self.trouble = f"{to}: no replica of group {self.gid} there"
+                self.trouble = f"{to}: hosts no replica of group {self.gid}"
                 self._again(batch)
                 self._next_member(to)
             case Status.BUSY:
@@ -327,13 +327,13 @@ class LeaderLink(Link[Pending]):
         self._again(again)
         self._note_room(len(batch), crowded)
         if lost:
-            self.trouble = f"{to}: lost the leadership of group {self.gid}"
+            self.trouble = f"{to}: lost leadership of group {self.gid}"
             self._redirect(to, reply.leader)
             return
         self._leader = to
         self._redirects = self._quick_retries = 0
         if busy:
-            self.trouble = f"{to}: group {self.gid} has too much to commit"
+            self.trouble = f"{to}: group {self.gid} has too many uncommitted writes"
             self._wait(RETRY_SECONDS)
         else:
             self._backoff.reset()

@@ -154,7 +154,9 @@ class LeaderMonitor:
         node.timer = self._loop.call_later(delay, self._check, node)
 
     def _start(self, node: _Node, gid: GroupId | None, work: Coroutine[Any, Any, None]) -> None:
-        task = node.tasks[gid] = start_background_task(work, "a hung leader may be noticed late")
+        task = node.tasks[gid] = start_background_task(
+            work, "leader monitoring failed; an unresponsive leader may be detected late"
+        )
         task.add_done_callback(lambda _: node.tasks.pop(gid))
 
     async def _ping(self, node: _Node, target: Target) -> None:

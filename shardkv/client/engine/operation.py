@@ -87,7 +87,7 @@ class Pending:
 
     def place(self, routing: Routing) -> ShardId:
         """The shard of its key, or of its keys; raises NotOneShard if they lie in several."""
-        assert self.key is not None, "a session is opened in a shard that is known"
+        assert self.key is not None, "an operation without a key must already have a shard"
         return routing(self.key)
 
     def outcome(self, answer: Answer) -> Any:
@@ -97,7 +97,9 @@ class Pending:
     def wire(self) -> Get | bytes:
         """What travels. A write goes with the floor that its session has at this moment."""
         if self.op is not None:
-            assert self.session is not None and self.key is not None, "a write without a number"
+            assert self.session is not None and self.key is not None, (
+                "a write must have a sequence number"
+            )
             session = self.session
             return encode_mutation(
                 self.op,
@@ -145,7 +147,7 @@ class BatchPending(Pending):
 
     def wire(self) -> bytes:
         session = self.session
-        assert session is not None, "a write without a number"
+        assert session is not None, "a write must have a sequence number"
         return encode(
             Batch(self.shard, session.number, self.seq, session.floor, self.writes, self.once)
         )

@@ -186,7 +186,7 @@ class Operations:
             return
         self._closed = True
         for pending in list(self._pending):
-            self._give_up(pending, "the clerk was closed")
+            self._give_up(pending, "the client was closed")
         self._deadlines.close()
         for link in self._links.values():
             self._ending += link.close()
@@ -278,7 +278,9 @@ class Operations:
                 known.look_around()
             return
         if pending.shard == NO_SHARD:
-            assert known.routing is not None and pending.key is not None, "known with the config"
+            assert known.routing is not None and pending.key is not None, (
+                "the routing is set with the first configuration"
+            )
             try:
                 pending.shard = pending.place(known.routing)
             except NotOneShard as error:
@@ -352,7 +354,7 @@ class Operations:
             self._sessions[pending.shard].given_up()
 
     def _expired(self, pending: Pending) -> None:
-        self._give_up(pending, "no answer in time")
+        self._give_up(pending, "request timed out")
 
     def _give_up(self, pending: Pending, why: str) -> None:
         trouble = self._trouble(pending)
@@ -361,8 +363,10 @@ class Operations:
         if isinstance(pending, ReadPending) and pending.trouble is not None:
             self._fail(pending, pending.trouble)
         elif pending.unknown:
-            text = f"the write may have been done: {outage}" if outage else ""
-            self._fail(pending, OutcomeUnknown(text or f"{message}: the write may have been done"))
+            text = f"the write may have been applied: {outage}" if outage else ""
+            self._fail(
+                pending, OutcomeUnknown(text or f"{message}: the write may have been applied")
+            )
         elif outage:
             self._fail(pending, unavailable(outage))
         else:
@@ -445,7 +449,7 @@ class Operations:
             self._sessions[pending.shard].take_back(pending.session)
         if self._closed:
             pending.doubtful = not isinstance(attempt.outcome, Unreachable)
-            self._give_up(pending, "the clerk was closed")
+            self._give_up(pending, "the client was closed")
         elif seconds <= 0 and isinstance(attempt.outcome, Unknown):
             # The caller's timeout ended the wait, which is no evidence against the leader.
             pending.doubtful = True
@@ -502,7 +506,7 @@ class Operations:
         if isinstance(result, Denied):
             self._denied(pending, parse_denial(result.why))
             return
-        assert isinstance(result, Answer), "a link keeps what met trouble"
+        assert isinstance(result, Answer), "the link retries all other failures itself"
         match result.code:
             case Code.WRONG_GROUP | Code.NOT_READY:
                 self._elsewhere(gid, pending, result)
@@ -518,11 +522,18 @@ class Operations:
                 self._session_expired(pending)
             case Code.SEQUENCE_STALE:
                 # Only what was given up falls below the floor; then nobody waits for it.
-                self._fail(pending, OutcomeUnknown("its number was acknowledged before its answer"))
+                self._fail(
+                    pending,
+                    OutcomeUnknown(
+                        "the write's sequence number was acknowledged before its result arrived"
+                    ),
+                )
             case Code.NAMES_FULL if pending.unknown:
-                self._fail(pending, OutcomeUnknown("the shard knows its fill of named requests"))
+                self._fail(
+                    pending, OutcomeUnknown("the shard has reached its limit of idempotency keys")
+                )
             case Code.BAD_COMMAND if pending.unknown:
-                self._fail(pending, OutcomeUnknown("the group does not know the command"))
+                self._fail(pending, OutcomeUnknown("the group does not recognize the command"))
             case _:
                 error = error_of(result, shard=pending.shard, group=gid)
                 assert error is not None, result
@@ -543,7 +554,7 @@ class Operations:
     def _elsewhere(self, gid: GroupId, pending: Pending, answer: Answer) -> None:
         """The group that was asked does not serve the shard now."""
         config = self.config
-        assert config is not None, "an operation was sent by one"
+        assert config is not None, "routing requires a configuration"
         if answer.code is Code.NOT_READY:
             number, source = answer.facts
             turn = self._redirects.not_ready(config, pending.shard, gid, number, GroupId(source))
@@ -565,7 +576,7 @@ class Operations:
     def _no_room(self, gid: GroupId, pending: Pending) -> None:
         """The group is led from a full disk, for longer than it takes to lead it from another."""
         if pending.unknown:
-            self._fail(pending, OutcomeUnknown(f"the disk that group {gid} is led from is full"))
+            self._fail(pending, OutcomeUnknown(f"the disk of group {gid}'s leader is full"))
         else:
             is_embedded = self._known.nodes is None  # nobody else may be asked
             self._fail(pending, DiskFull(pending.shard, gid, is_embedded=is_embedded))
@@ -588,7 +599,7 @@ class Operations:
             return  # renumbered meanwhile
         self._sessions[write.shard].forget(session)
         if write.doubtful:
-            self._fail(write, OutcomeUnknown("the session expired before an answer came"))
+            self._fail(write, OutcomeUnknown("the session expired before a response arrived"))
             return
         session.release(write.seq)
         write.session, write.seq, write.sent = None, 0, 0
@@ -615,7 +626,10 @@ class Operations:
             for write in waiting:
                 self._fail(write, error)
         elif pending.unknown:  # it may have had the right when it was sent first
-            self._fail(pending, OutcomeUnknown(f"the write may have been done before: {error}"))
+            self._fail(
+                pending,
+                OutcomeUnknown(f"an earlier attempt of the write may have been applied: {error}"),
+            )
         else:
             self._fail(pending, error)
 
@@ -623,7 +637,7 @@ class Operations:
         """Fail all operations, because the cluster rejects this client."""
         for pending in list(self._pending):
             if pending.unknown:
-                self._fail(pending, OutcomeUnknown(f"the write may have been done: {error}"))
+                self._fail(pending, OutcomeUnknown(f"the write may have been applied: {error}"))
             else:
                 self._fail(pending, error)
 
@@ -681,8 +695,8 @@ class Operations:
         if asyncio.get_running_loop() is self._loop:
             return Closed()
         return Closed(
-            "the store is closed, and it belonged to another event loop: open and use it within "
-            "one `asyncio.run()`"
+            "the store is closed and belonged to another event loop; open and use it within a "
+            "single `asyncio.run()`"
         )
 
     def _of_another_loop(self) -> ShardKVError:
@@ -690,8 +704,9 @@ class Operations:
         if self._forks != forks.count():
             return Forked(forks.STAYS)
         return InvalidArgument(
-            "this store was opened on another event loop: ask it there, or open one for each loop; "
-            "threads may share what shardkv.connect and shardkv.open return"
+            "this store was opened on another event loop; use it on that loop or open one "
+            "store per loop. The blocking clients from shardkv.connect and shardkv.open can "
+            "be shared between threads"
         )
 
     async def _current(self, refresh: bool, stale: bool) -> View | None:
@@ -719,7 +734,7 @@ class Operations:
     def _members(self, gid: GroupId) -> tuple[tuple[Address, ...], int]:
         """A group's members, and the number of the configuration that says so."""
         view = self._known.view
-        assert view is not None, "an operation is routed by a configuration"
+        assert view is not None, "routing requires a configuration"
         return members_of(view, gid), view.config.number
 
     def _is_there(self, gid: GroupId) -> bool:
@@ -733,7 +748,7 @@ class Operations:
         if heard:
             return  # it elects a leader, or is busy: nobody else has what is its own
         config = self.config
-        assert config is not None, "an operation was sent by one"
+        assert config is not None, "routing requires a configuration"
         for number, previous in enumerate(config.previous):
             if self._is_there(previous):
                 self._redirects.unheard(config, ShardId(number), gid)
@@ -764,7 +779,7 @@ class Operations:
         """Whether an operation that comes back to group `gid`'s link belongs to another by now;
         then it is on its way there."""
         config = self.config
-        assert config is not None, "a link has one"
+        assert config is not None, "a link requires a configuration"
         if self._closed or self._redirects.group(config, pending.shard) == gid:
             return False
         if not pending.future.done():

@@ -71,13 +71,13 @@ class ReadSession:
 def _decode(token: str, cluster: bytes) -> dict[ShardId, Mark]:
     fields = unseal(token, "session token")
     if len(fields) != 3 or fields[0] != _FORMAT or type(fields[2]) is not list:
-        raise InvalidArgument("this session token is of another version")
+        raise InvalidArgument("this session token has an unsupported format version")
     if fields[1] != cluster:
-        raise InvalidArgument("this session token is of another cluster")
+        raise InvalidArgument("this session token belongs to another cluster")
     marks: dict[ShardId, Mark] = {}
     for row in fields[2]:
         if not _is_mark(row):
-            raise InvalidArgument("this session token is of another version")
+            raise InvalidArgument("this session token has an unsupported format version")
         marks[ShardId(row[0])] = Mark(row[1], row[2])
     return marks
 
@@ -106,20 +106,20 @@ def unseal(text: object, what: str) -> list[Any]:
         InvalidArgument: it was cut, edited, or never sealed; the message names `what`.
     """
     if type(text) is not str or not text.isascii() or len(text) > TOKEN_CHARACTERS_MAX:
-        raise InvalidArgument(f"{what} must be a text that this store has given out")
+        raise InvalidArgument(f"{what} must be a string issued by this store")
     try:
         data = urlsafe_b64decode(text + "=" * (-len(text) % 4))
     except (NotBase64, ValueError):
         data = b""
     digest, body = data[:_DIGEST_BYTES], data[_DIGEST_BYTES:]
     if not body or digest != _digest(body) or seal(body) != text:
-        raise InvalidArgument(f"this {what} was cut or edited; begin without one")
+        raise InvalidArgument(f"this {what} was truncated or modified; start again without one")
     try:
         fields = msgpack.unpackb(body, use_list=True, strict_map_key=True)
     except (ValueError, msgpack.UnpackException):
         fields = None
     if type(fields) is not list:
-        raise InvalidArgument(f"this {what} is of another version")
+        raise InvalidArgument(f"this {what} has an unsupported format version")
     return fields
 
 

@@ -193,7 +193,7 @@ class ReplicaLink(Link[ReadPending]):
                 return
             self._in_vain(to, batch, str(refusal))  # as of an older member without this method
         except (Unreachable, Unknown, BadFrame) as error:
-            self._in_vain(to, batch, str(error) or "no answer in time")
+            self._in_vain(to, batch, str(error) or "request timed out")
         else:
             self._on_reply(to, batch, reply)
 
@@ -205,7 +205,7 @@ class ReplicaLink(Link[ReadPending]):
             self._wait(RETRY_SECONDS)
             return
         if reply.status is not Status.ANSWERED:
-            self._in_vain(to, batch, f"no replica of group {self.gid} there")
+            self._in_vain(to, batch, f"hosts no replica of group {self.gid}")
             return
         again: list[ReadPending] = []
         in_vain: list[ReadPending] = []

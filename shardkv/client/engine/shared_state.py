@@ -32,8 +32,8 @@ class Budget:
     def overloaded(self) -> Overloaded:
         """Return the error for an operation that does not fit."""
         return Overloaded(
-            f"this clerk has {self.operations} operations of {self.size} bytes"
-            f" in flight; the limits are {OPERATIONS_MAX} and {OPERATIONS_BYTES_MAX}"
+            f"this client has {self.operations} operations ({self.size} bytes) in flight; the "
+            f"limits are {OPERATIONS_MAX} operations and {OPERATIONS_BYTES_MAX} bytes"
         )
 
 

@@ -238,8 +238,8 @@ class Writer(io.BufferedIOBase):
         """One that nobody closed is not whole."""
         if not self.closed:
             warnings.warn(
-                "a file was written and never closed, so nothing of it is stored: write it in a "
-                "`with` block",
+                "a file opened for writing was never closed, so its content was discarded; "
+                "use a `with` block",
                 RuntimeWarning,
                 stacklevel=2,
                 source=self,

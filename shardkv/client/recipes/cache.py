@@ -70,10 +70,10 @@ class Cache:
 
     def __init__(self, clerk: "Clerk", prefix: bytes | str, mib: float, max_age: float) -> None:
         if isinstance(mib, bool) or not isinstance(mib, int | float) or not mib > 0:
-            raise InvalidArgument(f"mib must be a number above 0, not {mib!r:.40}")
+            raise InvalidArgument(f"mib must be a positive number, not {mib!r:.40}")
         self._max_age = seconds_of(max_age, "max_age")
         if not self._max_age > 0:
-            raise InvalidArgument(f"max_age must be above 0 seconds, not {max_age!r:.40}")
+            raise InvalidArgument(f"max_age must be greater than 0 seconds, not {max_age!r:.40}")
         self._clerk = clerk
         self._prefix = octets(prefix, "prefix")
         self._watch: Watch = clerk.watch(self._prefix)
@@ -165,8 +165,7 @@ class Cache:
         name = key_of(key)
         if not name.startswith(self._prefix):
             raise InvalidArgument(
-                f"this cache has the keys that begin with '{shown(self._prefix)}', "
-                f"and '{shown(name)}' is none of them"
+                f"key '{shown(name)}' is outside this cache's prefix '{shown(self._prefix)}'"
             )
         return name
 
@@ -199,7 +198,7 @@ class Cache:
                     await read.ended.wait()
             if is_good and read.row is not None:  # else it failed, and this caller reads by itself
                 return read.row
-        raise Unavailable("no answer in time")
+        raise Unavailable("request timed out")
 
     async def _reload(self, name: bytes, seconds: float) -> Row:
         self._drop(name)
@@ -245,7 +244,11 @@ class Cache:
                     if entry is not None and entry.row.version != version:
                         self._drop(key)
         except ShardKVError as error:
-            log.warning("the cache of '%s' was emptied: %s", shown(self._prefix), error)
+            log.warning(
+                "cleared the cache of prefix '%s' because its watch failed: %s",
+                shown(self._prefix),
+                error,
+            )
         else:
             self._is_closed = True
         finally:

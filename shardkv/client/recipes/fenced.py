@@ -100,7 +100,7 @@ class Fenced:
     ) -> int:
         """As `add` of the store, only if the lock is still held. Raises LockLost."""
         (total,) = (await self._single(Add(key, number, None, ttl), timeout)).numbers
-        assert total is not None, "an addition is answered with its sum"
+        assert total is not None, "the result of an addition includes the sum"
         return total
 
     async def batch(

@@ -204,7 +204,8 @@ class Files:
                 wanted = RowVersion(0) if how == "x" else version_of(if_version)
                 return Opening(lambda: self._writer(name, wanted, seconds))
         raise InvalidArgument(
-            f"mode must be 'rb', 'wb' or 'xb', not {mode!r:.20}: a file is bytes, written whole"
+            f"mode must be 'rb', 'wb' or 'xb', not {mode!r:.20}; files are binary and are "
+            "written as a whole"
         )
 
     async def _reader(self, key: bytes, seconds: float) -> "FileReader":
@@ -419,8 +420,8 @@ class FileWriter:
         """A write was given up, and some of its bytes may be taken: the file can never be whole."""
         if self._failure is None:
             self._failure = FileNotWritten(
-                "the file was not written: a write to it was cancelled when some of its bytes were "
-                "taken already"
+                "the file was not written: a write was cancelled after part of its data had "
+                "been accepted"
             )
 
     async def close(self) -> int:
@@ -503,7 +504,9 @@ class FileWriter:
         work = self._put_chunk(number, key, value)
         self._under_way[number] = self._loop.create_task(work)
         if self._renewing is None:
-            self._renewing = start_background_task(self._renew(), "the chunks of a slow writer end")
+            self._renewing = start_background_task(
+                self._renew(), "chunk renewal failed; the chunks of a slow upload may expire"
+            )
 
     async def _one_done(self) -> None:
         """Wait for the oldest chunk. Raises why it was not written."""
@@ -594,7 +597,8 @@ class FileWriter:
             )
         except VersionMismatch:
             raise FileNotWritten(
-                "the file was not written: its writer stood still for so long that it was given up"
+                "the file was not written: the writer stalled for so long that the upload was "
+                "abandoned"
             ) from None
         self._record = (version, begun)
 
@@ -608,10 +612,10 @@ class FileWriter:
         await self._touch()
         if gone := await self._live(0):
             raise FileNotWritten(
-                f"the file was not written: {gone} of its {len(self._versions)} chunks have ended, "
-                "since its writer could not renew them"
+                f"the file was not written: {gone} of its {len(self._versions)} chunks expired "
+                "because the writer could not renew them"
             )
-        assert self._record is not None, "it was put"
+        assert self._record is not None, "the record must have been written"
         while True:
             checks = [Version(record_key(self._id), self._record[0])]
             checks += [Version(key) for key in await self._one_a_group()]
@@ -622,7 +626,7 @@ class FileWriter:
                 await self._touch()
             except CheckFailed:
                 raise FileNotWritten(
-                    "the file was not written: it was given up meanwhile"
+                    "the file was not written: the upload was abandoned before it could commit"
                 ) from None
             except OutcomeUnknown:
                 return await self._settle()
@@ -660,7 +664,7 @@ class FileWriter:
         """A chunk in each group that has some: the docstring says why, under backups."""
         keys = [chunk_key(self._id, number) for number in range(min(len(self._versions), 1_024))]
         config = self._store.config
-        assert config is not None, "chunks were written"
+        assert config is not None, "writing chunks requires a configuration"
         shards = await self._store.shards_of(keys, timeout=self._seconds)
         return [
             *{config.owner(shard): key for shard, key in zip(shards, keys, strict=True)}.values()
@@ -673,10 +677,12 @@ class FileWriter:
                 await self._touch(now=True)
             row = await self._store.row_of(self.key, self._seconds)
         except ShardKVError as error:  # it speaks of this question, and not of the file
-            raise OutcomeUnknown(f"whether the file was written cannot be heard: {error}") from None
+            raise OutcomeUnknown(
+                f"could not determine whether the file was written: {error}"
+            ) from None
         if names(row, self._id):
             return row.version
-        raise OutcomeUnknown("the file was written, and replaced at once; or it was not written")
+        raise OutcomeUnknown("the file was either not written, or written and immediately replaced")
 
     async def _want_instead(self, version: RowVersion) -> RowVersion:
         """The key has this version, and not the one that was wanted."""
@@ -733,7 +739,7 @@ class FileReader:
         if base is None:
             raise InvalidArgument(f"whence must be 0, 1 or 2, not {whence!r:.20}")
         if base + offset < 0:
-            raise InvalidArgument("a file has no bytes before its first one")
+            raise InvalidArgument("cannot seek to a negative position")
         self._place = base + offset
         return self._place
 
@@ -819,7 +825,7 @@ class FileReader:
         if loop.time() - self._looked > LOOK_SECONDS:
             self._looked = loop.time()
             self._renewing = start_background_task(
-                self._renew(), "the old content of an open file ends"
+                self._renew(), "chunk renewal failed; the old content of an open file may expire"
             )
         try:
             return await asyncio.shield(self._chunks[number])
@@ -854,7 +860,7 @@ class FileReader:
                 keys = {chunk_key(self._head.id, number): RowVersion(0) for number in numbers}
                 await store.give_life(keys, None, timeout=self._seconds)
         except ShardKVError as error:
-            log.debug("an old content was not renewed, and is looked at again: %s", error)
+            log.debug("failed to renew the old content of an open file, will retry: %s", error)
 
 
 def _look_at(task: "asyncio.Task[bytes]") -> None:

@@ -52,7 +52,7 @@ def lease_seconds(ttl: object) -> float:
     seconds = (ttl_ms(ttl) or 0) / 1000
     if not LEASE_SECONDS_MIN <= seconds <= LEASE_SECONDS_MAX:
         raise InvalidArgument(
-            f"the ttl of a lock or a lease must be {LEASE_SECONDS_MIN:g} to {LEASE_SECONDS_MAX:g} "
+            f"ttl for a lock or lease must be {LEASE_SECONDS_MIN:g} to {LEASE_SECONDS_MAX:g} "
             f"seconds, not {seconds:g}"
         )
     return seconds
@@ -120,8 +120,10 @@ class Lease:
 
     async def __aenter__(self) -> "Lease":
         if self._renewing is not None or self._closed:
-            raise InvalidArgument("a lease is entered once; make another by lease()")
-        self._renewing = start_background_task(self._renew(), "the keys of a lease end")
+            raise InvalidArgument("a lease can be entered only once; create a new one with lease()")
+        self._renewing = start_background_task(
+            self._renew(), "lease renewal failed; the keys of the lease will expire"
+        )
         return self
 
     async def __aexit__(
@@ -159,7 +161,7 @@ class Lease:
 
     def _check(self) -> None:
         if self._renewing is None or self._closed:
-            raise Closed("a lease is used within its `with` block")
+            raise Closed("a lease can be used only inside its `with` block")
 
     async def close(self) -> None:
         """Renew no more, and delete what is left of the keys. Those that cannot be deleted now end
@@ -187,7 +189,7 @@ class Lease:
         except VersionMismatch:
             pass  # it ended, or is somebody else's by now
         except ShardKVError as error:
-            log.debug("key %r ends by itself: %s", key, error)
+            log.debug("failed to delete key %r, leaving it to expire: %s", key, error)
             return False
         return True
 
@@ -197,7 +199,10 @@ class Lease:
             for place, keys in self._held.renewals(self._clerk.shard_of).items():
                 under_way = self._under_way.get(place)
                 if under_way is None or under_way.done():  # one shard holds up no other
-                    work = start_background_task(self._prolong(keys), "some keys of a lease end")
+                    work = start_background_task(
+                        self._prolong(keys),
+                        "lease renewal failed; some keys of the lease may expire",
+                    )
                     self._under_way[place] = work
 
     async def _prolong(self, keys: dict[bytes, Version]) -> None:
@@ -232,7 +237,7 @@ class BlockingLease:
 
     def __enter__(self) -> "BlockingLease":
         if self._lease is not None:
-            raise InvalidArgument("a lease is entered once; make another by lease()")
+            raise InvalidArgument("a lease can be entered only once; create a new one with lease()")
         self._ask = self._asking()  # another one, if this process was forked since
         self._ask(self._begin)
         return self
@@ -258,13 +263,15 @@ class BlockingLease:
     @property
     def _own(self) -> Lease:
         if self._lease is None:
-            raise Closed("a lease is used within its `with` block")
+            raise Closed("a lease can be used only inside its `with` block")
         return self._lease
 
     async def _begin(self) -> None:
         self._lease = self._make()
         await self._lease.__aenter__()
-        self._telling = start_background_task(self._tell(self._lease), "nobody hears of lost keys")
+        self._telling = start_background_task(
+            self._tell(self._lease), "lease monitoring failed; lost keys will not be reported"
+        )
 
     async def _tell(self, lease: Lease) -> None:
         while True:  # whoever clears it, and writes its key again, hears of the next time, too

@@ -38,9 +38,9 @@ def claim_prefix(name: bytes) -> bytes:
         InvalidArgument: The name is empty, too long, or begins with `}`.
     """
     if not 1 <= len(name) <= NAME_BYTES_MAX:
-        raise InvalidArgument(f"a lock's name must be 1 to {NAME_BYTES_MAX} bytes, not {len(name)}")
+        raise InvalidArgument(f"lock name must be 1 to {NAME_BYTES_MAX} bytes, not {len(name)}")
     if name.startswith(b"}"):
-        raise InvalidArgument("a lock's name must not begin with }")
+        raise InvalidArgument("lock name must not start with }")
     start = name.find(b"{")
     has_tag = start >= 0 and name.find(b"}", start + 1) > start + 1
     return (name if has_tag else b"{" + name + b"}") + b"/lock/"

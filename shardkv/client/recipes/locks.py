@@ -106,7 +106,7 @@ class Lock:
         self._ttl = lease_seconds(ttl)
         self._value = octets(value, "value")
         if len(self._value) > VALUE_BYTES_MAX:
-            raise InvalidArgument(f"a lock's value must be at most {VALUE_BYTES_MAX} bytes")
+            raise InvalidArgument(f"lock value must be at most {VALUE_BYTES_MAX} bytes")
         self._held: Held | None = None
         self._busy = False
         self._block: Block | None = None
@@ -124,7 +124,7 @@ class Lock:
         trace: TracebackType | None,
     ) -> None:
         held = self._held
-        assert held is not None, "it was entered"
+        assert held is not None, "the lock must have been entered"
         was_interrupted = held.ends(kind)
         await self.end(is_failing=kind is not None and not was_interrupted)
         if was_interrupted:
@@ -160,7 +160,9 @@ class Lock:
             InvalidArgument: This very object has the lock, or waits for it.
         """
         if self._busy:
-            raise InvalidArgument("this lock is held or awaited already: make another by lock()")
+            raise InvalidArgument(
+                "this lock object is already held or being acquired; create another with lock()"
+            )
         self._busy = True
         self._loop = asyncio.get_running_loop()
         try:
@@ -199,10 +201,12 @@ class Lock:
                 failure = error
             if failure is not None:  # what became of one claim is not what its caller asked
                 if self._loop.time() >= until:
-                    why = failure if isinstance(failure, Unavailable) else "no answer in time"
-                    raise LockTimeout(f"nobody says who holds the lock: {why}")
+                    why = failure if isinstance(failure, Unavailable) else "request timed out"
+                    raise LockTimeout(f"could not determine the lock's holder: {why}")
                 if not has_warned:
-                    log.warning("waiting for a lock, but nobody answers: %s", failure)
+                    log.warning(
+                        "waiting for a lock, but the cluster is not responding: %s", failure
+                    )
                     has_warned = True
                 await asyncio.sleep(backoff.next())
                 continue
@@ -298,7 +302,7 @@ class Lock:
                 if not error.retriable:
                     raise
                 if self._loop.time() >= until:
-                    raise LockTimeout(f"nobody says who holds the lock: {error}") from None
+                    raise LockTimeout(f"could not determine the lock's holder: {error}") from None
                 await asyncio.sleep(backoff.next())
 
     async def _has_gone(self, claim: Listed, until: float) -> bool:
@@ -329,9 +333,9 @@ class Lock:
 
 
 def _taken(key: bytes, value: bytes | None) -> LockTimeout:
-    about = f", which says {value!r:.200}" if value else ""
+    about = f" with value {value!r:.200}" if value else ""
     name = key.decode(errors="backslashreplace")
-    return LockTimeout(f"the lock is held, by the key {name}{about}", key)
+    return LockTimeout(f"the lock is held by the key {name}{about}", key)
 
 
 class Claim:
@@ -349,7 +353,9 @@ class Claim:
         self._ttl = ttl
         self._tenure = ClaimValidity(ttl, sent)
         self._patience: asyncio.Timeout | None = None
-        self._renewing = start_background_task(self._renew(), "a lock is lost")
+        self._renewing = start_background_task(
+            self._renew(), "lock renewal failed; the lock will be lost"
+        )
         self._asking: set[asyncio.Task[None]] = set()
 
     @property
@@ -404,7 +410,7 @@ class Claim:
                 self.lose()
             elif clock() >= due:
                 asked = clock()
-                asking = start_background_task(self._prolong(2 * period), "a lock was not renewed")
+                asking = start_background_task(self._prolong(2 * period), "failed to renew a lock")
                 self._asking.add(asking)
                 asking.add_done_callback(self._asking.discard)
 
@@ -416,10 +422,10 @@ class Claim:
         except Closed:
             self.lose()
         except IncompatibleCluster as error:
-            log.warning("a lock is lost: %s", error)
+            log.warning("lost a lock: %s", error)
             self.lose()
         except ShardKVError as error:
-            log.debug("a lock was not renewed: %s", error)
+            log.debug("failed to renew a lock: %s", error)
         else:
             if gone:
                 self.lose()
@@ -448,7 +454,7 @@ class Claim:
 async def _begun(work: Work) -> None:
     """Do it, beside what follows if it takes long. Not at once: who gives up often closes the store
     next, and nothing more would be sent."""
-    task = start_background_task(work, "a claim ends by itself")
+    task = start_background_task(work, "failed to delete a lock claim, leaving it to expire")
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(WITHDRAW_SECONDS):
             await asyncio.shield(task)
@@ -465,7 +471,7 @@ async def _deleted(clerk: "Clerk", key: bytes, token: Token | None, seconds: flo
     except VersionMismatch:
         return False
     except ShardKVError as error:
-        log.debug("a claim ends by itself: %s", error)
+        log.debug("failed to delete a lock claim, leaving it to expire: %s", error)
     return True
 
 
@@ -534,7 +540,9 @@ class _GuardedTask:
         self._task = task
         self._cancelling = task.cancelling()
         self._struck = False
-        self._waiting = start_background_task(self._wait(held), "nobody hears that a lock is lost")
+        self._waiting = start_background_task(
+            self._wait(held), "lock monitoring failed; a lost lock will not be reported"
+        )
 
     async def _wait(self, held: Held) -> None:
         await held.lost.wait()
@@ -662,8 +670,8 @@ class BlockingLock:
 
         def __getattr__(self, name: str) -> NoReturn:
             raise AttributeError(
-                f"a lock has no {name!r} before it is held: `with kv.lock(...) as held:`, and then "
-                "`held.put(...)`",
+                f"cannot use {name!r} before the lock is held; use `with kv.lock(...) as "
+                "held:` and then `held.put(...)`",
                 name=name,
                 obj=self,
             )
@@ -676,7 +684,9 @@ class BlockingLock:
             await held.lost.wait()
             found.lost.set()
 
-        self._telling = start_background_task(tell(), "nobody hears that a lock is lost")
+        self._telling = start_background_task(
+            tell(), "lock monitoring failed; a lost lock will not be reported"
+        )
         return found
 
     async def _end(self, is_failing: bool) -> None:

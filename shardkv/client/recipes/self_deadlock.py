@@ -98,7 +98,9 @@ class Block:
         try:
             async with asyncio.timeout(None) as patience:
                 watching = start_background_task(
-                    self._watch(patience), "who waits for itself is not told"
+                    self._watch(patience),
+                    "deadlock detection failed; a holder that waits for its own lock will not "
+                    "be reported",
                 )
                 try:
                     yield
@@ -125,8 +127,8 @@ class Block:
 def _refusal(block: Block, would: str) -> LockTimeout:
     held = block.held
     return LockTimeout(
-        "this thread or task took the lock itself, in a `with` block that has not been left, and "
-        f"{would} wait for ever",
+        "this thread or task already holds the lock in a `with` block that it has not left, "
+        f"and {would} wait forever",
         None if held is None else held.claim,
     )
 

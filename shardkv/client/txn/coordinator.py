@@ -219,7 +219,7 @@ class Coordinator:
         self._home = shares[0].part.shard
         self._alone = False  # whether nothing but the home's own goes into the `Commit`
         self._attempts = 0
-        self._trouble = "nobody answered"
+        self._trouble = "no node responded"
 
     @property
     def wanted(self) -> tuple[bytes, ...]:
@@ -317,9 +317,9 @@ class Coordinator:
                     share.writes[0] if share.writes else None,
                     share.part.shard,
                     first.part.shard,
-                    "a transaction or a batch is of one shard, or of several that one group "
-                    f"serves, and these are with groups {here} and {there} (others must wait: "
-                    f"{why})",
+                    "a transaction or batch must currently stay within one group, but these "
+                    f"shards belong to groups {here} and {there} (cross-group transactions are "
+                    f"not available yet: {why})",
                 )
         self._trouble = why  # they have come together meanwhile: the next attempt will see
         return None
@@ -347,7 +347,7 @@ class Coordinator:
         if isinstance(reply, ShardKVError):
             return reply
         if reply.code in _NOT_NOW:
-            self._trouble = "its shards moved meanwhile"
+            self._trouble = "the transaction's shards moved during the attempt"
             return None
         if reply.code in _TAKEN:
             keys = [
@@ -381,7 +381,9 @@ class Coordinator:
                     yield RunInBackground(_finish(number.id, away, done=False))
                 if isinstance(reply, NotAllowed):  # each copy of the `Commit` was refused
                     return reply
-                return OutcomeUnknown("its home does not know any more whether it was done")
+                return OutcomeUnknown(
+                    "the home shard no longer knows whether the transaction committed"
+                )
             done = settled.facts == (1,)
         yield RunInBackground(_finish(number.id, away, done=done))
         if done and (not isinstance(reply, Answer) or reply.code is not Code.OK):
@@ -390,7 +392,9 @@ class Coordinator:
         if not done:
             return self._refused(here, reply)
         if not isinstance(reply, Answer) or reply.code is not Code.OK:
-            return OutcomeUnknown("it was done, but its home has not said with which versions")
+            return OutcomeUnknown(
+                "the transaction committed, but its home shard did not return the new versions"
+            )
         tally.note(here, reply.facts)
         return tally.done
 
@@ -399,7 +403,9 @@ class Coordinator:
         reply: Reply | None = yield question
         if reply is None:
             yield ReportResult(
-                OutcomeUnknown(f"no answer in time: shard {self._home} may yet do it")
+                OutcomeUnknown(
+                    f"request timed out: shard {self._home} may still commit the transaction"
+                )
             )
             reply = yield question._replace(seconds=LINGER_SECONDS)
         return reply
@@ -432,5 +438,5 @@ def _grows_old(check: Check) -> bool:
 def _text(error: ShardKVError) -> str:
     """What stood in the way, without what it meant for the one step: that says nothing of the whole
     transaction."""
-    text = str(error).removeprefix("the write may have been done: ")
-    return text.removesuffix(": nothing was done").removesuffix(": the write may have been done")
+    text = str(error).removeprefix("the write may have been applied: ")
+    return text.removesuffix(": nothing was done").removesuffix(": the write may have been applied")

@@ -52,7 +52,9 @@ class ReadWriteSet:
     def expect_open(self) -> None:
         """Raises InvalidArgument after the end."""
         if self._is_over:
-            raise InvalidArgument("this transaction is over: use `t` only within the function")
+            raise InvalidArgument(
+                "this transaction has finished; use `t` only inside the transaction function"
+            )
 
     def written(self, key: bytes) -> Put | Delete | None:
         """What the function itself did to a key."""
@@ -123,7 +125,8 @@ class RetryPolicy:
         seconds = self._rng.uniform(0, bound)
         if self._clock() + seconds >= self._deadline:
             raise Unavailable(
-                f"others changed its keys each time, {self._lost} times: nothing was done"
+                f"timed out after {self._lost} attempts that conflicted with other writes: "
+                "nothing was done"
             )
         return seconds
 
@@ -200,7 +203,9 @@ def _running(given: Awaitable[T]) -> Awaitable[T]:
     """What a function returned. Raises InvalidArgument if it was a plain one."""
     found: object = given
     if not isinstance(found, Awaitable):
-        raise InvalidArgument("the function must be async here, and read by `await t[key]`")
+        raise InvalidArgument(
+            "the function must be async with an asyncio client, and must read with `await t[key]`"
+        )
     return given
 
 
@@ -242,7 +247,9 @@ async def next_turn(clerk: "Clerk", keys: Sequence[bytes], trials: RetryPolicy) 
         async with asyncio.timeout(trials.left):
             trials.turn = await clerk.turns.enter(keys)
     except TimeoutError:
-        raise Unavailable("others waited for its keys, too: nothing was done") from None
+        raise Unavailable(
+            "timed out waiting behind other transactions on the same keys: nothing was done"
+        ) from None
 
 
 async def leave_turn(clerk: "Clerk", trials: RetryPolicy) -> None:
@@ -251,5 +258,5 @@ async def leave_turn(clerk: "Clerk", trials: RetryPolicy) -> None:
 
 
 def _name(key: bytes | str) -> bytes:
-    assert isinstance(key, bytes), "notes are about bytes"
+    assert isinstance(key, bytes), "recorded keys must be bytes"
     return key

@@ -121,7 +121,7 @@ async def _read_all(clerk: "Clerk", keys: Sequence[bytes], trials: RetryPolicy) 
         size = sum(len(row.value or b"") for row in found)
         if size > SNAPSHOT_BYTES_MAX:
             raise InvalidArgument(
-                f"the values of a snapshot must be at most {SNAPSHOT_BYTES_MAX} bytes together"
+                f"the values of a snapshot must total at most {SNAPSHOT_BYTES_MAX} bytes"
             )
     return found
 

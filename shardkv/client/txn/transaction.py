@@ -180,7 +180,7 @@ class TransactionPending(Pending):
 
     def wire(self) -> bytes:
         session = self.session
-        assert session is not None, "a write without a number"
+        assert session is not None, "a write must have a sequence number"
         parts = tuple([share.part for share in self.shares])
         return encode(
             Commit(self.shard, session.number, self.seq, session.floor, parts, once=self.once)
@@ -254,7 +254,7 @@ class PreparePending(Pending):
 
     def wire(self) -> bytes:
         session = self.session
-        assert session is not None, "a write without a number"
+        assert session is not None, "a write must have a sequence number"
         shard, checks, writes = self.part
         return encode(
             Prepare(
@@ -322,7 +322,7 @@ class HomedPending(TransactionPending):
         super().place(routing)
         home = routing(self.anchor)
         self.shares = tuple(sorted(self.shares, key=lambda share: share.part.shard != home))
-        assert self.shares[0].part.shard == home, "the anchor is one of its keys"
+        assert self.shares[0].part.shard == home, "the anchor must be one of the transaction's keys"
         return home
 
     def arranged(self, owner: Callable[[ShardId], GroupId]) -> Sequence[ShardPart]:
@@ -343,7 +343,7 @@ def listed(given: Iterable[T], what: str) -> tuple[T, ...]:
     if type(given) is list:
         return tuple(given)
     if isinstance(given, _SINGLE):
-        raise InvalidArgument(f"{what} must be several, as in [{type(given).__name__}(...)]")
+        raise InvalidArgument(f"{what} must be a collection such as [{type(given).__name__}(...)]")
     return collection_items(given, what, "[Version(...)]" if what == "checks" else "[Put(...)]")
 
 
@@ -413,7 +413,9 @@ def whole(number: object) -> int:
     if type(number) is int and -INTEGER_MAX <= number <= INTEGER_MAX:
         return number
     shown = number if type(number) is int else type(number).__name__
-    raise InvalidArgument(f"number must be a whole number up to {INTEGER_MAX}, not {shown}")
+    raise InvalidArgument(
+        f"number must be an integer of magnitude at most {INTEGER_MAX}, not {shown}"
+    )
 
 
 def transaction(

@@ -70,7 +70,9 @@ class TransactionLink(LeaderLink):
         if refusal.code == TOO_EARLY and not is_rejection(refusal):
             self.trouble = refusal.message
         elif refusal.code == "UNIMPLEMENTED":
-            self.trouble = f"{to} runs an older version, which does not know this: upgrade it"
+            self.trouble = (
+                f"{to} runs an older version that does not support this operation; upgrade the node"
+            )
         else:
             super()._on_refused(to, batch, refusal)
             return

@@ -92,7 +92,7 @@ class ControlOperations(Operations):
         """
         pending.future.add_done_callback(heard or consume_exception)
         if self._closed:
-            pending.future.set_exception(Unavailable("the clerk was closed"))
+            pending.future.set_exception(Unavailable("the client was closed"))
             return
         self._track(pending)
         seconds = min(seconds, TIMEOUT_SECONDS_MAX)
@@ -210,7 +210,7 @@ class ControlOperations(Operations):
             if isinstance(pending.command, Commit):
                 self._sessions[pending.shard].forget_number(pending.command.session)
             if pending.doubtful:
-                self._fail(pending, OutcomeUnknown("the session expired before an answer came"))
+                self._fail(pending, OutcomeUnknown("the session expired before a response arrived"))
             else:
                 self._finish(pending, result)
         elif result.code is Code.GONE and isinstance(pending, PreparePending):
@@ -432,10 +432,14 @@ class _Run:
         if not self._is_beside:
             if self._commit is not None:
                 self._tell(
-                    ReportResult(OutcomeUnknown("the clerk was closed: the home may yet do it"))
+                    ReportResult(
+                        OutcomeUnknown(
+                            "the client was closed: the home shard may still commit the transaction"
+                        )
+                    )
                 )
             else:
-                self._tell(ReportResult(Unavailable("the clerk was closed: nothing was done")))
+                self._tell(ReportResult(Unavailable("the client was closed: nothing was done")))
         self._asked, self._decides = (), False
         self._steps.close()
         self._ended()
@@ -604,7 +608,9 @@ class _Run:
         if isinstance(reply, ShardKVError):
             self._number = None
             return reply
-        assert pending is not None and pending.session is not None, "it has its number"
+        assert pending is not None and pending.session is not None, (
+            "the transaction must have a sequence number"
+        )
         session = pending.session
         return AllocatedId(TransactionId(pending.shard, session.number, pending.seq), session.floor)
 

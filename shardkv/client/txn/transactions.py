@@ -63,7 +63,7 @@ class Transactions(Operations):
             else:
                 return done
         config = self.config
-        assert config is not None, "a transaction was routed by it"
+        assert config is not None, "routing requires a configuration"
         coordinator = Coordinator(
             pending.arranged(config.owner),
             pending.writes,
@@ -86,7 +86,7 @@ class Transactions(Operations):
         """
         snapshot = self._locked(keys, seen, read, deadline)
         runner, config = self._coordination(), self.config
-        assert config is not None, "and routed by it"
+        assert config is not None, "routing requires a configuration"
         nshards = len(config.shards)
         try:
             await runner.transact(snapshot, None)
@@ -121,7 +121,7 @@ class Transactions(Operations):
         self, keys: Sequence[bytes], seen: Sequence[Row], read: Read, deadline: float
     ) -> LockedSnapshot:
         routing = self._known.routing
-        assert routing is not None, "a transaction over these keys was tried before"
+        assert routing is not None, "an earlier attempt must have set the routing"
         return LockedSnapshot(
             keys, seen, read, routing, clock=self._loop.time, deadline=deadline, rng=self._rng
         )
@@ -191,12 +191,12 @@ class Transactions(Operations):
         """Its keys went to several groups before an answer came, and it may have been done before,
         or may yet be. So its home is asked, which then never does it any more (W3)."""
         session = pending.session
-        assert session is not None, "it was sent"
+        assert session is not None, "the transaction must have been sent"
         settle = Settle(pending.shard, session.number, pending.seq, session.floor)
         errand = ControlPending(self._loop.create_future(), settle)
         (answer,) = await self._coordination().ask([errand], LINGER_SECONDS)
         if not isinstance(answer, Answer) or answer.code is not Code.OK:
-            text = "its keys went to several groups before an answer came"
+            text = "the transaction's keys moved to different groups before a response arrived"
             self._fail(pending, OutcomeUnknown(text))
         elif answer.facts == (0,):
             self._fail(pending, _PlanAnew())
@@ -210,11 +210,11 @@ class Transactions(Operations):
             return
         match result.code:
             case Code.ELSEWHERE:
-                pending.held_up = f"group {gid} does not serve shard {result.facts[0]} now"
+                pending.held_up = f"group {gid} does not currently serve shard {result.facts[0]}"
                 self._park(pending)
                 self._known.refresh()
             case Code.TOO_EARLY:
-                pending.held_up = f"group {gid} takes no transactions yet"
+                pending.held_up = f"group {gid} does not accept transactions yet"
                 self._park(pending)
             case _:
                 super()._not_done(gid, pending, refusal(pending.shares, result))

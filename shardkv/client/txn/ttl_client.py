@@ -138,7 +138,7 @@ class SetTtlPending(ProlongPending):
 
     def wire(self) -> bytes:
         session = self.session
-        assert session is not None, "a write without a number"
+        assert session is not None, "a write must have a sequence number"
         ttls = (self.ttl_ms,) * len(self.keys)
         return encode(Prolong(self.shard, self.keys, ttls, session.number, self.seq, session.floor))
 
@@ -171,7 +171,7 @@ class TtlLink(TransactionLink):
             async with asyncio.timeout(patience):
                 return await asyncio.shield(calling)
         calling.add_done_callback(partial(self._came_late, to, batch, renewals))
-        raise Unknown(f"no answer of {to} within {patience:.1f} s")
+        raise Unknown(f"no response from {to} within {patience:.1f} s")
 
     def _came_late(
         self,
@@ -231,7 +231,7 @@ class TtlClient(Transactions):
 
     def shard_of(self, key: bytes) -> ShardId:
         """Of a key that was written by this client."""
-        assert self._known.routing is not None, "something was written"
+        assert self._known.routing is not None, "an earlier write must have set the routing"
         return self._known.routing(key)
 
     async def write(
