@@ -165,6 +165,9 @@ class BatchTooLong(InvalidArgument):
         self.length = length
 
 
+ONE_SHARD_RULE: Final = "a batch with an idempotency key must stay within one shard"
+
+
 class NotOneShard(InvalidArgument):
     """What is done together is done by one group, and these keys lie with several; or it has a name
     (`once`), and then it is done by one shard. `operation` is the first whose key lies in another
@@ -175,7 +178,7 @@ class NotOneShard(InvalidArgument):
         operation: int | None,
         shard: ShardId,
         first: ShardId,
-        why: str = "a batch with an idempotency key must stay within one shard",
+        why: str = "a batch with a name is of one shard",  # The frozen interface fixes this text.
     ) -> None:
         super().__init__(
             f"the key is in shard {shard}, but the key of operation 0 is in shard {first}; "

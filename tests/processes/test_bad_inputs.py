@@ -267,9 +267,12 @@ def test_a_batch_is_bounded_and_of_one_shard_on_both_sides(cluster: Cluster) -> 
                 wrongs: list[tuple[list[BatchOperation], str]] = [
                     ([], "1 to 128 operations, not 0"),
                     ([Put(key, b"v") for key in tagged], "1 to 128 operations, not 129"),
-                    ([Put(tagged[0], longest.value + b"v")], "1048576 bytes together, not 1048577"),
+                    (
+                        [Put(tagged[0], longest.value + b"v")],
+                        "total at most 1048576 bytes, not 1048577",
+                    ),
                 ]
-                with pytest.raises(InvalidArgument, match="a batch with a name is of one shard"):
+                with pytest.raises(InvalidArgument, match="idempotency key must stay within one"):
                     await clerk.batch([Put(tagged[0], b"v"), Put(elsewhere, b"v")], once="a name")
                 for wrong, rule in wrongs:
                     watch = Stopwatch()
@@ -279,7 +282,7 @@ def test_a_batch_is_bounded_and_of_one_shard_on_both_sides(cluster: Cluster) -> 
                 for data, rule in (
                     (batch(), "1 to 128 operations, not 0"),
                     (batch(*puts), "1 to 128 operations, not 129"),
-                    (batch(longest, puts[0]), "1048576 bytes together"),
+                    (batch(longest, puts[0]), "total at most 1048576 bytes"),
                     (batch(puts[0], BatchWrite(Op.PUT, b"")), "key must be 1 to 4096 bytes, not 0"),
                 ):
                     with pytest.raises(Refused, match=rule) as refused:

@@ -323,7 +323,7 @@ def test_green_threads_share_a_client_and_go_on_while_one_waits(endpoint: str, k
     (count, others_went_on, refusal), _ = said(GREEN, endpoint, kind, begin="")
 
     assert (count, others_went_on) == (50, True)
-    assert "run it by `shardkv up`" in refusal
+    assert "start a cluster with `shardkv up`" in refusal
 
 
 NEEDED = ("grpc", "google", "msgpack", "typing_extensions")

@@ -61,7 +61,7 @@ def test_a_script_that_was_stopped_for_too_long_changes_nothing(cluster: Cluster
 
     assert cluster.cli("get", "late").out == b"theirs"
     assert first.returncode == 1
-    assert "not held any more" in err, (out, err)
+    assert "no longer held" in err, (out, err)
 
 
 def test_who_holds_it_and_who_waits_can_be_seen(cluster: Cluster) -> None:
@@ -235,7 +235,7 @@ def test_a_lock_that_was_taken_away_meanwhile_is_no_success(cluster: Cluster) ->
     with locked(cluster, "taken", "--ttl", "600", "--", "sh", "-c", take) as job:
         _, err = job.communicate(timeout=20)
     assert job.returncode == 1
-    assert "not held any more" in err
+    assert "no longer held" in err
 
 
 def test_whatever_a_script_writes_is_refused_once_the_lock_has_passed_on(cluster: Cluster) -> None:
@@ -265,7 +265,7 @@ def test_whatever_a_script_writes_is_refused_once_the_lock_has_passed_on(cluster
     ):
         done = cluster.cli(*words, SHARDKV_LOCK="7:{gone}/lock/0")
         assert done.status != 0, words
-        assert "not held any more" in done.err, (words, done.err)
+        assert "no longer held" in done.err, (words, done.err)
 
     assert cluster.cli("list", "late-").out == b"late-k\n"
     assert cluster.cli("get", "late-k").out == b"v"
@@ -315,4 +315,4 @@ def test_a_lease_ends_as_its_command_does(cluster: Cluster) -> None:
     assert (done.status, done.out) == (3, b"x")
     assert cluster.cli("get", "web/8").status == 1
     late = cluster.cli("lease", "a", "b", "--", "true", SHARDKV_LOCK="7:{gone}/lock/0")
-    assert late.status == 1 and "not held any more" in late.err
+    assert late.status == 1 and "no longer held" in late.err

@@ -54,7 +54,7 @@ def test_a_key_is_read_once_until_somebody_changes_it() -> None:
 
             assert await config.get("config/colour") is None
             assert await config.get("config/size") == b"9"
-            with pytest.raises(InvalidArgument, match="begin with 'config/'"):
+            with pytest.raises(InvalidArgument, match="prefix 'config/'"):
                 await config.get("colour")
         with pytest.raises(Closed):
             await config.get("config/size")

@@ -164,7 +164,7 @@ def test_a_timeout_does_not_quote_an_earlier_failure() -> None:
         for node in world.cluster.nodes.values():
             node.pause()
         for key in keys:
-            with pytest.raises(Unavailable, match=r"^no answer in time: nothing was done$"):
+            with pytest.raises(Unavailable, match=r"^request timed out: nothing was done$"):
                 await kv.get(key, timeout=0.001)
         for node in world.cluster.nodes.values():
             node.resume()

@@ -184,7 +184,7 @@ def test_without_a_leader_a_stale_read_is_served_within_its_bound_and_refused_be
         await leaderless(world)
 
         assert await world.clerk.get(KEY, consistency="stale", max_age=30.0) == b"value"
-        with pytest.raises(TooStale, match="at most 2 s old: the youngest is") as caught:
+        with pytest.raises(TooStale, match="at most 2 s old: the freshest is") as caught:
             await world.clerk.get(KEY, consistency="stale", max_age=2.0)
         assert caught.value.age is not None
         assert 5.0 < caught.value.age < 5.0 + 3 * REFRESH_SECONDS
@@ -218,7 +218,7 @@ def test_a_replica_that_was_restarted_does_not_know_its_age() -> None:
         await last.start()
         await asyncio.sleep(2.0)
 
-        with pytest.raises(TooStale, match="no replica knows its age"):
+        with pytest.raises(TooStale, match="no replica knows how stale it is"):
             await world.clerk.get(KEY, consistency="stale", max_age=60.0)
 
     told(story)
@@ -392,18 +392,18 @@ def test_a_page_token_goes_on_after_a_move_and_knows_its_list() -> None:
 
         edited = first.token[:-1] + ("A" if first.token[-1] != "A" else "B")
         refused: list[tuple[Any, str]] = [
-            ({"token": edited}, "cut or edited"),
-            ({"token": first.token[:9]}, "cut or edited"),
-            ({"token": str(clerk.session())}, "another version"),
-            ({"token": first.token, "values": True}, "another list"),
+            ({"token": edited}, "truncated or modified"),
+            ({"token": first.token[:9]}, "truncated or modified"),
+            ({"token": str(clerk.session())}, "unsupported format version"),
+            ({"token": first.token, "values": True}, "different listing"),
             ({"token": first.token, "after": b"a"}, "not both"),
-            ({"limit": 0}, "from 1 on"),
-            ({"limit": -1}, "from 1 on"),
+            ({"limit": 0}, "positive integer"),
+            ({"limit": -1}, "positive integer"),
         ]
         for options, why in refused:
             with pytest.raises(InvalidArgument, match=why):
                 await clerk.list_page(b"key ", **options)
-        with pytest.raises(InvalidArgument, match="another list"):
+        with pytest.raises(InvalidArgument, match="different listing"):
             await clerk.list_page(b"key", token=first.token)
 
     told(story, nodes=6, groups=2)

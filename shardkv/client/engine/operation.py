@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from shardctrler.types import ShardId
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.errors import NotOneShard
+from shardkv.errors import ONE_SHARD_RULE, NotOneShard
 from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol.command_codec import encode, encode_mutation
 from shardkv.protocol.commands import Batch, BatchWrite, IdempotencyKey, Op, OpenSession
@@ -139,7 +139,7 @@ class BatchPending(Pending):
         shard = routing(self.writes[0].key)
         for at, write in enumerate(self.writes):
             if (other := routing(write.key)) != shard:
-                raise NotOneShard(at, other, shard)
+                raise NotOneShard(at, other, shard, ONE_SHARD_RULE)
         return shard
 
     def outcome(self, answer: Answer) -> list[Version]:

@@ -21,7 +21,7 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.txn.transaction import TransactionPending
 from shardkv.client.txn.transaction_link import TransactionLink
 from shardkv.client.txn.transactions import Transactions
-from shardkv.errors import NotOneShard
+from shardkv.errors import ONE_SHARD_RULE, NotOneShard
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, IdempotencyKey, Op, Prolong
 from shardkv.protocol.kv import (
@@ -82,7 +82,7 @@ class TtlPending(TransactionPending):
             first = routing(self.writes[0].key)
             for at, write in enumerate(self.writes):
                 if (other := routing(write.key)) != first:
-                    raise NotOneShard(at, other, first)
+                    raise NotOneShard(at, other, first, ONE_SHARD_RULE)
         return home
 
 

@@ -378,7 +378,7 @@ def test_a_dead_cluster_is_3_within_the_time_and_names_each_reason(
     status, out, err = said(capsys, *command, *at, "--timeout", "1")
 
     assert (status, out) == (3, "")
-    assert "no node answers" in err
+    assert "no node is reachable" in err
     assert DEAD in err
     assert "127.0.0.1:2" in err
     waits = command == ["ctl", "wait"]  # it says at once what for
@@ -459,7 +459,7 @@ def test_json_mode_has_errors_in_json(capsys: pytest.CaptureFixture[str]) -> Non
     assert (status, out) == (3, "")
     error = json.loads(err)
     assert error["code"] == "Unavailable"
-    assert "no node answers" in error["error"]
+    assert "no node is reachable" in error["error"]
     assert error["hint"]
 
 

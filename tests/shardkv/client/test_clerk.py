@@ -193,7 +193,7 @@ def test_a_batch_is_answered_by_the_version_of_each_key() -> None:
             [Put(L, b"v" * 2**19), Put(R, b"v" * 2**19)],
             BatchTooLong,
             None,
-            "1048576 bytes together, not 1048597",
+            "total at most 1048576 bytes, not 1048597",
             id="too long together",
         ),
         pytest.param([Put(L, ""), Put("", "")], KeyEmpty, 1, "1 to 4096", id="an empty key"),
@@ -223,9 +223,7 @@ def test_with_a_name_keys_of_several_shards_are_refused_with_a_hint() -> None:
         shards = [store.routing(key.encode()) for key in keys]
         other = next(at for at, shard in enumerate(shards) if shard != shards[0])
 
-        with pytest.raises(
-            NotOneShard, match=r"one shard\. Keys with the same \{tag\} are"
-        ) as caught:
+        with pytest.raises(NotOneShard, match=r"one shard\. Use a common \{tag\}") as caught:
             await clerk.batch([Put(key, "v") for key in keys], once="a name")
 
         assert caught.value.operation == other
@@ -463,7 +461,7 @@ def test_a_write_that_gets_no_session_is_told_which_limit_is_met() -> None:
         for _ in range(SESSIONS_MAX):
             group.apply(encode(OpenSession(shard)))
 
-        with pytest.raises(Unavailable, match=f"shard {shard} has {SESSIONS_MAX} sessions open"):
+        with pytest.raises(Unavailable, match=f"shard {shard} has .* {SESSIONS_MAX} open sessions"):
             await clerk.put(KEY, b"v", timeout=0.5)
 
         group.apply(encode(ExpireSessions(shard, tuple((n, 0) for n in range(1, 9)))))

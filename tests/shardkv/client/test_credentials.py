@@ -93,7 +93,7 @@ def test_secrets_go_to_this_machine_or_over_tls() -> None:
     login.check([NEAR, "localhost:1", "[::1]:1"], None)
     login.check([FAR], SECURED)
     assert shown(login, FAR, SECURED) == WEB.shown
-    with pytest.raises(ConfigError, match="whoever sees the traffic"):
+    with pytest.raises(ConfigError, match="over an unencrypted connection"):
         login.check([NEAR, FAR], None)
     with pytest.raises(Refused, match="UNAUTHENTICATED: 10.0.0.7:7400"):  # noqa: RUF043
         shown(login, FAR)  # a node that was heard of later
@@ -149,5 +149,5 @@ def test_nothing_shows_a_secret(connect: Any, arguments: dict[str, Any]) -> None
 def test_what_has_a_secret_prints_none_and_is_not_pickled() -> None:
     for login in (given(token=WEB.token), given(user="web", password=PASSWORD)):
         assert repr(login) == "Login(web, ***)"
-        with pytest.raises(TypeError, match="it has a secret"):
+        with pytest.raises(TypeError, match="it contains a secret"):
             pickle.dumps(login)

@@ -85,7 +85,7 @@ def test_the_same_trouble_reads_the_same_whoever_refuses_first(
         said.add(str(nobody.value))
         pauses = {"a:1": 0.02, "b:1": 0.0}
 
-    assert said == {"no node answers: a:1: refused; b:1: refused"}
+    assert said == {"no node is reachable: a:1: refused; b:1: refused"}
 
 
 class Starts:
@@ -162,7 +162,7 @@ def test_addresses_of_two_clusters_are_refused() -> None:
 def test_a_node_of_no_cluster_is_no_node() -> None:
     async def scenario() -> None:
         async with node_of(b"") as node:
-            with pytest.raises(Unavailable, match="answers, and belongs to no cluster"):
+            with pytest.raises(Unavailable, match="responds, but does not belong to a cluster"):
                 await find_cluster([node], timeout=0.5)
 
     asyncio.run(scenario())
@@ -239,7 +239,7 @@ def test_what_is_no_address_is_not_waited_for(text: str) -> None:
 @pytest.mark.parametrize("endpoints", [None, b"127.0.0.1:7400", 7400, [b"127.0.0.1:7400"]])
 def test_what_is_no_text_is_refused_as_an_argument(endpoints: Any) -> None:
     async def main() -> None:
-        with pytest.raises(InvalidArgument, match="must be HOST:PORT as text"):
+        with pytest.raises(InvalidArgument, match="must be a HOST:PORT string"):
             async with aio.connect(endpoints):
                 pass
 
@@ -262,8 +262,11 @@ def test_certificates_that_are_not_there_are_a_wrong_argument(tmp_path: Path) ->
     [
         (None, "InvalidArgument: timeout must be a number of seconds, not NoneType"),
         (math.nan, "InvalidArgument: timeout must be a number of seconds, not NaN"),
-        (0, "Unavailable: a timeout of 0 s leaves no time"),
-        (0.3, "Unavailable: no node answers: 127.0.0.1:1: cannot be reached: Connection refused"),
+        (0, "Unavailable: timeout of 0 s leaves no time"),
+        (
+            0.3,
+            "Unavailable: no node is reachable: 127.0.0.1:1: cannot be reached: Connection refused",
+        ),
     ],
 )
 def test_a_timeout_that_is_none_is_not_blamed_on_the_nodes(

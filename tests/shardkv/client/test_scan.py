@@ -274,7 +274,7 @@ def test_without_anybody_a_list_ends_in_its_time() -> None:
     async def story() -> None:
         store = Store(Random(5), 30)
         store.dead = {f"{gid}{name}" for gid in GIDS for name in "abc"}
-        with pytest.raises(Unavailable, match="can go on after its last key"):
+        with pytest.raises(Unavailable, match="resume the listing after the last key"):
             await store.list(store.pages(timeout=1.0))
 
     told(story)

@@ -50,7 +50,7 @@ def test_a_store_on_a_full_disk_reads_deletes_and_opens_again(tmp_path: Path) ->
         path = disk.path / "store"
         written = 0
         with shardkv.open(path) as kv:
-            with pytest.raises(shardkv.DiskFull, match="free some space there, or delete") as full:
+            with pytest.raises(shardkv.DiskFull, match="free some space or delete") as full:
                 for written, value in enumerate(values):
                     kv.put(f"{written}", value)
             assert "node" not in str(full.value)

@@ -74,7 +74,7 @@ def test_a_refused_batch_names_its_operation_and_leaves_nothing(tmp_path: Path) 
         writes = [put(f"key {number}", "v") for number in range(100)]
         many = await batch(http, *writes, idempotency_key="one shard remembers a name")
         assert (many.status, many.problem) == (400, "not-one-shard")
-        assert "Keys with the same {tag} are" in many.json()["detail"]
+        assert "Use a common {tag}" in many.json()["detail"]
         assert many.json()["operation"] > 0
 
         for key in ("{u}a", "{u}b"):

@@ -315,7 +315,7 @@ def test_a_store_that_is_closed_as_the_interpreter_ends_does_not_keep_it(tmp_pat
 
     done = subprocess.run(program, capture_output=True, text=True, check=True, timeout=30)
 
-    assert (done.stdout, done.stderr) == ("the interpreter is about to end\n", "")
+    assert (done.stdout, done.stderr) == ("the interpreter is shutting down\n", "")
     with shardkv.open(tmp_path / "store") as kv:
         assert kv.get("a") == b"1"
 

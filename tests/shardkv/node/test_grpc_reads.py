@@ -90,7 +90,7 @@ def test_a_batch_is_done_whole_in_a_session_or_refused_by_its_operation(tmp_path
         )
         named = kv.BatchRequest(operations=scattered, request_id="a name")
         with pytest.raises(
-            Refused, match=r"a batch with a name is of one shard.*\{tag\}"
+            Refused, match=r"idempotency key must stay within one shard.*\{tag\}"
         ) as caught:
             await service.batch(named, SECONDS)
         assert caught.value.code == "FAILED_PRECONDITION"
@@ -115,7 +115,7 @@ def test_a_transaction_is_done_whole_or_says_which_check_is_not_true(tmp_path: P
         )
         done = await service.transact(order, SECONDS)
         assert (list(done.numbers), len(done.versions)) == ([2, 0], 2)
-        with pytest.raises(Refused, match="check 1 of the transaction is not true") as caught:
+        with pytest.raises(Refused, match="check 1 of the transaction failed") as caught:
             await service.transact(order, SECONDS)
         assert caught.value.code == "FAILED_PRECONDITION"
 
@@ -219,11 +219,11 @@ def test_a_named_write_that_comes_again_is_done_once(tmp_path: Path) -> None:
     ("request_", "why"),
     [
         (kv.GetRequest(key=b"k", consistency=7), "consistency 7"),  # type: ignore[arg-type]
-        (kv.GetRequest(key=b"k", max_age_seconds=1.0), "not stale"),
+        (kv.GetRequest(key=b"k", max_age_seconds=1.0), "only to stale reads"),
         (kv.GetRequest(key=b"k", consistency=kv.STALE, max_age_seconds=-1.0), "max_age must be"),
         (kv.GetRequest(key=b"k", consistency=kv.STALE, max_age_seconds=float("nan")), "max_age"),
-        (kv.GetRequest(key=b"k", session="edited"), "cut or edited"),
-        (kv.PutRequest(key=b"k", value=b"v", session="edited"), "cut or edited"),
+        (kv.GetRequest(key=b"k", session="edited"), "truncated or modified"),
+        (kv.PutRequest(key=b"k", value=b"v", session="edited"), "truncated or modified"),
         (kv.PutRequest(key=b"k", value=b"v", request_id=""), "request_id must be 1 to 255 bytes"),
         (kv.AppendRequest(key=b"k", value=b"v", request_id="é" * 128), "not 256"),
         (kv.BatchRequest(), "1 to 128 operations, not 0"),
@@ -233,8 +233,8 @@ def test_a_named_write_that_comes_again_is_done_once(tmp_path: Path) -> None:
         (kv.BatchRequest(operations=[operation(b"k", delete=False)]), "a delete that is true"),
         (kv.BatchRequest(operations=[operation(b"", put=b"")]), "operation 0 .* 1 to 4096"),
         (kv.BatchRequest(operations=[operation(b"k", put=b"", if_version=2**63)]), "if_version"),
-        (kv.ListRequest(limit=0), "from 1 on"),
-        (kv.ListRequest(page_token="edited"), "cut or edited"),
+        (kv.ListRequest(limit=0), "positive integer"),
+        (kv.ListRequest(page_token="edited"), "truncated or modified"),
         (kv.ListRequest(prefix=b"p" * 4097), "prefix must be at most"),
         (kv.ListRequest(after=b"p" * 4097), "after must be at most"),
     ],

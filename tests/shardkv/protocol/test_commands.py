@@ -325,7 +325,7 @@ def test_batch_limits() -> None:
         check_batch([])
     with pytest.raises(BatchCount, match="1 to 128 operations, not 129"):
         check_batch([good] * 129)
-    with pytest.raises(BatchTooLong, match="1048576 bytes together, not 1048577"):
+    with pytest.raises(BatchTooLong, match="total at most 1048576 bytes, not 1048577"):
         check_batch([BatchWrite(Op.PUT, b"k", b"v" * 2**20)])
     for bad, error in (
         (good._replace(key=b""), KeyEmpty),

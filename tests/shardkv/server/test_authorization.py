@@ -650,7 +650,7 @@ def test_a_write_that_is_refused_at_its_repetition_may_have_been_done() -> None:
             return b"what nobody can read"
 
         transport.call = unanswered
-        with pytest.raises(OutcomeUnknown, match="may have been done before: user writer"):
+        with pytest.raises(OutcomeUnknown, match="may have been applied: user writer"):
             await web.put(key, "1")
         assert await world.ops.get(key) == b"1"
 

@@ -67,9 +67,9 @@ def test_every_change_of_one_character_is_seen() -> None:
 
     for at in range(len(token)):
         other = "A" if token[at] != "A" else "B"
-        with pytest.raises(InvalidArgument, match="cut or edited"):
+        with pytest.raises(InvalidArgument, match="truncated or modified"):
             ReadSession(CLUSTER, token[:at] + other + token[at + 1 :])
-        with pytest.raises(InvalidArgument, match="cut or edited"):
+        with pytest.raises(InvalidArgument, match="truncated or modified"):
             ReadSession(CLUSTER, token[:at])
 
 
@@ -96,5 +96,5 @@ def test_a_token_of_another_cluster_is_refused() -> None:
     ids=["no array", "another format", "a number below 0", "no msgpack", "no fields"],
 )
 def test_a_sealed_text_of_another_shape_is_refused(body: bytes) -> None:
-    with pytest.raises(InvalidArgument, match="another version"):
+    with pytest.raises(InvalidArgument, match="unsupported format version"):
         ReadSession(b"", seal(body))

@@ -172,7 +172,7 @@ def test_an_error_in_the_block_is_not_hidden(kv: shardkv.Store) -> None:
 def test_who_waits_for_its_own_lock_is_told_at_once(kv: shardkv.Store) -> None:
     """It waited for ever, without a word."""
     with kv.lock("own") as held:
-        with pytest.raises(LockTimeout, match="would wait for ever"), kv.lock("own"):
+        with pytest.raises(LockTimeout, match="would wait forever"), kv.lock("own"):
             raise AssertionError("it is held")
         with kv.lock("owner"):
             pass  # another lock
@@ -211,9 +211,9 @@ def test_a_generator_that_waits_for_its_own_lock_is_told_in_the_end(
         with kv.lock("generator"):
             yield
 
-    with locked(), pytest.raises(LockTimeout, match="may wait for ever"), locked():
+    with locked(), pytest.raises(LockTimeout, match="may wait forever"), locked():
         raise AssertionError("it is held")
-    assert "may wait for ever" in caplog.text
+    assert "may wait forever" in caplog.text
     with locked():
         pass  # whoever gave up has left no claim
 

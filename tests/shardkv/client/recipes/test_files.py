@@ -85,7 +85,7 @@ def test_a_key_is_a_value_or_a_file(kv: shardkv.Store) -> None:
             refused("v")
         with pytest.raises(FileNotFoundError):
             refused("nothing")
-    with pytest.raises(shardkv.ValueTooLong, match="added to a file"):
+    with pytest.raises(shardkv.ValueTooLong, match="cannot append to a file"):
         kv.append("f", "x")
     with pytest.raises(FileIsThere), kv.files.open("v", "xb") as f:
         f.write(b"x")

@@ -454,7 +454,7 @@ def test_all_or_nothing_whatever_is_lost_or_dies(seeds: range) -> None:
 
 
 def test_a_shard_that_did_not_answer_leaves_no_doubt_of_what_was_never_decided() -> None:
-    """The error said: the write may have been done: nothing was done."""
+    """The error said: the write may have been applied: nothing was done."""
     now = 0.0
     writes = [BatchWrite(Op.PUT, b"a0", b"x"), BatchWrite(Op.PUT, b"a1", b"x")]
     asking = Coordinator(
@@ -471,11 +471,11 @@ def test_a_shard_that_did_not_answer_leaves_no_doubt_of_what_was_never_decided()
             case AllocateId(home):
                 reply = AllocatedId(TransactionId(home, SessionId(1), 1), 1)
             case PrepareAll():
-                reply = [OutcomeUnknown("no answer in time (n2): the write may have been done")]
+                reply = [OutcomeUnknown("request timed out (n2): the write may have been applied")]
                 now = 2.0
 
     assert isinstance(step.outcome, Unavailable)
-    assert str(step.outcome) == "no answer in time (n2): nothing was done"
+    assert str(step.outcome) == "request timed out (n2): nothing was done"
 
 
 @pytest.mark.parametrize("order", [1, -1])

@@ -148,7 +148,9 @@ def test_who_loses_each_time_is_told_so_in_time(kv: shardkv.Store) -> None:
         kv.put("busy", "x")
         t["busy"] = seen or ""
 
-    with pytest.raises(shardkv.Unavailable, match=r"others changed its keys .* nothing was done"):
+    with pytest.raises(
+        shardkv.Unavailable, match=r"conflicted with other writes: nothing was done"
+    ):
         kv.transact(late, timeout=0.3)
 
 
@@ -171,7 +173,7 @@ def test_a_transaction_is_used_by_its_own_function_alone(kv: shardkv.Store) -> N
 
     kv.transact(keep)
 
-    assert told == ["`t` belongs to the thread that its function runs in"]
+    assert told == ["a transaction can be used only from the thread that runs its function"]
     with pytest.raises(shardkv.InvalidArgument, match="over"):
         kept[0]["a"] = "1"
 
