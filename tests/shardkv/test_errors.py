@@ -25,7 +25,7 @@ SHARD, GROUP = ShardId(5), GroupId(2)
         (Answer(Code.SEQUENCE_STALE), errors.SequenceStale, "acknowledged", False, False),
         (Answer(Code.SEQUENCE_OVER_WINDOW, (64,)), errors.WindowFull, "at most 64", True, False),
         (Answer(Code.SEQUENCE_REUSED), errors.SequenceReused, "number reused", False, False),
-        (Answer(Code.SESSIONS_FULL, (9,)), errors.Overloaded, "9 sessions", True, False),
+        (Answer(Code.SESSIONS_FULL, (9,)), errors.Overloaded, "9 open sessions", True, False),
         (Answer(Code.WRONG_GROUP, (7,)), errors.WrongGroup, "shard 5 in config 7", True, True),
         (Answer(Code.NOT_READY, (7, 1)), errors.ShardNotReady, "from group 1 to", True, False),
         (Answer(Code.OLD, (7,)), errors.StepRefused, r"OLD \(7,\)", False, False),

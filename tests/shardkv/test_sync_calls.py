@@ -55,7 +55,9 @@ def test_a_call_of_another_store_leads_to_ours(tmp_path: Path, name: str, meant:
         with pytest.raises(AttributeError) as unknown:
             getattr(kv, name)
 
-    assert str(unknown.value).endswith(f"did you mean {meant!r}?" if meant else f"no {name!r}")
+    assert str(unknown.value).endswith(
+        f"did you mean {meant!r}?" if meant else f"no attribute {name!r}"
+    )
 
 
 def test_every_call_that_is_meant_is_there() -> None:

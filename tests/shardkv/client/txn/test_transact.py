@@ -174,7 +174,7 @@ def test_a_transaction_is_used_by_its_own_function_alone(kv: shardkv.Store) -> N
     kv.transact(keep)
 
     assert told == ["a transaction can be used only from the thread that runs its function"]
-    with pytest.raises(shardkv.InvalidArgument, match="over"):
+    with pytest.raises(shardkv.InvalidArgument, match="has finished"):
         kept[0]["a"] = "1"
 
 
