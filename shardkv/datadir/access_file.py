@@ -38,7 +38,10 @@ def read(directory: Path) -> Access | None:
         return NO_ACCESS
     except OSError as error:
         log.error(
-            "%s cannot be read, so nobody is let in until the users are heard: %s", file, error
+            "failed to read %s; rejecting clients until the user table is received from the "
+            "controller: %s",
+            file,
+            error,
         )
         return None
     if not written:
@@ -46,11 +49,16 @@ def read(directory: Path) -> Access | None:
     checksum, held = written[:_CHECKSUM_BYTES], written[_CHECKSUM_BYTES:]
     try:
         if checksum != _checksum(held):
-            raise BadConfig("its checksum is wrong")
+            raise BadConfig("wrong checksum")
         access = decode_access(held)
         users_of(access)
     except (BadConfig, InvalidArgument) as error:
-        log.error("nobody is let in until the users are heard: %s is damaged: %s", file, error)
+        log.error(
+            "%s is damaged; rejecting clients until the user table is received from the "
+            "controller: %s",
+            file,
+            error,
+        )
         return None
     return access
 
@@ -65,11 +73,13 @@ def write(directory: Path, access: Access) -> None:
     try:
         replace_file(file, _checksum(held) + held, mode=0o600)
     except OSError as error:
-        log.error("%s was not written: %s", file, error)
+        log.error("failed to write %s: %s", file, error)
         try:
             os.truncate(file, 0)
         except OSError as worse:
-            log.error("%s stays as it was: %s", file, worse)
+            log.error(
+                "failed to truncate %s, so it still holds the outdated user table: %s", file, worse
+            )
 
 
 def age(directory: Path) -> float:
@@ -85,7 +95,7 @@ def confirm(directory: Path) -> None:
     try:
         os.utime(directory / FILE)
     except OSError as error:
-        log.warning("%s: its time was not set: %s", directory / FILE, error)
+        log.warning("failed to update the modification time of %s: %s", directory / FILE, error)
 
 
 def _checksum(held: bytes) -> bytes:

@@ -150,7 +150,7 @@ def read(path: Path) -> ClusterFile:
         for place in whole.field("nodes").fields().values()
     }
     if not nodes:
-        raise whole.field("nodes").wrong("must name at least one")
+        raise whole.field("nodes").wrong("must list at least one node")
     listed, copies = (whole.fields().get(key) for key in ("endpoints", "copies"))
     endpoints = [] if listed is None else [one.read(values.address) for one in listed.items()]
     own = [place.client for place in nodes.values()]
@@ -170,7 +170,7 @@ def read(path: Path) -> ClusterFile:
 
 def _format(text: str) -> int:
     if text != str(FORMAT):
-        raise ValueError(f"is not {FORMAT}, the one that this version reads")
+        raise ValueError(f"must be {FORMAT}, the only format that this version supports")
     return FORMAT
 
 
@@ -183,7 +183,7 @@ def _cluster(text: str) -> str:
 def _copies(text: str) -> int:
     number = values.whole_number(text)
     if not 0 <= number <= VOTERS_MAX:
-        raise ValueError(f"must be a whole number up to {VOTERS_MAX}")
+        raise ValueError(f"must be an integer between 0 and {VOTERS_MAX}")
     return number
 
 

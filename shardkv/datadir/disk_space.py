@@ -87,7 +87,7 @@ class DiskSpace:
 
     def start(self) -> None:
         self.look()
-        self._task = start_supervised_task(self._run, "how full the disk is is no longer looked at")
+        self._task = start_supervised_task(self._run, "the disk space monitor failed")
 
     async def close(self) -> None:
         await cancel_and_wait(self._task)
@@ -104,8 +104,9 @@ class DiskSpace:
             return ()
         mark = self._percent_min
         return (
-            f"{self.space.percent:.1f} % of the disk is free, less than free_percent_min "
-            f"({mark:g}): clients' writes are refused until {mark * LIFT:.1f} % is",
+            f"only {self.space.percent:.1f} % of the disk is free, which is below "
+            f"free_percent_min ({mark:g}): client writes are rejected until {mark * LIFT:.1f} "
+            "% is free",
         )
 
     def look(self) -> None:
@@ -113,15 +114,15 @@ class DiskSpace:
         try:
             space = self.space = self._look()
         except OSError as error:
-            log.warning("how much of the disk is free cannot be told: %s", error)
+            log.warning("failed to determine the free disk space: %s", error)
             return
         mark = self._percent_min
         if self.roomy and space.percent < mark:
             self.roomy = False
-            log.warning("%s. Free some space", *self.warnings)
+            log.warning("%s. Free up disk space", *self.warnings)
         elif not self.roomy and space.percent >= mark * LIFT:
             self.roomy = True
-            log.warning("%.1f %% of the disk is free: clients' writes are taken", space.percent)
+            log.warning("%.1f %% of the disk is free: accepting client writes again", space.percent)
         if not self.roomy:
             self._short()
 
@@ -192,7 +193,7 @@ def make_ballast(directory: Path, size: int, space: DiskUsage, percent_min: floa
     try:
         portable.allocate(handle, size)
     except OSError as error:  # not enough free space after all: continue without
-        log.warning("no ballast of %d bytes: %s", size, error.strerror)
+        log.warning("failed to create a ballast file of %d bytes: %s", size, error.strerror)
         path.unlink()
         return 0
     finally:

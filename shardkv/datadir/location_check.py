@@ -26,24 +26,30 @@ def check(place: Path, *, new: bool) -> None:
     """
     with unusable(place):
         if place.is_symlink() and not place.exists():
-            raise DataUnusable(f"{place}: is a link to {place.readlink()}, which is not there")
+            raise DataUnusable(
+                f"{place}: is a symbolic link to {place.readlink()}, which does not exist"
+            )
         above = place
         while not above.exists():
             above = above.absolute().parent
         if not above.is_dir():
             what = "is a file" if above == place else f"{above} is a file"
-            raise DataUnusable(f"{place}: {what}, where a directory is needed")
+            raise DataUnusable(f"{place}: {what}, but a directory is required")
         if not new and above != place:
             return  # nothing is there, and nothing is to be made
         if not os.access(above, os.W_OK | os.X_OK, effective_ids=True):
             is_read_only = os.statvfs(above).f_flag & os.ST_RDONLY
-            why = "its disk is mounted read-only" if is_read_only else "it is for another user"
-            raise DataUnusable(f"{place}: cannot be written: {why}")
+            why = (
+                "the file system is mounted read-only"
+                if is_read_only
+                else "permission denied for this user"
+            )
+            raise DataUnusable(f"{place}: is not writable: {why}")
         free = shutil.disk_usage(above).free
         if new and free < OPENING_BYTES:
             raise DataUnusable(
-                f"{place}: {free} bytes are free on its disk, and {OPENING_BYTES} are needed to "
-                "open databases there"
+                f"{place}: only {free} bytes of disk space are free, but opening the databases "
+                f"requires {OPENING_BYTES}"
             )
 
 
@@ -60,4 +66,4 @@ def unusable(place: Path) -> Iterator[None]:
         raise
     except OSError as error:
         why = error.strerror or str(error)
-        raise DataUnusable(f"{place}: no data can be kept there: {why}") from error
+        raise DataUnusable(f"{place}: cannot be used as a data directory: {why}") from error

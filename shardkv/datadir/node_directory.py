@@ -68,7 +68,7 @@ LOG_DATABASE: Final = "log"
 DATA_DATABASE: Final = "data"
 LAST_KEY: Final = b"\xff" * 32
 """Above every key: they begin with an ASCII letter."""
-NEW_NODE: Final = "remove the directory and give the cluster a new node"
+NEW_NODE: Final = "remove the directory and add a new node to the cluster"
 MAKING: Final = ".shardkv-making"
 """How the name of a directory ends that is not whole yet."""
 MAKING_SECONDS_MAX: Final = 30.0
@@ -87,7 +87,11 @@ def exists(directory: Path) -> bool:
     try:
         return (directory / SETTINGS_FILE).exists() or (directory / LOG_DATABASE).exists()
     except OSError as error:
-        whose = ". It is for the user who made it" if isinstance(error, PermissionError) else ""
+        whose = (
+            "; run this command as the user that created the directory"
+            if isinstance(error, PermissionError)
+            else ""
+        )
         raise DataUnusable(f"{directory}: cannot be read: {error.strerror}{whose}") from error
 
 
@@ -171,18 +175,18 @@ def create(
         directory.parent.mkdir(parents=True, exist_ok=True)
     with _one_at_a_time(directory.parent), location_check.unusable(directory):
         if exists(directory):
-            raise DataUnusable(f"{directory}: a node is there already; nothing was changed")
+            raise DataUnusable(f"{directory}: already contains a node; nothing was changed")
         if directory.exists() and any(directory.iterdir()):
             raise DataUnusable(
-                f"{directory}: not empty, and no node; nothing was changed. Use a new or empty "
-                "directory"
+                f"{directory}: is not empty and does not contain a node; nothing was changed. "
+                "Use a new or empty directory"
             )
         aside = directory.with_name(f".{directory.name}{MAKING}")  # by a name that is only ours
         if aside.exists():  # an earlier attempt died
             shutil.rmtree(aside)
         aside.mkdir(mode=0o700)
         asyncio.run(_fill(aside, NodeIdentity(cluster, NodeId(str(settings["node"])))))
-        heading = "Settings of this node; `shardkv node --help` has every key."
+        heading = "Settings for this node. Run `shardkv node --help` to list all keys."
         replace_file(aside / SETTINGS_FILE, sources.render(settings, heading))
         shard_count.remember(aside, int(str(settings.get("shards", SHARDS_DEFAULT))))
         if secret:
@@ -203,8 +207,8 @@ def check_place(directory: Path) -> None:
     """
     if not exists(directory) and directory.is_mount():
         raise ConfigError(
-            f"{directory}: a disk is mounted there, and a node's directory is made below that: "
-            f"name one, such as {directory / 'node'}"
+            f"{directory}: is a mount point and cannot be a node directory; use a "
+            f"subdirectory, such as {directory / 'node'}"
         )
 
 
@@ -221,7 +225,7 @@ def count_restart(directory: Path) -> int:
     try:
         file.write_text(f"{before + 1}\n")
     except OSError as error:  # a full disk, perhaps: it rests as after its first restart
-        log.warning("%s: cannot be written: %s", file, error)
+        log.warning("failed to write %s: %s", file, error)
     return before + 1
 
 
@@ -238,7 +242,9 @@ def _one_at_a_time(parent: Path) -> Iterator[None]:
     try:
         while not _try_lock(handle):
             if time.monotonic() > until:
-                raise DataInUse(f"{parent}: another process has locked it to make something there")
+                raise DataInUse(
+                    f"{parent}: locked by another process that is creating a node there"
+                )
             time.sleep(0.01)
         try:
             yield
@@ -292,7 +298,7 @@ def remember_endpoints(directory: Path, addresses: Sequence[str]) -> None:
     try:
         replace_file(directory / ENDPOINTS_FILE, "".join(f"{to}\n" for to in addresses))
     except OSError as error:
-        log.warning("%s was not written: %s", directory / ENDPOINTS_FILE, error)
+        log.warning("failed to write %s: %s", directory / ENDPOINTS_FILE, error)
 
 
 def remembered_endpoints(directory: Path) -> list[str]:
@@ -301,7 +307,7 @@ def remembered_endpoints(directory: Path) -> list[str]:
         lines = (directory / ENDPOINTS_FILE).read_text(encoding="utf-8").splitlines()
     except (OSError, UnicodeDecodeError) as error:
         if not isinstance(error, FileNotFoundError):
-            log.warning("%s cannot be read: %s", directory / ENDPOINTS_FILE, error)
+            log.warning("failed to read %s: %s", directory / ENDPOINTS_FILE, error)
         return []
     found = []
     for line in lines:
@@ -324,12 +330,12 @@ class NodeLock:
         if not exists(directory):
             if (directory / cluster_file.NAME).exists():
                 raise DataUnusable(
-                    f"{directory}: holds a whole cluster, which `shardkv up --data {directory}` "
-                    "runs; each of its nodes has a directory below"
+                    f"{directory}: contains a whole cluster, with one subdirectory per node; "
+                    f"run it with `shardkv up --data {directory}`"
                 )
             raise DataUnusable(
-                f"{directory}: not initialised; run `shardkv init` first, which makes a node for a "
-                "running cluster, or `shardkv up`, which makes a cluster"
+                f"{directory}: not initialized; run `shardkv init` to create a node for a "
+                "running cluster, or `shardkv up` to create a cluster"
             )
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
         with location_check.unusable(directory):
@@ -346,7 +352,9 @@ class NodeLock:
                 os.close(self._handle)
                 if error.errno != errno.EWOULDBLOCK:
                     raise
-                raise DataInUse(f"{directory}: in use by {by}: a node runs there") from error
+                raise DataInUse(
+                    f"{directory}: in use by {by}: a node is already running there"
+                ) from error
         register_lock(self._handle)
         os.ftruncate(self._handle, 0)
         os.write(self._handle, b"%d\n" % os.getpid())
@@ -373,7 +381,7 @@ def running_pid(directory: Path) -> int | None:
         written = os.read(handle, 32).strip()
         if not written.isdigit():
             by = holder(handle)
-            raise DataInUse(f"{directory}: in use by {by}: a node starts there") from error
+            raise DataInUse(f"{directory}: in use by {by}: a node is starting there") from error
         return int(written)
     finally:
         os.close(handle)  # and with it the lock, if we got it
@@ -394,8 +402,8 @@ def identity(directory: Path) -> NodeIdentity:
     if found.promise is None:
         names = " and ".join(str(directory / name) for name in PROMISES)
         raise DataUnusable(
-            f"{names}: missing or damaged: what this node has promised is not known. Put both "
-            f"files back, or {NEW_NODE}"
+            f"{names}: missing or damaged, so the node's promise is unknown. Restore both "
+            f"files, or {NEW_NODE}"
         )
     return found.promise.identity
 
@@ -439,10 +447,10 @@ async def verify_all_rows(disk: LevelDB) -> None:
         if rows % ROWS_PER_CHECK == 0 and (now := loop.time()) > turn_ends:
             if now - told > PROGRESS_SECONDS:
                 told = now
-                log.info("reading the data through", extra={"rows": rows})
+                log.info("verifying the data", extra={"rows": rows})
             await asyncio.sleep(0)
             turn_ends = loop.time() + TURN_SECONDS
-    log.info("the data is readable", extra={"rows": rows, "seconds": f"{loop.time() - began:.2f}"})
+    log.info("data verified", extra={"rows": rows, "seconds": f"{loop.time() - began:.2f}"})
 
 
 async def open_databases(
@@ -468,8 +476,8 @@ async def open_databases(
     for database in (LOG_DATABASE, DATA_DATABASE):
         if not (directory / database).exists():
             raise DataUnusable(
-                f"{directory / database}: gone, and the node has been there. Put it back, if it is "
-                f"somewhere. Otherwise: {START_AGAIN}"
+                f"{directory / database}: missing from an initialized node. Restore it if it "
+                f"was moved. Otherwise: {START_AGAIN}"
             )
     written = RecentValueFiles()
     log_disk = LevelDB.open(

@@ -37,8 +37,8 @@ def read(directory: Path, elsewhere: Path | None = None) -> bytes:
     ).strip()
     if len(found) < BYTES_MIN:
         raise ConfigError(
-            f"{file}: {len(found)} characters are too few, since others could guess them: "
-            f"`openssl rand -hex {BYTES_MIN}` makes a secret"
+            f"{file}: a secret of {len(found)} characters is too short and could be guessed; "
+            f"generate one with `openssl rand -hex {BYTES_MIN}`"
         )
     return found
 

@@ -70,8 +70,9 @@ def _check_room(directory: Path, copy: Path) -> None:
     free = shutil.disk_usage(copy).free
     if free < needed:
         raise NoRoom(
-            f"{copy.parent} has {free // MIB} MiB free, and a copy of the log in "
-            f"{quoted(str(directory))} takes {needed // MIB + 1}: name another place in TMPDIR"
+            f"{copy.parent} has {free // MIB} MiB free, but a temporary copy of the log in "
+            f"{quoted(str(directory))} requires {needed // MIB + 1} MiB: set TMPDIR to a "
+            "directory with more free space"
         )
 
 

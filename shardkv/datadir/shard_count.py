@@ -54,7 +54,7 @@ _HEADS: Final = tuple(encode(one)[:3] for one in (Configure(b""), Abandoned(b"",
 _PLACES: Final = {
     "flag": "--shards",
     "environment": sources.variable("shards"),
-    "file": "the file of settings",
+    "file": "the settings file",
 }
 
 Ask = Callable[[], Awaitable[Iterable[NodeStatus | None]]]
@@ -80,11 +80,11 @@ def remembered(directory: Path) -> int | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        log.warning("%s cannot be read, and is made anew: %s", path, error)
+        log.warning("failed to read %s; it will be re-created: %s", path, error)
         return None
     found = _LINE.fullmatch(text)
     if found is None or found[2] != _checksum(int(found[1])):
-        log.warning("%s was damaged or edited: it is not believed, and made anew", path)
+        log.warning("%s was damaged or edited; it is ignored and will be re-created", path)
         return None
     return int(found[1])
 
@@ -102,9 +102,9 @@ def check(directory: Path, settings: Settings, nshards: int) -> None:
     given, origin = settings.config.shards, settings.origins["shards"]
     if origin in _PLACES and given != nshards:
         raise ConfigError(
-            f"shards is {given}, and {directory} was made for a cluster of {nshards}: the number "
-            f"is fixed when a cluster is founded. Say {nshards}, or take it out of "
-            f"{_PLACES[origin]}"
+            f"shards is set to {given}, but {directory} belongs to a cluster with {nshards} "
+            f"shards, and the number is fixed at bootstrap. Set it to {nshards}, or remove it "
+            f"from {_PLACES[origin]}"
         )
 
 
@@ -128,8 +128,8 @@ async def count(
     found = await _held(log_store, data_disk, logs_too=known is None)
     if None not in (known, found) and known != found:
         raise DataUnusable(
-            f"{directory}: its data is for {found} shards, and {directory / FILE} says {known}: "
-            "files were exchanged. Put this node's own ones back"
+            f"{directory}: the data has {found} shards, but {directory / FILE} records "
+            f"{known}: files from different nodes were mixed up. Restore this node's own files"
         )
     nshards = found if known is None else known
     if nshards is None and ask is not None:
@@ -138,7 +138,7 @@ async def count(
         return KnownShardCount(settings.config.shards, certain=False)
     check(directory, settings, nshards)
     if known is None:
-        log.info("the cluster has %d shards, which %s remembers now", nshards, directory / FILE)
+        log.info("the cluster has %d shards; recording that in %s", nshards, directory / FILE)
         remember(directory, nshards)
     return KnownShardCount(nshards, certain=True)
 
@@ -155,10 +155,10 @@ def agreed(statuses: Iterable[NodeStatus | None]) -> int | None:
         if status is not None and status.state == "running"
     }
     if len(told) > 1:
-        words = ", ".join(f"{node} counts {nshards}" for nshards, node in sorted(told.items()))
+        words = ", ".join(f"{node} reports {nshards}" for nshards, node in sorted(told.items()))
         raise ConfigError(
-            f"the nodes of the cluster do not agree on how many shards it has ({words}): set "
-            "`shards:` right where it is wrong, and start that node again"
+            f"the cluster's nodes disagree on the number of shards ({words}): correct "
+            "`shards:` on the misconfigured node and restart it"
         )
     return next(iter(told), None)
 
@@ -173,7 +173,7 @@ async def _held(log_store: LogStore, data_disk: Disk, *, logs_too: bool) -> int 
             if row is not None:
                 return len(decode_config(decode_config_row(row)).shards)
         except (BadConfig, RowDamaged) as error:  # its replica will stop, and say so
-            log.warning("group %d: its configuration cannot be read: %s", gid, error)
+            log.warning("group %d: failed to read its configuration: %s", gid, error)
     if not logs_too:
         return None
     for gid in groups:

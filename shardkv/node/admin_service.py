@@ -131,7 +131,7 @@ class AdminService:
         """
         self._for_this_incarnation(command.boot)
         if command.gid > GID_MAX:
-            raise Refused("INVALID_ARGUMENT", f"gid must be from 0 to {GID_MAX}")
+            raise Refused("INVALID_ARGUMENT", f"gid must be between 0 and {GID_MAX}")
         gid = GroupId(command.gid)
         if gid != CONTROLLER:  # Before the controller exists, no node can be cordoned.
             await check_placement(self._groups.client, [self._host.node])
@@ -145,7 +145,7 @@ class AdminService:
             except ReplicaRefused as error:  # it was dropped here: the group lives elsewhere
                 raise Refused("ALREADY_EXISTS", str(error)) from None
             await self._groups.start(gid)
-        log.info("group born", extra={"gid": gid, "uuid": uuid.hex()})
+        log.info("group bootstrapped", extra={"gid": gid, "uuid": uuid.hex()})
         return GroupCreated(uuid)
 
     async def create_replica(self, command: CreateReplica) -> Done:
@@ -183,7 +183,8 @@ class AdminService:
         if not blank:
             raise Refused(
                 "ALREADY_EXISTS",
-                f"this node holds replica {here.replica} of group {here.gid}, which took part",
+                f"this node already holds replica {here.replica} of group {here.gid}, which "
+                "has participated in the group and cannot be replaced",
             )
         await self._host.drop_replica(here.gid)
 
@@ -207,7 +208,9 @@ class AdminService:
         voting = {member.id for member in (*membership.voters, *membership.outgoing)}
         if command.learners and not voting.isdisjoint(remove):
             # It was promoted before this came, which would now take a living voter away.
-            raise Refused("ABORTED", "a learner that was to go votes by now; look again")
+            raise Refused(
+                "ABORTED", "a learner to be removed has become a voter; check the status and retry"
+            )
         self._check_cost(replica, len(command.add), remove)
         first = membership.next_id
         add = [(NodeId(node), address) for node, address in command.add]
@@ -223,7 +226,10 @@ class AdminService:
         committed = members(replica.core.log.membership_at(replica.core.commit))
         learners = {member.id: member.node for member in committed.values()}
         if [learners.get(ReplicaId(id)) for id in ids] != [node for node, _ in add]:
-            raise Refused("ABORTED", "another change of members came first; look again")
+            raise Refused(
+                "ABORTED",
+                "another membership change was committed first; check the status and retry",
+            )
         return MembersChanging(ids)
 
     def _check_cost(self, replica: Replica, adding: int, remove: Sequence[ReplicaId]) -> None:
@@ -242,7 +248,10 @@ class AdminService:
         count = len(staying) + adding
         reason = quorum_risk(count, sum(heard.get(id, False) for id in staying) + adding)
         if reason and not quorum_risk(count, sum(id in heard for id in staying) + adding):
-            raise Refused("ABORTED", "this leader is new, and has yet to hear who is alive")
+            raise Refused(
+                "ABORTED",
+                "the leader was just elected and does not know yet which members are alive",
+            )
         if reason:
             raise Refused("FAILED_PRECONDITION", f"{reason} in group {replica.gid}")
 
@@ -251,10 +260,17 @@ class AdminService:
             async with asyncio.timeout(COMMIT_SECONDS):
                 while replica.applied < placed.index:
                     if replica.core.term != placed.term or not replica.leads:
-                        raise Refused("ABORTED", "the leadership was lost; look again")
+                        raise Refused(
+                            "ABORTED",
+                            "leadership was lost during the membership change; check the "
+                            "status and retry",
+                        )
                     await asyncio.sleep(POLL_SECONDS)
         except TimeoutError:
-            raise Refused("ABORTED", "not committed in time; look again") from None
+            raise Refused(
+                "ABORTED",
+                "the membership change was not committed in time; check the status and retry",
+            ) from None
 
     async def transfer(self, command: Transfer) -> Done:
         """Hand the leadership to another voter. The answer comes when this replica leads no more.
@@ -271,7 +287,7 @@ class AdminService:
             raise Refused("FAILED_PRECONDITION", str(error)) from None
         while replica.leads and replica.core.term == term:
             if replica.core.transfer_target == NO_REPLICA:
-                raise Refused("ABORTED", "the target did not take the leadership over in time")
+                raise Refused("ABORTED", "timed out transferring leadership to the target")
             await asyncio.sleep(POLL_SECONDS)
         return Done()
 
@@ -283,14 +299,17 @@ class AdminService:
 
     def _for_this_incarnation(self, boot: int) -> None:
         if boot != self._boot:
-            raise Refused("ABORTED", "this node was started again since; look again")
+            raise Refused(
+                "ABORTED",
+                "the node restarted after this request was made; check the status and retry",
+            )
 
     def _replica(self, gid: int, uuid: bytes) -> Replica:
         replica = self._host.replicas.get(GroupId(gid))
         if replica is None:
             raise Refused("NOT_FOUND", f"this node has no replica of group {gid}")
         if replica.record.uuid != uuid:
-            raise Refused("FAILED_PRECONDITION", f"group {gid} has another uuid")
+            raise Refused("FAILED_PRECONDITION", f"group {gid} has a different UUID on this node")
         return replica
 
     def _replica_status(self, replica: Replica) -> ReplicaStatus:

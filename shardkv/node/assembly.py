@@ -308,7 +308,10 @@ class GroupServices:
         if machine.level > self._signed_level and not self._closed:
             self._signed_level = machine.level
             flags = FLAG_LEVEL_5 if machine.level >= hinted_codec.FORMAT else 0
-            without = "an older program will not say why it stops"
+            without = (
+                "failed to write the format marker, so an older version will stop without an "
+                "explanation"
+            )
             self._sign = start_background_task(self.host.put_up_sign(flags), without)
 
     async def _start_controller(self) -> None:
@@ -407,7 +410,7 @@ class GroupServices:
         group = self.groups.get(gid)
         rsm = self._controller_rsm if group is None else group.server.rsm
         if rsm is None:
-            raise ReplicaStopped(f"no replica of group {gid} runs here")
+            raise ReplicaStopped(f"no replica of group {gid} is running on this node")
         await rsm.read()
 
     def stands_at(self, gid: GroupId) -> int:

@@ -55,9 +55,10 @@ async def find_duplicate(
 def duplicate_message(other: NodeStatus) -> DataInUse:
     """Why this process must not run beside the other one."""
     return DataInUse(
-        f"node {other.node} runs already, at {other.client} (process {other.pid}): this directory "
-        "is a copy of that node's, or has its name. Two of one name would both vote. End the other "
-        "one first, or make a new node (`shardkv init --join`)"
+        f"node {other.node} is already running at {other.client} (process {other.pid}): this "
+        "directory is a copy of that node's directory or uses the same name, so both "
+        "processes would vote as one node. Stop the other process first, or create a new node "
+        "with `shardkv init --join`"
     )
 
 
@@ -96,9 +97,7 @@ class DuplicateNodeDetector:
 
     def start(self) -> None:
         self._feed.listen(self._heard)
-        self._task = start_supervised_task(
-            self._run, "a copy of this node beside it is not noticed"
-        )
+        self._task = start_supervised_task(self._run, "duplicate node detection failed")
 
     async def close(self) -> None:
         if self._task is not None:
@@ -126,9 +125,12 @@ class DuplicateNodeDetector:
         if (self._uptime(), self._boot) < (other.uptime_ms, other.boot):
             self._end(duplicate_message(other))
             return
-        text = f"another process of this node's name runs at {other.client} (process {other.pid})"
-        self.warnings = (f"{text}: end it, for both vote as {self._node}",)
+        text = (
+            f"another process with this node's name is running at {other.client} (process "
+            f"{other.pid})"
+        )
+        self.warnings = (f"{text}: stop it, because both processes vote as {self._node}",)
         now = asyncio.get_running_loop().time()
         if now - self._told_at > REPEAT_SECONDS:
             self._told_at = now
-            log.error("%s, and was started later: it must end", text)
+            log.error("%s; it was started later and must be stopped", text)

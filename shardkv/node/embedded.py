@@ -64,7 +64,7 @@ END_SECONDS: Final = 1.0
 end soon after."""
 LEVEL_POLL_SECONDS: Final = 0.002
 PUT_BACK: Final = (
-    "The store cannot be used as it is: put back a copy of its whole directory, or open a new one."
+    "The store is unusable: restore its whole directory from a copy, or open a new store."
 )
 
 
@@ -93,7 +93,7 @@ async def open_store(
     is unknown then, and everything that is asked later raises `Closed`. The log says why.
     """
     if shards is not None and not (type(shards) is int and 1 <= shards <= SHARDS_MAX):
-        raise InvalidArgument(f"shards must be 1 to {SHARDS_MAX}, not {shards!r:.40}")
+        raise InvalidArgument(f"shards must be between 1 and {SHARDS_MAX}, not {shards!r:.40}")
     try:
         opening = (
             _in_memory(shards, timeout) if path is None else _locked(Path(path), shards, timeout)
@@ -177,7 +177,7 @@ def _create(directory: Path, shards: int | None) -> None:
             raise
         # Somebody else was quicker, and may have it open: the lock will tell.
     except OSError as error:
-        raise DataUnusable(f"{directory}: no store can be made there: {error}") from error
+        raise DataUnusable(f"{directory}: cannot create a store: {error}") from error
 
 
 @asynccontextmanager
@@ -347,7 +347,7 @@ def _assembly(
 
 def _check_shards(directory: Path, wished: int | None, nshards: int | None) -> None:
     if None not in (wished, nshards) and wished != nshards:
-        raise InvalidArgument(f"{directory} was made with {nshards} shards, not {wished}")
+        raise InvalidArgument(f"{directory} was created with {nshards} shards, not {wished}")
 
 
 async def _raise_level(server: GroupServer) -> None:
@@ -374,4 +374,4 @@ async def _join(assembly: GroupServices, host: Host, address: Address) -> None:
             await assembly.client.let_grow(True, timeout=BIRTH_SECONDS)  # should others ever join
             await assembly.client.join([group], expect=view.config.number, timeout=BIRTH_SECONDS)
     except ShardCtrlerError as error:
-        raise Unavailable(f"the store does not come up: {error}") from error
+        raise Unavailable(f"the store failed to start: {error}") from error

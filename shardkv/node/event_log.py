@@ -120,7 +120,7 @@ class EventRecorder:
         self._around.transport.serve(EVENTS, rpc_handler(Nothing, events))
 
     def start(self) -> None:
-        self._task = start_supervised_task(self._run, "nothing is noted by this node any more")
+        self._task = start_supervised_task(self._run, "the event recorder failed")
 
     async def close(self) -> None:
         await cancel_and_wait(self._task)
@@ -198,7 +198,7 @@ class EventRecorder:
         try:
             await self._around.transport.call(to, NEWS, body, timeout=TELL_SECONDS)
         except RpcError as error:  # it is away, or older
-            log.debug("%s was not told the news: %s", to, error)
+            log.debug("failed to send events to %s: %s", to, error)
 
     def _note(self, notices: Iterable[NodeEvent]) -> None:
         for notice in notices:

@@ -113,7 +113,9 @@ class FileGarbageCollector:
         self.ended = 0
         """Files whose last chunk is gone, since the node started."""
         self._unfinished: dict[str, _DeleteProgress] = {}
-        self._task = LeaderTask(server.rsm, self._go_round, "chunks of deleted files stay")
+        self._task = LeaderTask(
+            server.rsm, self._go_round, "garbage collection of deleted files failed"
+        )
 
     async def close(self) -> None:
         """End it; the replica may go on."""
@@ -145,7 +147,7 @@ class FileGarbageCollector:
                     else:
                         await self._judge(shard, file, version, record)
                 except ShardKVError as error:  # next time
-                    log.debug("file %s is left for now: %s", file, error)
+                    log.debug("garbage collection of file %s postponed: %s", file, error)
                 await asyncio.sleep(PAUSE_SECONDS)
                 begun = loop.time()
             if self._server.machine.serves(shard):
@@ -175,7 +177,7 @@ class FileGarbageCollector:
         found = []
         for key, data in first_rows(rows, RECORDS_AT_ONCE, MIB, DATA_KEY_BYTES).rows:
             value, version = decode_row(key, data)
-            assert value is not None, "it is there"
+            assert value is not None, "a stored row always has a value"
             found.append((key, version, value))
         return found
 
@@ -216,7 +218,7 @@ class FileGarbageCollector:
         if gone >= chunks:  # c5
             await clerk.delete(key, if_version=ending.touched)
             self.ended += 1
-            log.info("the last of %d chunks of %s is gone", chunks, file)
+            log.info("finished deleting the %d chunks of file %s", chunks, file)
         else:
             await clerk.give_life({key: ending.touched}, ENDING_MS)
 

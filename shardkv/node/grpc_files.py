@@ -35,7 +35,7 @@ class TypedFiles:
         """
         first = await anext(requests, None)
         if first is None:
-            raise InvalidArgument("a file needs a message that names its key")
+            raise InvalidArgument("the stream is empty: its first message must give the file's key")
         wanted = first.if_version if first.HasField("if_version") else None
         opening = store.files.open(first.key, "wb", if_version=wanted)
         async with self._uploads.place(opening) as out:
@@ -43,21 +43,26 @@ class TypedFiles:
             request: kv.PutFileRequest | None = first
             while request is not None:
                 if request is not first and (request.key or request.HasField("if_version")):
-                    raise InvalidArgument("only the first message has a key and an if_version")
+                    raise InvalidArgument("only the first message may set key or if_version")
                 if len(request.data) > MIB:
-                    raise InvalidArgument(f"a message has at most {MIB} bytes of the file")
+                    raise InvalidArgument(f"a message may carry at most {MIB} bytes of file data")
                 await still()
                 await out.write(request.data)
                 if request.last:
                     version = await out.close()
                     return kv.PutFileReply(version=version, size=out.size, etag=out.etag)
                 request = await anext(requests, None)
-            raise InvalidArgument("the stream ended before its last message: nothing was written")
+            raise InvalidArgument(
+                "the stream ended without a message that sets last; nothing was written"
+            )
 
     async def get(self, store: Store, request: kv.GetFileRequest) -> AsyncIterator[kv.GetFileReply]:
         """Tell of a file, then give its bytes."""
         if self._downloads >= DOWNLOADS_MAX:
-            raise Refused("RESOURCE_EXHAUSTED", f"{DOWNLOADS_MAX} files are being sent")
+            raise Refused(
+                "RESOURCE_EXHAUSTED",
+                f"this node is at its limit of {DOWNLOADS_MAX} concurrent downloads; retry later",
+            )
         self._downloads += 1
         try:
             async with store.files.open(request.key) as source:

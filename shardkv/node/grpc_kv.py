@@ -205,7 +205,7 @@ class TypedService:
     @_translated
     async def _get_living(self, request: kv.GetRequest, timeout: float) -> kv.GetReply:
         if request.consistency or request.HasField("session"):
-            raise InvalidArgument("with_ttl needs a linearizable read without a session")
+            raise InvalidArgument("with_ttl requires a linearizable read without a session")
         row = await self._clerk.get_living(request.key, timeout=timeout)
         await self._still()
         return kv.GetReply(
@@ -296,7 +296,7 @@ class TypedService:
         await self._still()
         found = [rows[key] for key in request.keys]
         if sum(len(row.value or b"") for row in found) > SNAPSHOT_BYTES_MAX:
-            text = f"the values of a snapshot must be at most {SNAPSHOT_BYTES_MAX} bytes together"
+            text = f"the values of a snapshot must total at most {SNAPSHOT_BYTES_MAX} bytes"
             raise Refused("INVALID_ARGUMENT", text)
         return kv.SnapshotReply(
             rows=[
@@ -325,7 +325,11 @@ class TypedService:
     async def watch(self, request: kv.WatchRequest) -> AsyncIterator[kv.WatchReply]:
         """See `Clerk.watch`."""
         if self._places.watches >= WATCHES_MAX:
-            raise Refused("RESOURCE_EXHAUSTED", f"{WATCHES_MAX} watch already, at this node")
+            raise Refused(
+                "RESOURCE_EXHAUSTED",
+                f"this node is at its limit of {WATCHES_MAX} watches; retry later or use "
+                "another node",
+            )
         whole = request.WhichOneof("keys") == "key"
         self._places.watches += 1
         try:
@@ -375,9 +379,9 @@ class TypedService:
     async def renew(self, request: kv.RenewRequest, timeout: float) -> kv.RenewReply:
         keys = {one.key: RowVersion(one.version) for one in request.keys}
         if not 1 <= len(request.keys) <= RENEWED_MAX:
-            raise InvalidArgument(f"renew 1 to {RENEWED_MAX} keys, not {len(request.keys)}")
+            raise InvalidArgument(f"Renew accepts 1 to {RENEWED_MAX} keys, not {len(request.keys)}")
         if len(keys) < len(request.keys) or not all(keys.values()):
-            raise InvalidArgument("each key must be given once, with the version that it has")
+            raise InvalidArgument("each key must be given once, with its current version")
         for key in keys:
             check_key(key)
         gone = await self._clerk.renew(keys, timeout=timeout)
@@ -401,7 +405,10 @@ class TypedService:
         await self._still()
         values = [found.row.value, *(copy.value for copy in found.copies)]
         if sum(len(value or b"") for value in values) > SNAPSHOT_BYTES_MAX:
-            text = f"its values are over {SNAPSHOT_BYTES_MAX} bytes together: ask by HTTP"
+            text = (
+                f"the key's sibling values total more than {SNAPSHOT_BYTES_MAX} bytes; use the "
+                "HTTP API instead"
+            )
             raise Refused("RESOURCE_EXHAUSTED", text)
         return kv.CopiesReply(
             own=kv.ListedRow(key=request.key, version=found.row.version, value=found.row.value),
@@ -415,7 +422,7 @@ class TypedService:
     @_translated
     async def merge(self, request: kv.MergeRequest, timeout: float) -> kv.MergeReply:
         if not request.seen:
-            raise InvalidArgument("seen is needed: Copies tells it")
+            raise InvalidArgument("seen is required: pass the value returned by Copies")
         value = request.value if request.HasField("value") else None
         version, merged = await merge_seen(self._clerk, request.key, value, request.seen, timeout)
         return kv.MergeReply(version=version, merged=merged)
@@ -487,7 +494,7 @@ def _reading(request: kv.GetRequest | kv.ListRequest) -> _ReadOptions:
     """Raises InvalidArgument for a consistency that this version does not know."""
     consistency = _CONSISTENCIES.get(request.consistency)
     if consistency is None:
-        raise InvalidArgument(f"consistency {int(request.consistency)} is not known here")
+        raise InvalidArgument(f"unknown consistency {int(request.consistency)}")
     max_age = request.max_age_seconds if request.HasField("max_age_seconds") else None
     return _ReadOptions(consistency=consistency, max_age=max_age)
 
@@ -495,7 +502,7 @@ def _reading(request: kv.GetRequest | kv.ListRequest) -> _ReadOptions:
 def _is_kept(request: kv.PutRequest | kv.DeleteRequest, *terms: object) -> bool:
     """Whether this node may keep a write that names a consistency. Raises InvalidArgument."""
     if request.consistency != kv.ONE:
-        raise InvalidArgument("consistency of a write must be LINEARIZABLE or ONE")
+        raise InvalidArgument("the consistency of a write must be LINEARIZABLE or ONE")
     return allows_hinted_write(ONE, _once(request), *terms)
 
 
@@ -509,7 +516,9 @@ def _operation(at: int, said: kv.BatchOperation) -> BatchOperation:
             return Append(said.key, said.append, if_version, _ttl(said))
         case "delete" if said.delete and _ttl(said) is None:
             return Delete(said.key, if_version)
-    error = InvalidArgument("it must be a put, an append, or a delete that is true and has no ttl")
+    error = InvalidArgument(
+        "the operation must set put, append, or delete=true, and a delete must not have a TTL"
+    )
     error.operation = at
     raise error
 
@@ -528,7 +537,7 @@ def _ttl(
     """In seconds; the clerk checks it. Raises InvalidArgument."""
     if said.keep_ttl:
         if said.HasField("ttl_seconds"):
-            raise InvalidArgument("ttl_seconds and keep_ttl exclude each other")
+            raise InvalidArgument("ttl_seconds and keep_ttl are mutually exclusive")
         return KEEP
     return said.ttl_seconds if said.HasField("ttl_seconds") else None
 
@@ -544,9 +553,7 @@ def _check(at: int, said: kv.Check) -> Checked:
             return AtLeast(said.key, said.at_least)
         case "there" if said.there:
             return Version(said.key)
-    raise InvalidArgument(
-        f"check {at} must be a version, a value, at_least, or there, which is true"
-    )
+    raise InvalidArgument(f"check {at} must set version, value, at_least, or there=true")
 
 
 def _once(
@@ -579,7 +586,7 @@ def _translate(error: ShardKVError) -> NoReturn:
         case ValueTooLong():
             raise Refused(
                 "INVALID_ARGUMENT",
-                f"{error}; PutFile takes any size, as does PUT /files/KEY by HTTP",
+                f"{error}; for larger values use PutFile, or PUT /files/KEY over HTTP",
             ) from error
         case NotLoggedIn():
             raise Refused("UNAUTHENTICATED", str(error)) from error

@@ -39,7 +39,8 @@ async def check_placement(controller: ControllerClient, nodes: Sequence[str]) ->
         view = await controller.newest(timeout=READ_SECONDS)
     except ShardCtrlerError as error:
         raise Refused(
-            "ABORTED", f"cannot check that {', '.join(nodes)} may take a replica: {error}; retry"
+            "ABORTED",
+            f"cannot check whether a replica may be placed on {', '.join(nodes)}: {error}; retry",
         ) from None
     try:
         check_targets(view.directory, nodes)

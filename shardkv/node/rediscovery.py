@@ -44,7 +44,9 @@ class Rediscovery:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._task = start_supervised_task(self._run, "nodes that have moved are not found again")
+        self._task = start_supervised_task(
+            self._run, "rediscovery of nodes with new addresses failed"
+        )
 
     async def close(self) -> None:
         await cancel_and_wait(self._task)
@@ -69,5 +71,5 @@ class Rediscovery:
     async def _ask(self, seed: str) -> NodeStatus | None:
         found = await ask(self._transport, seed, STATUS, NodeStatus, seconds=ASK_SECONDS)
         if found is None:
-            log.debug("%s does not say who it is", seed)
+            log.debug("seed %s did not return its status", seed)
         return found

@@ -42,7 +42,7 @@ class Registrar:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._task = start_supervised_task(self._run, "the controller is told no more of this node")
+        self._task = start_supervised_task(self._run, "registration with the controller failed")
 
     async def close(self) -> None:
         await cancel_and_wait(self._task)
@@ -56,7 +56,7 @@ class Registrar:
                 try:
                     await self._compare(view.directory)
                 except ShardCtrlerError as error:  # the next comparison finds the same difference
-                    log.debug("the controller was not told: %s", error)
+                    log.debug("failed to report to the controller: %s", error)
             await asyncio.sleep(REPORT_SECONDS)
 
     async def _compare(self, directory: Directory) -> None:

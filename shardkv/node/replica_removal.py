@@ -62,7 +62,7 @@ class ReplicaRemoval:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._task = start_supervised_task(self._run, "removed replicas stay on this node")
+        self._task = start_supervised_task(self._run, "the cleanup of removed replicas failed")
 
     async def close(self) -> None:
         await cancel_and_wait(self._task)
@@ -75,8 +75,8 @@ class ReplicaRemoval:
                 # Another may have taken its place while the others were asked about it.
                 if removed and self._host.replicas.get(gid) is replica:
                     log.warning(
-                        "replica %d is no member of group %d any more: its data is deleted. The "
-                        "last term it knew is %d", replica.id, gid, replica.core.term,
+                        "replica %d is no longer a member of group %d; deleting its data "
+                        "(last known term: %d)", replica.id, gid, replica.core.term,
                     )  # fmt: skip
                     await self._retire(gid)
                     self._known_since.pop(gid, None)

@@ -296,7 +296,7 @@ class GroupTracer:
     def _follow(self, id: EntryId, parents: Sequence[Context]) -> _Traced:
         if len(self._traced) >= ENTRIES_MAX:
             oldest = next(iter(self._traced))
-            self._traced.pop(oldest).end("too many are traced")
+            self._traced.pop(oldest).end("too many traced entries")
         traced = self._traced[id] = _Traced(parents)
         return traced
 

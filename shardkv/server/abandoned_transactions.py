@@ -64,7 +64,10 @@ class TransactionResolver:
         self.settled = 0
         """Parts and outcomes that were settled here, since the node started."""
         self._task = LeaderTask(
-            server.rsm, self._settle_old, "keys of dead clients stay locked", self._leave
+            server.rsm,
+            self._settle_old,
+            "the resolver of abandoned transactions failed",
+            self._leave,
         )
 
     def troubles(self, *, named: bool = True) -> tuple[str, ...]:
@@ -77,9 +80,9 @@ class TransactionResolver:
         for (shard, id_), why in self.unheard.items():
             homes.setdefault(shard, (id_, why))
         found = [
-            f"group {self._server.gid}: nobody can read or write {self._locked(shard, named)} in "
-            f"shard {shard}: a transaction has locked them, and shard {id_.home}, which decides "
-            f"it, does not answer ({why})"
+            f"group {self._server.gid}: cannot read or write {self._locked(shard, named)} in "
+            f"shard {shard}: a transaction holds the locks, and its coordinator, shard "
+            f"{id_.home}, is not responding ({why})"
             for shard, (id_, why) in sorted(homes.items())
         ]
         return tuple(found)
@@ -132,7 +135,7 @@ class TransactionResolver:
             return
         self._begun[left] = self._loop.time()
         task = self._under_way[left] = start_background_task(
-            work(), "keys of a dead client stay locked"
+            work(), "failed to resolve an abandoned transaction, so its keys remain locked"
         )
         task.add_done_callback(lambda _: self._under_way.pop(left, None))
 
@@ -147,9 +150,11 @@ class TransactionResolver:
         elif answer.code is Code.GONE:
             done = False  # a home that did it knows of it for as long as a part waits
         else:
-            log.warning("shard %d does not say what became of %s: %s", id_.home, id_, answer)
+            log.warning("shard %d did not report the outcome of %s: %s", id_.home, id_, answer)
             return
-        log.info("shard %d: %s was left by its client, done: %s", shard, id_, done)
+        log.info(
+            "shard %d: resolving %s, which its client abandoned (committed: %s)", shard, id_, done
+        )
         await self._ask(Finish(shard, id_, done))
         self.settled += 1
 

@@ -402,7 +402,7 @@ def _elsewhere(server: GroupServer, shard: ShardId) -> Result | None:
 
 def _record_refusal(asker: RestrictedCaller, server: GroupServer, put: Mutation) -> Result | None:
     """Why a record is not replaced; None: it is, if it has the version. After a read barrier."""
-    assert put.if_version, "it names a version"
+    assert put.if_version, "replacing a record requires if_version"
     row = server.machine.get(server.replica.store.reader, put.shard, put.key)
     if isinstance(row, Answer):
         return server.machine.pointing(row, put.shard)

@@ -213,7 +213,7 @@ class ChangeFeed:
     def noted(self, rows: Rows, index: Index) -> None:
         """A batch that ends with the entry at `index` was applied, and wrote these rows. They are
         stored before anybody whom this wakes looks at them."""
-        assert self._memory is not None, "it listens only while it remembers"
+        assert self._memory is not None, "the callback is registered only while changes are tracked"
         if not self._waiting and self._loop.time() - self._asked > UNASKED_SECONDS:
             self.end()
             return
@@ -373,7 +373,9 @@ class ChangeFeed:
             return known
         machine = self.server.machine
         if shards[-1] >= machine.nshards:
-            raise BadFrame(f"this cluster has shards 0 to {machine.nshards - 1}")
+            raise BadFrame(
+                f"shard out of range: this cluster has shards 0 to {machine.nshards - 1}"
+            )
         alike: dict[int | Answer, list[ShardId]] = {}
         for shard in shards:
             refusal = machine.refusal(shard)
@@ -412,7 +414,7 @@ class ChangeFeed:
                 yield Listed(key, Version(0))
                 continue
             value, version = decode_row(row_key, data)
-            assert value is not None, "a row has a value"
+            assert value is not None, "a stored row always has a value"
             fits = len(value) <= room
             room = room - len(value) if fits else -1  # none overtakes one that has to be read
             yield Listed(key, version, value if fits else None)

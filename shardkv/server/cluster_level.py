@@ -224,7 +224,7 @@ class ClusterLevel:
         idle = not self._closed and (self._task is None or self._task.done())
         if idle and self.feed.number > 0 and self.level < NEWEST_FORMAT:
             self._task = start_supervised_task(
-                self._run, "the cluster's feature level does not rise"
+                self._run, "failed to raise the cluster's feature level"
             )
 
     async def _run(self) -> None:
@@ -235,7 +235,7 @@ class ClusterLevel:
                     return
                 if trouble != self._logged:
                     self._logged = trouble
-                    log.info("the cluster stays at feature level %d: %s", self.level, trouble)
+                    log.info("the cluster remains at feature level %d: %s", self.level, trouble)
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _is_still_held_back(self) -> bool:

@@ -73,7 +73,9 @@ class ConfigFeed:
         return asyncio.get_running_loop().time() - self.heard_at < SILENT_SECONDS
 
     def start(self) -> None:
-        self._following = start_supervised_task(self._follow, "this node follows no configurations")
+        self._following = start_supervised_task(
+            self._follow, "the watch for configuration changes failed"
+        )
 
     async def close(self) -> None:
         await cancel_and_wait(self._following, self._looking)
@@ -90,7 +92,7 @@ class ConfigFeed:
         """Ask at once: somebody knows a configuration that this node does not."""
         if self._looking is None or self._looking.done():
             self._looking = start_background_task(
-                self._look(), "the newest configuration was not asked for"
+                self._look(), "failed to fetch the latest configuration"
             )
 
     async def config(self, number: ConfigNumber) -> ShardConfig | None:
@@ -141,14 +143,14 @@ class ConfigFeed:
                     continue
                 # An overloaded controller does not hold watches: poll.
             except ShardCtrlerError as error:
-                log.debug("the controller does not answer: %s", error)
+                log.debug("the controller is not responding: %s", error)
             await asyncio.sleep(self._backoff.next())
 
     async def _look(self) -> None:
         try:
             self._adopt(await self._controller.newest())
         except ShardCtrlerError as error:  # who asked will ask again
-            log.debug("the controller does not answer: %s", error)
+            log.debug("the controller is not responding: %s", error)
 
     def _adopt(self, view: View) -> bool:
         """Whether it is news."""

@@ -127,7 +127,7 @@ class FeatureLevelUpgrader:
         idle = not self._closed and (self._following is None or self._following.done())
         if idle and self._is_behind():
             self._following = start_supervised_task(
-                self._follow, "the group's feature level does not rise"
+                self._follow, "failed to raise the group's feature level"
             )
 
     async def _follow(self) -> None:
@@ -142,7 +142,7 @@ class FeatureLevelUpgrader:
         attempt = self._raising.get((level, is_known))
         if attempt is None or attempt.done():
             attempt = self._raising[level, is_known] = start_background_task(
-                self._try(level, is_known), f"the group does not reach feature level {level}"
+                self._try(level, is_known), f"failed to raise the group to feature level {level}"
             )
         return attempt
 
@@ -159,7 +159,7 @@ class FeatureLevelUpgrader:
             return trouble
         view = cluster.view
         if view is None:
-            return "this node has not heard from the controller yet"
+            return "this node has not reached the controller yet"
         nodes, group = nodes_in(view), self._members()
         for node in group:
             if node not in nodes:

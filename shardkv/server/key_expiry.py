@@ -271,7 +271,8 @@ class KeyExpirer:
                 raise NotLeader(self._replica.leader)
             if self._beginning is None or self._beginning.done():
                 self._beginning = start_background_task(
-                    self._begin(), "no key with a ttl is written or ends"
+                    self._begin(),
+                    "failed to start the shard clocks, so TTLs can neither be set nor expire",
                 )
             await asyncio.shield(self._beginning)
             if not self._can_advance_time:
@@ -284,7 +285,7 @@ class KeyExpirer:
         try:
             await self._rsm.read()
         except RaftError as error:
-            log.debug("group %d: nobody tells the time yet: %s", self._machine.gid, error)
+            log.debug("group %d: cannot start the shard clocks yet: %s", self._machine.gid, error)
             return
         if self._rsm.leads and self._replica.core.term == term:
             if self._clocks:  # else nobody has anything to renew
@@ -313,7 +314,7 @@ class KeyExpirer:
         """What time it is in a shard. Only after `ready`, in the same turn of the loop."""
         lives = self._machine.lifetimes(shard)
         time = self._clocks.read(shard, 0 if lives is None else lives.time)
-        assert time is not None, "it leads"
+        assert time is not None, "only a ready leader can read a shard clock"
         return time
 
     def _over(self, shard: ShardId) -> int:
@@ -357,7 +358,7 @@ class KeyExpirer:
             return found
         row, life = found
         lives = self._machine.lifetimes(shard)
-        assert lives is not None, "it is served here"
+        assert lives is not None, "the shard is served here"
         any_ends = lives.first != NEVER
         if life is None:
             return TtlResult(row.version, None, any_ends)
@@ -372,7 +373,9 @@ class KeyExpirer:
         if life is None:
             return None
         left = self.left(shard, key)
-        assert isinstance(left, TtlResult) and left.left_ms is not None, "it was found just now"
+        assert isinstance(left, TtlResult) and left.left_ms is not None, (
+            "the TTL entry was just found"
+        )
         return TtlElapsed(life.ttl, life.ttl - left.left_ms)
 
     def _wall_ms(self) -> int:
@@ -394,14 +397,17 @@ class KeyExpirer:
         if not self._can_advance_time:
             if self._beginning is None or self._beginning.done():
                 self._beginning = start_background_task(
-                    self._begin(), "no key with a ttl is written or ends"
+                    self._begin(),
+                    "failed to start the shard clocks, so TTLs can neither be set nor expire",
                 )
         elif self._work is None or self._work.done():
             if self._due():
-                self._work = start_background_task(self._end_due(), "keys with a ttl stay")
+                self._work = start_background_task(self._end_due(), "failed to delete expired keys")
             elif steady - self._said >= SAY_SECONDS:
                 self._said = steady
-                self._work = start_background_task(self.say(), "nobody says the time")
+                self._work = start_background_task(
+                    self.say(), "failed to record the shard clocks in the log"
+                )
 
     def _due(self) -> list[ShardId]:
         """Shards in which a key has to be looked at, those first that wait longest."""
@@ -473,6 +479,6 @@ class KeyExpirer:
         done = True
         for outcome in outcomes:
             if not isinstance(outcome, Answer) or outcome.code is not Code.OK:
-                log.debug("group %d: keys stay for now: %s", self._machine.gid, outcome)
+                log.debug("group %d: key expiry postponed: %s", self._machine.gid, outcome)
                 done = False
         return done

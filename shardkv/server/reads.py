@@ -157,7 +157,7 @@ async def answer_list(server: GroupServer, frame: ListFrame) -> ListReply:
     machine = server.machine
     known = [start for start in frame.starts if start.shard < machine.nshards]
     if len(known) < len(frame.starts):
-        raise BadFrame(f"this cluster has shards 0 to {machine.nshards - 1}")
+        raise BadFrame(f"shard out of range: this cluster has shards 0 to {machine.nshards - 1}")
     if server.holds:
         await server.holds.wait([start.shard for start in known])
     reads = ReplicaReads(server)

@@ -58,7 +58,7 @@ class SessionExpiry:
     def __init__(self, server: GroupServer) -> None:
         self._server = server
         self._reign: LeaderExpiryState | None = None
-        self._task = LeaderTask(server.rsm, self._forget_old, "sessions that nobody uses stay")
+        self._task = LeaderTask(server.rsm, self._forget_old, "failed to expire idle sessions")
 
     async def close(self) -> None:
         """End it; the replica may go on."""
@@ -154,7 +154,7 @@ class LeaderExpiryState:
         said = self._server.machine.digests(self._server.replica.store.reader, shard, note)
         stands = frozenset([stand for stand in clients if idle_notes.digest(stand) in said])
         age = idle_notes.since(last)
-        assert age is not None, "it is a note"
+        assert age is not None, "the session is an idle note"
         since = self._loop.time() - max(life.age - age, 0) / 1000
         for session, at in stands:
             known = before.get((shard, session))
@@ -214,7 +214,7 @@ class LeaderExpiryState:
         outcomes = await self._server.rsm.submit_frame([encode(each) for each in commands])
         for outcome in outcomes:
             if isinstance(outcome, RaftError):  # all is as old at the next look
-                log.debug("group %d: what is old stays: %s", self._server.gid, outcome)
+                log.debug("group %d: session expiry postponed: %s", self._server.gid, outcome)
                 break
         return [
             outcome if isinstance(outcome, Answer) and outcome.code is Code.OK else None

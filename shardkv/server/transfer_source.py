@@ -163,7 +163,7 @@ class TransferSource:
         try:
             await self.rsm.submit(encode(Freeze(shard, request.number, copy_id)))
         except RaftError as error:  # whoever leads is asked again
-            log.debug("group %d: shard %d is not frozen: %s", machine.gid, shard, error)
+            log.debug("group %d: failed to freeze shard %d: %s", machine.gid, shard, error)
         self._due()
 
     def _pace(self, shard: ShardId, copy_id: CopyId) -> TransferProgress:

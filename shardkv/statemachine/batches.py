@@ -101,7 +101,7 @@ class BatchAnswers:
         was done."""
         record = _records(self._key(session), rows).get(seq)
         assert record is not None, (
-            f"session {session} has done batch {seq}, whose versions are gone"
+            f"session {session} applied batch {seq}, but its recorded versions are missing"
         )
         count = (len(record) - _HEAD_BYTES) // _VERSION_BYTES
         return _record(count).unpack(record)[2:]

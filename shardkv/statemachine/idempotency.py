@@ -178,7 +178,9 @@ def idempotency_stats(rows: Reader, prefix: bytes) -> IdempotencyStats:
     if row is None:
         return IdempotencyStats(0, 0)
     if len(row) != _STATS.size or row[0] != _FORMAT:
-        raise OnceRowDamaged(f"row of {len(row)} bytes begins {row[:16].hex()}")
+        raise OnceRowDamaged(
+            f"damaged idempotency row: {len(row)} bytes, starting with {row[:16].hex()}"
+        )
     _, age, names = _STATS.unpack(row)
     return IdempotencyStats(age, names)
 
@@ -201,6 +203,8 @@ def _old_end(prefix: bytes, age: int) -> bytes:
 
 def _decoded(row: bytes) -> tuple[int, bytes, bytes]:
     if len(row) < _HEAD.size or row[0] != _FORMAT:
-        raise OnceRowDamaged(f"row of {len(row)} bytes begins {row[:16].hex()}")
+        raise OnceRowDamaged(
+            f"damaged idempotency row: {len(row)} bytes, starting with {row[:16].hex()}"
+        )
     _, when, digest = _HEAD.unpack_from(row)
     return when, digest, row[_HEAD.size :]

@@ -113,9 +113,9 @@ class OwnedShards:
 
     def __init__(self, gid: GroupId, nshards: int, *, window: int, sessions_max: int) -> None:
         if gid == NO_GROUP:
-            raise ValueError("gid 0 is the controller and owns no shards")
+            raise ValueError("gid 0 is reserved for the controller, which owns no shards")
         if not 1 <= nshards <= SLOTS:
-            raise ValueError(f"shards must be 1 to {SLOTS}, not {nshards}")
+            raise ValueError(f"shards must be between 1 and {SLOTS}, not {nshards}")
         self.gid = gid
         self.nshards = nshards
         self._window = window
@@ -252,7 +252,9 @@ class OwnedShards:
             config = decode_config(command.config)
         except BadConfig as error:
             # The leader that proposed it could read it: so it is of a newer version than this one.
-            raise StopReplica(f"configuration in entry {index}: {error}") from error
+            raise StopReplica(
+                f"cannot decode the configuration in entry {index}: {error}"
+            ) from error
         if not self._counts_as(config, index):
             return _BAD_COMMAND
         if config.number <= self.number:  # S7: repeated is done, older changes nothing
@@ -309,8 +311,8 @@ class OwnedShards:
             return True
         if self.config is None:
             raise StopReplica(
-                f"configuration {config.number} in entry {index} has {len(config.shards)} shards, "
-                f"and this node counts {self.nshards}"
+                f"configuration {config.number} in entry {index} has {len(config.shards)} "
+                f"shards, but this node expects {self.nshards}"
             )
         return False
 
@@ -326,7 +328,9 @@ class OwnedShards:
         try:
             config = decode_config(command.config)
         except BadConfig as error:
-            raise StopReplica(f"configuration in entry {index}: {error}") from error
+            raise StopReplica(
+                f"cannot decode the configuration in entry {index}: {error}"
+            ) from error
         if not self._counts_as(config, index):
             return _BAD_COMMAND
         if config.number <= self.number:
@@ -549,8 +553,8 @@ class OwnedShards:
             self.level = level_in(data)
             if len(self.config.shards) != self.nshards:
                 raise StopReplica(
-                    f"its rows are for {len(self.config.shards)} shards, and this node counts "
-                    f"{self.nshards}"
+                    f"the replica's data has {len(self.config.shards)} shards, but this node "
+                    f"expects {self.nshards}"
                 )
         for key, data in rows.range(*RECORDS):
             shard = record_shard(key)

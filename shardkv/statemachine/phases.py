@@ -81,7 +81,7 @@ class IllegalTransition(AssertionError):
     """An event that the table does not have in this phase: our own mistake; the replica stops."""
 
     def __init__(self, phase: Phase, event: Event) -> None:
-        super().__init__(f"a shard that is {phase.name} cannot be {event.value}")
+        super().__init__(f"a shard in phase {phase.name} cannot be {event.value}")
         self.phase, self.event = phase, event
 
 

@@ -86,7 +86,9 @@ class RowDamaged(Exception):
     """A row does not read as this version writes it: the replica must stop."""
 
     def __init__(self, key: bytes, row: bytes) -> None:
-        super().__init__(f"row {key[:64].hex()} of {len(row)} bytes begins {row[:16].hex()}")
+        super().__init__(
+            f"damaged row {key[:64].hex()}: {len(row)} bytes, starting with {row[:16].hex()}"
+        )
         self.key = key
 
 

@@ -656,7 +656,7 @@ class StoreMachine(OwnedShards):
             case Verdict.REUSED:
                 return Answer(Code.SEQUENCE_REUSED)
             case Verdict.FRESH:
-                raise AssertionError("a fresh command is applied")
+                raise AssertionError("a fresh command must be applied, not rejected")
 
     # What is left to do: for the leader
 
@@ -772,7 +772,7 @@ class StoreMachine(OwnedShards):
         return held.sessions.opened_since(rows, session) >= SESSIONS_SKIPPED
 
     def _transact_once(self, home: HeldShard, command: Commit, rows: Rows) -> Answer:
-        assert command.once is not None and len(command.parts) == 1, "the codec sees to it"
+        assert command.once is not None and len(command.parts) == 1, "guaranteed by the codec"
         return self._once(
             home,
             command.once,

@@ -65,7 +65,7 @@ def first_failed_check(
                 is_true = value == operand
             case CheckKind.AT_LEAST:
                 number = number_in(value)
-                assert isinstance(operand, int), "the codec sees to it"
+                assert isinstance(operand, int), "guaranteed by the codec"
                 is_true = number is not None and number >= operand
         if not is_true:
             return at, version

@@ -103,7 +103,11 @@ class AccessFeed:
     def is_signed(self) -> None:
         """The directory says that there are users: what the file lacks was lost."""
         if self._access is not None and not self._access.version:
-            log.error("%s is gone: nobody is let in until the users are heard", access_file.FILE)
+            log.error(
+                "the file %s is missing; rejecting clients until the user table is received "
+                "from the controller",
+                access_file.FILE,
+            )
             self._access = self._kept = None
             self.keeper.close()
 
@@ -126,7 +130,7 @@ class AccessFeed:
         # some may have come before; and a node that is refused shall say why
         self._on_access_change()
         self._following = start_supervised_task(
-            self._follow, "this node does not hear who may do what"
+            self._follow, "the watch for permission changes failed"
         )
 
     async def close(self) -> None:
@@ -161,7 +165,10 @@ class AccessFeed:
             return
         if self.age > self._age_max:
             if self.keeper.is_heard:
-                log.error("the controller is silent for too long: nobody but nodes is let in")
+                log.error(
+                    "the controller has been unreachable for longer than "
+                    "rights_age_max_seconds; rejecting all clients"
+                )
                 self.keeper.close()
             return
         if not self.keeper.is_heard:
@@ -193,18 +200,18 @@ class AccessFeed:
                 newest = await self._client.access(known, timeout=ANSWER_SECONDS)
             except NotAllowed:
                 if not self.is_refused:
-                    log.error("the controller refuses this node: %s", NO_NODE)
+                    log.error("the controller rejected this node: %s", NO_NODE)
                 self.is_refused = True
                 return False
             except ShardCtrlerError as error:
-                log.debug("the controller does not say who may do what: %s", error)
+                log.debug("failed to fetch the user table from the controller: %s", error)
                 return False
             self.is_refused = False
             if self._born_protected and self._access is None and not (newest.version or is_founded):
                 return True  # the table is yet to come, and that will be news
             if newest.version < known.version:
                 log.warning(
-                    "the controller has lost the users that this node knows: see `ctl recover`"
+                    "the controller's user table is older than this node's; see `ctl recover`"
                 )
             elif newest is not self._kept:
                 await self._adopt(newest)
@@ -215,7 +222,7 @@ class AccessFeed:
         try:
             users = access_file.users_of(newest)
         except InvalidArgument as error:
-            log.error("nobody but nodes is let in: the table of users cannot be read: %s", error)
+            log.error("cannot decode the user table; rejecting all clients: %s", error)
             self._access = None  # or `_check_staleness` would let the former users in again
             self.keeper.close()
             return
@@ -224,7 +231,7 @@ class AccessFeed:
         await self._aside(lambda: access_file.write(self._directory, newest))
         self._access = self._kept = newest
         self.keeper.replace(users)
-        log.info("the users are those of version %d", newest.version)
+        log.info("loaded user table version %d", newest.version)
 
 
 async def _no_sign() -> None:

@@ -169,8 +169,8 @@ def _change(change: commands.Change, before: UserTable) -> str:
             try:
                 after = decode_table(table)
             except InvalidArgument:  # the controller does not look into it
-                return "users: a table that cannot be read"
-            return "users: " + ("; ".join(_differences(before, after)) or "the same")
+                return "users: unreadable table"
+            return "users: " + ("; ".join(_differences(before, after)) or "no change")
         case commands.Join(groups):
             each = (f"{one.gid}={','.join(m.node for m in one.members)}" for one in groups)
             return f"join {' '.join(each)}"
@@ -178,7 +178,9 @@ def _change(change: commands.Change, before: UserTable) -> str:
             each = (f"{node} {state.name.lower()}" for node, state in states.items())
             return f"node states: {', '.join(each) or 'no registered node is affected'}"
         case commands.Adopt(view):
-            return f"adopt configuration {view.config.number}, or wishes for copies and growth"
+            return (
+                f"adopt configuration {view.config.number}, or set replication factors or auto-grow"
+            )
         case commands.Recover(gid, _, _, member):
             return f"recover group {gid} on {member.node}"
         case commands.Abandon(gid):
@@ -207,7 +209,7 @@ def _differences(before: UserTable, after: UserTable) -> Iterator[str]:
         if _rights(old) != _rights(user):
             yield f"set {user.name} ({_rights(user)})"
         if old.secrets != user.secrets:
-            yield f"other secrets for {user.name}"
+            yield f"change credentials of {user.name}"
     yield from (f"remove {name}" for name in former)
 
 
@@ -217,4 +219,4 @@ def _rights(user: User) -> str:
 
     rights = ["operate"] if user.operates else keys("write", user.writes) + keys("read", user.reads)
     names = [f"certificate {name}" for name in user.certificates]
-    return ", ".join((rights or ["no rights"]) + names)
+    return ", ".join((rights or ["no permissions"]) + names)

@@ -69,7 +69,7 @@ class Authenticator:
     def users(self) -> UserIndex:
         """Raises Unavailable: nobody but nodes is let in until the table is heard."""
         if self.current is None:
-            raise Unavailable("this node has yet to hear who may do what")
+            raise Unavailable("this node has not received the user table from the controller yet")
         return self.current
 
     @property

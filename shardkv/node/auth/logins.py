@@ -68,7 +68,7 @@ class CredentialVerifier:
         if not authorization:
             return await self.keeper.who(None, certificate)
         if len(authorization) > 1:
-            raise InvalidArgument("a request has one Authorization header")
+            raise InvalidArgument("a request must not have more than one Authorization header")
         users = self.keeper.current
         if users is not self._cached_for:
             self._cache.clear()

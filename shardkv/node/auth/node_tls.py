@@ -67,7 +67,7 @@ class NodeTls:
         self._not_after = tls_contexts.not_after(used)
         flaws = []
         if flaw := tls_contexts.flaw(used):
-            flaws.append(f"others will refuse this node: {flaw}")
+            flaws.append(f"peers and clients will reject this node: {flaw}")
         named = tls_contexts.names(used)
         lacking = [
             f"{setting} {shown(address)}"
@@ -77,8 +77,9 @@ class NodeTls:
         ]
         if lacking:
             flaws.append(
-                f"others cannot connect to {', '.join(lacking)}: the certificate of this node "
-                f"names {shown(', '.join(named) or 'no host')}, and must name each of these hosts"
+                f"peers and clients cannot connect to {', '.join(lacking)}: this node's "
+                f"certificate is valid for {shown(', '.join(named) or 'no host')}, but must "
+                "cover each of these hosts"
             )
         for flaw in flaws:
             log.warning("TLS: %s", flaw)
@@ -105,10 +106,11 @@ class NodeTls:
         if left <= EXPIRY_WARNING_SECONDS:
             when = f"expires in {left / DAY_SECONDS:.0f} days" if left > 0 else "has expired"
             found.append(
-                f"a certificate of this node, or its CA's, {when}: nodes will refuse each other"
+                f"this node's certificate or its CA certificate {when}: nodes reject each "
+                "other once it is expired"
             )
         if self._watched.not_used:
-            found.append(f"the new certificates are not used: {self._watched.not_used}")
+            found.append(f"the new certificates were not loaded: {self._watched.not_used}")
         return tuple(found)
 
     def http(self) -> ssl.SSLContext:
@@ -123,7 +125,7 @@ class NodeTls:
 
     def _admits(self, sender: str, names: Sequence[str]) -> str | None:
         if self._known is None:
-            return "this node is of no cluster yet"
+            return "this node does not belong to a cluster yet"
         return rejection_reason(sender, names, self._known)
 
 
@@ -156,7 +158,7 @@ def files_of(settings: NodeConfig) -> TlsFiles | None:
     """Where a node's certificates are; None: it speaks no TLS."""
     if not settings.tls:
         return None
-    assert settings.tls_ca is not None, "checked with the settings"
+    assert settings.tls_ca is not None, "validated when the settings were loaded"
     return TlsFiles(settings.tls_ca, settings.tls_cert, settings.tls_key)
 
 
@@ -185,15 +187,15 @@ class _LoggingSSLObject(ssl.SSLObject):
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise
         except ssl.SSLError as error:
-            log.warning("HTTP: refused a connection: %s", _said(error))
+            log.warning("HTTP: rejected a connection: %s", _said(error))
             raise
 
 
 def _said(error: ssl.SSLError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate: {error.verify_message}"
+        return f"invalid client certificate: {error.verify_message}"
     if error.reason == "HTTP_REQUEST":
-        return "it speaks HTTP in the clear, and this port takes HTTPS only"
+        return "the client sent plain HTTP, but this port accepts only HTTPS"
     return shown(error.reason or str(error))
 
 

@@ -45,8 +45,8 @@ class OldNodeFilter:
         if partner.version < USERS_SINCE and is_node and has_users:
             raise Refused(
                 "PERMISSION_DENIED",
-                f"{partner.sender!r:.64} runs an older version, and this cluster has users: "
-                "upgrade it first",
+                f"{partner.sender!r:.64} runs an older version that does not support "
+                "authentication, and this cluster has users: upgrade it first",
             )
         return None if self._inner is None else self._inner.caller(partner)
 

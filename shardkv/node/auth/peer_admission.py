@@ -109,7 +109,7 @@ class KnownNodes:
         try:
             replace_file(self._file, "".join(lines))
         except OSError as error:
-            log.warning("%s was not written: %s", self._file, error)
+            log.warning("failed to write %s: %s", self._file, error)
 
     def is_new(self) -> bool:
         """Whether this node has just started, and may know nobody yet: its groups are not loaded,
@@ -144,7 +144,7 @@ def _read(file: Path) -> dict[str, tuple[str, ...]]:
     except FileNotFoundError:
         return {}
     except (OSError, UnicodeDecodeError) as error:
-        log.warning("%s cannot be read: %s", file, error)
+        log.warning("failed to read %s: %s", file, error)
         return {}
     return {words[0]: tuple(words[1:]) for line in lines if (words := line.split())}
 
@@ -170,15 +170,15 @@ def name_mismatch(sender: str, names: Sequence[str], hosts: Sequence[str]) -> st
     """
     if not hosts:
         return (
-            f"no node {shown(sender)} is known here: a node registers through the clients' port "
-            "before it speaks to others. If this is one, and the controller has no majority "
-            "without it, add its address to the seeds of this node"
+            f"unknown node {shown(sender)}: a node must register through the client port "
+            "before it contacts its peers. If it belongs to this cluster and the controller "
+            "has no quorum without it, add its address to this node's seeds"
         )
     if any(name == sender or any(covers(name, host) for host in hosts) for name in names):
         return None
     listed = ", ".join(names[:NAMES_SHOWN_MAX]) or "nothing"
     wanted = " nor ".join(dict.fromkeys((sender, *hosts)))
-    return f"the certificate names {shown(listed)}, and neither node {shown(wanted)}"
+    return f"the certificate is valid for {shown(listed)}, but for neither node {shown(wanted)}"
 
 
 def is_node(sender: str, names: Sequence[str], known: KnownNodes) -> bool:
@@ -221,7 +221,8 @@ class NodeGuard:
             case Request(change=RegisterNode(node, addresses)):
                 if node != self._sender:
                     return (
-                        f"{shown(self._sender)} cannot register {shown(node)}: a node does itself"
+                        f"{shown(self._sender)} cannot register {shown(node)}: a node can "
+                        "register only itself"
                     )
                 return self._registration(node, _hosts(addresses))
             case Request(change=UpdateMembers()):
@@ -235,7 +236,8 @@ class NodeGuard:
         before = self._known.hosts(node)
         if before and name_mismatch(node, self._names, before) and self._known.answers(node):
             return (
-                f"node {shown(node)} answers where it is registered, at {', '.join(before)}, and "
-                "the certificate names neither: nobody else can take its place"
+                f"node {shown(node)} is still responding at its registered address "
+                f"({', '.join(before)}), and the certificate covers neither that address nor "
+                "the node's name: a running node cannot be replaced"
             )
         return None

@@ -175,8 +175,8 @@ class RpcAuthorizer:
         is enough where no certificates are asked for."""
         if self._doorkeeper.has_users:
             raise NotAllowed(
-                f"{partner.sender!r:.64} did not prove to be a node of this cluster: it needs the "
-                "file `node.secret` of another node"
+                f"{partner.sender!r:.64} failed to authenticate as a node of this cluster: "
+                "copy the file `node.secret` to it from another node"
             )
 
     def is_node(self, partner: PeerInfo) -> bool:
