@@ -184,7 +184,7 @@ def hunt(cluster: Cluster, spans: list[bytes]) -> None:
     changes = [(line["user"], line["what"]) for line in lines if line["what"].startswith("users")]
     assert sorted(changes) == [
         ("admin", "users: add web (write 'a', write 'job')"),
-        ("node up", "users: set anybody (no rights); add admin (operate)"),
+        ("node up", "users: set anybody (no permissions); add admin (operate)"),
     ]
     assert (cluster.nodes["n1"].data / "audit.log").stat().st_mode & 0o777 == 0o600
 
@@ -261,12 +261,12 @@ def test_users_outlive_a_restore_and_a_lost_majority(tmp_path: Path) -> None:
         os.utime(n1 / "access", (0, 0))  # so long ago the controller was heard
         cluster.settings["SHARDKV_RIGHTS_AGE_MAX_SECONDS"] = "600"
         cluster.restart("n1")
-        wait_for(lambda: "silent for too long" in (n1 / "node.log").read_text(), "old rights")
+        wait_for(lambda: "unreachable for longer" in (n1 / "node.log").read_text(), "old rights")
         assert ask(here, "GET", "/status", ops)[0] == 503
         assert ask(here, "GET", "/livez", {})[0] == 200
         apply = ("ctl", "recover", "apply", "--cluster", cluster.cluster.hex(), "--timeout", "20")
         ended = cluster.cli(*apply, "0", SHARDKV_NODE_SECRET_FILE=str(n1 / "node.secret"))
-        assert (ended.status, "the users are those of" in ended.err) == (0, True), ended
+        assert (ended.status, "loaded user table" in ended.err) == (0, True), ended
         wait_for(lambda: ask(here, "GET", "/status", ops)[0] == 200, "the users again")
         as_ops(cluster, *apply, "1")
         assert as_ops(cluster, "get", "a").out.strip() == b"1"

@@ -51,7 +51,7 @@ def test_a_copy_of_a_node_does_not_run_beside_it(tmp_path: Path) -> None:
                 process = beside(cluster, copy)
                 assert await asyncio.to_thread(process.wait, 60) == 5
                 said = (cluster.directory / f"{copy.name}.err").read_text()
-                assert f"node n3 runs already, at {node.client} (process {node.pid})" in said
+                assert f"node n3 is already running at {node.client} (process {node.pid})" in said
             took_part = (
                 "running client=" in (copies[0] / "node.log").read_text().split("stopped")[-1]
             )

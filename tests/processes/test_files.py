@@ -161,7 +161,7 @@ def test_any_language_has_files_by_grpc(cluster: Cluster) -> None:
 
         with pytest.raises(grpc.RpcError) as ended:
             put(parts(b"other" * MIB, last=False), timeout=60)
-        assert "the stream ended before its last message" in str(ended.value)
+        assert "the stream ended without a message that sets last" in str(ended.value)
         call = put.future(breaks_off(), timeout=60)
         with pytest.raises(grpc.FutureCancelledError):
             call.result()

@@ -145,7 +145,7 @@ def assert_it_says_so(cluster: Cluster, name: str) -> None:
             return content
 
     (warning,) = wait_for(lambda: json.loads(probed("/readyz"))["warnings"], "a warning")
-    assert "free_percent_min" in warning and "writes are refused" in warning
+    assert "free_percent_min" in warning and "writes are rejected" in warning
     assert json.loads(probed("/readyz"))["status"] == "healthy", "to restart it would help nobody"
     assert b"\nshardkv_disk_full 1.0\n" in probed("/metrics")
     said = b"its disk is below free_percent_min: it takes no clients' writes"

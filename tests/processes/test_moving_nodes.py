@@ -20,7 +20,7 @@ GAP_SECONDS_MAX = 0.3
 """The longest that a client may wait for an answer while nodes are restarted one by one."""
 HAND_OVER_SECONDS_MAX = 0.2
 STOP_SECONDS_MAX = 5.0
-GONE = r"is no member of group (\d+) any more.* The last term it knew is (\d+)"
+GONE = r"is no longer a member of group (\d+);.*last known term: (\d+)"
 """What a node logs of a replica that finds out that it was removed."""
 
 

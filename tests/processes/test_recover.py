@@ -169,7 +169,7 @@ def test_the_longest_survivor_is_found_in_a_directory_too(tmp_path: Path) -> Non
         apply = ("ctl", "recover", "apply", "0", "--cluster", identity)
         refused(cluster.cli(*apply, "--data-dir", str(data)), 1, "n2 holds more", "start that node")
         refused(cluster.cli(*plan, "--data-dir", str(cluster.nodes["n1"].data)), 5, "in use")
-        refused(cluster.cli(*plan, "--data-dir", str(tmp_path)), 4, "not initialised")
+        refused(cluster.cli(*plan, "--data-dir", str(tmp_path)), 4, "not initialized")
         stranger = tmp_path / "stranger"
         node_directory.create(stranger, cluster=b"another's id....", settings={"node": "n2"})
         refused(cluster.cli(*plan, "--data-dir", str(stranger)), 1, "of another cluster")

@@ -56,7 +56,7 @@ def test_a_lost_setting_changes_nothing_and_a_wrong_one_is_refused(
             process = await asyncio.to_thread(cluster.restart, "n2", wait=False)
             assert await asyncio.to_thread(process.wait, 60) == 2
             said = (cluster.directory / "n2.err").read_text()
-            assert f"shards is 64, and {node.data} was made for a cluster of {SHARDS}" in said
+            assert f"set to 64, but {node.data} belongs to a cluster with {SHARDS} shards" in said
 
             settings.write_text(text.replace(f"shards: {SHARDS}\n", ""))
             await restarted(cluster, eyes, "n2")

@@ -115,8 +115,8 @@ def test_a_leader_names_the_keys_that_wait_for_a_home_without_a_majority() -> No
         assert leader is not None
         assert leader.assembly is not None
         (said, *_) = leader.assembly.groups[other].settling.troubles()
-        assert "nobody can read or write 'key " in said
-        assert "shard 3, which decides it, does not answer" in said
+        assert "cannot read or write 'key " in said
+        assert "its coordinator, shard 3, is not responding" in said
 
         for node in down:
             await node.start()

@@ -66,7 +66,7 @@ def test_who_asks_after_a_node_with_a_full_disk_is_told() -> None:
         told.append(disk.warnings)
 
     text = (
-        "% of the disk is free, less than free_percent_min (5): clients' writes are refused until "
+        "% of the disk is free, which is below free_percent_min (5): client writes are rejected until "
         "6.0 % is"
     )
     assert told == [(), (f"4.9 {text}",), (f"5.5 {text}",), ()]

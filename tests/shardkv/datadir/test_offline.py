@@ -19,5 +19,5 @@ def test_a_directory_is_not_called_damaged_where_there_is_no_room_to_read_it(
     assert offline.read(node) == (node, bytes(16), (), 0)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1024))
 
-    with pytest.raises(offline.NoRoom, match="name another place in TMPDIR"):
+    with pytest.raises(offline.NoRoom, match="set TMPDIR to a directory"):
         offline.read(node)

@@ -52,7 +52,7 @@ def test_a_setting_that_is_lost_changes_nothing(store: Path) -> None:
 def test_a_setting_that_differs_is_refused(store: Path) -> None:
     (store / SETTINGS_FILE).write_text("node: embedded\nshards: 64\n")
 
-    with pytest.raises(shardkv.DataUnusable, match=r"shards is 64, and .* for a cluster of 5"):
+    with pytest.raises(shardkv.DataUnusable, match=r"set to 64, but .* a cluster with 5 shards"):
         shardkv.open(store)
 
 
@@ -68,7 +68,7 @@ def test_an_older_directory_learns_it_from_its_log(store: Path) -> None:
 def test_an_older_directory_refuses_a_setting_that_its_log_contradicts(store: Path) -> None:
     as_before(store, "shards: 6")
 
-    with pytest.raises(shardkv.DataUnusable, match=r"shards is 6, and .* for a cluster of 5"):
+    with pytest.raises(shardkv.DataUnusable, match=r"set to 6, but .* a cluster with 5 shards"):
         shardkv.open(store)
 
     assert not (store / FILE).exists(), "nothing is written down"
@@ -102,7 +102,7 @@ def test_another_node_s_number_is_found_out(store: Path) -> None:
 
     remember(store, 7)
     (store / SETTINGS_FILE).write_text("node: embedded\n")
-    with pytest.raises(DataUnusable, match=r"is for 5 shards, and .*shards says 7"):
+    with pytest.raises(DataUnusable, match=r"has 5 shards, but .*shards records 7"):
         asyncio.run(flushed_and_counted())
 
 
@@ -117,5 +117,5 @@ def test_what_other_nodes_say_counts_if_they_agree() -> None:
     assert agreed([]) is None
     assert agreed([None, status("n1", 64, "starting")]) is None, "it may have to ask as well"
     assert agreed([status("n1", 8), None, status("n2", 8)]) == 8
-    with pytest.raises(ConfigError, match="n1 counts 8, n2 counts 64"):
+    with pytest.raises(ConfigError, match="n1 reports 8, n2 reports 64"):
         agreed([status("n1", 8), status("n2", 64)])

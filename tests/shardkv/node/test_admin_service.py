@@ -195,7 +195,7 @@ def test_a_change_is_not_done_where_another_leaders_entry_took_its_place() -> No
         effects(replica.core)
         assert (replica.applied, replica.core.membership.learners[0].node) == (2, "n4")
 
-        with pytest.raises(Refused, match="another change of members came first"):
+        with pytest.raises(Refused, match="another membership change was committed first"):
             await asked
 
     run(main())
@@ -205,7 +205,7 @@ def test_a_learner_that_was_promoted_meanwhile_is_not_taken_away() -> None:
     """Who wants it struck saw it before: now it is one of three voters that live."""
     service = service_of(FakeHost({G: leading()}))
 
-    with pytest.raises(Refused, match="votes by now"):
+    with pytest.raises(Refused, match="has become a voter"):
         run(service.change_members(ChangeMembers(G, UUID, (), (3,), learners=1)))
 
 
@@ -223,7 +223,7 @@ def test_a_change_is_waited_for_no_longer_than_its_leadership() -> None:
         assert again.term == replica.core.term + 1
         replica.core = again
 
-        with pytest.raises(Refused, match="the leadership was lost"):
+        with pytest.raises(Refused, match="leadership was lost"):
             await asyncio.wait_for(asked, 1.0)
 
     run(main())

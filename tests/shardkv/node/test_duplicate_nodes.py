@@ -66,14 +66,16 @@ def meets(other_uptime_ms: int) -> tuple[list[Exception], tuple[str, ...]]:
 def test_the_earlier_one_goes_on_and_tells_of_the_other(caplog: pytest.LogCaptureFixture) -> None:
     ends, warnings = meets(other_uptime_ms=10)
 
-    said = f"another process of this node's name runs at {OTHER} (process 7)"
+    said = f"another process with this node's name is running at {OTHER} (process 7)"
     assert ends == []
-    assert warnings == (f"{said}: end it, for both vote as n1",)
+    assert warnings == (f"{said}: stop it, because both processes vote as n1",)
     assert said in caplog.text
 
 
 def test_the_later_one_ends() -> None:
     ends, warnings = meets(other_uptime_ms=60_000)
 
-    assert [f"node n1 runs already, at {OTHER} (process 7)" in str(end) for end in ends] == [True]
+    assert [f"node n1 is already running at {OTHER} (process 7)" in str(end) for end in ends] == [
+        True
+    ]
     assert warnings == ()

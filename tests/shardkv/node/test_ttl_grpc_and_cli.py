@@ -69,7 +69,7 @@ def test_typed_calls_keep_an_end_and_tell_it_with_the_value(tmp_path: Path) -> N
             assert all(50 < each.ttl_seconds <= 60 for each in told[:4])
             assert not any(each.HasField("ttl_seconds") for each in told[4:])
             both = kv.PutRequest(key=b"1", value=b"2", keep_ttl=True, ttl_seconds=60)
-            with pytest.raises(Refused, match="exclude"):
+            with pytest.raises(Refused, match="mutually exclusive"):
                 await service.put(both, SECONDS)
             with pytest.raises(Refused, match="session"):
                 await service.get(kv.GetRequest(key=b"1", with_ttl=True, session=""), SECONDS)

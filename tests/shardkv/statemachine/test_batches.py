@@ -376,7 +376,7 @@ def test_half_a_batch_is_seen(
 def test_versions_of_a_batch_that_nobody_remembered() -> None:
     group = Group(A)
 
-    with pytest.raises(AssertionError, match="session 7 has done batch 3"):
+    with pytest.raises(AssertionError, match="session 7 applied batch 3"):
         batches.BatchAnswers(prefix_of(S0, Generation(1))).recall(group.rows, 7, 3)
 
 

@@ -404,12 +404,12 @@ def test_a_replica_that_counts_the_shards_otherwise_than_its_log_stops() -> None
     the others again."""
     group = Group(A)
 
-    with pytest.raises(StopReplica, match="has 5 shards, and this node counts 4"):
+    with pytest.raises(StopReplica, match="has 5 shards, but this node expects 4"):
         group.apply(configures([A] * 5)[0])
 
 
 def test_rows_for_another_number_of_shards_stop_the_replica(group: Group) -> None:
-    with pytest.raises(StopReplica, match="for 4 shards, and this node counts 5"):
+    with pytest.raises(StopReplica, match="has 4 shards, but this node expects 5"):
         StoreMachine(A, 5).reload(group.rows)
 
 

@@ -129,7 +129,7 @@ def test_who_has_yet_to_hear_lets_nobody_in(
 
         assert node.keeper.is_heard is heard
         node.access.is_signed()  # there were users: the file was lost
-        with pytest.raises(Unavailable, match="yet to hear"):
+        with pytest.raises(Unavailable, match="not received the user table"):
             await node.keeper.who(None)
 
         version = (await world.client().set_access(WITH, expected=0)).version

@@ -169,7 +169,7 @@ def test_our_protocol_tells_of_the_same_and_of_what_became_of_the_users() -> Non
             await ops.handler(ctrl.CHANGE, change, controller)(change)
         lines.audit.close()
 
-        said = "users: other secrets for writer; add new (write all, read 'a/'); remove other"
+        said = "users: change credentials of writer; add new (write all, read 'a/'); remove other"
         assert lines.of("event", "user", "address", "what") == [
             ("refusal", "ops", "::1", "login"),
             ("login", "ops", "::1", "login"),

@@ -49,7 +49,7 @@ def test_programs_have_their_tokens_before_they_are_asked() -> None:
 def test_nobody_comes_in_before_the_users_are_heard() -> None:
     keeper = Authenticator(None, silent)
 
-    with pytest.raises(Unavailable, match="yet to hear"):
+    with pytest.raises(Unavailable, match="not received the user table"):
         run(keeper.who(None))
 
 

@@ -58,7 +58,7 @@ def test_a_node_is_who_its_certificate_names(
 def test_who_is_not_admitted_is_told_both_names_on_one_line() -> None:
     reason = name_mismatch("n2\n\x1b[31m", ["a\nb"], ["h"])
 
-    assert reason == "the certificate names a\\nb, and neither node n2\\n\\x1b[31m nor h"
+    assert reason == "the certificate is valid for a\\nb, but for neither node n2\\n\\x1b[31m nor h"
 
 
 def known(
@@ -86,7 +86,7 @@ def test_a_client_is_no_node_whatever_it_calls_itself(tmp_path: Path) -> None:
     """Its certificate is of the same CA, and names it."""
     nodes = known(tmp_path, [("n2", "10.0.0.2:7401")])
 
-    assert "no node app is known here" in str(rejection_reason("app", ["app"], nodes))
+    assert "unknown node app:" in str(rejection_reason("app", ["app"], nodes))
     assert "names app, and neither node n2 nor 10.0.0.2" in str(
         rejection_reason("n2", ["app"], nodes)
     )
@@ -130,11 +130,11 @@ def test_a_node_that_has_just_started_asks_strangers_to_come_again(tmp_path: Pat
 
     assert rejection_reason("n4", ["n4"], nodes) == NOT_YET
     now = NEW_SECONDS
-    assert "add its address to the seeds" in str(rejection_reason("n4", ["n4"], nodes))
+    assert "add its address to this node's seeds" in str(rejection_reason("n4", ["n4"], nodes))
     nodes.remember([])  # the controller is born at last, and nodes begin to register
     assert rejection_reason("n4", ["n4"], nodes) == NOT_YET
     now += REGISTERING_SECONDS
-    assert "add its address to the seeds" in str(rejection_reason("n4", ["n4"], nodes))
+    assert "add its address to this node's seeds" in str(rejection_reason("n4", ["n4"], nodes))
 
 
 def change(change: Change) -> bytes:
@@ -149,7 +149,7 @@ def test_what_only_nodes_do_at_the_clients_port_only_nodes_may(tmp_path: Path) -
 
     for method, body in ((migration.PULL, b""), (migration.SETTLED, b""), (ctrl.CHANGE, members)):
         assert node(method, body) is None
-        assert "no node app is known" in str(client(method, body))
+        assert "unknown node app:" in str(client(method, body))
     for method, body in (
         (KV, b""),
         (ctrl.WATCH, b""),
@@ -168,7 +168,7 @@ def test_a_node_registers_itself_where_its_certificate_says(tmp_path: Path) -> N
 
     assert guard(ctrl.CHANGE, register("n5", "10.0.0.5")) is None
     assert "neither node n5 nor 10.0.0.6" in str(guard(ctrl.CHANGE, register("n5", "10.0.0.6")))
-    assert "a node does itself" in str(guard(ctrl.CHANGE, register("n2", "10.0.0.5")))
+    assert "can register only itself" in str(guard(ctrl.CHANGE, register("n2", "10.0.0.5")))
 
 
 def test_the_name_of_a_node_that_answers_cannot_be_taken(tmp_path: Path) -> None:
@@ -182,6 +182,6 @@ def test_the_name_of_a_node_that_answers_cannot_be_taken(tmp_path: Path) -> None
     assert NodeGuard("n2", ["10.0.0.9", "n2"], nodes)(ctrl.CHANGE, moves) is None
     assert NodeGuard("n2", ["10.0.0.9", "10.0.0.2"], nodes)(ctrl.CHANGE, moves) is None
     other = NodeGuard("n2", ["10.0.0.9"], nodes)
-    assert "answers where it is registered, at 10.0.0.2" in str(other(ctrl.CHANGE, moves))
+    assert "responding at its registered address (10.0.0.2" in str(other(ctrl.CHANGE, moves))
     living.clear()
     assert other(ctrl.CHANGE, moves) is None, "it has moved"

@@ -73,9 +73,9 @@ def test_whoever_shows_nothing_or_something_wrong_is_sent_away() -> None:
         partner(): asks,
         partner(
             node, sender="n3"
-        ): "PERMISSION_DENIED: 'n3' did not prove to be a node of t",  # another's proof
+        ): "PERMISSION_DENIED: 'n3' failed to authenticate as a nod",  # another's proof
         partner(node_proof(b"guessed", CLUSTER, "n2", "n1:7400"), sender="n2"): (
-            "PERMISSION_DENIED: 'n2' did not prove to be a node of t"
+            "PERMISSION_DENIED: 'n2' failed to authenticate as a nod"
         ),
         partner(b"t" + b"web"): wrong,
         partner(Credential("web", stored).shown): wrong,
