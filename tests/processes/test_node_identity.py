@@ -126,7 +126,7 @@ def test_a_certificate_for_another_host_is_named_by_the_node_and_by_those_who_ca
     hosts.start("n3", 4, seeds, hosts.ca.sign("wrong", ("IP:127.0.0.44",)))
 
     wait_for(
-        lambda: f"others cannot connect to client {hosts.at(4)}" in hosts.log("n3"), "its own log"
+        lambda: f"clients cannot connect to client {hosts.at(4)}" in hosts.log("n3"), "its own log"
     )
     kept_out = "the peer's certificate is not valid for the requested host name"
     wait_for(lambda: kept_out in hosts.log("n1"), "the log of another", 30)

@@ -149,15 +149,17 @@ def test_http_refuses_a_certificate_of_another_ca_and_the_log_says_so(
     with pytest.raises((ssl.SSLError, urllib.error.URLError, ConnectionError)):
         ask(http(cluster).replace("https", "http") + "/livez", client)
 
-    wait_for(lambda: "HTTP: refused a connection: its certificate" in log.read_text(), "the log")
-    wait_for(lambda: "this port takes HTTPS only" in log.read_text(), "the log")
+    wait_for(
+        lambda: "rejected a connection: invalid client certificate" in log.read_text(), "the log"
+    )
+    wait_for(lambda: "this port accepts only HTTPS" in log.read_text(), "the log")
 
 
 @pytest.mark.parametrize(
     ("name", "reason"),
     [
-        ("n2", "the certificate names someone, and neither node n2 nor"),
-        ("someone", "no node someone is known here"),
+        ("n2", "the certificate is valid for someone, but for neither node n2 nor"),
+        ("someone", "unknown node someone:"),
     ],
 )
 def test_a_clients_certificate_opens_no_channel_of_raft(

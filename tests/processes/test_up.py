@@ -357,12 +357,12 @@ def test_a_node_joins_with_a_group_and_the_first_group_leaves(
     assert _init_n4(cluster, tmp_path).status == 0
     twice = _init_n4(cluster, tmp_path)
     assert twice.status == 4
-    assert "a node is there already; nothing was changed" in twice.err
+    assert "already contains a node; nothing was changed" in twice.err
     n4 = cluster.start_node(tmp_path / "n4")
     wait_for(lambda: b"n4" in cluster.cli("status").out, "n4 to be known")
     taken = cluster.cli("init", "--data", str(tmp_path / "n5"), "--node", "n4", "--client",
                         "127.0.0.1:9999", "--join", cluster.endpoints[0])  # fmt: skip
-    assert (taken.status, "node n4 runs already" in taken.err) == (1, True)
+    assert (taken.status, "node n4 is already running" in taken.err) == (1, True)
 
     assert "Name 3 nodes" in refusal(cluster, "ctl", "join", "3=n4,n1")
     assert ask(cluster, "ctl", "join", "3=n4,n1", "--few-copies") == b"config 2\n"

@@ -223,7 +223,7 @@ def test_nodes_share_a_secret_that_only_they_may_read(tmp_path: Path) -> None:
     assert node_secret.read(tmp_path / "n1") == secret
 
     file.write_text("secret")
-    with pytest.raises(ConfigError, match="6 characters are too few"):
+    with pytest.raises(ConfigError, match="6 characters is too short"):
         node_secret.read(tmp_path / "n1")
     with pytest.raises(ConfigError, match="absent: cannot be read: No such file"):
         node_secret.read(tmp_path / "n1", tmp_path / "absent")

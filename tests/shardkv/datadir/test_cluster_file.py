@@ -97,7 +97,7 @@ def test_a_write_that_dies_leaves_the_old_file(
 @pytest.mark.parametrize(
     ("old", "new", "said"),
     [
-        ("format: 1", "format: 2", " line 1: format '2' is not 1"),
+        ("format: 1", "format: 2", " line 1: format '2' must be 1"),
         ("shards: 64", "shards: 0", " line 3: shards '0' must be from 1 to 1024"),
         ("client: 127.0.0.1:7400", "client: nowhere", " line 9: nodes.n1.client 'nowhere' must be"),
         ("cluster: ", "clusters: ", ": has no key cluster"),

@@ -66,10 +66,10 @@ def test_who_asks_after_a_node_with_a_full_disk_is_told() -> None:
         told.append(disk.warnings)
 
     text = (
-        "% of the disk is free, which is below free_percent_min (5): client writes are rejected until "
-        "6.0 % is"
+        "% of the disk is free, which is below free_percent_min (5): client writes are "
+        "rejected until 6.0 % is free"
     )
-    assert told == [(), (f"4.9 {text}",), (f"5.5 {text}",), ()]
+    assert told == [(), (f"only 4.9 {text}",), (f"only 5.5 {text}",), ()]
 
 
 def test_without_a_watermark_nobody_is_refused() -> None:

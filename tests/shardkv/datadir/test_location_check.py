@@ -15,7 +15,7 @@ from shardkv.datadir import location_check, node_directory
 
 def a_file(place: Path) -> str:
     place.write_text("kept")
-    return "is a file, where a directory is needed"
+    return "is a file, but a directory is required"
 
 
 def below_a_file(place: Path) -> str:
@@ -25,7 +25,7 @@ def below_a_file(place: Path) -> str:
 
 def a_link_to_nothing(place: Path) -> str:
     place.symlink_to("nowhere")
-    return "is a link to nowhere, which is not there"
+    return "is a symbolic link to nowhere, which does not exist"
 
 
 def a_name_that_is_too_long(_: Path) -> str:
@@ -68,15 +68,15 @@ def test_a_full_disk_and_one_that_is_read_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=1000))
-    with pytest.raises(DataUnusable, match="new: 1000 bytes are free on its disk"):
+    with pytest.raises(DataUnusable, match="new: only 1000 bytes of disk space are free"):
         location_check.check(tmp_path / "new", new=True)
     location_check.check(tmp_path, new=False)  # a node gives up its ballast first
 
     monkeypatch.setattr("os.access", lambda *_, **__: False)
-    with pytest.raises(DataUnusable, match="cannot be written: it is for another user"):
+    with pytest.raises(DataUnusable, match="is not writable: permission denied"):
         location_check.check(tmp_path, new=False)
     monkeypatch.setattr("os.statvfs", lambda _: SimpleNamespace(f_flag=os.ST_RDONLY))
-    with pytest.raises(DataUnusable, match="cannot be written: its disk is mounted read-only"):
+    with pytest.raises(DataUnusable, match="is not writable: the file system is mounted read-only"):
         location_check.check(tmp_path, new=False)
 
 
@@ -87,14 +87,14 @@ def test_an_error_on_the_way_is_one_of_the_place(
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(node_directory, "replace_file", full)
-    with pytest.raises(DataUnusable, match="n1: no data can be kept there: No space left"):
+    with pytest.raises(DataUnusable, match="n1: cannot be used as a data directory: No space left"):
         node_directory.create(tmp_path / "n1", cluster=bytes(16), settings={"node": "n1"})
 
 
 def test_a_port_that_is_in_use_is_no_matter_of_the_place(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """It is an OSError as well, and `up` said that no data can be kept there, with status 4."""
+    """It is an OSError as well, and `up` said that cannot be used as a data directory, with status 4."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()

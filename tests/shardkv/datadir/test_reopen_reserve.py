@@ -66,8 +66,8 @@ def test_a_store_on_a_full_disk_reads_deletes_and_opens_again(tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("lost", "advice"),
     [
-        (["log/CURRENT"], "put back a copy of its whole directory"),
-        (["promise-a", "promise-b"], "Put both files back, or open a new store"),
+        (["log/CURRENT"], "restore its whole directory from a copy"),
+        (["promise-a", "promise-b"], "Restore both files, or open a new store"),
     ],
 )
 def test_what_is_damaged_is_told_without_advice_for_clusters(

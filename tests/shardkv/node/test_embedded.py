@@ -384,7 +384,7 @@ def test_a_node_of_a_cluster_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize("shards", [0, 1_025, 4.0, True, "4"])
 def test_shards_out_of_range_are_refused_and_nothing_is_made(tmp_path: Path, shards: Any) -> None:
     """Of 4.0, and of 1,025, a store was made that nobody could open any more."""
-    with pytest.raises(shardkv.InvalidArgument, match="shards must be 1 to 1024"):
+    with pytest.raises(shardkv.InvalidArgument, match="shards must be between 1 and 1024"):
         shardkv.open(tmp_path / "store", shards=shards)
 
     assert not (tmp_path / "store").exists()
@@ -400,7 +400,7 @@ def test_another_number_of_shards_is_refused(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store", shards=4) as kv:
         kv.put("a", "1")
 
-    with pytest.raises(shardkv.InvalidArgument, match="made with 4 shards, not 8"):
+    with pytest.raises(shardkv.InvalidArgument, match="created with 4 shards, not 8"):
         shardkv.open(tmp_path / "store", shards=8)
     with shardkv.open(tmp_path / "store") as kv:
         assert kv.get("a") == b"1"
@@ -423,7 +423,7 @@ def test_a_store_whose_log_was_deleted_is_refused(tmp_path: Path) -> None:
     for log in (path / "log").glob("*.log"):
         log.unlink()
 
-    with pytest.raises(shardkv.DataUnusable, match=r"promised|empty"):
+    with pytest.raises(shardkv.DataUnusable, match=r"promise is unknown|empty"):
         shardkv.open(path)
 
 

@@ -44,7 +44,7 @@ def test_typed_writes_have_a_ttl(tmp_path: Path) -> None:
                     )
                 assert refused.value.code == "INVALID_ARGUMENT"
             gone = kv.BatchOperation(key=b"1", delete=True, ttl_seconds=60)
-            with pytest.raises(Refused, match="ttl"):
+            with pytest.raises(Refused, match="must not have a TTL"):
                 await service.batch(kv.BatchRequest(operations=[gone]), SECONDS)
 
     asyncio.run(main())

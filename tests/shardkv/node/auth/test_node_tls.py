@@ -32,7 +32,7 @@ def test_a_node_looks_again_at_its_files_and_keeps_what_fits(
     copy(TlsFiles(first.ca, second.certificate), used)
     now += LOOK_SECONDS
     assert watched.current() is was
-    assert "the new certificates are not used: tls_key" in caplog.text
+    assert "the new certificates were not loaded: tls_key" in caplog.text
 
     copy(TlsFiles(first.ca, None, second.key), used)
     now += LOOK_SECONDS
@@ -107,7 +107,7 @@ def test_only_the_http_port_speaks_of_http_when_a_handshake_fails(
     run(says_hello_in_the_clear(node.peers.port_context()))
     assert "HTTP" not in caplog.text
     run(says_hello_in_the_clear(node.http()))
-    assert "HTTP: refused a connection: it speaks HTTP in the clear" in caplog.text
+    assert "HTTP: rejected a connection: the client sent plain HTTP" in caplog.text
 
 
 @pytest.mark.slow
@@ -256,7 +256,8 @@ def test_addresses_that_the_certificate_does_not_name_are_told(
 
     (warning,) = node.warnings(time.time())
     assert warning == (
-        "others cannot connect to peer 10.0.0.1:7401: the certificate of this node names kv-1, "
-        "10.0.0.2, and must name each of these hosts"
+        "peers and clients cannot connect to peer 10.0.0.1:7401: "
+        "this node's certificate is valid for kv-1, "
+        "10.0.0.2, but must cover each of these hosts"
     )
     assert warning in caplog.text
