@@ -1,2 +1,4 @@
-"""A whole cluster in virtual time, the faults it meets, and the judges of what it did. Begin with
-`scenario.py`."""
+"""Deterministic simulation testing: a whole cluster in virtual time, with faults and checkers.
+
+Start reading at `scenario.py`.
+"""

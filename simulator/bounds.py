@@ -1,12 +1,11 @@
-"""How much the nodes of a simulated cluster keep, in memory and on disk (B5, B7).
+"""Checkers for the memory and disk usage of simulated nodes (B5, B7).
 
-B5: every queue has a bound in bytes, and so has a node's memory, whatever its peers, its disk and
-its clients do. Each queue is held against its own bound, again and again.
-
-B7: a disk holds the live data, at most `COPIES_MAX` times over (a copy that is staged beside the
-one that it replaces, and what was let go and is not yet deleted), and logs. At rest it holds what
-is live and nothing else: every row is of a replica that is there, of its present install, of a
-copy of a shard that is alive, or of its log.
+- B5: Every queue has a byte limit, and so does a node's memory, regardless of how its peers, disk
+  and clients behave. Each queue is checked periodically against its own limit.
+- B7: Besides logs, a disk holds at most `COPIES_MAX` times the live data. The factor allows for a
+  staged generation next to the one it replaces, and for garbage that is not yet deleted. After
+  convergence, a disk holds only live data: every record belongs to an existing replica, either to
+  its log or to a live shard generation under its current install number.
 """
 
 import asyncio
@@ -26,30 +25,38 @@ from simulator.cluster import DATA, LOG, SimCluster, SimNode
 LOOK_SECONDS: Final = 0.5
 COPIES_MAX: Final = 4
 LOOKS_MAX: Final = 4
-"""A replica that catches up leaves in a moment what housekeeping sweeps in its next turns."""
+"""Consecutive samples over the disk limit that count as a violation.
+
+A replica that catches up produces garbage in a burst, which housekeeping removes over its next
+rounds.
+"""
 SMALL_BYTES: Final = 8192
-"""What a disk may hold besides: with a few rows of data, what describes them weighs more, and what
-a group held between two looks is not weighed."""
+"""Extra bytes allowed on each disk.
+
+Metadata dominates when there is little data, and data that a group held only between two samples is
+never measured.
+"""
 
 
 class ResourceBounds:
-    """Of one cluster.
+    """Periodic checker of queue sizes and disk usage in one cluster.
 
     Attributes:
-        most_queued: The most bytes that all queues of a node held at once.
+        most_queued: The peak total size of one node's queues, in bytes.
     """
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
         self.most_queued = 0
-        # The most that a group's state ever weighed, and whose replicas a node ever had: what a
-        # replica has deleted is there again when its node lost power before that was durable.
+        # The peak size of each group's state, and the groups that each node has ever hosted. Both
+        # are cumulative because deleted data reappears if a node loses power before the deletion is
+        # durable.
         self._live: dict[GroupId, int] = {}
         self._held: dict[NodeId, dict[GroupId, None]] = {}
-        self._over: dict[NodeId, int] = {}  # looks in a row that found too much on the disk
+        self._over: dict[NodeId, int] = {}  # consecutive samples over the disk limit
 
     async def watch(self) -> None:
-        """Look at every node now and then, until cancelled."""
+        """Check every running node periodically until canceled."""
         while True:
             await asyncio.sleep(LOOK_SECONDS)
             nodes = [node for node in self._cluster.nodes.values() if node.running]
@@ -90,7 +97,7 @@ class ResourceBounds:
         self.most_queued = max(self.most_queued, total)
 
     def _weigh(self, nodes: Sequence[SimNode]) -> None:
-        """How much each group's state weighs: what its heaviest replica shows."""
+        """Update each group's peak state size from its largest replica."""
         for node in nodes:
             assert node.host is not None
             for gid, replica in node.host.replicas.items():
@@ -99,7 +106,8 @@ class ResourceBounds:
     def _look_at_disk(self, node: SimNode) -> None:
         assert node.host is not None
         held = self._held.setdefault(node.name, {})
-        # A replica may have come and gone between two looks, and its rows go in slices.
+        # A replica may be created and removed between two samples, and its data is deleted
+        # incrementally.
         held.update(node.made)
         held.update(dict.fromkeys(node.host.replicas))
         live = sum(self._live.get(gid, 0) for gid in held)
@@ -115,42 +123,43 @@ class ResourceBounds:
 
 
 def _queues(replica: Replica) -> Iterator[tuple[str, int, int]]:
-    """What waits in a replica: of what, how many bytes, and how many may."""
+    """Yield a description, the size in bytes and the limit of each of a replica's queues."""
     core: Any = replica.core
     config, log, state = core.config, core.log, core._state
     leader = core._leader
     if leader is not None:
         proposed = [size for _, size in leader._uncommitted]
-        # One command alone is always taken, however large it is.
+        # A single command is always accepted, regardless of its size.
         most = config.uncommitted_bytes_max if len(proposed) > 1 else sum(proposed)
         yield "are uncommitted", leader.uncommitted_bytes, max(most, sum(proposed[:1]))
     handed_out = [size for _, size in state._unapplied]
-    last = handed_out[-1] if handed_out else 0  # the page that passed the bound
+    last = handed_out[-1] if handed_out else 0  # the page that crossed the limit
     yield "are waiting to be applied", state._unapplied_bytes, config.unapplied_bytes_max + last
-    # A leader goes on while the disks of others commit, and its own lags behind. How much that is
-    # has its bound at the door: whoever asked waits until it is applied here, and so durable.
+    # A leader continues while its followers' disks form the quorum and its own disk lags. Admission
+    # control limits that backlog, because a client waits until its command is applied, and
+    # therefore durable, on the leader.
     begin = max(log.durable, state.commit) + 1
     unsaved = log._cache[max(begin - log._cache_first, 0) :]
     sizes = [len(entry.data) for entry in unsaved if entry.kind is EntryKind.COMMAND]
     window = config.inflight_bytes_max + config.append_bytes_max
-    # Two bounds that a single entry may pass, however large it is.
+    # A single entry of any size may exceed each of the two limits.
     single = 2 * max(sizes, default=0)
     yield "are waiting for fsync", sum(sizes), config.uncommitted_bytes_max + window + single
 
 
 def _in_memory(replicas: Iterable[Replica], bytes_max: int) -> tuple[int, int]:
-    """What the logs of a node hold in memory together, and how much they may."""
+    """Return the bytes that a node's logs hold in memory, and their limit."""
     logs: list[Any] = [r.core.log for r in replicas if r.stopped_because is None]
     held, most = sum(log.cached_bytes for log in logs), bytes_max
-    for log in logs:  # nobody else has what is not durable
+    for log in logs:  # entries that are not yet durable cannot be evicted
         most += sum(map(entry_bytes, log._cache[max(log.durable + 1 - log._cache_first, 0) :]))
-    if held > most:  # give or take one entry
+    if held > most:  # allow one extra entry
         most += max((entry_bytes(entry) for log in logs for entry in log._cache), default=0)
     return held, most
 
 
 def find_orphan_keys(node: SimNode) -> list[bytes]:
-    """The first keys on a running node's disk that no replica of it needs (B7, at rest)."""
+    """Return the first few keys on a running node's disk that no replica needs (B7)."""
     return list(islice(_needless(node), 3))
 
 

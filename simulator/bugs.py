@@ -1,7 +1,7 @@
-"""Mistakes that can be planted into our own Raft, to show what comes of them: `simulate --bug`.
+"""Known bugs that `simulate --bug` injects into the project's Raft to demonstrate their effects.
 
-Each takes one safeguard away, from outside and for one run. Each has faults under which it soon
-shows, so that its name alone is enough to see it.
+Each bug disables one safeguard by monkey patching, for a single run. Each also names the faults
+that expose it quickly, so that `--bug NAME` needs no other flags.
 """
 
 import asyncio
@@ -26,20 +26,20 @@ from raft.types import (
 )
 
 Put = Callable[[object, str, Any], None]
-"""Sets an attribute of a class or module until the run is over."""
+"""A function that patches an attribute of a class or module until the run ends."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bug:
-    """A mistake, by the name that `--bug` knows."""
+    """An injectable bug, selected by name with `--bug`."""
 
     name: str
     what: str
     plant: Callable[[Put], None]
     faults: tuple[str, ...]
-    """Under which it soon shows, unless others are asked for."""
+    """The default faults, which expose the bug quickly."""
     seed: int
-    """The first that is tried; one of the next `SEEDS_MAX` shows it."""
+    """The first seed to try. One of the next `SEEDS_MAX` seeds exposes the bug."""
 
 
 def _two_votes(put: Put) -> None:
@@ -51,7 +51,7 @@ def _two_votes(put: Put) -> None:
     def careless(
         self: LogStore, gid: GroupId, hard_state: HardState | None, entries: Sequence[Entry] = ()
     ) -> "asyncio.Future[None]":
-        """The log store looks as well, and would stop the replica."""
+        """Bypass the log store's own double-vote check, which would stop the replica."""
         if hard_state is not None:
             group = self._groups[gid]
             group.hard_state = HardState(group.hard_state.term, NO_REPLICA)
@@ -118,15 +118,15 @@ BUGS: Final = (
 )
 SECONDS: Final = 5.0
 SEEDS_MAX: Final = 40
-"""A change of the simulator makes other runs of the same seeds."""
+"""Number of seeds to try, since a change to the simulator changes what each seed does."""
 TOPOLOGY: Final = "T0"
-"""One group, so that there is one thing to look at."""
+"""A single group, which keeps the visualization simple."""
 NAMES: Final = {bug.name: bug for bug in BUGS}
 
 
 @contextmanager
 def planted(name: str | None) -> Iterator[None]:
-    """With a bug in place; None: with none."""
+    """Inject the named bug for the duration of the context. Do nothing if `name` is None."""
     with ExitStack() as stack:
 
         def put(where: object, attribute: str, value: Any) -> None:

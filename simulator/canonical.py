@@ -1,7 +1,7 @@
-"""Whole states compared: what a snapshot holds is what its group's state was at its index (R13).
+"""State hashing, and the check that a snapshot equals its group's state at that index (R13).
 
-The rows of copies that a group has let go, and their change rows, are garbage, which each replica
-deletes when it likes: they are no part of a state.
+Data and change records of shard generations that a group has dropped are garbage. Each replica
+deletes them on its own schedule, so they are not part of the state.
 """
 
 from collections.abc import Iterator
@@ -25,7 +25,7 @@ PREFIX_BYTES: Final = len(prefix_of(ShardId(0), 0))  # type: ignore[arg-type]
 
 
 def state_hash(replica: Replica) -> bytes:
-    """Of the rows that a replica shows now, and its members."""
+    """Return a hash of a replica's live records and its membership."""
     store: Any = replica.store
     machine: Any = replica._machine
     return rows_hash(store.reader, _innermost(machine), store.membership)
@@ -40,13 +40,13 @@ def _innermost(machine: Any) -> Any:
 
 
 def live_rows(replica: Replica) -> Iterator[tuple[bytes, bytes]]:
-    """The rows that are part of the state that a replica shows now."""
+    """Return the records that make up a replica's current state."""
     machine: Any = replica._machine
     return _live(replica.store.reader, _innermost(machine))
 
 
 def live_bytes(replica: Replica) -> int:
-    """What the live rows take, keys and all."""
+    """Return the size of a replica's live records, including their keys."""
     store: Any = replica.store
     machine: Any = replica._machine
     own = store._prefix
@@ -57,12 +57,12 @@ def live_bytes(replica: Replica) -> int:
         if prefix.startswith(own) and (
             alive is None or prefix[skip:] in alive or prefix[skip:kind_end] not in KINDS
         ):
-            size += held - rows * skip  # the machine's keys begin after it
+            size += held - rows * skip  # exclude the store's prefix from each key
     return size
 
 
 def _alive(machine: object) -> set[bytes] | None:
-    """The prefixes of copies whose rows count; None: all count."""
+    """Return the key prefixes of live shard generations, or None if all records are live."""
     if not isinstance(machine, StoreMachine):
         return None
     return {
@@ -92,26 +92,26 @@ def rows_hash(rows: Reader, machine: object, members: Membership) -> bytes:
 
 
 class SnapshotInvariants:
-    """Watches the snapshots of one group (R13)."""
+    """Checker for the snapshots of one group (R13)."""
 
     def __init__(self, gid: GroupId, observer: Observer) -> None:
         self._gid, self._observer = gid, observer
         self._hashes: dict[Index, tuple[bytes, str]] | None = None
 
     def watch(self) -> None:
-        """Look at each state that is given out or installed, from now on."""
+        """Start checking every snapshot that is sent or installed."""
         if self._hashes is None:
             self._hashes = {}
 
     def sent(self, node: str, replica: Replica, first: SnapshotChunk) -> None:
-        """The first chunk of a snapshot leaves, in the step in which the snapshot was taken."""
-        if first.meta.last.index == replica.applied:  # else it is repeated, some time later
+        """Check a snapshot as its first chunk is sent, in the step in which it was taken."""
+        if first.meta.last.index == replica.applied:  # otherwise it is a retransmission
             self.seen(node, replica, "sent")
 
     def seen(self, node: str, replica: Replica, does: str) -> None:
-        """A replica gives out its state, or has installed it: at one index there is one state."""
+        """Check that a replica's state equals every other state seen at the same index."""
         if self._hashes is None:
-            return  # nobody looks
+            return  # checking is disabled
         here, index = state_hash(replica), replica.applied
         known, other = self._hashes.setdefault(index, (here, node))
         if known != here:

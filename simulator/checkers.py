@@ -1,31 +1,34 @@
-"""The invariants of Raft, watched while a group runs, by a global observer that sees all.
+"""Raft invariant checkers, which observe every replica of a group while it runs.
 
-`RaftInvariants` follows one group on all its nodes. It stands at the seams of the production code:
-what each drive has made durable, what each replica says, applies and decides. A broken invariant
-fails the run at once (the loop reports it), with its number:
+`RaftInvariants` follows one group across all of its nodes. It hooks into the interfaces of the
+production code to see what each drive has made durable and what each replica sends, applies and
+decides. A violation fails the run immediately, through the event loop, and names the invariant:
 
-- R1  at most one leader a term, across crashes; a node does not win a term twice.
-- R2  a durable vote never changes within its term.  R12 a durable term never falls.
-- R3  entries with equal index and term are equal, and so is what is before them.
-- R4  a leader never cuts or replaces its own log.
-- R5  a new leader has every entry that was committed in an earlier term.
-- R6  every node applies the same entry at an index, in order, once a life.
-- R7  start <= applied <= commit <= last; commit and applied never fall in a life of a replica, the
-      durable start and the durable applied index never fall at all, and a log is never cut past
-      what is durably applied.
-- R8  an entry that was committed never leaves a durable log, but into a snapshot.
-- R9  what a message promises is durable when it is sent: log, vote, term, and the promise that
-      names term and vote beside the log.
-- R10 a leader commits only an entry of its own term that a majority holds durably.
-- R11 two memberships that follow each other have quorums that meet; one change at a time, and only
-      after a commit of the leader's own term.
-- R16 a transfer ends within an election's time.
-- R17 a message carries the term its sender had, and only a term's leader appends in it.
-- R18 what a replica starts from is what it had made durable.
-- B3  what is under way to a follower stays within its window.
-- L11 nobody is sent one snapshot again and again.  H1  no replica stops but by a fault.
+- R1: A term has at most one leader, across crashes. A node does not win the same term twice.
+- R2: A durable vote never changes within its term.
+- R3: Entries with the same index and term are identical, and so are all preceding entries.
+- R4: A leader never truncates or overwrites its own log.
+- R5: A new leader has every entry that was committed in an earlier term.
+- R6: Every node applies the same entry at a given index, in order, once per incarnation.
+- R7: start <= applied <= commit <= last. The commit and applied indexes never decrease within an
+  incarnation. The durable log start and the durable applied index never decrease at all. A log is
+  never compacted past the durable applied index.
+- R8: A committed entry is removed from a durable log only when a snapshot covers it.
+- R9: The state that a message depends on is durable before the message is sent: the log, the vote,
+  the term, and the promise file, which duplicates the term and vote outside the log.
+- R10: A leader commits only an entry of its own term that is durable on a majority.
+- R11: The quorums of consecutive memberships intersect. A leader makes one membership change at a
+  time, and only after committing an entry in its own term.
+- R12: A durable term never decreases.
+- R16: A leadership transfer completes or is aborted within an election timeout.
+- R17: A message carries a term that its sender has reached, and only the leader of a term sends
+  appends in that term.
+- R18: A replica restarts with the state that it had made durable.
+- B3: The data in flight to a follower stays within its flow control window.
+- L11: No follower is sent the same snapshot repeatedly.
+- H1: A replica stops only because of an injected fault.
 
-Each check costs O(1) or O(what is new), so that it can be on in every simulated run.
+Each check is O(1) or linear in the new data, so all of them can run in every simulation.
 """
 
 import asyncio
@@ -107,86 +110,93 @@ NO_TAIL: Final = Tail(ZERO, b"")
 
 @dataclass(slots=True)
 class _Durable:
-    """What one node's drive holds for sure, decoded batch by batch."""
+    """The durable state of one replica, decoded from the batches that its drive has synced."""
 
     hard_state: HardState = NO_STATE
     start: Start = NO_START
     tail: Tail = NO_TAIL
-    vow: HardState = NO_STATE  # of the promise
-    vow_of: ReplicaId = NO_REPLICA  # which replica made it
-    applied: Index = NO_INDEX  # of the state machine's rows
+    vow: HardState = NO_STATE  # from the promise file
+    vow_of: ReplicaId = NO_REPLICA  # the replica that `vow` belongs to
+    applied: Index = NO_INDEX  # the state machine's durable applied index
     incarnation: int = 0
     entries: dict[int, tuple[Term, bytes]] = field(default_factory=dict)  # term and chain value
-    cut_by: int = 0  # how many entries the last batch made the log shorter
-    replica: ReplicaId = NO_REPLICA  # which replica of the group this node holds
+    cut_by: int = 0  # entries that the last batch truncated
+    replica: ReplicaId = NO_REPLICA  # the ID of this node's replica of the group
 
     @property
     def exists(self) -> bool:
         return self.replica != NO_REPLICA
 
     def term_at(self, index: int) -> Term | None:
-        """The term at `index`, None for what lies before the start or past the end."""
+        """Return the term at `index`, or None if `index` is outside the log."""
         if index == self.start.meta.last.index:
             return self.start.meta.last.term
         held = self.entries.get(index)
         return held[0] if held is not None else None
 
     def terms_from(self, lo: int, hi: int) -> list[Term]:
-        """The terms of the entries in [lo, hi], those that are there."""
+        """Return the terms of the entries in [lo, hi] that the log holds."""
         found = map(self.entries.get, range(lo, hi + 1))
         return [held[0] for held in found if held is not None]
 
 
 @dataclass(slots=True)
 class _Incarnation:
-    """One replica between its start and its end."""
+    """One incarnation of a replica, from its start until it stops."""
 
     replica: Replica
-    state: State  # of its core: what is looked at each time, without asking the core for each fact
+    state: State  # the core's state, read directly on every check
     applied: Index
     commit: Index
-    led: Term = NO_TERM  # the term it led when last looked at, 0 if it did not
-    last: EntryId = ZERO  # of its log, while it leads
-    start: Index = NO_INDEX  # where its log began when last looked at
-    members_at: Index = NO_INDEX  # where the membership in force stood when last looked at
-    transfer: tuple[ReplicaId, float] | None = None  # to whom, and since when
-    born_in: Term = NO_TERM  # the term it started in
-    members_last: Index = NO_INDEX  # where the last membership of its log stood
+    led: Term = NO_TERM  # the term it led at the last check, or 0
+    last: EntryId = ZERO  # its last log entry, tracked while it leads
+    start: Index = NO_INDEX  # its log start at the last check
+    members_at: Index = NO_INDEX  # index of the active membership at the last check
+    transfer: tuple[ReplicaId, float] | None = None  # target and start time
+    born_in: Term = NO_TERM  # its term at startup
+    members_last: Index = NO_INDEX  # index of the last membership in its log
 
 
 class RaftInvariants:
-    """Watches one group on every node that has a replica of it.
+    """Checker for the Raft invariants of one group, across all of its replicas.
 
     Args:
-        gid: The group; what others say and store is passed by.
-        observer: Told what is seen; None: one of its own.
+        gid: The group to check. Messages and writes of other groups are ignored.
+        observer: Receives events and violations. If None, a new one is created.
     """
 
     def __init__(self, gid: GroupId, observer: Observer | None = None) -> None:
         self.gid = gid
         self.observer = observer or Observer()
         self.leaders: dict[Term, str] = {}
-        self.checks = 0  # how often a turn was looked at: a run that checked nothing proves nothing
+        self.checks = 0  # iterations checked, to detect a run that checked nothing
         self._durable: dict[str, _Durable] = {}
         self._lives: dict[str, _Incarnation] = {}
         self.probes = RaftProbes(self.observer)
-        self.messages = 0  # said so far, but for snapshots
+        self.messages = 0  # messages sent so far, excluding snapshots
         self.healed = False
-        """Whether faults are over: from then on a snapshot is sent to somebody only so often."""
+        """Whether fault injection has stopped, after which snapshot resends are limited (L11)."""
         self.snapshots = SnapshotInvariants(gid, self.observer)
         self._streams: dict[tuple[ReplicaId, Index], dict[int, None]] = {}
         self._reborn_at = NO_INDEX
-        """Where the first membership stands of a group that was recovered."""
+        """The index of the first membership entry of a recovered group."""
         self.superseded = False
-        """Whether it lost its majority for good: its replicas stop where they are found."""
-        self._left: dict[str, Membership] = {}  # what replicas that are down last took to be so
+        """Whether the group has permanently lost its quorum, so its replicas are expected to
+        stop.
+        """
+        self._left: dict[str, Membership] = {}  # last membership of each replica that is down
         self._nodes: dict[ReplicaId, str] = {}
         self.lost: dict[ReplicaId, _Durable] = {}
-        """Replicas whose node's disk is gone, and what was on it: what they have acknowledged may
-        still be on its way."""
-        self._entries: dict[tuple[int, Term], tuple[Term, Content]] = {}  # with the term before it
+        """The last durable state of replicas whose disk was lost.
+
+        Their acknowledgments may still be in flight.
+        """
+        # includes the term of the preceding entry
+        self._entries: dict[tuple[int, Term], tuple[Term, Content]] = {}
         self._proven: dict[Index, tuple[bytes, tuple[Term, bytes], tuple[Term, bytes]]] = {}
-        """By index the bytes stored last, what they follow, and the term and chain value found."""
+        """Cache by index: the last bytes stored, their predecessor, and their term and chain
+        value.
+        """
         self._canonical: list[tuple[Term, Content]] = [(Term(0), (EntryKind.EMPTY, b""))]
         self._committed_in: list[Term] = [Term(0)]  # the term in which canonical[i] was first seen
         self._kinds = {group_key(kind, gid): kind for kind in (REPLICA, HARD_STATE, START, TAIL)}
@@ -200,11 +210,15 @@ class RaftInvariants:
         return self.observer.broken
 
     def reborn(self, log: Log) -> "tuple[RaftInvariants, Index]":
-        """The group lost its majority, and goes on from a survivor with this log, as another group
-        under its gid (`ctl recover`).
+        """Start checking a group that `ctl recover` re-creates, under the same gid, from a
+        survivor.
+
+        Args:
+            log: The survivor's log.
 
         Returns:
-            Who watches that one, and up to where the survivor's log is what was committed.
+            The checker for the re-created group, and the index up to which the survivor's log
+            matches the committed entries.
         """
         at = min(log.last.index, len(self._canonical) - 1)
         while at > log.start.last.index and log.term(Index(at)) != self._canonical[at][0]:
@@ -219,51 +233,52 @@ class RaftInvariants:
         return after, Index(at)
 
     def memberships(self) -> list[Membership]:
-        """What its replicas take the membership to be, those that are down at their end. Any of
-        these may be the newest, and any may be cut away again."""
+        """Return the membership of every replica, using the last known one for stopped replicas.
+
+        Any of them may be the newest, and any of them may still be truncated away.
+        """
         running = [life.replica.core.membership for life in self._lives.values()]
         return running + list(self._left.values())
 
     @property
     def applied_anywhere(self) -> Index:
-        """The highest index that any replica ever applied."""
+        """The highest index that any replica has ever applied."""
         return Index(len(self._canonical) - 1)
 
     def term_of(self, index: Index) -> Term:
-        """The term of a committed entry."""
+        """Return the term of a committed entry."""
         return self._canonical[index][0] if index < len(self._canonical) else NO_TERM
 
     def finish(self) -> None:
-        """At the end of a run: raise what was broken, if the run has not failed of it already.
+        """Raise the first recorded violation at the end of a run, if there is one.
 
         Raises:
-            InvariantBroken: the first one.
+            InvariantBroken: An invariant was violated.
         """
         self.observer.finish()
 
     def _broke(self, invariant: str, text: str) -> None:
         self.observer.broke(invariant, f"group {self.gid}: {text}")
 
-    # The seams
+    # Hooks into the production code
 
     def watch_drive(self, node: str, drive: SimDrive, *, log: str, data: str) -> None:
-        """Follow what becomes durable on a node's drive: in its log map, its data map and its
-        slots, which are those of the promise."""
+        """Track what becomes durable on a node's drive: its log, its data and its promise slots."""
         watch_drive({self.gid: self}, node, drive, log=log, data=data)
 
     def drive_is_watched(self, node: str) -> None:
         self._durable[node] = _Durable()
 
     def courier(self, name: str, inner: Sender) -> Sender:
-        """Stand between a node's replicas and its courier."""
+        """Wrap a node's sender to check every outgoing message."""
         return _WatchedSender(self, name, inner)
 
     def machine(self, name: str, inner: StateMachine) -> StateMachine:
-        """Stand between a replica and its state machine."""
+        """Wrap a replica's state machine to check every applied entry."""
         return _WatchedMachine(inner, partial(self._applied, name), partial(self._installed, name))
 
     def started(self, name: str, replica: Replica) -> None:
-        """A replica was loaded and takes part from now on (R18)."""
+        """Register a replica that has just been loaded, and check its initial state (R18)."""
         durable, core = self._durable[name], replica.core
         self._left.pop(name, None)
         self._lives[name] = _Incarnation(replica, core._state, core.applied, core.commit)
@@ -302,7 +317,7 @@ class RaftInvariants:
                 )
 
     def stopped(self, name: str) -> None:
-        """A replica is gone until its node starts again."""
+        """Record that a replica is down until its node restarts."""
         if self._picture is not None:
             self._picture.stopped(self.observer.now(), name)
         self._ended(name)
@@ -314,14 +329,19 @@ class RaftInvariants:
             self.probes.ended(name)
 
     def went_on(self, name: str) -> None:
-        """A node stood still: what was to end meanwhile ends in its next turns."""
+        """Restart the transfer clock after a pause, since overdue timers fire only now."""
         life = self._lives.get(name)
         if life is not None:
             life.transfer = None
 
     def data_lost(self, name: str, left: Mapping[bytes, bytes]) -> None:
-        """A fault took from a node's disk what its state machines had made durable; `left` are the
-        rows that remain. Its log may make up for it; it must not start from less than that needs.
+        """Record that a fault destroyed durable state machine data on a node's disk.
+
+        The replica may rebuild the state from its log, but must not start if the log no longer
+        covers the loss.
+
+        Args:
+            left: The records that remain.
         """
         raw = left.get(self._progress_key)
         if raw is None:
@@ -330,12 +350,14 @@ class RaftInvariants:
         try:
             progress = decode_progress(self.gid, self._progress_key, raw)
         except DataUnusable:
-            return  # nobody will believe it
+            return  # the replica will reject the record too
         self._durable[name].applied = progress.applied.index
 
     def disk_lost(self, name: str) -> None:
-        """A node's disk is gone, and its replica with it: no membership that counts it does so
-        rightly any more."""
+        """Record that a node's disk, and the replica on it, are permanently lost.
+
+        Memberships that still include the replica can no longer rely on it.
+        """
         replica = self._durable[name].replica
         if replica != NO_REPLICA:
             self.lost[replica] = self._durable[name]
@@ -343,11 +365,11 @@ class RaftInvariants:
         self._left.pop(name, None)
 
     def dropped(self, name: str) -> None:
-        """A replica is deleted: its group has let it go."""
+        """Record that a replica was deleted after its removal from the group."""
         self._ended(name)
         self._left.pop(name, None)
 
-    # What becomes durable
+    # Durable writes
 
     def log_durable(self, node: str, batch: Sequence[Write]) -> None:
         durable = self._durable[node]
@@ -388,7 +410,7 @@ class RaftInvariants:
                     self.observer.probe("snapshot installed over a conflicting log")
                 durable.start = start
         replaced = durable.terms_from(entries[0][0], ended) if entries else []
-        for index, value in entries:  # after the start and the end that they lie between
+        for index, value in entries:  # after the log start and tail have been updated
             self._entry_durable(node, durable, index, value)
         if replaced and durable.term_at(entries[0][0]) not in (None, replaced[0]):
             self.probes.overwritten(replaced)
@@ -410,11 +432,11 @@ class RaftInvariants:
                 durable.incarnation = progress.incarnation
 
     def promise_durable(self, node: str, vow: ReplicaPromise) -> None:
-        """A promise names this group's replica on a node."""
+        """Check this group's record in a promise file that has become durable."""
         durable = self._durable[node]
         if vow.replica == durable.vow_of and vow.hard_state == durable.vow:
-            return  # named again
-        if vow.replica > durable.vow_of:  # a later replica of the group on this node
+            return  # unchanged
+        if vow.replica > durable.vow_of:  # a newer replica of the group on this node
             durable.vow_of, durable.vow = vow.replica, NO_STATE
         if not (vow.hard_state.term >= durable.vow.term):
             self._broke(
@@ -449,7 +471,7 @@ class RaftInvariants:
                 return
             proven = self._proven.get(index)
             if proven is not None and proven[0] == value and proven[1] == previous:
-                held = proven[2]  # the very bytes that another node has stored there
+                held = proven[2]  # identical to the bytes that another node stored
             else:
                 held = self._prove(node, index, value, previous)
                 self._proven[index] = (value, previous, held)
@@ -464,8 +486,11 @@ class RaftInvariants:
     def _prove(
         self, node: str, index: Index, value: bytes, previous: tuple[Term, bytes]
     ) -> tuple[Term, bytes]:
-        """Look at the bytes of an entry, as a start would: they fit what is before them, and are
-        what every node has there in that term. Returns its term and chain value."""
+        """Decode an entry as startup would, and return its term and chain value.
+
+        The entry must chain to its predecessor and equal every other node's entry with the same
+        index and term.
+        """
         entry, chain = decode_entry(self.gid, index, value, previous[1])
         content = (previous[0], (entry.kind, entry.data))
         known = self._entries.setdefault((index, entry.term), content)
@@ -477,10 +502,10 @@ class RaftInvariants:
             )
         return entry.term, chain
 
-    # What is said
+    # Outgoing messages
 
     def said(self, node: str, parcel: Envelope) -> None:
-        """A message leaves a replica: what it promises must be durable (R9), its term its own."""
+        """Check an outgoing message for durability (R9) and for a valid term (R17)."""
         message = parcel.content
         kind = type(message)
         if self._picture is not None and parcel.gid == self.gid:
@@ -501,7 +526,7 @@ class RaftInvariants:
         self.messages += 1
         life = self._lives.get(node)
         if life is None:
-            return  # during the start
+            return  # the replica is still starting
         durable, state = self._durable[node], life.state
         term, now = message.term, state.term
         if not (isinstance(message, (RequestVote, VoteReply)) and message.pre):
@@ -535,8 +560,12 @@ class RaftInvariants:
             self._check_promise(node, durable, message)
 
     def _check_claim(self, node: str, durable: _Durable, last: Index) -> None:
-        """Made before a cut of the same turn it may leave after it: the leader believes it only
-        where it says less than what was acknowledged, and that is never cut."""
+        """Check the last index in a heartbeat reply against the durable log (R9).
+
+        A reply that was built before a truncation in the same iteration may be sent after it. This
+        is safe because the leader acts on the index only if it is below the acknowledged one, and
+        acknowledged entries are never truncated.
+        """
         held = max(durable.tail.last.index, durable.start.meta.last.index)
         if last > held + durable.cut_by:
             self._broke(
@@ -545,7 +574,11 @@ class RaftInvariants:
             )
 
     def _in_window(self, life: _Incarnation, progress: Progress) -> bool:
-        """Below the bound one message more is sent: a whole one, or a single entry of any size."""
+        """Return whether the data in flight to a follower fits its window.
+
+        While below the limit, the leader may send one more message, which is either a full message
+        or a single entry of any size.
+        """
         config, flights = life.replica.core.config, progress.flights
         last = max(config.append_bytes_max, flights[-1].size if flights else 0)
         return (
@@ -554,7 +587,7 @@ class RaftInvariants:
         )
 
     def _stream_begins(self, node: str, chunk: SnapshotChunk) -> None:
-        """L11: a follower does not get one snapshot again and again."""
+        """Check that a follower is not sent the same snapshot too many times (L11)."""
         key = (chunk.target, chunk.meta.last.index)
         streams = self._streams.setdefault(key, {})
         streams[chunk.stream] = None
@@ -570,7 +603,8 @@ class RaftInvariants:
             case RequestVote(pre=False):
                 self.probes.campaigns(message, self.leaders)
                 voted = HardState(message.term, message.source)
-                # A newer term may have come since; its own vote was durable before it (R2).
+                # The term may have advanced since. If so, the self-vote was durable before that
+                # (R2).
                 if not (
                     (durable.hard_state == voted or durable.hard_state.term > message.term)
                     and (durable.vow == voted or durable.vow.term > message.term)
@@ -587,7 +621,7 @@ class RaftInvariants:
                 self.probes.refuses(message, life.born_in, durable.hard_state)
             case VoteReply(pre=False, granted=True):
                 voted = HardState(message.term, message.target)
-                # A newer term may have come since; the vote in this one was durable then (R2).
+                # The term may have advanced since. If so, this vote was durable before that (R2).
                 if not (durable.hard_state == voted or durable.hard_state.term > message.term):
                     self._broke(
                         "R9",
@@ -596,14 +630,15 @@ class RaftInvariants:
                     )
 
     def _check_acknowledgement(self, node: str, durable: _Durable, message: AppendReply) -> None:
-        """Everything up to its `match` is durable, and is what the leader has.
+        """Check that the log up to `match` is durable and matches the leader's.
 
-        What the leader has there is known by the term at `match` (R3), while it leads.
+        By R3, it is enough to compare the terms at `match`, as long as the leader is still in that
+        term.
         """
         match = message.match
         start = durable.start.meta.last
         if match <= start.index:
-            return  # within a durable snapshot, so committed
+            return  # covered by a durable snapshot, and therefore committed
         term = durable.term_at(match)
         replaced = durable.hard_state.term > message.term
         if not (term is not None or replaced):
@@ -625,10 +660,10 @@ class RaftInvariants:
                 f"entry on leader {leader} has term {log.term(match)}",
             )
 
-    # What is decided
+    # Elections and commits
 
     def turned(self, node: str) -> None:
-        """A turn of the node's host has ended: look at what its replica has become."""
+        """Check a replica's state at the end of an iteration of its node's host."""
         life = self._lives.get(node)
         if life is None:
             return
@@ -658,7 +693,7 @@ class RaftInvariants:
             life.start = start
             if any(p.match < start for p in life.replica.core.progress.values()):
                 self.observer.probe("log cut while a peer lagged")
-        # A snapshot that is being installed has restarted the log in memory, not yet the state.
+        # During a snapshot install, the in-memory log is reset before the state is.
         installing = log.durable < start
         if not (start <= commit and applied <= commit <= last and (start <= applied or installing)):
             self._broke(
@@ -716,8 +751,11 @@ class RaftInvariants:
             self._look_at_transfer(node, life, target)
 
     def _look_at_members(self, node: str, life: _Incarnation) -> None:
-        """R11. The commit index is looked at after the append: a change that was appended before
-        an entry of this term was committed shows as long as that is so."""
+        """Check membership changes (R11).
+
+        The commit index is read after the append, so a premature change is detected only while the
+        leader still has no committed entry in its term.
+        """
         core = life.replica.core
         log = core.log
         at, life.members_at = log.membership_index, log.membership_index
@@ -729,7 +767,7 @@ class RaftInvariants:
                 f"{node} proposed a membership change at index {at} in term {core.term}, but "
                 f"has committed only up to {log.id_at(core.commit)}",
             )
-        # A leader of a group that was restarted does not know yet what had been committed.
+        # After the whole group restarts, the leader does not yet know what was committed.
         committed = max(core.commit, len(self._canonical) - 1)
         open_ = [index for index, _ in log.memberships if index > committed]
         if not (len(open_) <= 1):
@@ -738,7 +776,7 @@ class RaftInvariants:
             )
         for (_, before), (index, after) in pairwise(log.memberships):
             if index == self._reborn_at:
-                continue  # that is what a recovery does
+                continue  # recovery replaces the membership on purpose
             if not (not before.voters or quorums_meet(before, after)):
                 self._broke(
                     "R11",
@@ -754,7 +792,7 @@ class RaftInvariants:
             life.transfer = (target, self._loop.time())
         else:
             lasted = self._loop.time() - life.transfer[1]
-            # It is given up when the leader's next timer rings.
+            # The leader aborts the transfer on its next timer.
             longest = core.config.election_seconds_max + core.config.heartbeat_seconds
             if not (lasted <= longest):
                 self._broke(
@@ -762,7 +800,10 @@ class RaftInvariants:
                 )
 
     def _look_at_victory(self, node: str, life: _Incarnation) -> None:
-        """R5: by R3 it is enough that the last entry committed in an earlier term is there."""
+        """Check leader completeness (R5).
+
+        By R3, it is enough that the leader has the last entry committed in an earlier term.
+        """
         core = life.replica.core
         last = bisect_left(self._committed_in, core.term) - 1
         if last <= core.log.start.last.index:
@@ -776,9 +817,10 @@ class RaftInvariants:
             )
 
     def _look_at_commit(self, node: str, life: _Incarnation, leads: bool, proposed: bool) -> None:
-        """
+        """Check newly committed entries (R6, R10).
+
         Args:
-            proposed: Whether a membership came into the log in this turn.
+            proposed: Whether a membership entry was appended in this iteration.
         """
         log, term, commit = life.state.log, life.state.term, life.state.commit
         lo = Index(max(life.commit, log.start.last.index) + 1)
@@ -789,7 +831,8 @@ class RaftInvariants:
                 self._broke("R10", f"{node} leads term {term} but committed {log.id_at(commit)}")
             memberships = [log.membership]
             if proposed and log.membership_index > commit:
-                # In this turn, after the commit was counted by the one before.
+                # The membership was appended in this iteration, after the commit was counted under
+                # the previous one.
                 memberships.append(log.membership_at(Index(log.membership_index - 1)))
             holds = partial(self._holds, commit, term)
             agreed = max(VoterConfig.of(one).committed(holds) for one in memberships)
@@ -799,7 +842,7 @@ class RaftInvariants:
                 )
         canonical = self._canonical
         known = len(canonical)
-        # All that is new, and the last of what is known: by R3 that covers what is before it.
+        # Compare all new entries and the last known one. By R3, that covers the earlier entries.
         for index, entry_term, kind, data in _entries(
             log, Index(max(lo, min(known - 1, commit))), commit
         ):
@@ -816,17 +859,17 @@ class RaftInvariants:
                 self._committed_in.append(term)
 
     def _holds(self, index: Index, term: Term, replica: ReplicaId) -> int:
-        """`index` if the replica holds the entry (index, term) durably, otherwise 0."""
+        """Return `index` if entry (index, term) is durable on the replica, and 0 otherwise."""
         node = self._nodes.get(replica)
         if node is None:
-            return NO_INDEX  # not made yet
+            return NO_INDEX  # not created yet
         durable = self.lost.get(replica, self._durable[node])
         if durable.replica != replica:
-            return NO_INDEX  # gone
+            return NO_INDEX  # deleted
         held = durable.term_at(index) == term or index < durable.start.meta.last.index
         return index if held else 0
 
-    # What is applied
+    # Applied entries
 
     def _installed(self, node: str) -> None:
         self.probes.installed()
@@ -853,9 +896,11 @@ class RaftInvariants:
 def watch_drive(
     watchers: Mapping[GroupId, RaftInvariants], node: str, drive: SimDrive, *, log: str, data: str
 ) -> None:
-    """Show each watcher what becomes durable on a node's drive of its group, and only that: most
-    batches are of one group."""
-    by_key = {_GROUP_OF_KEY.pack(gid): gid for gid in watchers}  # who watches it may change
+    """Route each durable batch on a node's drive to the checkers of the groups that it touches.
+
+    Most batches touch only one group.
+    """
+    by_key = {_GROUP_OF_KEY.pack(gid): gid for gid in watchers}  # a checker may be replaced later
 
     def watch(name: str, batch: Sequence[Write]) -> None:
         if name not in (log, data):
@@ -882,7 +927,7 @@ def watch_drive(
 
 
 class _WatchedSender:
-    """A courier that shows what passes."""
+    """A sender that passes every message to the checker."""
 
     def __init__(self, invariants: RaftInvariants, name: str, inner: Sender) -> None:
         self._invariants, self._name, self._inner = invariants, name, inner
@@ -900,10 +945,12 @@ class _WatchedSender:
 
 
 class NodeSender:
-    """The courier of a node with many groups. Only those whose turn it was are looked at.
+    """The checking sender of a node with many groups.
+
+    A flush checks only the groups that have run since the previous flush.
 
     Args:
-        touched: Groups that have had a turn since the last flush; emptied here.
+        touched: The groups that have run since the last flush. `flush` clears it.
     """
 
     def __init__(
@@ -930,7 +977,7 @@ class NodeSender:
 
 
 class _WatchedMachine:
-    """A state machine that shows what it is given."""
+    """A state machine wrapper that passes applied entries and snapshots to the checker."""
 
     def __init__(
         self, inner: StateMachine, watch: "partial[None]", installed: "partial[None]"
@@ -959,14 +1006,14 @@ class _WatchedMachine:
 
 
 _tail = lru_cache(maxsize=64)(decode_tail)
-"""Most replicas of a group store the same bytes, one after the other."""
+"""Cached, because most replicas of a group store the same bytes in quick succession."""
 STREAMS_MAX: Final = 3
 PAGE_BYTES: Final = 2**62
-_GROUP_OF_KEY: Final = Struct(">Q")  # after a key's first byte, in both databases
+_GROUP_OF_KEY: Final = Struct(">Q")  # follows the first byte of a key, in both databases
 
 
 def _node_of(life: _Incarnation, replica: ReplicaId) -> str:
-    """Where a member is to be that has stored nothing yet."""
+    """Return the node of a member that has not stored anything yet."""
     members = life.replica.core.membership
     everyone = (*members.voters, *members.outgoing, *members.learners)
     found = [str(member.node) for member in everyone if member.id == replica]
@@ -974,14 +1021,14 @@ def _node_of(life: _Incarnation, replica: ReplicaId) -> str:
 
 
 def _entries(log: Log, lo: Index, hi: Index) -> Sequence[Entry]:
-    """The entries of `[lo, hi]` in a replica's log, those that are there."""
+    """Return the entries in `[lo, hi]`, or nothing if `lo` has been compacted."""
     if lo > hi or lo <= log.start.last.index:
         return ()
     return log.slice(lo, Index(hi + 1), PAGE_BYTES)
 
 
 def quorums_meet(before: Membership, after: Membership) -> bool:
-    """Whether every quorum of the one shares a replica with every quorum of the other (R11)."""
+    """Return whether every quorum of `before` intersects every quorum of `after` (R11)."""
     return _electorates_meet(VoterConfig.of(before), VoterConfig.of(after))
 
 
@@ -991,14 +1038,14 @@ def _electorates_meet(one: VoterConfig, other: VoterConfig) -> bool:
         return True
     halves = (one.voters, one.outgoing, other.voters, other.outgoing)
     everybody = {voter for voters in halves for voter in voters}
-    # Those that belong to the same halves are alike: it matters how many of them are chosen.
+    # Voters that belong to the same voter sets are interchangeable, so only their count matters.
     kinds = Counter(tuple(voter in voters for voters in halves) for voter in everybody)
     for counts in product(*(range(count + 1) for count in kinds.values())):
         chosen = [
             sum(count for kind, count in zip(kinds, counts, strict=True) if kind[half])
             for half in range(4)
         ]
-        # The one has a quorum among them, and the other among the rest.
+        # The chosen voters form a quorum of `one`, and the rest form a quorum of `other`.
         if all(2 * chosen[half] > len(halves[half]) for half in (0, 1) if halves[half]) and all(
             2 * (len(halves[half]) - chosen[half]) > len(halves[half])
             for half in (2, 3)

@@ -1,8 +1,8 @@
-"""The simulator's command line: `python -m simulator` and `python -m labs simulate`.
+"""Command line of the simulator: `python -m simulator` and `python -m labs simulate`.
 
-A failure prints its seed, the commit, the broken invariant with the values that broke it, the last
-events and the command that plays it again; then it is shrunk to fewer kinds of fault, fewer clients
-and less time, for as long as the same invariant breaks.
+A failed run prints its seed, the commit, the violated invariant with the offending values, the last
+events and a replay command. The failure is then shrunk to fewer fault types, fewer clients and less
+time, for as long as it violates the same invariant.
 """
 
 import argparse
@@ -40,16 +40,16 @@ from simulator.topology import GROUPS_MAX, NODES_MAX, WEIGHTS
 
 ROOT: Final = Path(__file__).parents[1]
 PROBED_SEEDS_MIN: Final = 400
-"""A campaign of so many runs must visit every required probe."""
+"""A campaign with at least this many runs must hit every required probe."""
 OFTEN_SEEDS_MIN: Final = 60
-"""A campaign of so many runs must visit those that are often visited."""
+"""A campaign with at least this many runs must hit every probe in `OFTEN_PROBES`."""
 NAMED_SEEDS_MIN: Final = 25
-"""A campaign of so many runs of one of the `NAMED_FAULTS` must visit that one's."""
+"""A campaign with at least this many runs of a fault in `NAMED_FAULTS` must hit its probes."""
 AGAIN_EVERY: Final = 20
-"""Of a campaign every so many-th seed is played twice, and must tell the same story (H2)."""
+"""A campaign runs every seed divisible by this twice, to check determinism (H2)."""
 SHRINK_SECONDS: Final = 60.0
 TELL_SECONDS: Final = 20.0
-"""Between two lines on standard error that say how far a campaign is."""
+"""Seconds between a campaign's progress lines on standard error."""
 NODES_USUAL: Final = 6
 KINDS: Final = (*FAULTS, *RARE_FAULTS, *COSTLY_FAULTS, *TIMED_FAULTS, *NAMED_FAULTS)
 JOBS_MAX: Final = 1000
@@ -60,23 +60,23 @@ SEED_SPACE: Final = 2**32
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One run, in a form that travels between processes."""
+    """The result of one run, in a form that can be passed between processes."""
 
     seed: int | str
     config: ScenarioConfig
-    """Of a campaign with a corpus not each run has the same, nor each a seed of its own."""
+    """With a corpus, runs can have different configurations and can share a seed."""
     outcome: Outcome | None
     failure: str
-    """Empty if it was right."""
+    """The failure message, or empty if the run passed."""
     invariant: str
     last: tuple[str, ...]
     cpu_seconds: float
     page: str = ""
-    """Where a failure is drawn."""
+    """The path of the failure's visualization."""
 
 
 def add_arguments(verb: argparse.ArgumentParser) -> None:
-    """The flags of the verb."""
+    """Add the flags of the `simulate` command."""
     usual = ScenarioConfig()
     verb.add_argument("--seed", help="run a single seed (default: 1)")
     verb.add_argument(
@@ -228,8 +228,8 @@ def _faults(text: str) -> tuple[str, ...]:
 
 
 def simulate(arguments: argparse.Namespace) -> int:
-    """Returns 0 if every run was right, and every required probe was visited."""
-    logging.getLogger().addHandler(logging.NullHandler())  # what faults make the parts say
+    """Run the command. Return 0 if every run passed and every required probe was hit."""
+    logging.getLogger().addHandler(logging.NullHandler())  # silence the logs that faults cause
     try:
         config = _config(arguments)
     except ValueError as error:
@@ -249,7 +249,7 @@ def simulate(arguments: argparse.Namespace) -> int:
     if arguments.corpus is None and arguments.seeds is None and not arguments.fresh:
         try:
             return _one(_seed(arguments, config), config, arguments)
-        except OSError as error:  # of --trace and its like: what a run raises is `Played`
+        except OSError as error:  # from --trace and similar flags; a failed run raises `Played`
             sys.stderr.write(f"labs simulate: {error}\n")
             return 2
     given = [
@@ -268,7 +268,7 @@ def simulate(arguments: argparse.Namespace) -> int:
 
 def _config(arguments: argparse.Namespace) -> ScenarioConfig:
     usual = ScenarioConfig()
-    if arguments.bug is not None:  # what was not asked for is such that it shows
+    if arguments.bug is not None:  # choose defaults that expose the bug
         whole = arguments.nodes is None and arguments.groups is None
         usual = replace(
             usual, seconds=SECONDS, topology=TOPOLOGY if whole else None,
@@ -299,14 +299,14 @@ def _seed(arguments: argparse.Namespace, config: ScenarioConfig) -> int | str:
 
 
 def showing(config: ScenarioConfig, bug: Bug) -> int:
-    """The first seed whose run fails of a planted bug; if none does, the first of all."""
+    """Return the first seed that exposes an injected bug, or `bug.seed` if none does."""
     tried = range(bug.seed, bug.seed + SEEDS_MAX)
     failed = (seed for seed in tried if run_seed(seed, config, draws=False).outcome is None)
     return next(failed, bug.seed)
 
 
 def commit() -> str:
-    """The commit that is checked out; `unknown` outside a checkout."""
+    """Return the current commit, or `unknown` outside a checkout."""
     try:
         asked = subprocess.run(
             ["git", "rev-parse", "--short=12", "HEAD"],  # noqa: S607 - whichever is first
@@ -317,7 +317,7 @@ def commit() -> str:
     return asked.stdout.strip()
 
 
-# One seed
+# Single runs
 
 
 def _one(seed: int | str, config: ScenarioConfig, arguments: argparse.Namespace) -> int:
@@ -377,7 +377,7 @@ def _write_line(file: TextIO, line: str) -> None:
 
 @contextmanager
 def _lines(path: str | None) -> Iterator[TextIO | None]:
-    """A file that is written from now on: a run that stands still shows how far it came."""
+    """Open a file that is written during the run, so that a hung run shows its progress."""
     if path is None:
         yield None
         return
@@ -400,7 +400,7 @@ def _draw(
     failed: Played | None,
     path: str | None,
 ) -> str:
-    """The page of a run: where it is."""
+    """Write the visualization of a run and return its path."""
     about = {
         "title": "labs simulate" if config.bug is None else f"labs simulate --bug {config.bug}",
         "seed": str(seed),
@@ -411,13 +411,13 @@ def _draw(
 
 
 def _page_of(seed: int | str, config: ScenarioConfig) -> str:
-    """Of a run of a campaign, played again for it: to keep all of each would cost more."""
+    """Replay a failed run to visualize it, which is cheaper than recording every run."""
     with recording() as recorder:
         try:
             play(seed, config)
         except Played as failed:
             return _draw(recorder, seed, config, failed, None)
-    return ""  # of what only two runs together show (H2)
+    return ""  # the failure shows only when two runs are compared (H2)
 
 
 def _tell_failure(
@@ -446,7 +446,10 @@ def _tell_failure(
 
 
 def _again(seed: int | str, config: ScenarioConfig, invariant: str) -> str:
-    """The command that shows a failure again. Only a campaign plays a seed twice, as H2 needs."""
+    """Return the command that replays a failure.
+
+    An H2 failure is replayed as a campaign, because only a campaign runs a seed twice.
+    """
     command = command_of(seed, config)
     if invariant != "H2":
         return command
@@ -454,7 +457,7 @@ def _again(seed: int | str, config: ScenarioConfig, invariant: str) -> str:
 
 
 def _shrink(seed: int | str, config: ScenarioConfig, invariant: str, budget: float) -> None:
-    """Look for a smaller run in which the same invariant breaks, as long as there is time."""
+    """Search for a smaller run that violates the same invariant, for up to `budget` seconds."""
     until = time.perf_counter() + budget
     faults = drawn_faults(seed) if config.faults is None else config.faults
     smallest, tries = replace(config, faults=faults), 0
@@ -476,7 +479,7 @@ def _shrink(seed: int | str, config: ScenarioConfig, invariant: str, budget: flo
 
 
 def _smaller(config: ScenarioConfig) -> Iterator[ScenarioConfig]:
-    """Runs that are smaller in one way each, the boldest first."""
+    """Yield configurations that are each smaller in one respect, most aggressive first."""
     if config.topology is None and config.nodes is None and not config.also:
         yield replace(config, topology="T0")
     if config.seconds > 2:
@@ -499,13 +502,13 @@ def _smaller(config: ScenarioConfig) -> Iterator[ScenarioConfig]:
 
 
 def run_seed(seed: int | str, config: ScenarioConfig, *, draws: bool = True) -> Result:
-    """Play one seed, in whatever process.
+    """Run one seed. This may be called in a worker process.
 
     Args:
-        draws: Whether a failure leaves a page.
+        draws: Whether to write a visualization if the run fails.
     """
     disabled = logging.root.manager.disable
-    logging.disable(logging.CRITICAL)  # what faults make the parts say
+    logging.disable(logging.CRITICAL)  # silence the logs that faults cause
     try:
         result = _run_quietly(seed, config)
         if result.outcome is None and draws:
@@ -513,8 +516,9 @@ def run_seed(seed: int | str, config: ScenarioConfig, *, draws: bool = True) -> 
         return result
     finally:
         logging.disable(disabled)
-        # A run's parts point at each other, and the loop of the next one looks only at what it made
-        # itself (`labrpc/sim/loop.py`): a campaign would keep every run that it ever played.
+        # A run's objects form reference cycles, and the next run's loop collects only its own
+        # objects (`labrpc/sim/loop.py`). Without this call, a campaign would keep every run in
+        # memory.
         gc.collect()
 
 
@@ -535,7 +539,7 @@ def _run_quietly(seed: int | str, config: ScenarioConfig) -> Result:
 
 
 def _told(seed: int | str, config: ScenarioConfig) -> str:
-    """What a run tells: its story's hash, or how it ended."""
+    """Run a seed and return its trace hash, or its failure message."""
     try:
         return play(seed, config)[0].story_hash
     except Played as error:
@@ -543,12 +547,12 @@ def _told(seed: int | str, config: ScenarioConfig) -> str:
 
 
 def _run(until: float, run: tuple[int, ScenarioConfig]) -> Result | None:
-    """Play one run of a campaign; None: its time was up, and it was not begun."""
+    """Execute one run of a campaign, or return None if the time budget is exhausted."""
     return run_seed(*run) if time.perf_counter() <= until else None
 
 
 class _Campaign:
-    """Many seeds, and what they came to."""
+    """A run of many seeds, with aggregate results."""
 
     def __init__(
         self,
@@ -580,9 +584,9 @@ class _Campaign:
         return 1 if self._failed or self._lacks() else 0
 
     def _results(self, began: float) -> Iterator[Result]:
-        """Of every run that was begun: leaving the pool would throw away what is not fetched."""
+        """Yield the result of every started run. Closing the pool early would discard some."""
         budget = self._arguments.budget
-        until = inf if budget is None else began + budget  # one clock for all processes
+        until = inf if budget is None else began + budget  # all processes share this clock
         play_one = partial(_run, until)
         runs = takewhile(lambda _: time.perf_counter() <= until, self._runs)
         if self._arguments.jobs == 1:
@@ -607,17 +611,22 @@ class _Campaign:
         self._probes.update(result.outcome.probes)
 
     def _lacks(self) -> list[str]:
-        """What was not visited, and must be by so many runs. Nothing where flags narrow what a run
-        may come to, and nothing of fresh seeds: what those visit is luck, and what they find is
-        not."""
+        """Return the probes that a campaign of this size must hit but did not.
+
+        No probe is required if flags restrict the faults or the topology. None is required of fresh
+        seeds either, because their coverage depends on luck, while their failures are real.
+        """
         config = self._config
         if config.faults is not None or config.topology is not None or self._arguments.fresh:
             return []
         return missing(self._probes, self._required())
 
     def _required(self) -> tuple[str, ...]:
-        """By rates seen over hundreds of seeds: each is missed by chance once in thousands of
-        campaigns of such a length."""
+        """Return the probes that a campaign of this size must hit.
+
+        The thresholds come from hit rates measured over hundreds of seeds. Each probe is missed by
+        chance about once in thousands of such campaigns.
+        """
         for kind in NAMED_FAULTS:
             if kind in self._config.also:
                 return NAMED_PROBES[kind] if self._done >= NAMED_SEEDS_MIN else ()
@@ -638,7 +647,8 @@ class _Campaign:
             f"simulated minutes, {self._simulated / cpu:.0f} simulated seconds per CPU second"
         )
         told = " ".join(f"{seed}:{story}" for seed, story in sorted(self._stories))
-        _say(f"stories {hashlib.sha256(told.encode()).hexdigest()[:16]}")  # H2: of any --jobs
+        # The hash does not depend on --jobs (H2).
+        _say(f"stories {hashlib.sha256(told.encode()).hexdigest()[:16]}")
         for result in self._failed[:1]:
             shrink_seconds = self._arguments.shrink_seconds
             _shrink(result.seed, result.config, result.invariant, shrink_seconds)

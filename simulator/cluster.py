@@ -1,7 +1,7 @@
 """A simulated cluster: a controller and groups on simulated nodes, and their clients.
 
-Only the adapters differ from a real one (`simulator/node.py`). Groups are born as in
-production, with one voter, and grow through their own logs.
+Only the I/O adapters differ from a real cluster (`simulator/node.py`). As in production, each group
+is bootstrapped with one voter and grows through membership changes in its own log.
 """
 
 import asyncio
@@ -44,13 +44,16 @@ class SimCluster:
     """A controller and groups on simulated nodes.
 
     Args:
-        chance: Everything random in the run comes from it.
-        nodes: How many there are, `n1` and on.
-        replicas: Of the controller (on the first nodes) and of each group (spread over all).
-        placement: The nodes of the controller (group 0) and of each group, if it is not that.
-        learners: Nodes whose replicas get a group's log and never vote, for good.
-        heal: Nodes take operators' commands, and the cluster mends itself; None: they do not.
-        keeps: Of keys that begin so nodes keep writes while a majority is away.
+        chance: The source of all randomness in the run.
+        nodes: The number of nodes, named `n1`, `n2` and so on.
+        replicas: The replication factor. The controller is placed on the first nodes, and the
+            groups are spread over all nodes.
+        placement: The nodes of the controller (group 0) and of each group. Overrides the default
+            placement.
+        learners: Per group, the nodes with permanent learners, which receive the log but never
+            vote.
+        heal: The self-healing policy. If set, nodes also accept operator commands.
+        keeps: The key prefixes that have hinted handoff enabled.
     """
 
     def __init__(
@@ -89,9 +92,9 @@ class SimCluster:
             lambda gid, index: self.watchers[gid].term_of(index),
             grace=self.raft.election_seconds_max,
         )
-        self.changing = 0  # administrators who change the configuration now
+        self.changing = 0  # configuration changes that administrators have in flight
         self.may_be_ruined = False
-        """Whether disks are damaged beyond what the others can make up for."""
+        """Whether disks may be corrupted beyond what the other replicas can repair."""
         self.placement = placement or {
             gid: [names[(gid * replicas + at) % nodes] for at in range(replicas)] for gid in gids
         }
@@ -106,8 +109,8 @@ class SimCluster:
         self._rng = chance.rng("cluster")
 
     def _mistaken(self, node: Address, method: str, error: Exception) -> None:
-        """H1: whoever asked hears that the server failed; that must never be why."""
-        if not isinstance(error, DiskFailed):  # then the node ends
+        """Report an exception in an RPC handler, which the caller sees as a server error (H1)."""
+        if not isinstance(error, DiskFailed):  # a disk failure stops the node
             self.observer.broke("H1", f"{node}: the handler for {method} failed: {error!r}")
 
     @property
@@ -115,7 +118,7 @@ class SimCluster:
         return CONTROLLER
 
     async def add_node(self) -> SimNode:
-        """A new machine under a name of its own, without any replica."""
+        """Start a new node with a new name and no replicas."""
         name = f"n{len(self.nodes) + 1}"
         node = self.nodes[name] = SimNode(self, name)
         self.observer.links.nodes.append(node.address)
@@ -125,7 +128,7 @@ class SimCluster:
 
     @property
     def gids(self) -> list[GroupId]:
-        """The groups of the store."""
+        """The IDs of the groups that store shards."""
         return [gid for gid in self.placement if gid != CONTROLLER]
 
     def new_machine(self, gid: GroupId, nshards: int) -> WatchedMachine:
@@ -134,7 +137,7 @@ class SimCluster:
         return machine
 
     def reborn(self, gid: GroupId, uuid: GroupUuid, log: Log) -> None:
-        """A group that lost its majority goes on from a survivor with this log, as another one."""
+        """Record that a group that lost its quorum is re-created from a survivor with this log."""
         self.watchers[gid], agreed = self.watchers[gid].reborn(log)
         self.uuids[gid] = uuid
         self.observer.tell(
@@ -143,17 +146,17 @@ class SimCluster:
         if gid != CONTROLLER:
             self.oracle.memory.recall(gid, agreed, log.last.index)
 
-    # Birth
+    # Bootstrap
 
     async def start(self) -> None:
-        """All nodes up, all groups grown; no group has joined yet."""
+        """Start all nodes and grow all groups to full size. No group joins the store yet."""
         for node in self.nodes.values():
             await node.start()
         for gid, names in self.placement.items():
             await self._grow(gid, names)
 
     async def begin(self) -> tuple[Clerk, ControllerClient]:
-        """The same, and every group joins; returns a first client."""
+        """Start the cluster, join every group, and return a first client."""
         await self.start()
         return await self.join_all()
 
@@ -167,7 +170,7 @@ class SimCluster:
         return clerk, controller
 
     async def _grow(self, gid: GroupId, names: Sequence[str]) -> None:
-        """A group is born on its first node; the others come in through its log."""
+        """Bootstrap a group on its first node and add the others by membership change."""
         uuid = self.uuids[gid] = GroupUuid(self._rng.randbytes(16))
         founder = self.nodes[names[0]]
         await founder.found(gid, uuid, self._rng.getrandbits(63))
@@ -190,7 +193,7 @@ class SimCluster:
             await self.nodes[name].create(record)
 
     async def _settled(self, replica: Replica, voters: int) -> None:
-        """Until so many vote, and nothing is under way."""
+        """Wait until the group has `voters` voters and no uncommitted membership change."""
         core = replica.core
         while (  # noqa: ASYNC110 - nothing announces it
             len(core.membership.voters) < voters or core.log.membership_index > core.commit
@@ -206,14 +209,15 @@ class SimCluster:
             first = int(replica.core.membership.next_id)
             try:
                 context.run(change)
-            except (NotLeader, MembershipRefused):  # it does not lead yet, or leads too shortly
+            # it is not the leader yet, or was only just elected
+            except (NotLeader, MembershipRefused):
                 await asyncio.sleep(0.05)
             else:
                 context.run(replica._wake, replica)
                 return first
 
     def joining(self, gid: GroupId) -> JoiningGroup:
-        """The group as it asks to take part."""
+        """Return the group's description for a join request."""
         members = tuple(
             GroupMember(NodeId(name), str(self.nodes[name].address)) for name in self.placement[gid]
         )
@@ -222,7 +226,7 @@ class SimCluster:
     # Clients
 
     def client(self) -> tuple[Clerk, ControllerClient]:
-        """A process of its own that asks the store and the controller."""
+        """Create a client process and return its clerk and its controller client."""
         self._clients += 1
         name = f"client{self._clients}"
         transport = self.network.transport(Address(name))
@@ -237,14 +241,14 @@ class SimCluster:
     def client_addresses(self) -> list[Address]:
         return [Address(f"client{number + 1}") for number in range(self._clients)]
 
-    # Looking at it
+    # Inspection
 
     def machines(self, gid: GroupId) -> list[StoreMachine]:
-        """The group's state machines on the nodes that are up."""
+        """Return the group's state machines on the running nodes."""
         return [server.machine for server in self.servers(gid)]
 
     def servers(self, gid: GroupId) -> list[GroupServer]:
-        """The group's replicas on the nodes that are up, but for those that it has let go."""
+        """Return the group's servers on the running nodes, excluding removed replicas."""
         return [
             node.assembly.groups[gid].server
             for node in self.nodes.values()
@@ -254,7 +258,7 @@ class SimCluster:
         ]
 
     def leader(self, gid: GroupId) -> SimNode | None:
-        """The node whose replica leads the group, as far as it knows; of several the latest."""
+        """Return the node that believes it leads the group, preferring the highest term."""
         leading = [
             (replica.core.term, node)
             for node in self.nodes.values()
@@ -265,7 +269,7 @@ class SimCluster:
         return max(leading, key=lambda pair: pair[0], default=(0, None))[1]
 
     def replicas(self) -> list[tuple[SimNode, Replica]]:
-        """Every replica that runs and has not been let go."""
+        """Return every running replica that has not been removed from its group."""
         return [
             (node, replica)
             for node in self.nodes.values()
@@ -275,7 +279,7 @@ class SimCluster:
         ]
 
     def voters(self, gid: GroupId) -> list[Member]:
-        """Everybody who votes in the group, by what its leader knows; [] while nobody leads."""
+        """Return the group's voters according to its leader, or [] if it has no leader."""
         node = self.leader(gid)
         if node is None or node.host is None:
             return []
@@ -283,7 +287,7 @@ class SimCluster:
         return [*membership.voters, *membership.outgoing]
 
     def settled(self, gid: GroupId) -> bool:
-        """Whether no change of a group's members is under way, or due (L5)."""
+        """Return whether the group has no membership change in progress or pending (L5)."""
         node = self.leader(gid)
         if node is None or node.host is None:
             return False
@@ -295,8 +299,10 @@ class SimCluster:
         )
 
     def converged(self, gid: GroupId) -> bool:
-        """Whether everybody up and in the group has applied all that its leader's log holds (L3),
-        and no change of members is under way."""
+        """Return whether every running voter has applied the leader's entire log (L3).
+
+        The group must also have no membership change in progress.
+        """
         node = self.leader(gid)
         if node is None or node.host is None:
             return False
@@ -311,8 +317,10 @@ class SimCluster:
         )
 
     def quiet(self, number: int) -> bool:
-        """Whether every replica that is up, of every group, has taken configuration `number`, with
-        every shard settled and served by exactly one group."""
+        """Return whether every running replica of every group is at configuration `number`.
+
+        No shard may be migrating, and each must be served by exactly one group.
+        """
         owners = [0] * self.nshards
         for gid in self.gids:
             machines = self.machines(gid)

@@ -1,12 +1,13 @@
-"""The invariants of transactions, judged where a group applies one.
+"""Transaction invariants that are checked when a group applies a commit.
 
-The *map* is what each key is if every transaction happens in one step when it is first applied.
-What follows is computed from the map, by code that shares nothing with the state machine.
+The *map* is the reference model: the state of every key if each transaction took effect atomically
+when first applied. The expected results are computed from the map, by code that shares nothing with
+the state machine.
 
-- X1  at a transaction that is done all its checks are true in the map, and its writes lead to what
-      the rows are then; at one that is refused one is not true, and no row changes.
-- X2  before each transaction the rows of its keys are what the map says.
-- X3  all answers to one transaction agree (watched with C5).
+- X1: When a transaction commits, all of its checks hold in the map and its writes produce the
+  stored state. When it is rejected, some check does not hold and no key changes.
+- X2: Before each transaction, the stored state of its keys matches the map.
+- X3: All responses to one transaction agree (checked together with C5).
 """
 
 from collections.abc import Iterable, Mapping
@@ -17,7 +18,7 @@ from shardkv.statemachine import store_machine
 from shardkv.types import Answer, Code
 
 State = tuple[bytes | None, int]
-"""A key's value and version; (None, 0) where it is absent."""
+"""A key's value and version, or (None, 0) if the key is absent."""
 Write = BatchWrite | Addition
 LARGEST: Final = 2**63 - 1
 REFUSALS: Final = (
@@ -28,7 +29,7 @@ REFUSALS: Final = (
 def find_violation(
     command: Commit, answer: Answer, before: Mapping[bytes, State], after: Mapping[bytes, State]
 ) -> str:
-    """What is wrong with a transaction that was applied for the first time; "" if nothing is."""
+    """Describe what is wrong with a transaction's first application, or return "" if nothing is."""
     checks = [check for part in command.parts for check in part.checks]
     code, values = expected(checks, [w for part in command.parts for w in part.writes], before)
     if answer.code is not Code.OK:
@@ -51,13 +52,13 @@ def find_violation(
 def expected(
     checks: Iterable[Check], writes: Iterable[Write], before: Mapping[bytes, State]
 ) -> tuple[Code, dict[bytes, bytes | None]]:
-    """What the answer must be, and the values that it leaves."""
+    """Return the expected result code and the resulting values."""
     values = {key: value for key, (value, _) in before.items()}
     touched: set[bytes] = set()
     if not all(holds(check, before[check.key]) for check in checks):
         return Code.CHECK_FAILED, values
     for write in writes:
-        # Of a key that the transaction has written itself only the machine knows the version.
+        # Only the state machine knows the version of a key that this transaction already wrote.
         named = None if write.key in touched else write.if_version
         if named not in (None, before[write.key][1]):
             return Code.VERSION_MISMATCH, values
@@ -76,7 +77,7 @@ def expected(
 
 
 def _longest() -> int:
-    """Of a value; in some runs it is short (`knobs.py`)."""
+    """Return the current value size limit, which some runs lower (`knobs.py`)."""
     longest: int = vars(store_machine)["VALUE_BYTES_MAX"]
     return longest
 

@@ -1,13 +1,14 @@
-"""What a healed cluster must come to, and within which time.
+"""Liveness checks: what a healed cluster must converge to, and how quickly.
 
-First a leader (L1), answers (L2), no keys locked by the dead (X6), settled shards (L4) and members
-(L5), whole groups where the cluster mends itself (L13), equal logs (L3) and states (R6), and
-nothing left over: garbage (L6), long logs (B1), proposals (B2), sessions (B4), rows (B7). Then it
-is quiet (L7, B6), and bears nodes that come and go (L8) and come back (L9). Once its processes have
-ended no task of theirs runs (B8).
+In order, the cluster must elect leaders (L1), serve requests (L2), release the locks of crashed
+clients (X6), and finish shard migrations (L4) and membership changes (L5). With self-healing, every
+group must return to full replication (L13). The replicas' logs (L3) and states (R6) must become
+equal, with no leftover garbage (L6), long logs (B1), proposals (B2), sessions (B4) or orphan
+records (B7). The cluster must then stay idle (L7, B6) and tolerate nodes that flap (L8) and rejoin
+(L9). No task may outlive its process (B8).
 
-The clock starts at the healing. E is the largest election time-out in force, `LATE_SECONDS` what a
-message may still be on its way.
+Deadlines are measured from the moment of healing, in multiples of E, the largest election timeout
+in effect. `LATE_SECONDS` is added for messages that are still in flight.
 """
 
 import asyncio
@@ -36,36 +37,36 @@ from simulator.workload import Workload
 LEADER_E: Final = 20
 ANSWER_E: Final = 25
 UNLOCKED_E: Final = 40
-"""Leaders wait two seconds before they settle a transaction; then it takes three commits."""
+"""Leaders wait 2 s before they resolve a transaction, which then takes three commits."""
 CONVERGED_E: Final = 60
 MIGRATED_E: Final = 100
 CLEAN_E: Final = 150
 QUIET_E: Final = 5
-"""How long nothing goes wrong, and nobody may be elected (L7)."""
+"""Length of the fault-free period in which no election may occur (L7)."""
 FLAP_E: Final = 20
 FLAP_SETTLES_E: Final = 5
-"""A leader among those who flap is lost once; then it counts."""
+"""Warm-up before availability is measured, since a flapping leader is deposed once."""
 SPARE_MESSAGES: Final = 100
-"""For what nobody asked for: sessions that expire, nodes that register, watches that end."""
+"""Allowance for background work: session expiry, node registration and closing watches."""
 AVAILABLE: Final = 0.99
 LATE_SECONDS: Final = 5.0
-"""The longest delay of a message that left before the healing; added to each bound."""
+"""The maximum delay of a message sent before healing. It is added to every deadline."""
 POLL_SECONDS: Final = 0.1
 _AT_ONCE: Final = ("L1", "L2")
 
 
 def answer_seconds(election_seconds: float) -> float:
-    """How long a healed cluster may take for an answer, whose largest election time-out is this."""
+    """Return how long a healed cluster may take to respond, given its largest election timeout."""
     return ANSWER_E * election_seconds + LATE_SECONDS
 
 
 class ConvergenceChecker:
-    """Looks on while a cluster comes to rest. Made when it has been healed.
+    """Checker for the convergence of a cluster. Create it when the cluster is healed.
 
     Args:
-        election_seconds: E.
-        spare_seconds: What each bound has besides but those of L1 and L2: a cluster that mends
-            itself waits before it does.
+        election_seconds: E, the largest election timeout.
+        spare_seconds: Extra time for every deadline except those of L1 and L2, because self-healing
+            waits before it acts.
     """
 
     def __init__(
@@ -89,13 +90,13 @@ class ConvergenceChecker:
 
     @property
     def answer_seconds(self) -> float:
-        """How long a healed cluster may take for an answer."""
+        """How long a healed cluster may take to respond."""
         return answer_seconds(self._longest)
 
     async def _within(
         self, invariant: str, times: int, what: str, holds: Callable[[], bool]
     ) -> None:
-        """Wait until `holds`, at most `times` E after the healing."""
+        """Wait until `holds` returns true, for at most `times` E after healing."""
         spare = 0.0 if invariant in _AT_ONCE else self._spare_seconds
         until = self._healed + times * self._longest + LATE_SECONDS + spare
         while not holds():
@@ -109,7 +110,7 @@ class ConvergenceChecker:
             await asyncio.sleep(POLL_SECONDS)
 
     async def come(self, compaction: CompactionConfig) -> float:
-        """Returns the seconds it took."""
+        """Wait for the cluster to converge, and return the seconds that it took."""
         cluster = self._cluster
         await self._within(
             "L1", LEADER_E, "a leader in every group", lambda: all(map(cluster.leader, self._gids))
@@ -126,7 +127,7 @@ class ConvergenceChecker:
         await self._converge()
         took = self._loop.time() - self._healed
         await self._within("L6", CLEAN_E, "all garbage to be collected", self._clean)
-        worth = compaction.log_entries_max // WORTH  # less than that is not cut
+        worth = compaction.log_entries_max // WORTH  # fewer entries than this are not compacted
         bound = max(compaction.log_entries_max, compaction.keep_entries + worth)
         await self._within(
             "B1", CLEAN_E, f"every log to have at most {bound} entries", lambda: self._short(bound)
@@ -160,8 +161,10 @@ class ConvergenceChecker:
         )  # fmt: skip
 
     async def _read_all(self, client: int, until: float) -> None:
-        """One client's share of the keys, one after the other (L2). Registers are written, too: a
-        store that is only read again has not healed."""
+        """Read one client's share of the keys sequentially (L2).
+
+        Registers are also written, because a store that only serves reads has not recovered.
+        """
         workload = self._workload
         for key in workload.keys[client :: self._clients]:
             kinds: list[tuple[Kind, bytes | None]] = [(Kind.GET, None)]
@@ -200,7 +203,7 @@ class ConvergenceChecker:
         logs = [replica.core.log for _, replica in self._cluster.replicas()]
         return all(log.last.index - log.start.last.index <= entries_max for log in logs)
 
-    # At rest
+    # After convergence
 
     def _check_at_rest(self, config: ShardConfig) -> None:
         cluster = self._cluster
@@ -221,11 +224,11 @@ class ConvergenceChecker:
         self._compare_states()
 
     def _all_committed(self) -> bool:
-        """Nodes go on reporting themselves, so now and then something is on its way."""
+        """Return whether nothing is uncommitted. Node reports make this briefly false at times."""
         return not any(replica.core.uncommitted_bytes for _, replica in self._cluster.replicas())
 
     def _compare_states(self) -> None:
-        """R6, for whole states: replicas that have applied as much hold the same rows."""
+        """Check that replicas with the same applied index have identical state (R6)."""
         known: dict[tuple[GroupId, int], tuple[bytes, SimNode]] = {}
         for node, replica in self._cluster.replicas():
             here = state_hash(replica)
@@ -238,15 +241,15 @@ class ConvergenceChecker:
                     f"index {at[1]}",
                 )
 
-    # A while without faults, and those who come back
+    # The idle period, and nodes that rejoin
 
     def _elections(self) -> dict[GroupId, int]:
         return {gid: len(self._cluster.watchers[gid].leaders) for gid in self._gids}
 
     async def stay_quiet(self, raft: RaftConfig) -> None:
-        """L7: nobody is elected while nothing goes wrong. B6: and there is little to say."""
+        """Check that a fault-free cluster holds no elections (L7) and sends few messages (B6)."""
         late = self._healed + LATE_SECONDS + self._longest - self._loop.time()
-        await asyncio.sleep(max(late, 0.0))  # what was on its way, and what follows from it
+        await asyncio.sleep(max(late, 0.0))  # let in-flight messages and their effects drain
         before = self._elections()
         watchers = self._cluster.watchers
         said = {gid: watchers[gid].messages for gid in self._gids}
@@ -266,8 +269,11 @@ class ConvergenceChecker:
                 )
 
     def _removed_and_waited_for(self, gid: GroupId) -> int:
-        """Replicas that a leader goes on telling of their removal, for ten elections' time: those
-        that dropped their data have heard of it, and answer no more."""
+        """Return the number of removed replicas that the leader is still notifying.
+
+        The leader keeps trying for 10 election timeouts. A replica that has already learned of its
+        removal has dropped its data and no longer replies.
+        """
         node = self._cluster.leader(gid)
         core: Any = node.host.replicas[gid].core if node is not None and node.host else None
         leader = core._leader if core is not None else None
@@ -286,7 +292,7 @@ class ConvergenceChecker:
                 )
 
     async def bear_flapping(self, outsiders: list[SimNode], rng: Random) -> None:
-        """L8: those who come and go do not keep the core from serving."""
+        """Check that flapping nodes outside the core do not make the core unavailable (L8)."""
         cluster, workload, longest = self._cluster, self._workload, self._longest
         began = self._loop.time()
         until = began + (FLAP_SETTLES_E + FLAP_E) * longest
@@ -332,7 +338,7 @@ class ConvergenceChecker:
             await asyncio.sleep(rng.uniform(0.1, 1.0) * longest)
 
     async def take_back(self, outsiders: list[SimNode], operator: Operator) -> None:
-        """L9: a node that comes back costs one election a group at most, and catches up."""
+        """Check that rejoining nodes catch up, at a cost of at most one election per group (L9)."""
         before = self._elections()
         self._healed = self._loop.time()
         operator.lost = set()
@@ -349,7 +355,7 @@ class ConvergenceChecker:
 
 
 async def check_clean_shutdown(cluster: SimCluster, election_seconds: float) -> None:
-    """B8: when all processes have ended, nothing of them goes on."""
+    """Kill all processes and check that none of their tasks keeps running (B8)."""
     loop = asyncio.get_running_loop()
     assert isinstance(loop, VirtualLoop)
     for node in cluster.nodes.values():
@@ -364,7 +370,7 @@ async def check_clean_shutdown(cluster: SimCluster, election_seconds: float) -> 
 
 
 def picture(cluster: SimCluster) -> str:
-    """How the cluster stands, a line a replica."""
+    """Return a description of the cluster's state, with one line per replica."""
     lines = []
     for node in cluster.nodes.values():
         if node.host is None:

@@ -1,9 +1,11 @@
-"""Seeds that found something once, kept to be played again: a line a seed, its flags, what it was.
+"""The regression corpus: seeds that once found a bug and are replayed by the tests.
+
+Each line has a seed, its flags and a description of the bug:
 
     SEED [--faults A,B] [--also C] [--topology T] [--seconds S] [--clients N] # L1: what it found
 
-Empty lines and lines that begin with `#` are passed over. What a seed does changes with every draw
-that is put in before another; so a cause that matters has a test of its own as well.
+Blank lines and lines that start with `#` are ignored. Inserting a random draw into the simulator
+changes what a seed does, so an important bug also has a dedicated test.
 """
 
 from argparse import ArgumentParser, Namespace
@@ -20,7 +22,7 @@ SEEDS_MAX: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class CorpusEntry:
-    """One line."""
+    """One line of the corpus."""
 
     seed: int
     config: ScenarioConfig
@@ -28,7 +30,7 @@ class CorpusEntry:
 
 
 class BadCorpus(ValueError):
-    """A line that says nothing that can be played; the text says which."""
+    """The corpus cannot be parsed. The message identifies the line."""
 
 
 class _Parser(ArgumentParser):
@@ -37,13 +39,13 @@ class _Parser(ArgumentParser):
 
 
 def read_corpus(path: Path, faults: Callable[[str], tuple[str, ...]]) -> list[CorpusEntry]:
-    """The seeds of a file, in its order.
+    """Return the entries of a corpus file in order.
 
     Args:
-        faults: Reads a list of kinds.
+        faults: Parses a list of fault types.
 
     Raises:
-        BadCorpus: names the line.
+        BadCorpus: A line is invalid, or there are too many seeds.
     """
     parser = _Parser(add_help=False)
     parser.add_argument("seed", type=int)

@@ -1,11 +1,11 @@
-"""Transactions as Jepsen writes them down, for a checker that is not ours: Elle (`elle-cli`).
+"""Export of transaction histories in Jepsen's format, for the Elle checker (`elle-cli`).
 
-A transaction appends one element to some lists, or reads some. Each has two events: `:invoke`, and
-what came of it: `:ok`, `:fail` (it was certainly not done) or `:info` (nobody knows). Lists and
-elements are numbers there, as Elle wants them.
+A transaction either appends one element to some lists or reads some lists. Each has two events:
+`:invoke` and a completion, which is `:ok`, `:fail` (definitely not applied) or `:info` (outcome
+unknown). Lists and elements are mapped to integers, as Elle requires.
 
-A *process* asks for one thing at a time. After an `:info` its client goes on as another one, since
-what it asked may still be done.
+A Jepsen *process* has one operation in flight at a time. After an `:info`, the client continues as
+a new process, because its last transaction may still take effect.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,24 +19,24 @@ LINE: Final = "{{:index {}, :time {}, :type :{}, :process {}, :f :txn, :value [{
 
 
 class RecordedTransaction(NamedTuple):
-    """A transaction that a client asked for, and what it was told."""
+    """A client's transaction and its outcome."""
 
     client: int
     began: float
     ended: float
-    """When its client had an answer, or no hope of one. In loop seconds."""
+    """When the client received the response or gave up, in loop seconds."""
     happened: bool | None
-    """True: it was answered. False: it certainly was not done. None: nobody knows."""
+    """True if it succeeded, False if it definitely failed, and None if the outcome is unknown."""
     element: str = ""
-    """What it appends; no other appends the same."""
+    """The element that it appends, which is unique to this transaction."""
     appended: tuple[bytes, ...] = ()
     """The lists that it appends to."""
     read: Mapping[bytes, bytes] = {}
-    """The lists that it read: their elements in order, with spaces between them."""
+    """The lists that it read, each as its space-separated elements in order."""
 
 
 def lines(transactions: Sequence[RecordedTransaction]) -> Iterator[str]:
-    """The history, one line of EDN for each event, in the order in which they came."""
+    """Yield the history as one line of EDN per event, in chronological order."""
     lists: dict[bytes, int] = {}
     elements: dict[str, int] = {}
 
@@ -55,7 +55,7 @@ def lines(transactions: Sequence[RecordedTransaction]) -> Iterator[str]:
         told = " ".join([*appends(one), *reads(one, answered=one.happened is True)])
         events.append((one.began, False, "invoke", process, asked))
         events.append((one.ended, True, OUTCOMES[one.happened], process, told))
-    # What ends when another begins was not surely before it: so it stands behind that beginning.
+    # A completion is concurrent with an invocation at the same instant, so it sorts after it.
     events.sort(key=lambda event: event[:2])
     for index, (time, _, kind, process, value) in enumerate(events):
         yield LINE.format(index, int(time * 1e9), kind, process, value)
@@ -64,9 +64,9 @@ def lines(transactions: Sequence[RecordedTransaction]) -> Iterator[str]:
 def _processes(
     transactions: Sequence[RecordedTransaction],
 ) -> Iterator[tuple[int, RecordedTransaction]]:
-    """Each transaction with its process."""
+    """Yield each transaction with its Jepsen process number."""
     current: dict[int, int] = {}
-    free_since: dict[int, float] = {}  # of each client's process
+    free_since: dict[int, float] = {}  # when each client's process became idle
     made = 0
     for one in sorted(transactions, key=lambda one: one.began):
         if one.client not in current or not free_since[one.client] < one.began:

@@ -12,7 +12,7 @@ from shardkv.util.output_files import open_file
 Command = Callable[[argparse.Namespace], int]
 
 FILE_ARGUMENTS: Final = ("page", "trace", "history", "transactions")
-"""Arguments that name an output file; `-` is standard output."""
+"""Arguments that name an output file, where `-` means standard output."""
 
 
 def run_command(command: Command, arguments: argparse.Namespace) -> int:
@@ -25,7 +25,7 @@ def run_command(command: Command, arguments: argparse.Namespace) -> int:
 
 
 def exit_status(main: Callable[[], int]) -> int:
-    """Run `main` and return its exit status. A closed pipe, as in `| head -1`, ends it silently."""
+    """Run `main` and return its exit status. Exit silently on a closed pipe, as in `| head -1`."""
     output.wrap_standard_streams()
     try:
         status = main()

@@ -1,9 +1,10 @@
-"""Fault points: places in the parts where something unusual, but allowed, is made usual.
+"""Fault points that make rare but legal behavior common, like FoundationDB's BUGGIFY.
 
-They are put in from here, for the time of a run, and are in no shipped code. Of the points a run
-that has them makes a quarter active, and an active one fires every fourth time that it is passed
-(FoundationDB's BUGGIFY), or as seldom as `SELDOM` says where that would let nothing else happen.
-Whatever a point does a correct part may do at any time; so nothing may break because of it.
+The points are patched in from this module for the duration of a run, so production code contains
+none of them. A run with the fault `points` activates each point with probability 1/4. An active
+point fires with probability 1/4 each time it is reached, or with the lower probability in `SELDOM`
+if that rate would prevent all progress. A point does only what a correct component may do at any
+time, so it must never cause a violation.
 """
 
 import asyncio
@@ -56,22 +57,22 @@ Patch = tuple[Any, str, Any]
 
 
 class FaultPoints:
-    """The points of one run.
+    """The fault points of one run.
 
     Args:
-        rng: Which are active, and when they fire.
+        rng: Decides which points are active and when they fire.
     """
 
     def __init__(self, cluster: SimCluster, rng: Random) -> None:
         self.on = True
-        """Off after the healing: a part that is ill for ever need not come to rest."""
+        """Whether points may fire. Healing turns them off, since the cluster could not converge."""
         self._cluster, self._rng = cluster, rng
         self._starting: list[asyncio.Future[bool]] = []
         self._made = self._points()
         self.active = [name for name in self._made if rng.random() < ACTIVE]
 
     def fires(self, name: str) -> bool:
-        """Whether the point does its harm this time."""
+        """Return whether the point fires this time."""
         if not self.on or self._rng.random() >= SELDOM.get(name, FIRES):
             return False
         self._cluster.observer.probe(f"point: {name}")
@@ -79,7 +80,7 @@ class FaultPoints:
 
     @contextmanager
     def put_in(self) -> Iterator[None]:
-        """Patch the parts, and put them back."""
+        """Install the active points for the duration of the context."""
         patches = [self._made[name] for name in self.active]
         before = [getattr(place, name) for place, name, _ in patches]
         for place, name, value in patches:
@@ -116,12 +117,12 @@ class FaultPoints:
             "crash before a sync": (SimDisk, "sync", self._crash_at_sync(SimDisk.sync)),
             "crash before an apply": (Host, "_apply_turn", self._crash_before(Host._apply_turn)),
             "crash after an apply": (Replica, "apply", self._crash_after(Replica.apply)),
-            # answers
+            # replies
             "the answer is lost": (_Call, "respond", self._loses(_Call.respond)),
             "ask somebody else": (GroupServer, "answer", self._elsewhere(GroupServer.answer)),
             "no chunk yet": (TransferSource, "pull", self._no_chunk(TransferSource.pull)),
             "not settled yet": (GroupServer, "settled", self._unsettled(GroupServer.settled)),
-            # hand-over and configurations
+            # shard migration and configurations
             "a step twice": (
                 MigrationDriver, "_propose", self._step_twice(MigrationDriver._propose)
             ),
@@ -149,7 +150,8 @@ class FaultPoints:
     def _snapshot(self, usual: Callable[..., EntryId | None]) -> object:
         def id_before(replication: Replication, progress: Progress) -> EntryId | None:
             probing = progress.sending is ProgressState.PROBE
-            # A log is cut only up to what is applied: who has applied nothing has all of it.
+            # A log is compacted only up to the applied index, so a leader that has applied nothing
+            # never needs to send a snapshot.
             some = replication._state.applied > 0
             if probing and some and self.fires("a snapshot instead of the log"):
                 progress.become_snapshot()
@@ -187,7 +189,7 @@ class FaultPoints:
         return timeout
 
     def _together(self, usual: Callable[[State, float], None]) -> object:
-        """Waits that end on a grid of time: those who drew it are candidates in one moment."""
+        """Round election deadlines up to a grid, so that several nodes campaign at once."""
 
         def restart(state: State, now: float) -> None:
             usual(state, now)
@@ -266,7 +268,7 @@ class FaultPoints:
         if self.on and not node.alive and not node.condemned:
             self._starting.append(asyncio.ensure_future(node.start()))
 
-    # Answers
+    # Replies
 
     def _loses(self, usual: Callable[..., None]) -> object:
         def respond(call: _Call, outcome: Any) -> None:
@@ -303,7 +305,7 @@ class FaultPoints:
 
         return settled
 
-    # Hand-over and configurations
+    # Shard migration and configurations
 
     def _step_twice(self, usual: Callable[..., Any]) -> object:
         async def propose(driver: MigrationDriver, command: bytes) -> bool:

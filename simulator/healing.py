@@ -1,11 +1,12 @@
-"""Simulated clusters that mend themselves, as production ones do, and what is asked of them.
+"""Simulation of self-healing clusters, and the check that they repair themselves (L13).
 
-Nodes run the healer, and let go of replicas that their groups removed; administrators who move
-replicas use the code of `shardkv ctl`, and their commands die in the middle now and then. Nobody
-else sees to replicas here: what a death has left is for the cluster to make up for.
+As in production, nodes run the healer and delete replicas that their groups have removed.
+Administrators move replicas with the code of `shardkv ctl`, and their commands sometimes crash
+midway. The harness itself does not maintain replicas in these runs, so the cluster must repair
+every node loss on its own.
 
-L13: where the cluster mends itself, it ends, and what it ends with is whole: every voter of every
-group lives, as long as there is a living node without a replica of the group to take its place.
+L13: Self-healing terminates with every voter of every group running, provided that a live node
+without a replica of the group is available as a replacement.
 """
 
 import asyncio
@@ -29,16 +30,20 @@ GRACE_SECONDS: Final = 5.0
 POLICY: Final = HealPolicy(
     grace_seconds=GRACE_SECONDS,
     dead_seconds=3.0,
-    uneven_seconds=1e9,  # leaderships are left where they are: nobody may be elected at rest (L7)
+    # disable leader balancing, because an idle cluster must hold no elections (L7)
+    uneven_seconds=1e9,
 )
 SPARE_SECONDS: Final = 3 * GRACE_SECONDS + SHUN_SECONDS
-"""What a cluster that mends itself may take longer to come to rest: a node must have been silent
-for the grace period, and one where a replica could not be made is passed over for a while."""
+"""Extra time that a self-healing cluster may take to converge.
+
+A node must be unresponsive for the grace period before it is replaced, and the healer backs off
+from a node on which it failed to create a replica.
+"""
 COMMAND_SECONDS: Final = 10.0
 
 
 class Administrators(Operator):
-    """People at command lines; each command that moves a replica is a process of its own."""
+    """Operators that move replicas with `shardkv ctl`, each command in its own process."""
 
     def __init__(
         self, cluster: SimCluster, admin: ControllerClient, kinds: list[str], rng: Random
@@ -47,15 +52,15 @@ class Administrators(Operator):
         self._commands: list[asyncio.Task[None]] = []
 
     async def maintain(self) -> None:
-        """Nobody does: the cluster mends itself."""
+        """Do nothing, because the cluster repairs itself."""
         await asyncio.get_running_loop().create_future()
 
     async def done(self) -> None:
-        """Every command has ended, one way or other."""
+        """Wait for every command to finish or fail."""
         await asyncio.gather(*self._commands)
 
     def _replace(self, gids: list[GroupId]) -> None:
-        """Have a voter of a group take its place on another node; or one more, or one fewer."""
+        """Start a command that moves one voter of a random group to another node."""
         cluster, rng = self._cluster, self._rng
         gid = rng.choice(gids)
         leader = cluster.leader(gid)
@@ -75,7 +80,7 @@ class Administrators(Operator):
         self._commands.append(asyncio.get_running_loop().create_task(work))
 
     async def _command(self, name: str, change: MemberChange, patience: float) -> None:
-        """`shardkv ctl replace`; after `patience` seconds its process is gone."""
+        """Run `shardkv ctl replace`, and kill it after `patience` seconds."""
         cluster = self._cluster
         transport = cluster.network.transport(Address(name))
         client = ControllerClient(transport, cluster.controllers, cluster.chance.rng(name))
@@ -99,9 +104,10 @@ class Administrators(Operator):
 
 
 def missing(cluster: SimCluster) -> Mapping[GroupId, list[str]]:
-    """By group: the voters that the cluster should have replaced, and has not; {} if it is whole.
+    """Return, by group, the voters that should have been replaced but were not.
 
-    A group that nobody leads is missing all of them.
+    The result is empty if every group is fully replicated. A group without a leader is always
+    included.
     """
     found = {}
     for gid in cluster.placement:

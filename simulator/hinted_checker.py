@@ -1,8 +1,8 @@
-"""Check a run with hinted writes against W1, W2, W3, W4 and W6 of `invariants.py`.
+"""Checker for hinted handoff: W1, W2, W3, W4 and W6 of `invariants.py`.
 
-Every written value is unique, and the simulator records each state that each key went through. The
-checker therefore needs no knowledge of the implementation. It uses only those states, what clients
-were told and by which node, and the contents of any disk that never came back.
+Every written value is unique, and the simulator records every state of every key. The checker
+therefore needs no knowledge of the implementation. It uses only those states, the responses that
+clients received and which node sent them, and the contents of any permanently lost disk.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -18,7 +18,7 @@ from simulator.recovered_groups import State
 COPY: Final = b"/copy/"
 """Separates the key from the sibling's ID in a sibling's key."""
 SOMEBODY: Final = "?"
-"""Stands for the node that may have accepted a write without responding."""
+"""Placeholder for an unknown node that may have accepted a write without responding."""
 
 
 @dataclass(slots=True)
@@ -37,7 +37,7 @@ class ClientWrite:
 
     @property
     def ended(self) -> float:
-        """When the client got the response; a write with an unknown outcome never ends."""
+        """When the client received the response, or infinity if the outcome is unknown."""
         return inf if self.operation.happened is None else self.operation.ended
 
 
@@ -50,13 +50,13 @@ class WriteLocation(NamedTuple):
 
 @dataclass(slots=True)
 class HintedWriteChecker:
-    """Checks the writes of one run.
+    """Checker for the writes of one run.
 
     Args:
-        states: The successive states of each key, siblings included.
-        forgets: Whether sessions expired with writes still unanswered. A write that was applied
-            may then become a sibling as well.
-        gone: For each node that never came back, the keys and values of its hinted writes.
+        states: The successive states of each key, including siblings.
+        forgets: Whether sessions may expire while a write is awaiting its response. A write that
+            was applied may then become a sibling as well.
+        gone: The keys and values of the hinted writes on each permanently lost node.
     """
 
     states: Mapping[bytes, Sequence[State]]
@@ -103,7 +103,7 @@ class _KeyHistory:
         )
 
     def _reached_key(self, one: ClientWrite) -> bool:
-        """Whether a put's value was the key's, or the key was absent after a delete began."""
+        """Return whether the key ever held a put's value, or was absent after a delete started."""
         if one.operation.value is not None:
             return bool(self._found(one.operation.value).on_key)
         ends = [*(state.since for state in self.states[1:]), inf]
@@ -113,7 +113,7 @@ class _KeyHistory:
         )
 
     def _became_sibling(self, one: ClientWrite) -> bool:
-        """A delete leaves a sibling with an empty value; no put writes one."""
+        """Return whether a write became a sibling. Only a delete leaves an empty sibling."""
         return any(
             state.value == (one.operation.value or b"") and state.since >= one.operation.began
             for went in self.siblings.values()
@@ -126,7 +126,7 @@ class _KeyHistory:
         return any(one.node in (node, SOMEBODY) and write in held for node, held in gone)
 
     def _check_accounted_for(self, one: ClientWrite) -> None:
-        """W1."""
+        """Check that an acknowledged write was not lost (W1)."""
         if self._reached_key(one):
             return
         if not one.is_kept:
@@ -141,20 +141,20 @@ class _KeyHistory:
             raise InvariantBroken("W1", f"a hinted write was lost: {one}")
 
     def _took_effect(self, one: ClientWrite) -> bool:
-        """An acknowledged write counts, because W1 is checked for it in turn."""
+        """Return whether a write took effect. An acknowledged one did, since W1 covers it too."""
         if one.operation.happened or self._is_on_lost_disk(one):
             return True
         return self._reached_key(one) or self._became_sibling(one)
 
     def _check_applied_once(self, value: bytes) -> None:
-        """W2."""
+        """Check that a value was written at most once (W2)."""
         places = self._found(value)
         count = len(places.on_key) + (0 if self.run.forgets else len(places.in_copies))
         if count > 1:
             raise InvariantBroken("W2", f"{value!r} of {self.key!r} was written twice: {places}")
 
     def _check_replacement(self, before: State, after: State) -> None:
-        """W3."""
+        """Check that some write was allowed to replace `before` with `after` (W3)."""
         if not any(self._may_replace(one, before) for one in self._causes(after)):
             raise InvariantBroken(
                 "W3",
@@ -178,7 +178,7 @@ class _KeyHistory:
         return any(_supersedes(one, earlier) for earlier in self._causes(before))
 
     def _check_single_writer(self) -> None:
-        """W4 and W6."""
+        """Check that a key with one writer has no siblings (W4) and holds its last write (W6)."""
         if len({one.operation.client for one in self.writes}) > 1 or self.run.forgets:
             return
         if not all(one.node for one in self.writes):
@@ -199,7 +199,7 @@ class _KeyHistory:
 
 
 def _supersedes(later: ClientWrite, earlier: ClientWrite) -> bool:
-    """Whether `later` may replace `earlier` without leaving a sibling."""
+    """Return whether `later` may replace `earlier` without leaving a sibling."""
     if later is earlier or later.ended <= earlier.operation.began:
         return False
     if later.operation.client == earlier.operation.client and later.node:

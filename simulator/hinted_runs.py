@@ -1,15 +1,15 @@
-"""One simulated run of hinted writes (the fault `kept`).
+"""Simulated runs of hinted handoff (the fault `kept`).
 
 The network is partitioned repeatedly, with clients on both sides. They write shared keys with
 `consistency="one"` and with ordinary writes, delete and re-create them, and merge siblings. Each
 client also has private keys that only it writes. Meanwhile:
 
-- nodes crash and restart, and responses are lost;
-- in some runs a request stalls during a partition and arrives after it, as with TCP;
-- a leader dies right after it has acknowledged a write, and the election stalls for seconds;
-- in some runs sessions expire within seconds, and in some a node never comes back.
+- Nodes crash and restart, and responses are lost.
+- In some runs, a request stalls during a partition and arrives after it, as with TCP.
+- A leader is cut off right after it acknowledges a write, and the election stalls for seconds.
+- In some runs, sessions expire within seconds, and in some a node is lost permanently.
 
-At the end all faults are healed, the nodes deliver their hinted writes, and `hinted_checker.py`
+At the end, all faults are healed, the nodes deliver their hinted writes, and `hinted_checker.py`
 accounts for every acknowledged put and delete.
 """
 
@@ -37,12 +37,12 @@ from simulator.observer import InvariantBroken, Observer
 from simulator.outcome import Outcome, outcome_of
 
 AWAY: Final = "kept"
-"""The kind of fault that makes a run one of these."""
+"""The fault type that selects this kind of run."""
 FAULTS: Final = (
     "loss", "delay", "duplication", "reordering", "isolate", "crash", "kill", "pause", "slow-disk",
     "transfer",
 )  # fmt: skip
-"""Kinds that may go on beside the partitions."""
+"""The fault types that may be injected in addition to the partitions."""
 PREFIX: Final = "cart/"
 KEYS: Final = 6
 PRIVATE_KEYS: Final = 2
@@ -50,22 +50,22 @@ PRIVATE_KEYS: Final = 2
 TIMEOUT_SECONDS: Final = 4.0
 PAUSE_MAX: Final = 0.5
 SHORT_IDLE_SECONDS: Final = 4.0
-"""After which groups forget numbers, in some runs."""
+"""The session idle timeout in runs that test session expiry."""
 DELIVERED_SECONDS: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HintedRunConfig:
-    """How large a run is. Times in virtual seconds."""
+    """Parameters of a hinted handoff run. Times are in virtual seconds."""
 
     seconds: float = 15.0
     clients: int = 6
     faults: tuple[str, ...] = FAULTS
-    """Which kinds there are besides; those of `FAULTS` count."""
+    """The additional fault types. Only those in `FAULTS` are used."""
 
 
 class HintedRun:
-    """One run. `play` it on a virtual loop."""
+    """One hinted handoff run. Call `play` on a virtual loop."""
 
     def __init__(self, seed: int | str, config: HintedRunConfig, observer: Observer) -> None:
         self._config, self.observer = config, observer
@@ -89,9 +89,10 @@ class HintedRun:
         self._written = 0
 
     async def play(self) -> Outcome:
-        """
+        """Execute the run and return its outcome.
+
         Raises:
-            InvariantBroken: something was wrong.
+            InvariantBroken: An invariant was violated.
         """
         with applied_knobs(self.knobs), self._cluster.oracle.watching():
             return await self._play()
@@ -131,10 +132,10 @@ class HintedRun:
         self.observer.finish()
         return outcome
 
-    # What goes wrong
+    # Faults
 
     async def _part(self, seconds: float) -> None:
-        """Nodes and clients on two sides, again and again."""
+        """Repeatedly partition the nodes and clients into two sides."""
         loop, rng, cluster = asyncio.get_running_loop(), self._rng, self._cluster
         until = loop.time() + seconds
         while loop.time() < until:
@@ -171,7 +172,7 @@ class HintedRun:
         cluster.network.heal()
 
     def _lose_one(self) -> SimNode | None:
-        """Sometimes a node never comes back."""
+        """Sometimes crash a node permanently, and return it."""
         node = self._rng.choice([*self._cluster.nodes.values()])
         if self._rng.random() < 0.7:
             return None
@@ -187,7 +188,7 @@ class HintedRun:
         writes = [(key, hint.value) for key, one in held.items() for hint in (one.head, one.newest)]
         return {str(gone.name): writes}
 
-    # What clients do
+    # Workload
 
     async def _client(self, number: int, clerk: Clerk) -> None:
         rng = self._chance.rng(f"client {number}")
@@ -251,7 +252,7 @@ class HintedRun:
         operation.ended = loop.time()
 
     async def _merge(self, client: int, clerk: Clerk, key: bytes) -> None:
-        """Make one of a key and its copies, as a program would."""
+        """Merge a key with its siblings, as an application would."""
         loop, value = asyncio.get_running_loop(), self._value()
         try:
             row = await clerk.get_row(key, timeout=TIMEOUT_SECONDS)
@@ -279,13 +280,14 @@ class HintedRun:
         except ShardKVError:
             return
 
-    # Whether it was right
+    # Checks
 
     async def _delivered(self, seconds: float) -> float:
-        """Until no living node keeps anything. Returns how long it took.
+        """Wait until all live nodes have delivered their hinted writes, and return the seconds
+        taken.
 
         Raises:
-            InvariantBroken: W5.
+            InvariantBroken: Delivery took longer than `seconds` (W5).
         """
         loop = asyncio.get_running_loop()
         began = loop.time()
@@ -304,7 +306,7 @@ class HintedRun:
             await asyncio.sleep(0.1)
 
     async def _check_siblings(self, clerk: Clerk, seconds: float) -> None:
-        """Whoever asks for the copies of a key gets all there are, as groups have them."""
+        """Check that `copies` returns exactly the siblings that the groups store (W4)."""
         histories = self._cluster.oracle.histories
         for key in self._keys:
             found = {copy.key: copy.value for copy in await clerk.copies(key, timeout=seconds)}

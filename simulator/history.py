@@ -1,7 +1,7 @@
-"""What clients asked, what they were told, and when: the material that checkers judge.
+"""Client histories: the invocations, responses and timings that the checkers analyze.
 
-A history holds no opinion. Times are loop seconds; an operation whose outcome nobody knows has no
-end, because it may take effect at any later time.
+A history only records operations and does not interpret them. Times are in loop seconds. An
+operation with an unknown outcome has no end time, because it may take effect at any later time.
 """
 
 import json
@@ -14,7 +14,7 @@ from simulator.elle import RecordedTransaction
 
 
 class Kind(Enum):
-    """What an operation asked for."""
+    """The type of an operation."""
 
     GET = "get"
     PUT = "put"
@@ -24,30 +24,35 @@ class Kind(Enum):
 
 @dataclass(slots=True)
 class Operation:
-    """One operation of one client; its client has no other open at the same time, but those of the
-    same batch, which begin and end together."""
+    """One operation of one client.
+
+    A client has one operation in flight at a time, except that the operations of a batch start and
+    end together.
+    """
 
     client: int
     kind: Kind
     key: bytes
     value: bytes | None
-    """What was written; of a get, what was read (None: absent)."""
+    """The value written, or for a get the value read (None if the key was absent)."""
     began: float
     ended: float = inf
     version: int = 0
-    """Of the key after a write; of what a get read."""
+    """The key's version after a write, or the version that a get read."""
     happened: bool | None = None
-    """True: it was answered. False: it certainly was not done. None: nobody knows."""
+    """True if it succeeded, False if it definitely failed, and None if the outcome is unknown."""
     batch: int = 0
-    """Which batch it is of, from 1; 0: it was asked alone."""
+    """The number of its batch, starting at 1, or 0 if it is not part of a batch."""
 
     @property
     def writes(self) -> bool:
         return self.kind is not Kind.GET
 
     def line(self) -> str:
-        """The operation as one line of JSON, for checkers that are not ours. Of one without an
-        answer `return` is null, and so is `result`, which only gets have."""
+        """Return the operation as one line of JSON, for external checkers.
+
+        `return` and `result` are null if there was no response. Only gets have a `result`.
+        """
         outcome = {True: "ok", False: "fail", None: "unknown"}[self.happened]
         value = self.value.decode("latin-1") if self.value is not None else None
         reads = self.kind is Kind.GET
@@ -75,12 +80,12 @@ class Operation:
 
 
 class History:
-    """Operations in the order in which they began."""
+    """Operations in order of invocation."""
 
     def __init__(self) -> None:
         self.operations: list[Operation] = []
         self.transactions: list[RecordedTransaction] = []
-        """Those of the clients that ask for nothing else; they are not among the operations."""
+        """The operations of the transaction-only clients, which are not in `operations`."""
         self.batches = 0
 
     def begin(
@@ -93,7 +98,7 @@ class History:
     def begin_batch(
         self, client: int, writes: Sequence[tuple[Kind, bytes, bytes | None]], now: float
     ) -> list[Operation]:
-        """One operation a write; they will have one outcome, and end at one moment."""
+        """Record one operation per write. They will share one outcome and one end time."""
         self.batches += 1
         operations = [self.begin(client, *write, now) for write in writes]
         for operation in operations:

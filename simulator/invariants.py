@@ -1,13 +1,19 @@
-"""What each simulated run is held to: every id that a failure may name, and what it means.
+"""The catalog of invariants: every ID that a failure can report, and its definition.
 
-Who breaks one hears both, with the values that broke it. An invariant is watched in each simulated
-run unless it says otherwise; in brackets is when it is looked at. *E* is the largest election
-time-out in force. *Canonical* is what the first replica to apply a committed entry makes of it. The
-*map* is what each key is if every transaction happens in one step, when its home decides it: in all
-shards at once, although over several groups its writes come later (`transaction_map.py`).
+A violation reports the ID, the definition and the offending values. Each invariant is checked in
+every simulated run unless its definition says otherwise. The text in brackets says when it is
+checked. The definitions use these terms:
 
-Safeguards of the code have numbers likewise (`tests/scorecard/README.md`): `K01` is one of those.
-There is no lease that could exclude other leaders: every read asks a majority.
+- *E* is the largest election timeout in effect.
+- The *canonical* state of a group is the state of the first replica to apply each committed entry.
+- The *map* is the reference model for transactions (`transaction_map.py`). It holds the state of
+  every key if each transaction took effect atomically, in all shards, when its home shard
+  (coordinator) decided it. In reality, a multi-group transaction's writes are applied later.
+- The *core* is the set of nodes that are healed first, which includes a majority of every group.
+
+Safeguards in the code have similar IDs, such as `K01` (`tests/scorecard/README.md`).
+
+There is no invariant for leader leases, because every linearizable read is confirmed by a quorum.
 """
 
 from collections.abc import Mapping
@@ -157,8 +163,7 @@ INVARIANTS: Final[Mapping[str, str]] = {
         "and returns the current version; the same holds for each write in a batch, after the "
         "preceding ones [every write applied]"
     ),
-    # Transactions.
-    # C1, C2 and C8 judge by the map, too.
+    # Transactions. C1, C2 and C8 are also checked against the map.
     "X1": (
         "when a transaction commits, all of its checks hold in the map, every participant "
         "shard is still prepared, and its writes produce the stored state; a rejected "
@@ -246,10 +251,9 @@ INVARIANTS: Final[Mapping[str, str]] = {
     "W5": "once all faults are healed, every hinted write is delivered within 25 E plus 30 s",
     "W6": "the final state of a key with a single writer reflects its last acknowledged write "
     "[end of run]",
-    # Liveness.
-    # The clock starts when the core is healed. In half of the runs a minority of the nodes stays
-    # down at first. Five seconds are added for messages that were on their way. Clocks may drift by
-    # a tenth, which E includes.
+    # Liveness. Deadlines are measured from the moment the core is healed. In half of the runs, a
+    # minority of the nodes stays down at first. Each deadline is extended by 5 s for messages in
+    # flight. Clocks may drift by 10%, which E includes.
     "L1": "every group has a leader within 20 E",
     "L2": "every key can be read and the controller responds within 25 E",
     "L3": "every replica in the core applies its leader's entire log within 60 E",
@@ -283,9 +287,8 @@ INVARIANTS: Final[Mapping[str, str]] = {
         "from a node), provided that a live node is free to replace each dead one "
         "(`healing.py`)"
     ),
-    # Bounds.
-    # What a process takes of a machine's memory, and LevelDB of its disk beside the rows, is
-    # measured on real processes (`bench/`).
+    # Resource bounds. Process memory and LevelDB's disk overhead are measured on real processes
+    # instead (`bench/`).
     "B1": (
         "after convergence, a log is no longer than the compaction threshold, or than the "
         "retained entries plus a remainder too small to compact [after convergence]"

@@ -1,6 +1,7 @@
-"""What a simulated run is made of besides its faults: sizes and times, drawn from its seed.
+"""Knobs: the size limits and timeouts of a simulated run, randomized by its seed.
 
-Tiny bounds reach in seconds what production reaches in weeks: compaction, snapshots, many chunks.
+Tiny limits trigger within seconds what takes weeks in production, such as log compaction, snapshots
+and transfers of many chunks.
 """
 
 from collections.abc import Iterator
@@ -29,19 +30,19 @@ from shardkv.statemachine.idempotency import PASS_SECONDS
 TIMES: Final = (
     (0.1, 0.5, 1.0), (0.05, 0.2, 0.5), (0.1, 0.4, 2.0), (0.5, 1.6, 2.0), (0.01, 0.04, 0.1)
 )  # fmt: skip
-"""Heartbeat, least and largest election time-out."""
+"""Choices of (heartbeat interval, minimum election timeout, maximum election timeout)."""
 TIMES_WEIGHTS: Final = (6, 6, 5, 2, 1)
 SHORT_IDLE_SECONDS: Final = 4.0
 SHORT_VALUE_BYTES: Final = 40
-"""What lists reach within a run, and nothing else does."""
+"""A value size limit that only the append lists reach within a run."""
 
 PIECE_BYTES: Final = 200
-"""A small part of what a group holds after some seconds."""
+"""A snapshot chunk size that is a small fraction of a group's state after a few seconds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Knobs:
-    """Sizes in bytes, times in seconds; by default those of production."""
+    """The knobs of one run, in bytes and seconds. The defaults are the production values."""
 
     raft: RaftConfig = field(default_factory=RaftConfig)
     compaction: CompactionConfig = field(
@@ -50,19 +51,19 @@ class Knobs:
     chunk_bytes: int = CHUNK_BYTES_MAX
     housekeeping_seconds: float = 0.5
     copies: int = COPIES_MAX
-    """Shards that a group copies at once."""
+    """The number of shards that a group transfers concurrently."""
     freeze_bytes: int = FREEZE_BYTES
-    """With less left to copy a shard is frozen."""
+    """A shard is frozen once less than this remains to be transferred."""
     change_rows_max: int = CHANGE_ROWS_MAX
-    """With more change rows a copy begins again."""
+    """A shard transfer restarts if it accumulates more change records than this."""
     session_idle_seconds: float = SESSION_IDLE_SECONDS
-    """A session that is not used for so long is forgotten."""
+    """A session expires after being idle for this long."""
     value_bytes_max: int = VALUE_BYTES_MAX
-    """An append that would make a value longer is refused."""
+    """An append that would exceed this value size is rejected."""
 
     @classmethod
     def draw(cls, rng: Random) -> "Knobs":
-        """Those of a seed; one seed in four has the defaults."""
+        """Return random knobs. One seed in four uses the defaults."""
         if rng.random() < 0.25:
             return cls()
         heartbeat, least, most = rng.choices(TIMES, TIMES_WEIGHTS)[0]
@@ -90,7 +91,7 @@ class Knobs:
             change_rows_max=rng.choice([2, 20, CHANGE_ROWS_MAX]),
             value_bytes_max=rng.choice([SHORT_VALUE_BYTES, *[VALUE_BYTES_MAX] * 3]),
         )
-        # Last, so that seeds which found something keep all the others.
+        # Drawn last, so that the seeds in the corpus keep their other knobs.
         windows = replace(
             drawn.raft,
             inflight_bytes_max=rng.choice([1, 1000, *[8 * MIB] * 2]),
@@ -100,8 +101,7 @@ class Knobs:
         return replace(drawn, raft=windows)
 
     def in_pieces(self) -> "Knobs":
-        """The same, but for logs that keep hardly anything of what is durable, and snapshots of
-        more than one piece."""
+        """Return these knobs with aggressive log compaction and multi-chunk snapshots."""
         piece = min(self.raft.snapshot_chunk_bytes_max, PIECE_BYTES)
         keep = min(self.compaction.keep_entries, 2)
         return replace(
@@ -113,7 +113,7 @@ class Knobs:
 
 @contextmanager
 def applied_knobs(knobs: Knobs) -> Iterator[None]:
-    """Those that are constants of modules are set from outside, for the time of a run."""
+    """Patch the knobs that are module constants for the duration of a run."""
     places = (
         (vars(raft.host.host), "HOUSEKEEPING_SECONDS", knobs.housekeeping_seconds),
         (vars(shardkv.migration.driver), "CHUNK_BYTES_MAX", knobs.chunk_bytes),

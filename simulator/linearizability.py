@@ -1,21 +1,23 @@
-"""Is there a legal order? Judges what clients saw of a key, knowing nothing of how it came about.
+"""Black-box linearizability checker for the history of a key.
 
-Linearizable: every operation takes effect at one instant between its call and its answer. The
-property is local (Herlihy and Wing, 1990), so each key is judged by itself.
+A history is linearizable if every operation appears to take effect at one instant between its
+invocation and its response. The property is local (Herlihy and Wing, 1990), so each key is checked
+separately.
 
-- *Any model* (`check_linearizable`): Wing and Gong's search with Lowe's memory of configurations
-  seen (Lowe, "Testing for linearizability", 2017), over windows cut where nothing is in flight.
-- *Registers* (`check_register`: get, put, delete): the same, after conditions that are necessary
-  and cheap to check, which most violations break already.
-- *Append lists* (`check_list`) are decided outright: each appended element is unique, so the final
-  list is the order, and what remains is to compare it with the clocks.
+- `check_linearizable` works with any model. It uses Wing and Gong's search with Lowe's memoization
+  of visited configurations (Lowe, "Testing for linearizability", 2017). The history is split into
+  windows at points where no operation is in flight.
+- `check_register` handles get, put and delete. It runs the same search, after cheap necessary
+  conditions that catch most violations.
+- `check_list` handles append lists without a search. Every appended element is unique, so the final
+  list gives the order, which only has to be compared with real time.
 
-A write whose outcome nobody knows may take effect at any time after its call, or never: it stays
-open to the end. The search has a budget of steps. One that is used up is `Undecided`, which counts
-as a failure of the run: a check that may give up silently checks nothing.
+A write with an unknown outcome may take effect at any time after its invocation, or never, so it
+stays pending until the end. The search has a step budget. Exhausting it raises `Undecided` and
+fails the run, because a checker that can give up silently guarantees nothing.
 
-A violation is told by its smallest window: cut at the first answer that no order explains, without
-the reads that play no part in it.
+A violation is reported as a minimal window, which ends at the first response that cannot be
+linearized and omits irrelevant reads.
 """
 
 from bisect import bisect_right
@@ -28,17 +30,17 @@ from simulator.history import Kind, Operation
 
 STEPS_MAX: Final = 2_000_000
 SHRINK_STEPS_MAX: Final = 20_000
-"""Of each try to show a violation in fewer operations."""
+"""The step budget of each attempt to shrink a violation."""
 SHOWN_STATES_MAX: Final = 3
 SHRINK_OPERATIONS_MAX: Final = 300
-"""A window of more is only cut, not thinned out."""
+"""A window with more operations is only truncated, and its irrelevant reads are kept."""
 
 
 class NotLinearizable(AssertionError):
-    """No legal order explains what the clients of a key saw.
+    """The history of a key is not linearizable.
 
     Args:
-        operations: Those that contradict each other, the one without a legal place first.
+        operations: The conflicting operations, starting with the one that cannot be linearized.
     """
 
     def __init__(self, text: str, *operations: object) -> None:
@@ -47,7 +49,7 @@ class NotLinearizable(AssertionError):
 
 
 class Undecided(AssertionError):
-    """The search used up its steps."""
+    """The search exhausted its step budget."""
 
 
 class _Illegal:
@@ -56,18 +58,18 @@ class _Illegal:
 
 
 ILLEGAL: Final = _Illegal()
-"""What a model says of an answer that the state does not allow."""
+"""Returned by a model if the response is impossible in the given state."""
 
 
 class Timed(Protocol):
-    """An operation, as far as the search looks at it."""
+    """The attributes of an operation that the search uses."""
 
     @property
     def began(self) -> float: ...
 
     @property
     def ended(self) -> float:
-        """Infinity if no answer came."""
+        """The response time, or infinity if there was no response."""
         ...
 
 
@@ -76,42 +78,47 @@ Op_contra = TypeVar("Op_contra", bound=Timed, contravariant=True)
 
 
 class Model(Protocol[Op_contra]):
-    """What one key does, one operation at a time."""
+    """The sequential specification of one key."""
 
     @property
     def start(self) -> Any:
-        """The state before any operation. States are hashable values."""
+        """The initial state. States must be hashable."""
         ...
 
     @property
     def blind(self) -> bool:
-        """Whether a write's effect is the same whatever was there. Then one of unknown outcome
-        matters only where a read sees it at once: anywhere else it may as well not have been."""
+        """Whether writes are blind, meaning that their effect does not depend on the old state.
+
+        A blind write with an unknown outcome matters only if a read observes it immediately.
+        Otherwise, it can be treated as not having happened.
+        """
         ...
 
     def step(self, state: Any, operation: Op_contra) -> Any:
-        """The state after `operation`, or `ILLEGAL` if it cannot have been answered so there."""
+        """Return the state after `operation`, or `ILLEGAL` if its response is impossible."""
         ...
 
     def is_read(self, operation: Op_contra) -> bool:
-        """Whether it leaves every state as it is, so that a history without it is legal if one
-        with it is."""
+        """Return whether the operation never changes the state.
+
+        Removing such an operation from a legal history leaves the history legal.
+        """
         ...
 
 
 def check_linearizable(
     operations: Iterable[Op], model: Model[Op], *, steps_max: int = STEPS_MAX
 ) -> None:
-    """Judge the operations of one key.
+    """Check that the operations on one key are linearizable.
 
     Args:
-        operations: In any order, without those that certainly did not happen. One whose `ended`
-            is infinite may have happened; a read among them says nothing and is passed over.
-        steps_max: What the search may try, over all windows.
+        operations: The operations in any order, excluding those that definitely failed. One with an
+            infinite `ended` has an unknown outcome, and is ignored if it is a read.
+        steps_max: The step budget for all windows together.
 
     Raises:
-        NotLinearizable: no order is legal; the message shows the smallest window of it.
-        Undecided: the budget was used up.
+        NotLinearizable: No legal order exists. The message shows a minimal window.
+        Undecided: The step budget was exhausted.
     """
     known = sorted(
         (one for one in operations if one.ended < inf or not model.is_read(one)),
@@ -120,8 +127,8 @@ def check_linearizable(
     states: tuple[_State, ...] = ((model.start, frozenset()),)
     steps = steps_max
     for window in _windows(known):
-        # Writes of unknown outcome may take effect in this window or any later one: they are
-        # carried on, as a set of those that have not, in each state that a window can end in.
+        # A write with an unknown outcome may take effect in this window or in any later one, so
+        # each end state of a window carries the set of such writes that are still pending.
         search = _Search(known, model, window, steps)
         ends = search.run(states)
         steps = search.steps
@@ -136,7 +143,7 @@ def check_linearizable(
 
 
 def _windows(operations: Sequence[Timed]) -> list[list[int]]:
-    """Numbers of operations, cut wherever no answered operation is in flight."""
+    """Split operation indexes into windows wherever no completed operation is in flight."""
     windows: list[list[int]] = []
     busy_until = -inf
     for number, operation in enumerate(operations):
@@ -149,12 +156,15 @@ def _windows(operations: Sequence[Timed]) -> list[list[int]]:
 
 
 _State = tuple[Any, frozenset[int]]
-"""The model's state, and the unknown writes that have not taken effect."""
+"""The model's state, and the writes with unknown outcome that have not taken effect."""
 
 
 class _Search(Generic[Op]):
-    """Every state in which a window can end. Configurations are (done, state, open): a bit for
-    each answered operation of the window, what they led to, and the unknown ones still to come."""
+    """A search for every state in which a window can end.
+
+    A configuration is (done, state, open): a bitmask of the window's completed operations that are
+    already linearized, the resulting state, and the pending writes with unknown outcome.
+    """
 
     def __init__(
         self, operations: Sequence[Op], model: Model[Op], window: Sequence[int], steps: int
@@ -165,7 +175,7 @@ class _Search(Generic[Op]):
         self._unknown = frozenset(number for number in window if operations[number].ended == inf)
 
     def run(self, states: Sequence[_State]) -> tuple[_State, ...]:
-        """Raises Undecided."""
+        """Return the possible end states. Raise `Undecided` if the budget runs out."""
         operations, step, is_read = self._operations, self._model.step, self._model.is_read
         numbers = self._answered
         answered = [operations[number] for number in numbers]
@@ -188,7 +198,7 @@ class _Search(Generic[Op]):
                 continue
             while done >> low & 1:
                 low += 1
-            # The next to take effect must have begun before anything that is left has ended.
+            # The next operation to take effect must have started before any remaining one ended.
             horizon = inf
             candidates = []
             for at in range(low, count):
@@ -199,15 +209,16 @@ class _Search(Generic[Op]):
                     if ended[at] < horizon:
                         horizon = ended[at]
             found = []
-            # (None of them began after the horizon: what lowered it began no earlier.)
+            # No candidate started after the horizon, because an operation that lowered the horizon
+            # started no earlier than the candidates before it.
             for at in candidates:
                 after = step(state, answered[at])
                 if after is ILLEGAL:
                     continue
                 found.append((done | 1 << at, low, after, open_))
                 if is_read(answered[at]):
-                    # A read that fits may go first: it changes nothing, and nothing of what is
-                    # left has to precede it. So no other order need be tried.
+                    # A legal read can safely go first: it changes nothing, and no remaining
+                    # operation has to precede it. No other order needs to be tried.
                     found = found[-1:]
                     break
             else:
@@ -227,8 +238,12 @@ class _Search(Generic[Op]):
         answered: Sequence[Op],
         reads: Sequence[int],
     ) -> list[tuple[int, int, Any, frozenset[int]]]:
-        """Each unknown write that may take effect now. It matters only if something after it can
-        tell, so not at the end; a blind one only with a read that sees it, one of `reads`."""
+        """Return the configurations reached by applying one pending write of unknown outcome.
+
+        Such a write matters only if a later operation can observe it, so it is never applied at the
+        end of a window. A blind write is applied only together with one of `reads` that observes
+        it.
+        """
         done, low, state, open_ = configuration
         step, blind = self._model.step, self._model.blind
         found: dict[tuple[int, int, Any, frozenset[int]], None] = {}
@@ -242,18 +257,21 @@ class _Search(Generic[Op]):
                 continue
             if not blind:
                 found[done, low, after, open_ - {number}] = None
-            elif after not in effects:  # of several alike one is as good as the other
+            elif after not in effects:  # writes with the same effect are interchangeable
                 effects.add(after)
                 for at in reads:
                     if step(after, answered[at]) is not ILLEGAL:
                         found[done | 1 << at, low, after, open_ - {number}] = None
-                        break  # others that fit follow at once
+                        break  # other matching reads follow immediately
         return list(found)
 
 
 def _bounded(ends: Iterable[_State]) -> tuple[_State, ...]:
-    """Without what cannot matter: of equal states, one with more open writes can do all that one
-    with fewer can."""
+    """Remove dominated end states.
+
+    Of two equal model states, one whose pending writes are a superset allows every continuation of
+    the other.
+    """
     kept: dict[Any, list[frozenset[int]]] = {}
     for state, open_ in sorted(ends, key=lambda end: -len(end[1])):
         others = kept.setdefault(state, [])
@@ -262,17 +280,17 @@ def _bounded(ends: Iterable[_State]) -> tuple[_State, ...]:
     return tuple((state, open_) for state, opens in kept.items() for open_ in opens)
 
 
-# The smallest window
+# Shrinking a violation
 
 
 def _last_first(shown: Iterable[Any]) -> list[object]:
-    """The window is cut at the first answer that no order explains: that one has no place."""
+    """Order the operations latest response first, since that one cannot be linearized."""
     answered = sorted(shown, key=lambda one: -one.ended if one.ended < inf else inf)
     return [one.inner if isinstance(one, _Cut) else one for one in answered]
 
 
 def _before(model: Model[Any], states: Sequence[_State]) -> str:
-    """What a window began with: a read that is wrong alone is wrong only beside that."""
+    """Describe a window's initial states, without which a lone bad read makes no sense."""
     possible = list(dict.fromkeys(state for state, _ in states))
     if possible == [model.start]:
         return ""
@@ -284,7 +302,7 @@ def _before(model: Model[Any], states: Sequence[_State]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Cut(Generic[Op]):
-    """An operation as it stood at a moment before its answer."""
+    """An operation in a truncated history, where it may still be pending."""
 
     inner: Op
     began: float
@@ -295,8 +313,11 @@ class _Cut(Generic[Op]):
 
 
 class _CutModel(Generic[Op]):
-    """A model of cut operations. Of one that is open only a write counts, and its answer, which is
-    yet to come, is not looked at: it may have taken effect wherever the model lets it."""
+    """A model for truncated histories.
+
+    Pending reads are dropped. A pending write may take effect wherever the model allows, and its
+    eventual response is ignored.
+    """
 
     def __init__(self, model: Model[Op]) -> None:
         self._model = model
@@ -312,10 +333,10 @@ class _CutModel(Generic[Op]):
 def _smallest(
     operations: Sequence[Op], model: Model[Op], window: Sequence[int], states: Sequence[_State]
 ) -> list[object]:
-    """The window, cut at the first answer that no order explains, and without idle reads.
+    """Truncate a window at the first illegal response, and remove irrelevant reads.
 
-    Cutting is sound: were the whole legal, then so would be every beginning of it, with the
-    answers that are yet to come left out. So is dropping a read.
+    Truncation is sound because every prefix of a legal history, with later responses omitted, is
+    also legal. Removing a read is sound for the same reason.
     """
     earlier = sorted({number for _, open_ in states for number in open_})
     cut_model = _CutModel(model)
@@ -337,7 +358,7 @@ def _smallest(
 
     answers = sorted(operations[n].ended for n in window if operations[n].ended < inf)
     lo, hi = 0, len(answers) - 1
-    while lo < hi:  # the first answer with which it is illegal
+    while lo < hi:  # binary search for the first response that makes the history illegal
         middle = (lo + hi) // 2
         lo, hi = (lo, middle) if illegal(window, answers[middle]) else (middle + 1, hi)
     until = answers[lo]
@@ -359,10 +380,10 @@ def _smallest(
 
 
 class Register:
-    """A value that is put, deleted and read.
+    """The model of a value that supports put, delete and get.
 
     Args:
-        start: The value before the first operation; None: absent.
+        start: The initial value, or None if the key is absent.
     """
 
     blind: Final = True
@@ -382,16 +403,16 @@ class Register:
 def check_register(
     operations: Sequence[Operation], *, start: bytes | None = None, steps_max: int = STEPS_MAX
 ) -> None:
-    """Judge the gets, puts and deletes of one key.
+    """Check that the gets, puts and deletes on one key are linearizable.
 
     Args:
-        operations: In any order; those that certainly did not happen are left out here.
-        start: The value before the first of them.
-        steps_max: What the search may try, over all windows.
+        operations: The operations in any order. Those that definitely failed are ignored.
+        start: The initial value.
+        steps_max: The step budget for all windows together.
 
     Raises:
-        NotLinearizable: no order is legal; the message shows the window where it fails.
-        Undecided: the budget was used up.
+        NotLinearizable: No legal order exists. The message shows the failing window.
+        Undecided: The step budget was exhausted.
     """
     possible = [operation for operation in operations if operation.happened is not False]
     known = [
@@ -405,10 +426,11 @@ def check_register(
 
 
 def _narrowed(operations: Sequence[Operation]) -> list[Operation]:
-    """Fewer unknowns, where each written value is unique: an unknown put that nobody read may be
-    taken not to have happened; one that was read took effect before the first such read ended, and
-    that is its end. (etcd's robustness tests narrow alike.) Only deletes stay unknown, because
-    absence does not say whose it is.
+    """Resolve puts with unknown outcome, assuming that every written value is unique.
+
+    A put that was never read can be treated as not having happened. A put that was read took effect
+    before the first such read returned, which becomes its end time. etcd's robustness tests do the
+    same. Only deletes stay unknown, because an absent key does not identify the delete.
     """
     first_read: dict[bytes | None, float] = {}
     for operation in operations:
@@ -425,26 +447,28 @@ def _narrowed(operations: Sequence[Operation]) -> list[Operation]:
 
 
 def _check_reads(operations: Sequence[Operation], start: bytes | None) -> bool:
-    """What every read must satisfy, in O(n log n), where each written value is unique: its value
-    was written, not after the read, and not overwritten for sure before it.
+    """Check necessary conditions on every read in O(n log n), if written values are unique.
+
+    The value read must have been written, no later than the read, and not definitely overwritten
+    before the read.
 
     Returns:
-        Whether each written value is unique.
+        Whether every written value is unique.
 
     Raises:
-        NotLinearizable: with the two or three operations that contradict each other.
+        NotLinearizable: A read fails the check. The error lists the conflicting operations.
     """
     puts: dict[bytes | None, Operation] = {}
     for operation in operations:
         if operation.kind is Kind.PUT:
             if operation.value in puts or operation.value == start:
-                return False  # the search decides
+                return False  # leave it to the search
             puts[operation.value] = operation
     writes = sorted(
         (operation for operation in operations if operation.writes), key=lambda one: one.began
     )
     begins = [write.began for write in writes]
-    # first_done[i]: of the writes from the i-th on, the one that ended first.
+    # first_done[i] is the write with the earliest end among writes[i:].
     first_done: list[Operation] = []
     for write in reversed(writes):
         last = first_done[-1] if first_done else write
@@ -476,15 +500,15 @@ def _check_reads(operations: Sequence[Operation], start: bytes | None) -> bool:
 def check_list(
     operations: Sequence[Operation], final: bytes | None, separator: bytes = b" "
 ) -> None:
-    """Judge the appends and gets of one key, whose elements are unique and end in `separator`.
+    """Check the appends and gets on one key, whose elements are unique and end in `separator`.
 
     Args:
-        final: The key's value after everything.
+        final: The key's final value.
 
     Raises:
-        NotLinearizable: an acknowledged element is missing, one is there twice, in part, or was
-            never written or was certainly not done, a read is no prefix of the final list, or an
-            order contradicts the clocks.
+        NotLinearizable: An acknowledged element is missing; an element is duplicated, partial,
+            never written or from a failed append; a read is not a prefix of the final list; or the
+            order contradicts real time.
     """
     elements = _elements(final, separator)
     at = {element: number for number, element in enumerate(elements)}
@@ -525,9 +549,13 @@ def _against_the_clocks(
     at: dict[bytes, int],
     separator: bytes,
 ) -> None:
-    """An append takes effect at its place in the list, a read after what it saw. If one operation
-    ended before another began, the first one's place must not be after the other's."""
-    places: list[tuple[Operation, float]] = []  # an append at its place, a read half a place after
+    """Check that the order of the list respects real time.
+
+    An append is linearized at its position in the list, and a read just after the last element that
+    it saw. If one operation ended before another started, its position must not be later.
+    """
+    # A read is positioned half a step after the last element that it saw.
+    places: list[tuple[Operation, float]] = []
     for operation in operations:
         if operation.kind is Kind.APPEND:
             place = at.get((operation.value or b"").removesuffix(separator))
@@ -540,7 +568,8 @@ def _against_the_clocks(
                     f"read a value that is not a prefix of the final list: {operation}", operation
                 )
             places.append((operation, len(read) - 0.5))
-    # Sweep by time: the highest place of what has ended is a floor for what begins later.
+    # Sweep in time order. The highest position of any completed operation is a lower bound for
+    # operations that start later.
     moments = sorted(
         [(operation.began, 1, place, operation) for operation, place in places]
         + [(operation.ended, 0, place, operation) for operation, place in places],

@@ -1,7 +1,7 @@
-"""Who is cut off from whom in a simulated cluster, for the story and for its picture.
+"""Tracking of network partitions, for the trace and the visualization.
 
-A partition is made link by link. What a story tells is what it comes to: sides that hear each other
-within, and nobody outside; or, where it is not as simple, each pair.
+A partition is created one link at a time. The trace reports only the result: the sides of a clean
+partition, or else the individual cut links.
 """
 
 from collections.abc import Sequence
@@ -11,14 +11,14 @@ from labrpc.transport import Address
 from simulator.page.record import Recorder
 
 PAIRS_MAX: Final = 6
-"""Told one by one; of more it is only told how many there are."""
+"""The maximum number of cut links to list. The rest are only counted."""
 
 
 class Links:
-    """Between the nodes of a cluster; clients are passed by.
+    """The state of the links between a cluster's nodes. Client links are ignored.
 
     Args:
-        recorder: Of the run's picture; None: nobody draws it.
+        recorder: The recorder for the visualization, or None if there is none.
     """
 
     def __init__(self, recorder: Recorder | None) -> None:
@@ -29,7 +29,7 @@ class Links:
         self._changed_at: float | None = None
 
     def changed(self, at: float, source: Address, target: Address, open_: bool) -> None:
-        """What `source` sends reaches `target`, or no longer does."""
+        """Record that the link from `source` to `target` was opened or cut."""
         if source not in self.nodes or target not in self.nodes:
             return
         if ((source, target) not in self._cut) == open_:
@@ -40,7 +40,7 @@ class Links:
             self._recorder.link(at, source, target, open_)
 
     def take_change(self, now: float) -> tuple[float, str] | None:
-        """What has changed since it was last told, and when; None: nothing, or not all yet."""
+        """Return the time and description of an unreported change, or None if none is complete."""
         if self._changed_at is None or self._changed_at == now:
             return None
         at, self._changed_at = self._changed_at, None
@@ -52,7 +52,7 @@ class Links:
 
 
 def describe_partition(nodes: Sequence[Address], cut: set[tuple[Address, Address]]) -> str:
-    """`cut n1 n3 | n2 n4`, `cut n1->n2 n4->n2`, or `all hear each other`."""
+    """Describe a partition as `cut n1 n3 | n2 n4`, `cut n1->n2 n4->n2` or `fully connected`."""
     if not cut:
         return "fully connected"
     sides: list[list[Address]] = []

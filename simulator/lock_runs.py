@@ -1,14 +1,15 @@
-"""Runs in which programs take turns by a lock, and whether they do (K4, K5).
+"""Simulated runs that check mutual exclusion and fencing for distributed locks (K4, K5).
 
-Some clients count under a lock, while nodes and the network fail, shards move, and clocks differ:
-each reads a counter and writes it plus one, in whatever shard it is. Now and then one is stopped
-for longer than its lock lives, between reading and writing, and goes on without noticing; or it is
-cut off from all nodes for as long, and knows only its own clock. If that happens while it writes,
-what it has sent comes again when others have held the lock.
+Clients increment counters under a lock while nodes and the network fail, shards migrate and clocks
+drift. Each increment is a read followed by a write, and the counter may be in any shard. Sometimes
+a client is paused between the read and the write for longer than the lock's TTL, and resumes
+without noticing. Sometimes it is partitioned from all nodes for as long, with only its own clock to
+rely on. If the partition starts during the write, the write is retried after other clients have
+held the lock.
 
-- K4  the counter loses nothing: at rest it is the number of writes that were done.
-- K5  at no moment are two of them sure that they hold the lock, and each one's token is higher than
-      those before it.
+- K4: The counter loses no updates. Its final value is the number of successful writes.
+- K5: Two clients are never certain at the same time that they hold the lock, and fencing tokens
+  strictly increase.
 """
 
 import asyncio
@@ -32,9 +33,9 @@ COUNTERS: Final = ("counter a", "counter b", "counter c")
 LOCK: Final = "turn"
 WAIT_SECONDS: Final = 20.0
 STOPPED: Final = 0.15
-"""How often a holder is stopped in the middle."""
+"""The probability that a holder is paused between its read and its write."""
 CUT_OFF: Final = 0.1
-"""How often it is cut off before it writes, and how often while it does."""
+"""The probability that a holder is partitioned before its write, and likewise during it."""
 WRITING_SECONDS: Final = 0.01
 LOOK_SECONDS: Final = 0.02
 DRIFT: Final = 0.1
@@ -45,21 +46,21 @@ FAULTS: Final = (
 
 
 class LockWorkload:
-    """Clients that count under one lock."""
+    """Clients that increment counters under one lock."""
 
     def __init__(self, cluster: SimCluster, rng: Random) -> None:
         self.done = dict.fromkeys(COUNTERS, 0)
         self.unknown = dict.fromkeys(COUNTERS, 0)
         self.refused = 0
-        """Writes of holders whose lock had passed on."""
+        """The number of writes that were rejected because the holder had lost the lock."""
         self._cluster = cluster
         self._rng = rng
         self._pairs: list[tuple[Clerk, ControllerClient]] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._held: dict[int, Held] = {}
-        self._last = 0  # the highest token so far
+        self._last = 0  # the highest fencing token so far
         self._over = False
-        self._first = 0  # the first one's number among all clients of the cluster
+        self._first = 0  # index of the first of these clients among the cluster's clients
 
     def begin(self) -> None:
         self._first = len(self._cluster.client_addresses)
@@ -116,17 +117,16 @@ class LockWorkload:
             clerk.clock = clock
 
     async def _stop(self, clerk: Clerk, held: Held) -> None:
-        """Stand still, as a process that was stopped right after it had looked at its clock: what
-        it does next it does as if no time had passed."""
+        """Simulate a pause right after the client read its clock, so that it sees no time pass."""
         held._claim._renewing.cancel()
         for number in [number for number, each in self._held.items() if each is held]:
-            del self._held[number]  # nobody can ask it whether it is sure
+            del self._held[number]  # a paused process cannot be asked whether it holds the lock
         now = clerk.clock()
         clerk.clock = lambda: now
         await asyncio.sleep(2.5 * TTL)
 
     async def _cut_off(self, number: int, soon: float = 0.0) -> None:
-        """It is still asked whether it is sure."""
+        """Partition a client from all nodes. K5 still applies to it in the meantime."""
         await asyncio.sleep(soon)
         network, clients = self._cluster.network, self._cluster.client_addresses
         for node in self._cluster.nodes.values():
@@ -146,16 +146,16 @@ class LockWorkload:
             await asyncio.sleep(LOOK_SECONDS)
 
     async def end(self) -> None:
-        """Take no more turns. Raises InvariantBroken: K5."""
+        """Stop the clients. Raise `InvariantBroken` if they violated K5."""
         self._over = True
-        for task in self._tasks:  # they may begin others
+        for task in self._tasks:  # a task may add further tasks
             await task
 
     async def judge(self) -> None:
-        """At rest.
+        """Check the final values of the counters.
 
         Raises:
-            InvariantBroken: K4.
+            InvariantBroken: An update was lost or duplicated (K4).
         """
         clerk = self._pairs[0][0]
         for counter in COUNTERS:
@@ -175,7 +175,8 @@ async def _play(seed: int | str, seconds: float) -> LockWorkload:
     assert isinstance(loop, VirtualLoop)
     loop.skew({name: rng.uniform(1 - DRIFT, 1 + DRIFT) for name in cluster.nodes})
     clerk, admin = await cluster.begin()
-    await clerk.put("first", "x", ttl=1, timeout=60)  # the groups come to the level of such keys
+    # raise the groups to the feature level that TTLs need
+    await clerk.put("first", "x", ttl=1, timeout=60)
     turns = LockWorkload(cluster, rng)
     turns.begin()
     faults = [fault for fault in FAULTS if rng.random() < 0.5]
@@ -198,10 +199,10 @@ async def _play(seed: int | str, seconds: float) -> LockWorkload:
 
 
 def play(seed: int | str, seconds: float = 40.0) -> LockWorkload:
-    """Play a run to its end.
+    """Execute a run to completion.
 
     Raises:
-        InvariantBroken: K4 or K5, or another one.
+        InvariantBroken: K4, K5 or another invariant was violated.
     """
     runs: list[LockWorkload] = []
 

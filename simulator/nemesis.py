@@ -1,7 +1,7 @@
-"""What goes wrong in a simulated cluster, kind by kind, each drawn from the run's chance.
+"""The nemesis, which injects randomly chosen faults into a simulated cluster.
 
-A fault lasts a while and then ends by itself; several may be on at once. `heal` ends them all. The
-kinds themselves are in `simulator/faults`.
+Each fault lasts for a while and then reverts itself, and several may be active at once. `heal`
+stops all of them. The faults are implemented in `simulator/faults`.
 """
 
 import asyncio
@@ -35,30 +35,32 @@ FAULTS: Final = (
     "changes", "two-admins", "transfer", "members", "controller-members",
     # controller, migration
     "controller", "migration-crash",
-    # the parts themselves
+    # fault points in the code
     "points",
-    # network again; what comes later stands last, so that known seeds draw as before
+    # Newer faults go last, so that known seeds draw the same faults as before.
     "corruption", "lonely", "transfer-cut", "unheard",
     "second-candidate", "newer-snapshot", "swaps",
     "address-reuse", "reset",
 )  # fmt: skip
-"""Every kind; a seed draws each with probability 1/2."""
+"""The ordinary fault types. A seed enables each with probability 1/2."""
 
 RARE_FAULTS: Final = ("ruin",)
-"""Kinds after which nothing is promised but that no answer is wrong."""
+"""Fault types after which only safety is guaranteed, not liveness."""
 RARE: Final = 0.02
 TIMED_FAULTS: Final = ("jump",)
-"""Kinds of runs whose clients write keys that end, too (`simulator/ttl_checker.py`)."""
+"""Fault types whose runs also write keys with a TTL (`simulator/ttl_checker.py`)."""
 TIMED: Final = 0.25
 COSTLY_FAULTS: Final = ("overload",)
-"""Kinds that make a run half as long again."""
+"""Fault types that make a run about 50% longer."""
 COSTLY: Final = 0.25
 NAMED_FAULTS: Final = ("death", "bereft", "extinct", "kept")
-"""Kinds that a run has when they are named, and no seed draws. Each makes it a run of another kind:
-with `death` the cluster mends itself (`simulator/healing.py`); with `bereft` and `extinct` a
-group loses its majority, or all of itself, and operators see to it
-(`simulator/quorum_loss_runs.py`); with `kept` nodes keep writes while a majority is away
-(`simulator/hinted_runs.py`)."""
+"""Fault types that must be requested by name. Each selects a different type of run.
+
+- `death`: Nodes are lost and the cluster repairs itself (`simulator/healing.py`).
+- `bereft`, `extinct`: A group loses its quorum or all of its replicas, and operators recover or
+  abandon it (`simulator/quorum_loss_runs.py`).
+- `kept`: Nodes accept hinted writes while the quorum is unavailable (`simulator/hinted_runs.py`).
+"""
 
 NOT_STRUCK: Final = frozenset(
     {
@@ -67,17 +69,17 @@ NOT_STRUCK: Final = frozenset(
         "kept",
     }
 )  # fmt: skip
-"""Kinds that others carry out: the workload, the operator, the loop, the parts."""
+"""Fault types injected by the workload, the operator, the loop or patched code instead."""
 
 
 class Nemesis:
-    """Strikes until told to stop.
+    """The fault injector of one run.
 
     Args:
-        kinds: Which faults there are, in the order of `FAULTS`.
-        pause_max: The longest quiet between two strikes, in seconds.
-        election_seconds: E, the largest election time-out of the run.
-        acknowledged: How many writes were acknowledged so far.
+        kinds: The enabled fault types, in the order of `FAULTS`.
+        pause_max: The maximum time between two faults, in seconds.
+        election_seconds: E, the largest election timeout of the run.
+        acknowledged: Returns the number of writes acknowledged so far.
     """
 
     def __init__(
@@ -112,14 +114,16 @@ class Nemesis:
 
     @property
     def crashes(self) -> int:
-        """How many processes have ended so."""
+        """The number of processes that faults have stopped."""
         return self._arena.crashes
 
     async def strike(self, seconds: float) -> None:
-        """Strike for so long; what is under way then goes on until it ends or is healed.
+        """Inject faults for `seconds`. Faults that are still active continue until they end or
+        heal.
 
-        A run begins with one of the stories that it has, alone: what it leads to hardly ever comes
-        about among other faults."""
+        If scripted sequences are enabled, the run starts with one of them alone, because a sequence
+        rarely reaches its target state among other faults.
+        """
         loop = asyncio.get_running_loop()
         until = loop.time() + seconds
         if not self._kinds:
@@ -143,16 +147,18 @@ class Nemesis:
         self._under_way = [other for other in self._under_way if not other.done()] + [task]
 
     async def _wait(self, seconds: float) -> None:
-        """For what is under way, but not for one that lasts long."""
+        """Wait for the active faults to end, for at most `seconds`."""
         gathered = asyncio.gather(*self._under_way)
         try:
             async with asyncio.timeout(max(seconds, 0.0)):
                 await asyncio.shield(gathered)
         except TimeoutError:
-            return  # it goes on beside what comes next
+            return  # they overlap with the next fault
 
     async def heal(self, core: set[str] | None = None) -> None:
-        """End every fault; nodes out of `core` (None: all are in) go down and stay so."""
+        """Stop all faults. Nodes outside `core` are crashed and stay down, unless `core` is
+        None.
+        """
         for task in self._under_way:
             task.cancel()
         for end in await asyncio.gather(*self._under_way, return_exceptions=True):

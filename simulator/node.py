@@ -1,8 +1,8 @@
-"""A simulated node: the parts of a production node on a simulated loop, network and disk.
+"""A simulated node: the production components on a simulated loop, network and disk.
 
-A *node* is what outlives its processes: a drive and a name; `start`, `crash` and `kill` give it
-lives. Everything that a process does belongs to the node's context, so that it can stand still and
-have a clock of its own (`labrpc/sim/loop.py`).
+A *node* is a name and a drive, which outlive its processes. `start` begins a new incarnation, and
+`crash` and `kill` end it. All work of a process runs in the node's context, so that the loop can
+pause it and give it its own clock (`labrpc/sim/loop.py`).
 """
 
 import asyncio
@@ -56,11 +56,11 @@ _HEALING: Final = {
     "found": "healing founded groups on new nodes",
     "move": "healing moved a replica further from others",
 }
-"""By the first word of a step (`shardkv.healing.planner.describe`)."""
+"""Probe names by the first word of a healing step (`shardkv.healing.planner.describe`)."""
 
 
 class World(Protocol):
-    """What a node needs of the cluster that it is in."""
+    """The interface that a node needs from its cluster."""
 
     chance: Chance
     observer: Observer
@@ -80,12 +80,12 @@ class World(Protocol):
 
 
 class WatchedHost(Host):
-    """A host whose replicas are watched: what they say, store, apply and decide (R1 to R18)."""
+    """A host that reports what its replicas send, store and apply to the checkers (R1 to R18)."""
 
     watchers: Mapping[GroupId, RaftInvariants]
     touched: dict[GroupId, None]
     asked: dict[GroupId, "asyncio.Future[None]"]
-    """The last barrier that somebody asked for, by group."""
+    """The most recently requested read barrier of each group."""
     world: World
 
     async def rebirth(self, gid: GroupId, uuid: GroupUuid) -> ReplicaRecord:
@@ -103,15 +103,16 @@ class WatchedHost(Host):
 
     def _wake(self, replica: Replica) -> None:
         self.touched[replica.gid] = None
-        waiting = replica.reads.waiting  # whoever asks for a barrier gets in line, and wakes it
+        # A request for a barrier is queued first and then wakes the replica.
+        waiting = replica.reads.waiting
         if waiting and waiting[-1] is not self.asked.get(replica.gid):
             self.asked[replica.gid] = waiting[-1]
             watch_barrier(self.watchers[replica.gid], self.node, replica, waiting[-1])
-        Host._wake(self, replica)  # called so often that it does without `super`
+        Host._wake(self, replica)  # hot path, so avoid `super`
 
 
 class SimNode:
-    """A node: its drive, and the process that runs on it now, if one does."""
+    """A node: its drive, and the process that is running on it, if any."""
 
     def __init__(self, cluster: World, name: str) -> None:
         self.name = NodeId(name)
@@ -120,31 +121,33 @@ class SimNode:
         watch_drive(cluster.watchers, name, self.drive, log=LOG, data=DATA)
         self.lives = 0
         self.jumped = 0.0
-        """By how many seconds the clock by which keys end is ahead of the loop's."""
+        """The offset of the TTL clock from the loop's clock, in seconds."""
         self.on_jump: Callable[[], None] | None = None
         self.made: dict[GroupId, None] = {}
-        """The groups that it was given a replica of, in any life."""
+        """The groups that have had a replica on this node, in any incarnation."""
         self._created = False
         self.condemned = False
-        """Out of service for good: its disk is not trusted any more."""
+        """Whether the node is permanently out of service because its disk is untrusted."""
         self.refused = ""
-        """Why its last start was refused; "" if it was not."""
+        """Why the node last refused to start, or "" if it did not."""
         self.remembered: list[Address] = []
-        """Where its processes heard of other nodes; a file in production (`node_directory.py`)."""
+        """Known addresses of other nodes. Production stores them in a file
+        (`node_directory.py`).
+        """
         self.context = process_context(name)
-        """Everything that its processes do; the loop can let it stand still."""
+        """The context that the node's processes run in, which the loop can pause."""
         self.transport: SimTransport | None = None
         self.host: WatchedHost | None = None
         self.assembly: GroupServices | None = None
         self.healer: Healer | None = None
         self.space: DiskUsage | None = None
-        """What is free on its disk; None: plenty."""
+        """The simulated disk usage, or None for plenty of free space."""
         self.disk_space = DiskSpace(lambda: self.space or PLENTY)
-        """What its process thinks of that. Only nodes that heal look again and again."""
+        """The process's view of its disk usage. It is refreshed only if self-healing is enabled."""
         self.location = ""
-        self._new = True  # it never held a replica
+        self._new = True  # it has never held a replica
         self.work = Work(0, 0, name, ())
-        """How busy it says that it is: in virtual time nothing takes any."""
+        """The load that the node reports. Work takes no virtual time, so it is not measured."""
         loop = asyncio.get_running_loop()
         assert isinstance(loop, VirtualLoop)
         self._loop = loop
@@ -152,18 +155,18 @@ class SimNode:
         self._log_store: LogStore | None = None
         self._starting: asyncio.Task[None] | None = None
         self._chores: dict[asyncio.Task[None], None] = {}
-        self._steps_told = 0  # of this process's healer
+        self._steps_told = 0  # healing steps of this process already counted
         self._ending: list[asyncio.Task[None]] = []
         self._closers: list[Callable[[], Coroutine[Any, Any, None]]] = []
 
     @property
     def alive(self) -> bool:
-        """Whether a process runs here, be it that it still starts."""
+        """Whether a process exists on this node, even if it is still starting."""
         return self._starting is not None or self.host is not None
 
     @property
     def keeper(self) -> HintedWriteQueue | None:
-        """What keeps writes while a majority is away; None: it is down, or nothing does."""
+        """The hinted write queue, or None if the node is down or hinted handoff is disabled."""
         return self.assembly.keeper if self.assembly is not None else None
 
     @property
@@ -171,7 +174,7 @@ class SimNode:
         return self._starting is None and self.host is not None
 
     def tell_counts(self) -> None:
-        """What this process has counted since it was asked last."""
+        """Add this process's counts since the last call to the probes."""
         if self.assembly is None or self.host is None:
             return
         probes = self._cluster.observer.probes
@@ -188,10 +191,11 @@ class SimNode:
             self._steps_told = len(steps)
 
     async def start(self) -> bool:
-        """A new process on what the drive holds; the first one makes the node.
+        """Start a new process from the drive's contents. The first start initializes the node.
 
         Returns:
-            Whether it runs; False: it was ended while it started, or its disk failed.
+            Whether the process is running. False if it was stopped during startup or its disk
+            failed.
         """
         assert not self.alive, f"{self.name} is already running"
         self.lives += 1
@@ -200,14 +204,14 @@ class SimNode:
         starting = self._loop.create_task(self._start(), context=self.context)
         self._starting = starting
         starting.add_done_callback(self._started)
-        # Whoever waits may be cancelled, the process is not.
+        # Canceling the caller must not cancel the process.
         await asyncio.gather(asyncio.shield(starting), return_exceptions=True)
         return self.running
 
     def _started(self, starting: "asyncio.Task[None]") -> None:
         error = None if starting.cancelled() else starting.exception()
         if self._starting is not starting:
-            return  # it was ended meanwhile
+            return  # the process was stopped in the meantime
         self.refused = ""
         if isinstance(error, DataUnusable) and (self.condemned or self._cluster.may_be_ruined):
             self.refused = str(error)
@@ -279,7 +283,7 @@ class SimNode:
     def _start_maintenance(
         self, assembly: GroupServices, host: Host, transport: SimTransport, rng: Random
     ) -> None:
-        """What a production node has besides: operators' commands, and healing."""
+        """Start the remaining services of a production node: the admin API and self-healing."""
         assert self._cluster.heal is not None
 
         async def retire(gid: GroupId) -> None:
@@ -331,12 +335,12 @@ class SimNode:
         return self._loop.is_paused(self.name)
 
     def pause(self) -> None:
-        """SIGSTOP: nothing runs here, frames and timers wait, the clock goes on."""
+        """Pause the process, like SIGSTOP. Frames and timers wait while the clock advances."""
         self._cluster.observer.tell(f"{self.name} pauses")
         self._loop.pause(self.name)
 
     def resume(self) -> None:
-        """SIGCONT."""
+        """Resume the process, like SIGCONT."""
         if self.paused:
             self._cluster.observer.tell(f"{self.name} resumes")
             for watcher in self._cluster.watchers.values():
@@ -344,17 +348,17 @@ class SimNode:
             self._loop.resume(self.name)
 
     def jump(self, seconds: float) -> None:
-        """Somebody sets the machine's clock, or it wakes."""
+        """Move the machine's clock, as when it is set or the machine wakes from sleep."""
         self.jumped += seconds
         if self.on_jump is not None:
             self.on_jump()
 
     def crash(self) -> None:
-        """A power cut: what was not durable may be gone."""
+        """Simulate a power failure, which may lose writes that were not synced."""
         self._end("loses power", self.drive.crash)
 
     def kill(self) -> None:
-        """kill -9: the process is gone, what it handed to the disk lands."""
+        """Simulate `kill -9`. Writes that were already handed to the disk still complete."""
         self._end("killed", self.drive.end_process, SimTransport.kill)
 
     def _failed(self, error: DiskFailed) -> None:
@@ -372,7 +376,7 @@ class SimNode:
         self.tell_counts()
         self.resume()
         if self.transport is not None:
-            end_transport(self.transport)  # nothing leaves any more, and nothing comes in
+            end_transport(self.transport)  # nothing is sent or received from here on
         self._count_hand_overs()
         if self._starting is not None:
             self._starting.cancel()
@@ -390,7 +394,7 @@ class SimNode:
             self.host.stop("crashed")
         for watcher in self._cluster.watchers.values():
             watcher.stopped(self.name)
-        if self.assembly is not None:  # only ends tasks: its calls fail at once
+        if self.assembly is not None:  # closing only stops tasks, since its RPCs fail immediately
             self.remembered = list(self.assembly.client.endpoints)
             loop, self._closers, closers = self._loop, [], self._closers
             closing = [loop.create_task(self.assembly.close())]
@@ -409,8 +413,11 @@ class SimNode:
                 self._cluster.observer.probe("source down during a hand-over")
 
     def lose_disk(self) -> None:
-        """The disk of a node that is down is gone. What comes under its name next is a stranger
-        that knows where others are, and nothing else."""
+        """Wipe the disk of a stopped node.
+
+        The next process starts as a new node with the same name, and knows only the other nodes'
+        addresses.
+        """
         assert not self.alive, f"{self.name} is still running"
         for name in (LOG, DATA, KEPT, *PROMISES):
             self.drive.wipe(name)
@@ -419,10 +426,13 @@ class SimNode:
         self._cluster.observer.tell(f"{self.name} loses its disk")
         self._created = False
 
-    # Replicas that come and go
+    # Creating and deleting replicas
 
     async def create(self, record: ReplicaRecord) -> bool:
-        """Make a blank replica, as `shardkv up` does, and start it; False: the node ended first."""
+        """Create and start an empty replica, as `shardkv up` does.
+
+        Return False if the process stopped first.
+        """
         return await self._spawn(self._create(record))
 
     async def _create(self, record: ReplicaRecord) -> None:
@@ -434,7 +444,7 @@ class SimNode:
         await assembly.start(record.gid)
 
     async def found(self, gid: GroupId, uuid: GroupUuid, incarnation: int) -> bool:
-        """Give birth to a group here."""
+        """Bootstrap a group on this node."""
         return await self._spawn(self._found(gid, uuid, incarnation))
 
     async def _found(self, gid: GroupId, uuid: GroupUuid, incarnation: int) -> None:
@@ -445,7 +455,7 @@ class SimNode:
         await assembly.start(gid)
 
     async def drop(self, gid: GroupId) -> bool:
-        """Delete the replica of a group that it has left; False: the node ended first."""
+        """Delete a removed replica. Return False if the process stopped first."""
         return await self._spawn(self._drop(gid))
 
     async def _drop(self, gid: GroupId) -> None:
@@ -456,15 +466,15 @@ class SimNode:
         await assembly.retire(gid)
 
     async def flush(self) -> bool:
-        """Make the state durable and cut logs, as is done now and then; False: the node ended."""
+        """Flush the state and compact the logs. Return False if the process stopped first."""
         assert self.host is not None
         return await self._spawn(self.host.compact())
 
     async def _spawn(self, work: Coroutine[Any, Any, None]) -> bool:
-        """Work of this process, which ends with it: a dead disk answers nobody.
+        """Run `work` as a task of the current process, and return whether it completed.
 
-        Returns:
-            Whether it was done.
+        The task is canceled when the process stops, because its disk operations would never
+        complete.
         """
         chore = asyncio.get_running_loop().create_task(work, context=self.context)
         self._chores[chore] = None

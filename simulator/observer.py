@@ -1,10 +1,11 @@
-"""What the watchers of one run share: the story so far, what was visited, and what was broken.
+"""The trace, coverage probes and violations that all checkers of a run share.
 
-The *story* is one line of text an event, with nothing in it that another process would not say
-too: no wall time, no pid, no path. Its hash stands for the run: equal seeds, equal hashes (H2).
+The *trace* has one line of text per event. It contains nothing that could differ between processes,
+such as wall-clock times, PIDs or paths. Its hash identifies the run: the same seed must produce the
+same hash (H2).
 
-A *probe* counts how often a rare state was visited. A simulator that never visits one of
-`REQUIRED_PROBES` proves nothing about it, so a campaign that does not fails.
+A *probe* counts how often a rare state was reached. A simulation proves nothing about states that
+it never reaches, so a campaign fails if it misses one of `REQUIRED_PROBES`.
 """
 
 import asyncio
@@ -21,7 +22,7 @@ from simulator.page.record import RECORDER
 from simulator.page.replicas import ReplicaRecorder
 
 EVENTS_KEPT: Final = 40
-"""How many of the last events are told with a failure."""
+"""The number of recent events that are printed with a failure."""
 
 OFTEN_PROBES: Final = (
     "leader deposed with uncommitted tail",
@@ -57,7 +58,7 @@ OFTEN_PROBES: Final = (
     "mutual moves",
     "disk full at a vote or term",
 )
-"""What every campaign of `OFTEN_SEEDS_MIN` seeds or more must visit."""
+"""Probes that every campaign of at least `OFTEN_SEEDS_MIN` seeds must hit."""
 
 REQUIRED_PROBES: Final = (
     *OFTEN_PROBES,
@@ -112,7 +113,7 @@ REQUIRED_PROBES: Final = (
     "clock jumped",
     "key ended",
 )
-"""What every campaign of `PROBED_SEEDS_MIN` seeds or more must visit."""
+"""Probes that every campaign of at least `PROBED_SEEDS_MIN` seeds must hit."""
 
 NAMED_PROBES: Final = {
     "death": (
@@ -142,12 +143,11 @@ NAMED_PROBES: Final = {
         "copies merged",
     ),
 }
-"""By the fault that makes a run one of its own kind: what a campaign of `NAMED_SEEDS_MIN` such runs
-must visit instead."""
+"""Probes that a campaign of at least `NAMED_SEEDS_MIN` runs of a named fault must hit instead."""
 
 
 class InvariantBroken(AssertionError):
-    """What must always hold did not. A note beside the text says what the id means."""
+    """An invariant was violated. A note on the exception gives the invariant's definition."""
 
     def __init__(self, invariant: str, text: str) -> None:
         super().__init__(f"{invariant}: {text}")
@@ -157,11 +157,12 @@ class InvariantBroken(AssertionError):
 
 
 class Observer:
-    """The common memory of one run's watchers. Made on the run's loop.
+    """The shared state of one run's checkers. It must be created on the run's loop.
 
     Args:
-        sink: Takes each line as it is told; None: nobody wants more than the last ones.
-        wire: Whether messages and syncs are told too. They are many, and not part of the hash.
+        sink: Receives each trace line. If None, only the most recent lines are kept.
+        wire: Whether to also trace messages and fsyncs. They are numerous, and are not included in
+            the hash.
     """
 
     def __init__(self, sink: Callable[[str], None] | None = None, *, wire: bool = False) -> None:
@@ -177,7 +178,7 @@ class Observer:
         self.links = Links(self._recorder)
 
     def picture_of(self, group: str) -> ReplicaRecorder | None:
-        """Who tells the run's picture of a group; None: nobody makes one."""
+        """Return the recorder for a group's visualization, or None if the run is not recorded."""
         return None if self._recorder is None else ReplicaRecorder(self._recorder, group)
 
     def link_changed(self, source: Address, target: Address, open_: bool) -> None:
@@ -185,13 +186,13 @@ class Observer:
         self.links.changed(self.now(), source, target, open_)
 
     def _tell_links(self) -> None:
-        """Who is cut off from whom is told once a change is whole: before whatever comes later."""
+        """Trace a completed change of the network partition, before any later event."""
         news = self.links.take_change(self.now())
         if news is not None:
             self._tell(*news)
 
     def tell(self, text: str) -> None:
-        """An event of the story."""
+        """Append an event to the trace."""
         self._tell_links()
         self._tell(self.now(), text)
         if self._recorder is not None and text.startswith("nemesis"):
@@ -205,7 +206,7 @@ class Observer:
             self._sink(line)
 
     def tell_wire(self, text: str) -> None:
-        """An event below the story. Ask `wire` first: making the text costs more than all else."""
+        """Trace a message-level event. Check `wire` first, because formatting it is expensive."""
         if self._sink is not None:
             self._sink(f"{self.now():.6f} {text}")
 
@@ -217,25 +218,26 @@ class Observer:
         return self._hash.hexdigest()
 
     def broke(self, invariant: str, text: str) -> None:
-        """Note a broken invariant, and fail the run."""
+        """Record a violation and fail the run."""
         error = InvariantBroken(invariant, text)
         self.broken.append(error)
         self.tell(f"VIOLATION {error}")
-        # Raised into the loop, not here: the driver would stop the replica and go on.
+        # Raise from the loop, because the Raft driver would catch the error here, stop the replica
+        # and continue.
         self._loop.call_soon(_throw, error)
 
     def finish(self) -> None:
-        """At the end of a run.
+        """Raise the first recorded violation at the end of a run, if there is one.
 
         Raises:
-            InvariantBroken: the first one.
+            InvariantBroken: An invariant was violated.
         """
         if self.broken:
             raise self.broken[0]
 
 
 def missing(probes: Counter[str], required: Iterable[str] = REQUIRED_PROBES) -> list[str]:
-    """The required probes that were never visited."""
+    """Return the required probes that were never hit."""
     return [name for name in required if not probes[name]]
 
 

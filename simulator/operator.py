@@ -1,7 +1,7 @@
-"""What an administrator does to a simulated cluster, and what `shardkv up` would do for him.
+"""A simulated administrator, who also does the replica maintenance of `shardkv up`.
 
-Groups join and leave, shards are moved, leadership is handed on, replicas are replaced. All of it
-may be refused or be in vain; that is his daily bread.
+The operator joins and removes groups, moves shards, transfers leadership and replaces replicas. Any
+of these requests may be rejected or have no effect.
 """
 
 import asyncio
@@ -25,11 +25,11 @@ KINDS: Final = ("changes", "transfer", "members", "controller-members")
 
 
 class Operator:
-    """Works until it is cancelled.
+    """A simulated administrator that runs until canceled.
 
     Args:
-        admin: His way to the controller.
-        kinds: Which of `KINDS` he does.
+        admin: The client for the controller.
+        kinds: The actions from `KINDS` to perform.
     """
 
     def __init__(
@@ -39,10 +39,10 @@ class Operator:
         self._kinds = [kind for kind in kinds if kind in KINDS]
         self._transfers: dict[GroupId, NodeId] = {}
         self.lost: set[str] = set()
-        """Nodes that are gone for good: a learner there will never catch up, and is let go."""
+        """Nodes that stay down. A learner on one of them can never catch up, so it is removed."""
 
     async def change(self, seconds: float, pause_max: float) -> None:
-        """Change something now and then, for so long."""
+        """Make random changes at random intervals for `seconds`."""
         loop = asyncio.get_running_loop()
         until = loop.time() + seconds
         while loop.time() < until:
@@ -59,7 +59,7 @@ class Operator:
                     self._replace([self._cluster.controller])
 
     async def done(self) -> None:
-        """What he has begun has ended, one way or other."""
+        """Wait for every started command to finish or fail."""
 
     async def _change_config(self) -> None:
         cluster = self._cluster
@@ -121,7 +121,7 @@ class Operator:
             del self._transfers[gid]
 
     def _replace(self, gids: list[GroupId]) -> None:
-        """Put a replica on a node that has none, for one of those that are there."""
+        """Replace one voter of a random group with a replica on a free node."""
         cluster, rng = self._cluster, self._rng
         gid = rng.choice(gids)
         leader = cluster.leader(gid)
@@ -137,7 +137,7 @@ class Operator:
                 cluster.observer.probe("leader removed from its group")
 
     def _free(self, membership: Membership) -> list[SimNode]:
-        """Nodes that a replica can come to."""
+        """Return the nodes that can host a new replica of the group."""
         taken = [member.node for member in members(membership).values()]
         nodes = self._cluster.nodes.values()
         return [n for n in nodes if n.name not in (*taken, *sorted(self.lost)) and not n.condemned]
@@ -149,7 +149,10 @@ class Operator:
         add: list[tuple[NodeId, str]],
         remove: list[ReplicaId],
     ) -> bool:
-        """Whether the leader took it; what it refuses is asked again some time."""
+        """Propose a membership change, and return whether the leader accepted it.
+
+        A rejected change is retried later.
+        """
         assert leader.host is not None
         change = partial(leader.host.replicas[gid].change_members, add=add, remove=remove)
         try:
@@ -158,10 +161,10 @@ class Operator:
             return False
         return True
 
-    # What `shardkv up` does: make the replicas that the log asks for, drop those it let go
+    # The work of `shardkv up`: create the replicas that the log adds, and delete those it removes
 
     async def maintain(self) -> None:
-        """Until it is cancelled."""
+        """Keep the replicas on each node in line with the memberships, until canceled."""
         while True:
             await asyncio.sleep(LOOK_SECONDS)
             for gid in self._cluster.placement:
@@ -186,11 +189,11 @@ class Operator:
                         raise
 
     def _let_go(self, leader: SimNode, gid: GroupId, membership: Membership) -> None:
-        """Learners on nodes that are gone, and whoever is on a condemned one."""
+        """Remove learners on lost nodes, and replace voters on condemned nodes."""
         condemned = [name for name, node in self._cluster.nodes.items() if node.condemned]
         gone = [*sorted(self.lost), *condemned]
         learners = [m.id for m in membership.learners if m.node in gone]
-        if membership.promote:  # a change under way is given up first, by naming its learners alone
+        if membership.promote:  # first abort the pending change, by removing only its learners
             learners = [replica for replica in learners if replica in membership.promote]
         voters = [m.id for m in membership.voters if m.node in condemned]
         tell = self._cluster.observer.tell
@@ -212,7 +215,7 @@ class Operator:
         known: Mapping[ReplicaId, Member],
         membership: Membership,
     ) -> None:
-        """Bring one node in line with what a group's committed membership says of it."""
+        """Create or delete a node's replica to match the group's committed membership."""
         host = node.host
         if host is None:
             return

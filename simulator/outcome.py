@@ -1,4 +1,4 @@
-"""What a simulated run came to, of whichever kind it was."""
+"""The outcome of a simulated run of any type."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from simulator.observer import InvariantBroken
 
 @dataclass(slots=True)
 class Outcome:
-    """What a run came to."""
+    """Statistics of a run that passed."""
 
     acknowledged: int
     unknown: int
@@ -28,9 +28,9 @@ class Outcome:
     probes: Counter[str]
     checks: int
     seconds: float = 0.0
-    """Virtual seconds that the whole run took."""
+    """The duration of the whole run, in virtual seconds."""
     events: int = 0
-    """Callbacks of the loop."""
+    """The number of callbacks that the loop ran."""
 
 
 def outcome_of(
@@ -43,7 +43,7 @@ def outcome_of(
     configs: int,
     crashes: int,
 ) -> Outcome:
-    """Count what a run did, before its processes end."""
+    """Collect a run's statistics. Call this before its processes stop."""
     for node in cluster.nodes.values():
         node.tell_counts()
     ends = [operation.happened for operation in history.operations]
@@ -67,7 +67,7 @@ def outcome_of(
 
 @contextmanager
 def c1() -> Iterator[None]:
-    """The judges of histories do not know the invariants' numbers."""
+    """Report a failure of the linearizability checkers as a violation of C1."""
     try:
         yield
     except (NotLinearizable, Undecided) as error:

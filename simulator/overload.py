@@ -1,11 +1,11 @@
-"""A healed cluster bears more than it can do, and then serves as before (L10).
+"""Overload test: a healed cluster must regain its throughput after a load spike (L10).
 
-In virtual time a processor costs nothing, so what is scarce here are links, which carry little more
-than the usual clients and the heartbeats ask of them, and disks, which are slow. Then `TIMES` as
-many clients ask, and each gives up before a slow disk can have answered, and asks again. That is
-how a store stays down when the cause is long gone: it works for those who have gone, and they ask
-once more. When it is over the usual clients must get their usual share again (Bronson et al.,
-*Metastable failures*, HotOS 2021).
+CPU time is free in virtual time, so the bottlenecks here are slow disks and links with little
+capacity beyond the normal clients and the heartbeats. The number of clients then grows by a factor
+of `TIMES`, and each client times out and retries before a slow disk can respond. This can keep a
+store down long after the spike, because it works on abandoned requests while their retries add more
+(Bronson et al., *Metastable failures*, HotOS 2021). After the spike, the normal clients must regain
+their earlier goodput.
 """
 
 import asyncio
@@ -25,25 +25,28 @@ CLIENTS: Final = 6
 PAUSE_SECONDS: Final = 0.1
 BUSY_SECONDS: Final = 5.0
 SYNC_E: Final = 0.1
-"""What a sync takes, in E."""
+"""The duration of an fsync, in multiples of E."""
 IMPATIENT_E: Final = 0.2
 WINDOW_SECONDS: Final = 3.0
 RECOVERS_SECONDS: Final = 30.0
 USUAL_MIN: Final = CLIENTS
-"""Answers in a window: a share of fewer says nothing. Slow disks allow for several times that."""
+"""The minimum responses per window for a meaningful baseline.
+
+The slow disks allow several times as many.
+"""
 GOODPUT: Final = 0.9
 BYTES_PER_SECOND: Final = 25_000
 BEAT_BYTES: Final = 4_000
-"""What heartbeats of all groups, and their answers, may take of a link each time."""
+"""The bytes per link and heartbeat interval reserved for all groups' heartbeats and replies."""
 KEYS: Final = 12
 
 
 class Overload:
-    """One ordeal. The answers are judged as they come (C2 to C5).
+    """One overload test. Responses are checked as they arrive (C2 to C5).
 
     Args:
         first_client: The number of the first client in the history.
-        election_seconds: E.
+        election_seconds: E, the largest election timeout.
     """
 
     def __init__(
@@ -65,9 +68,10 @@ class Overload:
         self._written = 0
 
     async def bear(self, raft: RaftConfig) -> None:
-        """
+        """Measure the baseline, overload the cluster, and wait for it to recover.
+
         Raises:
-            InvariantBroken: L10.
+            InvariantBroken: The goodput did not recover in time (L10).
         """
         network = self._cluster.network
         rate = int(BYTES_PER_SECOND + BEAT_BYTES / raft.heartbeat_seconds)
@@ -75,8 +79,8 @@ class Overload:
         drives = [node.drive for node in self._cluster.nodes.values()]
         for drive in drives:
             drive.sync_seconds = SYNC_E * self._longest
-        await self._served(WINDOW_SECONDS)  # sessions are opened, leaders found
-        # Of two windows the worse: where few are answered, one may have half as many again by luck.
+        await self._served(WINDOW_SECONDS)  # warm up: open sessions and find the leaders
+        # Use the lower of two windows, because a small count can be 50% higher by chance.
         usual = min(await self._served(WINDOW_SECONDS), await self._served(WINDOW_SECONDS))
         if usual < USUAL_MIN:
             raise InvariantBroken(
@@ -104,7 +108,7 @@ class Overload:
             await controller.close()
 
     async def _served(self, seconds: float) -> int:
-        """How many questions of the usual clients are answered in so many seconds."""
+        """Return how many requests of the normal clients succeed within `seconds`."""
         until = self._loop.time() + seconds
         asking = [self._ask(client, until, 3.0) for client in range(CLIENTS)]
         return sum(await asyncio.gather(*asking))
@@ -118,7 +122,8 @@ class Overload:
         answered, turn = 0, client
         while self._loop.time() < until:
             key = b"busy %d" % self._rng.randrange(KEYS)
-            # In turns: a window with more reads in it, which are quick, is no measure for others.
+            # Alternate reads and writes. Reads are fast, so windows with different mixes would not
+            # be comparable.
             kind = Kind.PUT if turn % 2 else Kind.GET
             turn += 1
             self._written += 1

@@ -9,17 +9,17 @@ NODES_MAX: Final = 3
 
 
 class AddressFaults:
-    """See `strikes`."""
+    """The address reuse fault."""
 
     def __init__(self, arena: FaultContext) -> None:
         self._arena, self._rng, self._network = arena, arena.rng, arena.cluster.network
 
     def strikes(self) -> dict[str, Strike]:
-        """Return the strikes by kind."""
+        """Return the fault injectors by fault type."""
         return {"address-reuse": self._reuse}
 
     def heal(self) -> None:
-        """Correct all records. Connections that they have misdirected stay open."""
+        """Fix all stale name records. Connections that they misdirected stay open."""
         self._network.stale_names.clear()
 
     async def _reuse(self) -> None:

@@ -1,4 +1,4 @@
-"""Where faults strike: the cluster, the chance that they draw from, and what they share."""
+"""The context that all fault injectors share: the cluster, the RNG and common helpers."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -9,15 +9,18 @@ from shardctrler.types import CONTROLLER
 from simulator.cluster import SimCluster, SimNode
 
 Strike = Callable[[], Coroutine[Any, Any, None]]
-"""Does its harm, lasts a while, and undoes it; cancelled, it leaves that to `heal`."""
+"""A fault injector, which injects a fault, waits, and reverts it.
+
+If it is canceled, `heal` reverts the fault instead.
+"""
 
 
 class FaultContext:
-    """What every kind of fault needs.
+    """State and helpers shared by all fault types.
 
     Args:
-        election_seconds: E, the largest election time-out of the run.
-        acknowledged: How many writes were acknowledged so far.
+        election_seconds: E, the largest election timeout of the run.
+        acknowledged: Returns the number of writes acknowledged so far.
     """
 
     def __init__(
@@ -36,14 +39,14 @@ class FaultContext:
     def probe(self, name: str) -> None:
         self.cluster.observer.probe(name)
 
-    # Who
+    # Choosing targets
 
     def nodes(self) -> list[SimNode]:
-        """Everybody who is not out of service for good."""
+        """Return the nodes that are not permanently out of service."""
         return [node for node in self.cluster.nodes.values() if not node.condemned]
 
     def victim(self) -> SimNode:
-        """Often a leader: most faults matter there."""
+        """Pick a node, favoring leaders because most faults matter most there."""
         rng, cluster = self.rng, self.cluster
         if rng.random() < 0.5:
             leader = cluster.leader(rng.choice(list(cluster.placement)))
@@ -52,14 +55,14 @@ class FaultContext:
         return rng.choice(self.nodes())
 
     def some(self) -> list[SimNode]:
-        """One node or two."""
+        """Pick one or two nodes."""
         chosen = [self.victim()]
         if self.rng.random() < 0.3:
             chosen.append(self.victim())
         return list(dict.fromkeys(chosen))
 
     def controllers(self) -> list[SimNode]:
-        """The nodes that hold a replica of the controller."""
+        """Return the nodes that host a replica of the controller."""
         return [
             node
             for node in self.nodes()
@@ -69,7 +72,7 @@ class FaultContext:
     def leads_somewhere(self, node: SimNode) -> bool:
         return node.host is not None and any(r.leads for r in node.host.replicas.values())
 
-    # How long, and the end of it
+    # Durations, crashes and restarts
 
     def lasts(self) -> float:
         return self.rng.uniform(0.1, 2.5)
@@ -81,7 +84,7 @@ class FaultContext:
         how(node)
 
     async def down(self, nodes: list[SimNode], how: Callable[[SimNode], None]) -> None:
-        """End nodes, and start them again a while later."""
+        """Stop nodes and restart them after a random delay."""
         for node in nodes:
             self.end(node, how)
         await asyncio.sleep(self.lasts())
@@ -93,13 +96,13 @@ class FaultContext:
                 await node.start()
 
     async def flush(self, nodes: list[SimNode]) -> None:
-        """Let nodes make their states durable and cut their logs, as each does now and then."""
+        """Make nodes flush their state and compact their logs, as they do periodically."""
         flushing = [node.flush() for node in nodes if node.running and not node.paused]
-        # Whoever heals must not wait for one that stands still meanwhile.
+        # Shielded, so that healing does not wait for a node that is paused during its flush.
         for end in await asyncio.shield(asyncio.gather(*flushing, return_exceptions=True)):
             if isinstance(end, Exception):
                 raise end
 
     def crash_soon(self, node: SimNode, seconds: float = 0.0) -> None:
-        """Cut the power, but not in the middle of a callback."""
+        """Schedule a power failure, so that it does not happen in the middle of a callback."""
         asyncio.get_running_loop().call_later(seconds, self.end, node)

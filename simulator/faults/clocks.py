@@ -1,4 +1,4 @@
-"""Faults of clocks: they jump by up to an hour, and processes stand still for up to a minute."""
+"""Clock faults: jumps of up to an hour, and process pauses of up to a minute."""
 
 import asyncio
 from typing import Final
@@ -10,20 +10,20 @@ STILL_SECONDS: Final = 60.0
 
 
 class ClockFaults:
-    """See `strikes`."""
+    """The clock jump fault."""
 
     def __init__(self, arena: FaultContext) -> None:
         self._arena, self._rng = arena, arena.rng
 
     def strikes(self) -> dict[str, Strike]:
-        """By kind."""
+        """Return the fault injectors by fault type."""
         return {"jump": self._jump}
 
     def heal(self) -> None:
-        """A clock stays where it jumped to."""
+        """Do nothing, because a clock jump is not reverted."""
 
     async def _jump(self) -> None:
-        """The clock by which keys end. (Raft's own is that of the loop, which only drifts.)"""
+        """Move the clock used for TTLs. Raft uses the loop's clock, which only drifts."""
         for node in self._arena.some():
             if self._rng.random() < 0.8:
                 seconds = self._rng.uniform(-JUMP_SECONDS, JUMP_SECONDS)

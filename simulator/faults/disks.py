@@ -1,4 +1,4 @@
-"""Faults of disks: slow, stalled, full, failing, torn; and damaged while nobody looks."""
+"""Disk faults: slow, stalled, full and failing disks, torn writes, and silent corruption."""
 
 import asyncio
 from collections.abc import Callable
@@ -27,11 +27,11 @@ from simulator.faults.survey import DamageTracker
 
 STALL_SECONDS: Final = (1.0, 30.0)
 AT_A_SNAPSHOT: Final = 0.35
-"""The share of full disks that fill up when a snapshot comes to their node ..."""
+"""The fraction of disk-full faults that are timed to an incoming snapshot."""
 AT_A_VOTE: Final = 0.3
-"""... and of those that do when their node is asked for a vote."""
+"""The fraction of disk-full faults that are timed to a vote request."""
 SNAPSHOT_ROOM: Final = (150, 250, 400)
-"""Bytes: for the record that a snapshot is being staged, and not for its rows."""
+"""Free bytes that fit the record of a staged snapshot, but not its data."""
 HALF_A_PROMISE: Final = "half a promise"
 LOG_ROWS: Final = (ENTRY, HARD_STATE, REPLICA, START, TAIL)
 DAMAGES: Final = (
@@ -39,11 +39,11 @@ DAMAGES: Final = (
     "data row unreadable", "data progress flipped", "data wiped", "data rolled back",
     "promise flipped", "promises flipped", "promises wiped",
 )  # fmt: skip
-"""What happens to a disk while its node is down. One flipped promise of two is repaired."""
+"""The ways to corrupt a stopped node's disk. One corrupted promise slot of two is repaired."""
 
 
 class DiskFaults:
-    """See `strikes`."""
+    """The disk faults of one run."""
 
     def __init__(self, arena: FaultContext) -> None:
         self._arena, self._rng, self._cluster = arena, arena.rng, arena.cluster
@@ -53,7 +53,7 @@ class DiskFaults:
             node.drive.watch(self._watch(node))
 
     def strikes(self) -> dict[str, Strike]:
-        """By kind."""
+        """Return the fault injectors by fault type."""
         return {
             "slow-disk": self._slow_disk,
             "stall": self._stall,
@@ -66,7 +66,7 @@ class DiskFaults:
         }
 
     def openings(self) -> dict[str, Strike]:
-        """Those that a run may begin with, by kind."""
+        """Return the fault injectors that a run may start with, by fault type."""
         return {"full": self._full_at_a_vote}
 
     def heal(self) -> None:
@@ -102,7 +102,7 @@ class DiskFaults:
         await self._arena.up([victim])
 
     async def _full(self) -> None:
-        """No room any more, where a snapshot comes, or a vote is asked for, or anywhere."""
+        """Fill a disk when a snapshot arrives, when a vote is requested, or at a random moment."""
         where = self._rng.random()
         if where < AT_A_SNAPSHOT:
             await self._stays_full(await self._awaits_a_snapshot())
@@ -117,8 +117,10 @@ class DiskFaults:
         await self._stays_full(await self._is_asked_for_a_vote())
 
     async def _stays_full(self, victim: SimNode | None) -> None:
-        """The process ends at the next write, and so does the next one at its start, until there is
-        room again."""
+        """Keep the disk full for a while.
+
+        The process exits on its next write, and every restart fails until space is freed.
+        """
         if victim is None:
             return
         await asyncio.sleep(self._arena.lasts())
@@ -131,7 +133,7 @@ class DiskFaults:
         await self._arena.up([victim])
 
     async def _is_asked_for_a_vote(self) -> SimNode | None:
-        """A voter of a group whose leader hands over, its disk full from when the new one asks."""
+        """Start a leadership transfer, and fill a voter's disk when the target requests votes."""
         handing = self._elections.hand_over()
         if handing is None:
             return None
@@ -144,8 +146,10 @@ class DiskFaults:
         return victim if asked else None
 
     async def _awaits_a_snapshot(self) -> SimNode | None:
-        """The node that the next snapshot is on its way to, its disk all but full; None: there was
-        no snapshot for a while."""
+        """Almost fill the disk of the next node to be sent a snapshot, and return that node.
+
+        Return None if no snapshot is sent in time.
+        """
         coming: asyncio.Future[SimNode] = asyncio.get_running_loop().create_future()
         room = self._rng.choice(SNAPSHOT_ROOM)
         watchers = self._cluster.watchers
@@ -169,8 +173,11 @@ class DiskFaults:
                 watcher.probes.on_chunk = None
 
     async def _torn(self) -> None:
-        """Cut the power the moment something has become durable, before it is acted on; or in the
-        middle of the promise that a new term, a vote or a start makes."""
+        """Cut the power right after a write becomes durable, before the node acts on it.
+
+        Alternatively, cut it in the middle of the promise write for a new term, a vote or a
+        startup.
+        """
         victim = self._arena.victim()
         what = self._rng.choice([LOG, DATA, *PROMISES, *[HALF_A_PROMISE] * 3])
         self._traps[victim.name] = (what, self._rng.choice([1, 1, 2, 5]))
@@ -188,7 +195,7 @@ class DiskFaults:
             if trap is None:
                 return
             if trap[0] == HALF_A_PROMISE and name == LOG and _is_promised(batch):
-                # The promise begins in this turn of the loop, and takes a sync.
+                # The promise write starts in this loop iteration and takes one fsync.
                 del self._traps[node.name]
                 self._arena.crash_soon(node, node.drive.sync_seconds / 2)
             if trap[0] != name:
@@ -200,13 +207,13 @@ class DiskFaults:
 
         return watch
 
-    # Damage
+    # Corruption
 
     async def _damage(self, *, spared: bool) -> None:
-        """Harm what a node stores while it is down, and start it.
+        """Stop a node, corrupt its disk, and restart it.
 
-        It must refuse what it had promised to hold and lacks. Either way its machine is not
-        trusted any more: it goes, and a new one comes under a name of its own.
+        The node must refuse to start if it has lost data that it promised to keep. Either way, it
+        is no longer trusted: it is retired, and a new node with a new name replaces it.
         """
         arena = self._arena
         victim = self._rng.choice(arena.nodes())
@@ -231,14 +238,14 @@ class DiskFaults:
                 arena.probe(f"damage refused: {what}")
             await asyncio.sleep(self._rng.uniform(0.0, 1.0))
         finally:
-            if spared:  # also when all is healed meanwhile: or nobody would ever come in its place
+            if spared:  # even if canceled by healing, or the node would never be replaced
                 arena.end(victim)
                 await self._cluster.add_node()
         if not spared and not victim.alive:
-            victim.condemned = len(arena.nodes()) > 1  # the last one is struck on, in vain
+            victim.condemned = len(arena.nodes()) > 1  # the last node stays a fault target
 
     def _harm(self, node: SimNode, what: str, before: DriveImage) -> bool:
-        """Whether there was anything to harm."""
+        """Corrupt the disk, and return whether there was anything to corrupt."""
         drive, rng = node.drive, self._rng
         match what:
             case "log row flipped":
@@ -278,8 +285,11 @@ class DiskFaults:
 
 
 def _noticed(node: SimNode, before: DriveImage) -> bool:
-    """Whether the promise names a write that an old log lacks. It follows the log within a moment
-    (`FOLLOWS_SECONDS`); what is lost of that moment shows only to a leader that was told."""
+    """Return whether the promise file refers to a write that an old image of the log lacks.
+
+    The promise file lags the log by up to `FOLLOWS_SECONDS`. A loss within that window can be
+    detected only by a leader that received the acknowledgment.
+    """
     promises = [decode_promise(node.drive.record(name)) for name in PROMISES]
     promised = max((p.write_number for p in promises if p is not None), default=0)
     raw = before.volumes.get(LOG, {}).get(WRITE_NUMBER_KEY)
@@ -287,12 +297,12 @@ def _noticed(node: SimNode, before: DriveImage) -> bool:
 
 
 def _is_promised(batch: list[Write]) -> bool:
-    """Whether a promise follows these rows of the log at once: a term, a vote, a start."""
+    """Return whether this log batch triggers a promise write: a term, a vote or a startup."""
     return any(key[:1] == HARD_STATE or key == BOOT_KEY for key, _ in batch)
 
 
 def _what(name: str, batch: Any) -> str:
-    """What a write that failed was of."""
+    """Describe a failed write, for use in a probe name."""
     kinds = {key[:1] for key, _ in batch}
     if name == LOG:
         if HARD_STATE in kinds:
@@ -300,7 +310,7 @@ def _what(name: str, batch: Any) -> str:
         return "an entry" if ENTRY in kinds else "the log"
     if name != DATA:
         return "a promise"
-    # What is applied says how far in the same batch; rows that are staged do not.
+    # An apply batch includes the applied index, while staged snapshot data does not.
     return (
         "a snapshot"
         if kinds == {ROWS} and all(row is not None for _, row in batch)

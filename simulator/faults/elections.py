@@ -1,4 +1,4 @@
-"""What stories about elections wait for, and how they bring one about."""
+"""Helpers that trigger and wait for elections, for use in scripted fault sequences."""
 
 import asyncio
 from collections.abc import Callable
@@ -10,30 +10,33 @@ from simulator.cluster import SimNode
 from simulator.faults.arena import FaultContext
 
 PATIENCE_E: Final = 3
-"""How many E a story waits for what it has brought about."""
+"""How long a sequence waits for the event that it triggered, in multiples of E."""
 ASKED_SECONDS: Final = 0.0004
-"""After this a request for votes has left; and since a hop takes longer, no vote has come yet."""
+"""A delay after which vote requests have been sent, but no reply can have arrived yet."""
 
 
 class LeadershipTransfer(NamedTuple):
-    """A leadership that is being handed on."""
+    """A leadership transfer in progress."""
 
     gid: GroupId
     leader: SimNode
     to: SimNode
     others: list[SimNode]
-    """The voters' nodes besides these two; at least one."""
+    """The nodes of the remaining voters. There is at least one."""
 
 
 class Elections:
-    """Those of a cluster."""
+    """Triggers and waits for elections in one cluster."""
 
     def __init__(self, arena: FaultContext) -> None:
         self._arena, self._cluster = arena, arena.cluster
 
     def hand_over(self) -> LeadershipTransfer | None:
-        """Let a leader of three voters or more hand over to one of them; None: there is none, or
-        it does not."""
+        """Start a leadership transfer in a random group that has at least three voters.
+
+        Return None if the group has no leader or too few voters, or if the leader rejects the
+        transfer.
+        """
         rng = self._arena.rng
         gid = rng.choice(list(self._cluster.placement))
         leader = self._cluster.leader(gid)
@@ -55,10 +58,10 @@ class Elections:
     async def campaigns(
         self, node: SimNode, gid: GroupId, at_once: Callable[[], None] | None = None
     ) -> bool:
-        """Wait until a node asks for votes, at most a few E.
+        """Wait up to a few E for a node to request votes, and return whether it did.
 
         Args:
-            at_once: Done before anything that it asks has left.
+            at_once: Called before any of the vote requests is sent.
         """
         asked = asyncio.Event()
         probes = self._cluster.watchers[gid].probes
@@ -82,8 +85,10 @@ class Elections:
         return True
 
     async def hand_over_to(self, to: SimNode, leader: SimNode, gid: GroupId) -> bool:
-        """Let a leader hand over as soon as no earlier hand-over is under way, and wait until the
-        one whom it is for asks for votes; at most a few E."""
+        """Transfer leadership once no other transfer is pending, and wait for `to` to campaign.
+
+        Return False if that does not happen within a few E.
+        """
         loop = asyncio.get_running_loop()
         until = loop.time() + PATIENCE_E * self._arena.election_seconds
         while loop.time() < until:
@@ -96,10 +101,10 @@ class Elections:
         return False
 
     def _transfers(self, leader: SimNode, gid: GroupId, to: SimNode) -> bool:
-        """Whether the leader is told.
+        """Request a leadership transfer, and return whether the leader accepted it.
 
         Raises:
-            TransferRefused: another hand-over is under way.
+            TransferRefused: Another transfer is in progress.
         """
         replica = leader.host.replicas.get(gid) if leader.host is not None else None
         if replica is None:
@@ -113,7 +118,7 @@ class Elections:
         return bool(ids)
 
     async def steps_down(self, node: SimNode, gid: GroupId) -> bool:
-        """Wait until a node leads no more, at most a few E."""
+        """Wait up to a few E for a node to step down, and return whether it did."""
         loop = asyncio.get_running_loop()
         until = loop.time() + PATIENCE_E * self._arena.election_seconds
         while loop.time() < until:

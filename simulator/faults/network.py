@@ -1,4 +1,4 @@
-"""Faults of the network: what links lose, hold up, repeat or cut, and who hears whom."""
+"""Network faults: message loss, delay, duplication and truncation, and partitions."""
 
 import asyncio
 from collections.abc import Callable
@@ -14,7 +14,7 @@ NARROW_BYTES_PER_SECOND: Final = (5_000, 50_000, 500_000)
 
 
 class NetworkFaults:
-    """See `strikes`."""
+    """The network faults of one run."""
 
     def __init__(self, arena: FaultContext) -> None:
         self._arena, self._rng = arena, arena.rng
@@ -22,7 +22,7 @@ class NetworkFaults:
         self._faults = HEALTHY
 
     def strikes(self) -> dict[str, Strike]:
-        """By kind."""
+        """Return the fault injectors by fault type."""
         rng = self._rng
         return {
             "loss": lambda: self._links(loss=rng.choice([0.02, 0.1, 0.3])),
@@ -55,7 +55,7 @@ class NetworkFaults:
         self._set(HEALTHY)
         self._network.heal()
 
-    # All links
+    # Faults on all links
 
     async def _links(self, **changes: float) -> None:
         before = {name: getattr(HEALTHY, name) for name in changes}
@@ -68,13 +68,13 @@ class NetworkFaults:
         self._network.set_faults(faults)
 
     async def _narrow(self) -> None:
-        """Little bandwidth, and a queue that holds what passes in a moment."""
+        """Limit the bandwidth, with a queue that holds only a moment's worth of traffic."""
         rate = self._rng.choice(NARROW_BYTES_PER_SECOND)
         queue = int(rate * self._rng.uniform(0.1, 1.5))
         await self._links(bytes_per_second=rate, queue_bytes_max=queue)
 
     async def _replay(self) -> None:
-        """Frames of some time ago arrive again, maybe in another term or another life."""
+        """Redeliver old frames, possibly in a later term or after a restart."""
         self._network.keep_frames(KEPT_FRAMES_MAX)
         await asyncio.sleep(self._arena.lasts())
         kept = self._network.archive
@@ -85,7 +85,7 @@ class NetworkFaults:
         if kept:
             self._arena.probe("old frames replayed")
 
-    # Who hears whom
+    # Partitions
 
     def _addresses(self) -> list[Address]:
         return [node.address for node in self._arena.nodes()]
@@ -101,7 +101,7 @@ class NetworkFaults:
         self._rng.shuffle(addresses)
         at = self._rng.randint(1, max(len(addresses) - 1, 1))
         here, there = addresses[:at], addresses[at:]
-        if self._rng.random() < 0.3:  # the clients are on one side as well
+        if self._rng.random() < 0.3:  # put the clients on one side too
             there += clients
         await self._cut_for(lambda: self._network.partition(here, there))
 
@@ -118,7 +118,7 @@ class NetworkFaults:
                 self._network.cut(*ends)
 
     def _partial(self) -> None:
-        """A bridge: some pairs do not hear each other, although both hear others."""
+        """Create a partial partition: some pairs of nodes are cut off but still reach others."""
         addresses = self._addresses()
         if len(addresses) < 2:
             return
@@ -150,7 +150,7 @@ class NetworkFaults:
             await asyncio.sleep(rng.uniform(0.01, 0.6))
 
     async def _swizzle(self) -> None:
-        """Clog a random half one by one, then unclog it in another order (FoundationDB)."""
+        """Clog half of the nodes one by one, then unclog them in random order (FoundationDB)."""
         addresses = self._addresses()
         half = self._rng.sample(addresses, max(1, len(addresses) // 2))
         clogged = []
@@ -174,7 +174,7 @@ class NetworkFaults:
                     self._network.cut(*(ends if self._rng.random() < 0.5 else ends[::-1]))
 
     async def _controller(self) -> None:
-        """The controller alone is ill: away from the others, its leader cut off, or down."""
+        """Disrupt only the controller: partition it, isolate its leader, or crash a majority."""
         arena = self._arena
         ill = arena.controllers()
         others = [node.address for node in arena.nodes() if node not in ill]

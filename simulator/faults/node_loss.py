@@ -1,8 +1,8 @@
-"""Machines that are gone for good, with their disks: the cluster must make up for them itself.
+"""Permanent loss of nodes and their disks, which the cluster must repair by itself.
 
-What a node held counts as lost until its groups have replaced it, so that of no record more copies
-are ever gone than the others make up for (`simulator/faults/survey.py`). Under its old name a
-node may come back, soon or late, and holds nothing then: a stranger.
+A node's replicas count as lost until their groups have replaced them, so no record ever loses more
+replicas than its group tolerates (`simulator/faults/survey.py`). A node may return under its old
+name, quickly or much later, with an empty disk.
 """
 
 import asyncio
@@ -14,22 +14,22 @@ from simulator.faults.survey import DamageTracker
 from simulator.healing import GRACE_SECONDS
 
 TWO: Final = 0.3
-"""How often two die at once, if the groups can bear it."""
+"""The probability of losing two nodes at once, if the groups can tolerate it."""
 
 
 class NodeLossFaults:
-    """See `strikes`."""
+    """The permanent node loss fault."""
 
     def __init__(self, arena: FaultContext) -> None:
         self._arena, self._rng, self._cluster = arena, arena.rng, arena.cluster
         self._atlas = DamageTracker(arena.cluster)
 
     def strikes(self) -> dict[str, Strike]:
-        """By kind."""
+        """Return the fault injectors by fault type."""
         return {"death": self._death}
 
     def heal(self) -> None:
-        """Those who shall come back are started as any other node is."""
+        """Do nothing. The nemesis restarts returning nodes like any others."""
 
     async def _death(self) -> None:
         victims = [self._arena.victim()]
@@ -41,7 +41,7 @@ class NodeLossFaults:
         if not dead:
             return
         match self._rng.choice(("soon", "late", "late", "never", "never")):
-            case "soon":  # before anybody does anything about it
+            case "soon":  # before self-healing reacts
                 await asyncio.sleep(self._rng.uniform(0.0, 0.8) * GRACE_SECONDS)
             case "late":
                 await asyncio.sleep(self._rng.uniform(1.0, 2.5) * GRACE_SECONDS)
@@ -54,7 +54,7 @@ class NodeLossFaults:
             self._arena.probe("stranger came under a dead node's name")
 
     def _kill(self, victim: SimNode) -> bool:
-        """Whether the groups could bear it, and it was done."""
+        """Destroy a node if its groups can tolerate the loss, and return whether they can."""
         if victim.condemned or not self._atlas.may_lose(victim) or self._learns(victim):
             return False
         self._arena.end(victim)
@@ -65,7 +65,7 @@ class NodeLossFaults:
         return True
 
     def _can_spare(self, victim: SimNode) -> bool:
-        """Whether every group still finds as many nodes as it has replicas without this one."""
+        """Return whether enough nodes would remain for the replicas of every group."""
         cluster = self._cluster
         most = max(
             len(names) + len(cluster.learners.get(gid, ()))
@@ -74,5 +74,5 @@ class NodeLossFaults:
         return len([node for node in self._arena.nodes() if node is not victim]) >= most
 
     def _learns(self, victim: SimNode) -> bool:
-        """Learners for good are the labs' own: nobody makes one of those anew."""
+        """Return whether the node has a permanent learner, which self-healing does not replace."""
         return any(victim.name in names for names in self._cluster.learners.values())

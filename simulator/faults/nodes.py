@@ -1,4 +1,4 @@
-"""Faults of nodes: they end, they stand still, they stutter, they end again and again."""
+"""Node faults: crashes, crash loops, pauses and CPU starvation."""
 
 import asyncio
 from math import exp, log
@@ -10,21 +10,21 @@ from simulator.faults.arena import FaultContext, Strike
 
 STEPS: Final = ("moves", "stages", "restarts", "freezes", "installs", "drops")
 SIDES: Final = ("here", "there", "controller")
-"""Who goes down at a step: the group that takes it, the other one, the controller."""
+"""What to crash at a migration step: the group that applies it, its peer, or the controller."""
 PAUSE_E: Final = (0.1, 50.0)
-"""A node stands still for so many E."""
+"""The range of a pause's duration, in multiples of E."""
 STUTTER_SECONDS: Final = (0.001, 0.2)
 
 
 class NodeFaults:
-    """See `strikes`."""
+    """The node faults of one run."""
 
     def __init__(self, arena: FaultContext) -> None:
         self._arena, self._rng, self._cluster = arena, arena.rng, arena.cluster
         self._trapped: list[tuple[str, str]] = []
 
     def strikes(self) -> dict[str, Strike]:
-        """By kind."""
+        """Return the fault injectors by fault type."""
         arena = self._arena
         return {
             "crash": lambda: arena.down(arena.some(), SimNode.crash),
@@ -49,8 +49,10 @@ class NodeFaults:
         await self._arena.down(self._arena.nodes(), SimNode.crash)
 
     async def _unheard(self) -> None:
-        """No client hears what is answered; then everything is flushed and every process ends.
-        What clients ask again was done before its server's life began, and no log replays it."""
+        """Drop all responses to clients, then flush and kill every node.
+
+        The clients then retry writes that were applied before the restart and that no log replays.
+        """
         cluster, arena = self._cluster, self._arena
         for client in cluster.client_addresses:
             for node in arena.nodes():
@@ -70,7 +72,7 @@ class NodeFaults:
             await self._arena.up([victim])
             await asyncio.sleep(self._rng.uniform(0.0, 0.5))
 
-    # Standing still
+    # Pauses
 
     def _still_seconds(self) -> float:
         least, most = PAUSE_E
@@ -96,7 +98,7 @@ class NodeFaults:
             node.resume()
 
     async def _stutter(self) -> None:
-        """Starved of its processor: timers and frames come late, again and again."""
+        """Starve a node of CPU, so that its timers and frames are repeatedly delayed."""
         victim = self._arena.victim()
         loop = asyncio.get_running_loop()
         until = loop.time() + self._arena.lasts()
@@ -106,10 +108,10 @@ class NodeFaults:
             victim.resume()
             await asyncio.sleep(self._rng.uniform(*STUTTER_SECONDS) / 4)
 
-    # At a step of a hand-over
+    # Crashes during shard migration
 
     async def _migration_crash(self) -> None:
-        """Cut the power of one side at the next step of a hand-over, whichever it is."""
+        """Cut the power of one side at the next occurrence of a randomly chosen migration step."""
         self._cluster.oracle.on_step = self._at_step
         self._trapped.append((self._rng.choice(STEPS), self._rng.choice(SIDES)))
         await asyncio.sleep(2 * self._arena.lasts())
@@ -131,7 +133,7 @@ class NodeFaults:
                 arena.crash_soon(node, later)
 
     def _peers(self, gid: GroupId) -> list[GroupId]:
-        """The groups that shards of this one come from or go to."""
+        """Return the groups that this group is migrating shards to or from."""
         machines = self._cluster.machines(gid)
         records = [record for machine in machines for _, record in machine.unsettled]
         return list(dict.fromkeys(record.peer for record in records))

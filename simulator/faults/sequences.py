@@ -1,5 +1,7 @@
-"""Strikes that tell a story: several faults in one order, which leads to a state that chance alone
-hardly ever comes to. One does nothing where it cannot begin, and others may cross it."""
+"""Scripted fault sequences that reach states which random faults almost never reach.
+
+A sequence does nothing if its preconditions do not hold, and other faults may interfere with it.
+"""
 
 import asyncio
 from typing import Final
@@ -15,11 +17,11 @@ LONELY_TERMS: Final = 4
 KEPT_FRAMES_MAX: Final = 2_000
 REPLAYED_FRAMES: Final = 20
 STAGED_SECONDS: Final = 3.0
-"""How long a follower that came back is waited for to need a snapshot."""
+"""How long to wait for a reconnected follower to be sent a snapshot."""
 
 
 class FaultSequences:
-    """See `strikes`."""
+    """The scripted fault sequences of one run."""
 
     def __init__(self, arena: FaultContext) -> None:
         self._arena, self._rng = arena, arena.rng
@@ -28,7 +30,7 @@ class FaultSequences:
         self._was_lonely = False
 
     def strikes(self) -> dict[str, Strike]:
-        """By kind."""
+        """Return the fault injectors by fault type."""
         return {
             "lonely": self._lonely,
             "transfer-cut": self._transfer_cut,
@@ -37,12 +39,12 @@ class FaultSequences:
         }
 
     def openings(self) -> dict[str, Strike]:
-        """Those that a run may begin with, by kind."""
+        """Return the fault injectors that a run may start with, by fault type."""
         every = self.strikes()
         return {kind: every[kind] for kind in ("second-candidate", "newer-snapshot")}
 
     def heal(self) -> None:
-        """Links are mended and nodes started as after any other fault."""
+        """Do nothing. Links are restored and nodes restarted as after any other fault."""
 
     def _addresses(self) -> list[Address]:
         return [node.address for node in self._arena.nodes()]
@@ -50,8 +52,10 @@ class FaultSequences:
     # Elections
 
     async def _lonely(self) -> None:
-        """A node that is elected again and again, and each time cut off before anybody hears its
-        first entry: in the end its log holds the uncommitted ends of several terms."""
+        """Elect one node repeatedly, and isolate it each time before it replicates an entry.
+
+        Its log ends up with uncommitted entries from several terms.
+        """
         if self._was_lonely:
             return
         self._was_lonely = True
@@ -61,7 +65,7 @@ class FaultSequences:
             return
         rest = [node for node in self._arena.nodes() if node is not leader]
         others = [node.address for node in rest]
-        for address in [leader.address, *others]:  # whoever might be elected hears nobody
+        for address in [leader.address, *others]:  # isolate every possible candidate
             self._network.isolate(address, [leader.address, *others])
         for _ in range(LONELY_TERMS):
             if not await self._elections.steps_down(leader, gid):
@@ -69,13 +73,13 @@ class FaultSequences:
             self._reconnect(leader, rest)
             if await self._elections.campaigns(leader, gid):
                 await asyncio.sleep(ASKED_SECONDS)
-                for address in others:  # they have been asked; its first entry they do not hear
+                for address in others:  # they get the vote request, but not the first entry
                     self._network.cut(leader.address, address)
-                await asyncio.sleep(self._arena.election_seconds / 20)  # then it leads
+                await asyncio.sleep(self._arena.election_seconds / 20)  # let it win
         self._network.heal()
         self._network.isolate(leader.address, others)
         await asyncio.sleep(2 * self._arena.election_seconds)
-        await self._arena.flush(rest)  # what it lacks may now be in a snapshot alone
+        await self._arena.flush(rest)  # the entries it lacks may now exist only in a snapshot
         self._network.heal()
 
     def _reconnect(self, node: SimNode, others: list[SimNode]) -> None:
@@ -84,25 +88,29 @@ class FaultSequences:
             self._network.mend(other.address, node.address)
 
     async def _transfer_cut(self) -> None:
-        """A leader hands over, and whoever is to follow it is cut off once it has asked for votes:
-        the leader is deposed, and another one than it meant must follow."""
+        """Start a leadership transfer, and isolate the target once it has requested votes.
+
+        The old leader is deposed, and a node other than the target must take over.
+        """
         handing = self._elections.hand_over()
         if handing is None:
             return
         if await self._elections.campaigns(handing.to, handing.gid):
-            await asyncio.sleep(ASKED_SECONDS)  # they have been asked; it does not hear them
+            await asyncio.sleep(ASKED_SECONDS)  # the requests arrive, but the replies are lost
             self._network.isolate(handing.to.address, self._addresses())
             await asyncio.sleep(2 * self._arena.election_seconds)
             self._network.heal()
 
     async def _second_candidate(self) -> None:
-        """A voter ends once it has voted, and when it is back another candidate of the same term
-        asks it: it must recall that it has voted, and for whom.
+        """Crash a voter after it votes, then deliver another vote request for the same term.
 
-        1. A leader hands over. Nobody hears that its successor asks for votes.
-        2. The hand-over expires, and the leader hands over to another, which is a candidate in that
-           same term, and has the leader's vote.
-        3. The leader ends, and comes back. Then what the first one asked it arrives.
+        The restarted voter must remember that it voted, and for which candidate.
+
+        1. The leader transfers leadership. The target's vote requests are dropped.
+        2. The transfer times out, and the leader transfers leadership to a second node, which
+           campaigns in the same term and receives the leader's vote.
+        3. The old leader crashes and restarts. The first candidate's request is then delivered to
+           it.
         """
         handing = self._elections.hand_over()
         if handing is None:
@@ -121,7 +129,7 @@ class FaultSequences:
             asked = [frame for to, frame in network.archive if to == leader.address]
             second = self._rng.choice(others)
             if await self._elections.hand_over_to(second, leader, gid):
-                await asyncio.sleep(self._arena.election_seconds / 20)  # it votes
+                await asyncio.sleep(self._arena.election_seconds / 20)  # let it vote
                 self._arena.end(leader)
                 await self._arena.up([leader])
                 for frame in asked[-REPLAYED_FRAMES:]:
@@ -131,8 +139,10 @@ class FaultSequences:
     # Snapshots
 
     async def _newer_snapshot(self) -> None:
-        """A follower that lacks what logs no longer hold ends while it is sent a snapshot. What it
-        had of that is of no use to anybody; when it is back it is sent a newer one."""
+        """Crash a lagging follower while it receives a snapshot.
+
+        The partial snapshot is useless, and the follower is sent a newer one after it restarts.
+        """
         gid = self._written()
         leader = self._cluster.leader(gid)
         if leader is None or leader.host is None:
@@ -140,10 +150,10 @@ class FaultSequences:
         voters = leader.host.replicas[gid].core.membership.voters
         nodes = [self._cluster.nodes[voter.node] for voter in voters if voter.node != leader.name]
         if len(nodes) < 2:
-            return  # nothing would be written meanwhile
+            return  # the group could not commit without the victim
         victim = self._rng.choice(nodes)
         self._network.isolate(victim.address, self._addresses())
-        await asyncio.sleep(self._rng.uniform(1.0, 2.5))  # it misses what is written meanwhile
+        await asyncio.sleep(self._rng.uniform(1.0, 2.5))  # it misses the writes in this period
         await self._arena.flush([node for node in self._arena.nodes() if node is not victim])
         self._network.heal()
         if await self._is_sent_a_snapshot(victim, gid):
@@ -152,14 +162,16 @@ class FaultSequences:
             await self._arena.up([victim])
 
     def _written(self) -> GroupId:
-        """The group that has written most so far."""
+        """Return the group with the highest last log index."""
         leading = [replica for _, replica in self._cluster.replicas() if replica.leads]
         logs = [(replica.core.log.last.index, replica.gid) for replica in leading]
         return max(logs)[1] if logs else self._cluster.gids[0]
 
     async def _is_sent_a_snapshot(self, node: SimNode, gid: GroupId) -> bool:
-        """Wait, a while, for a piece in the middle: the first one would be taken again after a
-        restart, as if nothing had been."""
+        """Wait briefly for a chunk in the middle of a snapshot, and return whether one was sent.
+
+        The first chunk is not enough, because a restarted follower would simply accept it again.
+        """
         comes = asyncio.Event()
         probes = self._cluster.watchers[gid].probes
 

@@ -1,8 +1,9 @@
-"""Which disks may be damaged: so few that whoever is left still holds all that was promised.
+"""Limits on disk corruption, so that the remaining replicas hold all acknowledged data.
 
-Of any record at most `(n - 1) // 2` copies are ever damaged, where n is the number of voters of any
-membership that a replica of its group may hold (TigerBeetle's fault atlas). What is damaged counts
-until its node has been replaced; so a cluster that does not come to rest is at fault itself.
+As with TigerBeetle's fault atlas, at most `(n - 1) // 2` replicas of any record are ever corrupted,
+where n is the number of voters in any membership that a replica of the group may hold. A corrupted
+replica counts until its node has been replaced. A failure to converge is therefore always a bug in
+the cluster.
 """
 
 from raft.types import GroupId, Member, Membership, NodeId
@@ -10,13 +11,13 @@ from simulator.cluster import SimCluster, SimNode
 
 
 class DamageTracker:
-    """The damage done so far."""
+    """Tracker of the replicas that have been corrupted or lost so far."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
 
     def may_lose(self, victim: SimNode) -> bool:
-        """Whether every group can do without what this node stores."""
+        """Return whether every group can tolerate the loss of this node's data."""
         lost = {node.name for node in self._cluster.nodes.values() if node.condemned}
         lost.add(victim.name)
         return all(
@@ -28,7 +29,7 @@ class DamageTracker:
         )
 
     def _is_lost(self, gid: GroupId, member: Member, nodes: set[NodeId]) -> bool:
-        """Whether a voter's node is not trusted, or has lost what that very voter stored."""
+        """Return whether a voter's node is untrusted or has lost that voter's data."""
         return member.node in nodes or member.id in self._cluster.watchers[gid].lost
 
     def _memberships(self, gid: GroupId) -> list[Membership]:
