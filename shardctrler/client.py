@@ -122,7 +122,7 @@ class ControllerClient:
         timeout_seconds: float = TIMEOUT_SECONDS,
     ) -> None:
         if not endpoints:
-            raise ValueError("the controller has at least one endpoint")
+            raise ValueError("at least one controller endpoint is required")
         self._transport = transport
         self._book = book_of(transport)
         self.turned_away = ""
@@ -163,7 +163,7 @@ class ControllerClient:
                 CHANGE, encode_command(CloseSession(session)), self._deadline(CLOSE_SECONDS)
             )
         except ShardCtrlerError as error:
-            log.debug("session %d is left to expire: %s", session, error)
+            log.debug("could not close session %d, leaving it to expire: %s", session, error)
 
     # Reading
 
@@ -221,7 +221,7 @@ class ControllerClient:
         try:
             return decode_access(payload)
         except BadConfig as error:
-            raise Unavailable(f"the controller's answer cannot be read: {error}") from error
+            raise Unavailable(f"cannot decode the controller's response: {error}") from error
 
     # Changing
 
@@ -367,8 +367,10 @@ class ControllerClient:
             try:
                 await self.change(change, timeout=deadline - self._loop.time())
             except ConfigChanged as changed:
-                log.debug("what is to be remembered is written again: %s", changed)
-        raise Unavailable("other changes came first, again and again")
+                log.debug("retrying a metadata update: %s", changed)
+        raise Unavailable(
+            "timed out updating cluster metadata because of concurrent changes; retry later"
+        )
 
     async def change(
         self,
@@ -384,7 +386,7 @@ class ControllerClient:
             async with asyncio.timeout_at(deadline):
                 await self._one_change_at_a_time.acquire()
         except TimeoutError:
-            raise Unavailable("an earlier change of this client is still under way") from None
+            raise Unavailable("timed out waiting for this client's previous change") from None
         try:
             return await self._change_once(change, expect, deadline)
         finally:
@@ -408,7 +410,9 @@ class ControllerClient:
                 raise error
             self._session = 0
             if attempts.may_be_done:
-                raise OutcomeUnknown(f"an attempt had no answer, and now {error}") from error
+                raise OutcomeUnknown(
+                    f"an earlier attempt got no response, and the retry failed: {error}"
+                ) from error
             if answer.code is not Code.SESSION_EXPIRED:
                 raise error
 
@@ -418,7 +422,7 @@ class ControllerClient:
             payload = await self._ask(CHANGE, encode_command(OpenSession()), deadline)
             answer = _decoded_answer(payload)
         except OutcomeUnknown as unknown:  # there may be a session, but the change was not sent
-            raise Unavailable(f"no session of the controller: {unknown}") from unknown
+            raise Unavailable(f"cannot open a controller session: {unknown}") from unknown
         error = error_of(answer)
         if error is not None:
             raise Unavailable(str(error)) from error
@@ -457,8 +461,10 @@ class ControllerClient:
             left = deadline - self._loop.time()
             if left <= 0:
                 if attempts.may_be_done and method == CHANGE:
-                    raise OutcomeUnknown(f"no answer in time; last: {attempts.last}")
-                raise Unavailable(f"no controller replica answered; last: {attempts.last}")
+                    raise OutcomeUnknown(
+                        f"timed out waiting for the controller; last attempt: {attempts.last}"
+                    )
+                raise Unavailable(f"no controller replica responded; last attempt: {attempts.last}")
             to = self._leader or self._endpoints[self._next]
             reply = await self._attempt(to, method, body, min(left, attempt_seconds), attempts)
             if reply is not None and reply.status is Status.OK:
@@ -497,7 +503,7 @@ class ControllerClient:
             if refused.code == "INVALID_ARGUMENT":
                 if attempts.may_be_done and method == CHANGE:  # an earlier one may have known it
                     raise OutcomeUnknown(
-                        f"an attempt had no answer, and now {refused}"
+                        f"an earlier attempt got no response, and the retry failed: {refused}"
                     ) from refused
                 raise ChangeRefused(Code.BAD_COMMAND) from refused
             # An error inside the server may have come after the proposal.
@@ -511,7 +517,7 @@ class ControllerClient:
                 return None
         except BadConfig as bad:
             attempts.may_be_done = True
-            attempts.last = f"{to}: not a reply: {bad}"
+            attempts.last = f"{to}: invalid reply: {bad}"
             return None
         if reply is None:  # the server is of a version that does not know the call for news
             return await self._attempt(to, WATCH, body, seconds, attempts)
@@ -550,7 +556,7 @@ class _Attempts:
         self.may_be_done = False  # whether one was handed over and got no definite answer
         self.fruitless = 0  # how many brought no result
         self.hints: list[Address] = []  # leaders that replicas have named, one after the other
-        self.last = "nothing was tried"
+        self.last = "none"
         self.denied = ""  # why whoever asks has no right to it, if a replica said so
 
     def pause(self, rng: Random) -> float:
@@ -566,11 +572,11 @@ def _decoded_view(payload: bytes) -> View:
     try:
         return decode_view(payload)
     except BadConfig as error:
-        raise Unavailable(f"the controller's answer cannot be read: {error}") from error
+        raise Unavailable(f"cannot decode the controller's response: {error}") from error
 
 
 def _decoded_answer(payload: bytes) -> Answer:
     try:
         return decode_answer(payload)
     except BadConfig as error:
-        raise OutcomeUnknown(f"the controller's answer cannot be read: {error}") from error
+        raise OutcomeUnknown(f"cannot decode the controller's response: {error}") from error

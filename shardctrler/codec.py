@@ -69,7 +69,7 @@ def decode_access(data: bytes) -> Access:
     """Raises: BadConfig."""
     version, table = fields(data, 2)
     if type(table) is not bytes:
-        raise BadConfig("a table of users is not bytes")
+        raise BadConfig("the user table must be bytes")
     return Access(integer(version), table)
 
 
@@ -105,17 +105,21 @@ def fields(data: bytes, count: int | None = None) -> list[Any]:
     try:
         unpacked = msgpack.unpackb(data, use_list=True, strict_map_key=True)
     except (ValueError, msgpack.UnpackException) as error:
-        raise BadConfig(f"not msgpack: {error}") from error
+        raise BadConfig(f"invalid msgpack: {error}") from error
     if not isinstance(unpacked, list) or not unpacked:
-        raise BadConfig("not an array")
+        raise BadConfig("expected a non-empty array")
     if unpacked[0] != FORMAT:
-        raise BadConfig(f"format {unpacked[0]!r:.32}; this is format {FORMAT}")
+        raise BadConfig(
+            f"unsupported format {unpacked[0]!r:.32}; this version reads format {FORMAT}"
+        )
     return sequence(unpacked[1:], count)
 
 
 def sequence(value: object, count: int | None = None) -> list[Any]:
     if not isinstance(value, list) or (count is not None and len(value) != count):
-        raise BadConfig(f"not an array of {count if count is not None else 'any'} fields")
+        raise BadConfig(
+            f"expected an array of {count if count is not None else 'any number of'} fields"
+        )
     return value
 
 
@@ -126,25 +130,25 @@ def mapping(
     rows = [entry(sequence(row, count)) for row in sequence(value)]
     result = dict(rows)
     if len(result) != len(rows):
-        raise BadConfig("a key comes twice")
+        raise BadConfig("duplicate key")
     return result
 
 
 def integer(value: object, lo: int = 0, hi: int = INTEGER_MAX) -> int:
     if type(value) is not int or not lo <= value <= hi:
-        raise BadConfig(f"not a whole number in [{lo}, {hi}]: {value!r:.32}")
+        raise BadConfig(f"expected an integer in [{lo}, {hi}], got {value!r:.32}")
     return value
 
 
 def text(value: object) -> str:
     if not isinstance(value, str) or len(value.encode()) > TEXT_BYTES_MAX:
-        raise BadConfig(f"not a text of at most {TEXT_BYTES_MAX} bytes")
+        raise BadConfig(f"expected a string of at most {TEXT_BYTES_MAX} bytes")
     return value
 
 
 def uuid(value: object) -> GroupUuid:
     if not isinstance(value, bytes) or len(value) != UUID_BYTES:
-        raise BadConfig(f"not a uuid of {UUID_BYTES} bytes")
+        raise BadConfig(f"expected a UUID of {UUID_BYTES} bytes")
     return GroupUuid(value)
 
 
@@ -190,7 +194,7 @@ def _infos_fields(infos: Mapping[GroupId, GroupInfo]) -> list[list[Any]]:
 
 def _config(values: list[Any]) -> ShardConfig:
     if len(values) not in (5, 7):
-        raise BadConfig("not the fields of a configuration")
+        raise BadConfig("wrong number of fields in a configuration")
     fields: list[Any] = [*values, [], []]
     number, shards, groups, previous, departed, abandoned, lost = fields[:7]
     owners = tuple(group_id(gid) for gid in sequence(shards))
@@ -199,7 +203,7 @@ def _config(values: list[Any]) -> ShardConfig:
     if not owners or any(gid and gid not in taking_part for gid in owners):
         raise BadConfig("a shard's owner is not among the groups")
     if any(gid in taking_part for gid in gone):
-        raise BadConfig("a departed group takes part")
+        raise BadConfig("a group is listed as both departed and active")
     return ShardConfig(
         ConfigNumber(integer(number)),
         owners,

@@ -239,7 +239,7 @@ def decode_answer(data: bytes) -> Answer:
     try:
         known = Code(integer(code))
     except ValueError as error:
-        raise BadConfig(f"no answer code {code!r:.32}") from error
+        raise BadConfig(f"unknown result code {code!r:.32}") from error
     return Answer(known, tuple(integer(fact, _LOWEST) for fact in sequence(facts)))
 
 
@@ -284,7 +284,7 @@ def decode_command(data: bytes) -> Command:
         BadConfig: it is not a command.
     """
     if len(data) > 1 and data[0] == 0x93 and FORMAT < data[1] < 0x80:
-        raise StopReplica(f"command of format {data[1]}; this is format {FORMAT}")
+        raise StopReplica(f"command has format {data[1]}, but this version reads format {FORMAT}")
     kind, body = fields(data, 2)
     match kind:
         case _Kind.REQUEST:
@@ -306,7 +306,7 @@ def decode_command(data: bytes) -> Command:
             return ExpireSessions(tuple((integer(session), integer(seq)) for session, seq in pairs))
         case _:
             _stop_if_newer(kind)
-            raise BadConfig(f"no command of kind {kind!r:.32}")
+            raise BadConfig(f"unknown command kind {kind!r:.32}")
 
 
 def _change_fields(change: Change) -> list[Any]:
@@ -349,7 +349,7 @@ def _change(kind_and_body: list[Any]) -> Change:
         case _Kind.UPDATE_MEMBERS:
             gid, version, them, *of = sequence(body)
             if len(of) > 1:
-                raise BadConfig("not the fields of an update of members")
+                raise BadConfig("too many fields in a membership update")
             return UpdateMembers(
                 _gid(gid), integer(version), members(them), uuid(of[0]) if of else NO_UUID
             )
@@ -372,25 +372,27 @@ def _change(kind_and_body: list[Any]) -> Change:
         case _Kind.ADOPT:
             (view,) = sequence(body, 1)
             if type(view) is not bytes:
-                raise BadConfig("a view is bytes")
+                raise BadConfig("the view must be bytes")
             return Adopt(decode_view(view))
         case _Kind.FORGET_NODE:
             return ForgetNode(node_id(sequence(body, 1)[0]))
         case _Kind.SET_ACCESS:
             expected_version, table = sequence(body, 2)
             if type(table) is not bytes or not 0 < len(table) <= ACCESS_BYTES_MAX:
-                raise BadConfig(f"a table of users has 1 to {ACCESS_BYTES_MAX} bytes")
+                raise BadConfig(f"the user table must be 1 to {ACCESS_BYTES_MAX} bytes long")
             return SetAccess(integer(expected_version), table)
         case _:
             _stop_if_newer(kind)
-            raise BadConfig(f"no change of kind {kind!r:.32}")
+            raise BadConfig(f"unknown change kind {kind!r:.32}")
 
 
 def _stop_if_newer(kind: object) -> None:
     """No leader lets a kind in that it does not know. So where one stands in a log, the leader was
     of a newer version, and others have carried the command out."""
     if type(kind) is int and kind > max(_Kind):
-        raise StopReplica(f"command of kind {kind}; the newest known here is {max(_Kind)}")
+        raise StopReplica(
+            f"command has kind {kind}, but this version supports only kinds up to {max(_Kind)}"
+        )
 
 
 def _joining(row: list[Any]) -> JoiningGroup:

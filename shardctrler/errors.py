@@ -90,27 +90,32 @@ class OutcomeUnknown(ShardCtrlerError):
 
 
 _MESSAGES = {
-    Code.CONFIG_CHANGED: "the configuration is at {} now, not the expected one: look, then decide",
-    Code.GROUP_ID_OUT_OF_RANGE: "a group's id must be 1 or more, not {}",
-    Code.ALREADY_JOINED: "group {} takes part already",
-    Code.UUID_DIFFERS: "group {} was, or is, another group than the one that now wants that id",
-    Code.TOO_MANY_GROUPS: "at most {} groups may take part",
+    Code.CONFIG_CHANGED: "the configuration has changed and is now number {}; review it before "
+    "retrying",
+    Code.GROUP_ID_OUT_OF_RANGE: "group ID must be at least 1, not {}",
+    Code.ALREADY_JOINED: "group {} has already joined",
+    Code.UUID_DIFFERS: "group {}: the ID or UUID already belongs to a different group",
+    Code.TOO_MANY_GROUPS: "the cluster is limited to {} groups",
     Code.NO_MEMBERS: "group {} has no members",
-    Code.UNKNOWN_GROUP: "group {} does not take part",
-    Code.LAST_GROUP: "group {} is the last one: its shards would have nowhere to go",
+    Code.UNKNOWN_GROUP: "group {} is not in the configuration",
+    Code.LAST_GROUP: "group {} is the last one, so no group could take over its shards",
     Code.SHARD_OUT_OF_RANGE: "shard {} does not exist: shards are 0 to {}",
-    Code.NOTHING_ASKED: "the change names no group, or one twice",
-    Code.OLD_MEMBERSHIP: "group {}'s membership is known up to version {}, which is newer",
-    Code.UUID_CHANGED: "group {} means another group by now: look again, then decide",
-    Code.NODE_IS_MEMBER: "the node holds a replica of group {}: replace it, or remove that first",
-    Code.HISTORY_DIFFERS: "configuration {} is another one here, or does not follow the newest",
-    Code.ACCESS_CHANGED: "the table of users is at version {} now: look again, then decide",
-    Code.BAD_COMMAND: "not a command that this version knows",
+    Code.NOTHING_ASKED: "the change must list at least one group, without duplicates",
+    Code.OLD_MEMBERSHIP: "stale membership update: group {} is already at version {}",
+    Code.UUID_CHANGED: "group ID {} now refers to a different group; check its status before "
+    "retrying",
+    Code.NODE_IS_MEMBER: "the node holds a replica of group {}; replace the node or remove the "
+    "replica first",
+    Code.HISTORY_DIFFERS: "configuration {} conflicts with the controller's history",
+    Code.ACCESS_CHANGED: "the user table has changed and is now at version {}; review it before "
+    "retrying",
+    Code.BAD_COMMAND: "the command is invalid or not supported by this version",
     Code.SESSION_EXPIRED: "the session has expired; open a new one",
-    Code.SEQUENCE_STALE: "the client has acknowledged this request; its answer is forgotten",
-    Code.SEQUENCE_OVER_WINDOW: "a session has at most {} requests unacknowledged",
-    Code.SEQUENCE_REUSED: "request id reused: the session has recorded another command under it",
-    Code.SESSIONS_FULL: "the controller has {} sessions open, its limit",
+    Code.SEQUENCE_STALE: "the client has already acknowledged this request, so its result was "
+    "discarded",
+    Code.SEQUENCE_OVER_WINDOW: "a session is limited to {} unacknowledged requests",
+    Code.SEQUENCE_REUSED: "the request's sequence number was already used for a different command",
+    Code.SESSIONS_FULL: "the controller has reached its limit of {} open sessions",
 }
 
 

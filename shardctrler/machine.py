@@ -147,7 +147,7 @@ class ControllerMachine:
         if number == 0:
             return first_config(self.nshards)
         row = self._rows.get(_config_key(number)) if self._rows is not None else None
-        assert row is not None, f"configuration {number} of {newest.number} is not there"
+        assert row is not None, f"configuration {number} is missing (the newest is {newest.number})"
         return decode_config(row)
 
     def garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
@@ -172,10 +172,15 @@ class ControllerMachine:
 
     def _read_view(self, rows: Reader, meta: bytes) -> View:
         if len(meta) != _META_ROW.size or meta[0] != _FORMAT:
-            raise StopReplica(f"the controller's rows are of format {meta[:1].hex()}, not 01")
+            raise StopReplica(
+                f"the controller's state has format {meta[:1].hex()}, but this version reads "
+                "format 01"
+            )
         _, number, version, nshards = _META_ROW.unpack(meta)
         if nshards != self.nshards:
-            raise StopReplica(f"the controller's rows are for {nshards} shards, not {self.nshards}")
+            raise StopReplica(
+                f"the controller's state was written for {nshards} shards, not {self.nshards}"
+            )
         row = rows.get(_config_key(number))
         config = first_config(nshards) if row is None else decode_config(row)
         assert config.number == number, (config.number, number)

@@ -97,7 +97,7 @@ def decode_reply(data: bytes) -> Reply:
     """Raises: BadConfig."""
     status, payload = fields(data, 2)
     if not isinstance(payload, bytes):
-        raise BadConfig("a reply's payload is not bytes")
+        raise BadConfig("the reply payload must be bytes")
     return Reply(Status(integer(status, 0, max(Status))), payload)
 
 

@@ -103,7 +103,7 @@ class ControllerServer:
         self._transport.serve(WATCH_CHANGES, self._watch_changes)
         self._transport.serve(ACCESS, self._access)
         self._expiry = start_supervised_task(
-            self._expire_idle_sessions, "sessions that nobody uses stay"
+            self._expire_idle_sessions, "could not expire idle controller sessions"
         )
 
     async def close(self) -> None:
@@ -118,7 +118,7 @@ class ControllerServer:
         try:
             query = decode_query(body)
         except BadConfig as bad:
-            raise Refused("INVALID_ARGUMENT", f"not a query: {bad}") from bad
+            raise Refused("INVALID_ARGUMENT", f"invalid query: {bad}") from bad
         if refusal := await self._read_barrier():
             return refusal
         view = View(self._machine.config(query.number), self._machine.view.directory)
@@ -128,7 +128,7 @@ class ControllerServer:
         try:
             known = decode_known(body)
         except BadConfig as bad:
-            raise Refused("INVALID_ARGUMENT", f"not a version: {bad}") from bad
+            raise Refused("INVALID_ARGUMENT", f"invalid version: {bad}") from bad
         if refusal := await self._read_barrier():
             return refusal
         access = self._machine.access
@@ -148,11 +148,11 @@ class ControllerServer:
 
     async def _change(self, body: bytes) -> bytes:
         if len(body) > COMMAND_BYTES_MAX:
-            raise Refused("INVALID_ARGUMENT", f"a command has at most {COMMAND_BYTES_MAX} bytes")
+            raise Refused("INVALID_ARGUMENT", f"commands are limited to {COMMAND_BYTES_MAX} bytes")
         try:
             decode_command(body)
         except (BadConfig, StopReplica) as bad:
-            raise Refused("INVALID_ARGUMENT", f"not a command: {bad}") from bad
+            raise Refused("INVALID_ARGUMENT", f"invalid command: {bad}") from bad
         try:
             async with asyncio.timeout(HANDLER_SECONDS):
                 answer = await self._rsm.submit(body)
@@ -178,7 +178,7 @@ class ControllerServer:
         try:
             watch = decode_watch(body)
         except BadConfig as error:
-            raise Refused("INVALID_ARGUMENT", f"not a watch: {error}") from error
+            raise Refused("INVALID_ARGUMENT", f"invalid watch request: {error}") from error
         deadline = self._loop.time() + watch.wait_ms / 1000
         while True:
             if self._closed or not self._rsm.leads:
@@ -253,7 +253,7 @@ class ControllerServer:
                 command = ExpireSessions(idle[:EXPIRE_SESSIONS_MAX])
                 await self._rsm.submit(encode_command(command))
             except RaftError as error:  # the next look finds them again
-                log.info("sessions not expired: %s", error)
+                log.info("could not expire sessions: %s", error)
 
 
 def _wake(woken: "asyncio.Future[None]") -> None:

@@ -111,7 +111,7 @@ class Log:
             return last_term
         if index < self.start.last.index:
             raise Compacted(index, self.first)
-        assert index <= last_index, f"index {index} is past the end, {last_index}"
+        assert index <= last_index, f"index {index} is past the last index {last_index}"
         return self._run_terms[bisect_right(self._run_firsts, index) - 1]
 
     def id_at(self, index: Index) -> EntryId:
@@ -156,7 +156,9 @@ class Log:
             self.reads_back += 1
             found = tuple(self._read(lo, min(hi, self._cache_first), bytes_max))
             assert found, f"the log store lost entry {lo}"
-            assert found[0].id == self.id_at(lo), f"the log store holds another entry {lo}"
+            assert found[0].id == self.id_at(lo), (
+                f"entry {lo} in the log store has an unexpected index or term"
+            )
             return found
         begin = lo - self._cache_first
         end = hi - self._cache_first
@@ -186,7 +188,7 @@ class Log:
             index = Index(index + 1)
             assert at == index, f"entry {at} does not follow {index - 1}"
             if entry_term != term:
-                assert entry_term > term, "terms never fall along a log"
+                assert entry_term > term, "terms in a log must not decrease"
                 term = entry_term
                 self._run_firsts.append(index)
                 self._run_terms.append(term)
@@ -224,7 +226,7 @@ class Log:
         """Drop the entries up to `index`, which the applied state holds; return the new start."""
         if index <= self.start.last.index:
             return self.start
-        assert index <= self.durable, "only durable entries are dropped"
+        assert index <= self.durable, "cannot compact entries that are not durable"
         start = SnapshotMeta(self.id_at(index), self.membership_at(index))
         run = bisect_right(self._run_firsts, index) - 1
         del self._run_firsts[:run], self._run_terms[:run]

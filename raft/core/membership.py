@@ -68,7 +68,9 @@ def begin(
     if voters < 1:
         raise MembershipRefused("a group needs at least one voter")
     if voters > VOTERS_MAX or len(learners) + len(added) > LEARNERS_MAX:
-        raise MembershipRefused(f"a group has at most {VOTERS_MAX} voters and learners each")
+        raise MembershipRefused(
+            f"a group is limited to {VOTERS_MAX} voters and {LEARNERS_MAX} learners"
+        )
     begun = membership._replace(
         learners=(*learners, *added),
         promote=promoted,
@@ -80,7 +82,7 @@ def begin(
 
 def enter_joint(membership: Membership) -> Membership:
     """Promote and remove what the change asks for; without voters to change, nothing is joint."""
-    assert not membership.outgoing, "one change at a time (R11)"
+    assert not membership.outgoing, "already in joint consensus (R11)"
     arriving = tuple(m for m in membership.learners if m.id in membership.promote)
     staying = tuple(m for m in membership.voters if m.id not in membership.leaving)
     if not arriving and len(staying) == len(membership.voters):
@@ -96,7 +98,7 @@ def enter_joint(membership: Membership) -> Membership:
 
 def leave_joint(membership: Membership) -> Membership:
     """The new voters decide alone. Only once the joint entry is committed (camunda#60086)."""
-    assert membership.outgoing, "only a joint membership can be left"
+    assert membership.outgoing, "not in joint consensus"
     return membership._replace(outgoing=())
 
 
@@ -105,7 +107,7 @@ def _cancel(
 ) -> Membership:
     cancels = bool(remove) and not add and all(r in membership.promote for r in remove)
     if not cancels or membership.outgoing:
-        raise MembershipBusy("another change of members is under way")
+        raise MembershipBusy("another membership change is in progress")
     return membership._replace(
         learners=tuple(m for m in membership.learners if m.id not in membership.promote),
         promote=(),
@@ -116,9 +118,9 @@ def _cancel(
 def _refuse_unknown(known: dict[ReplicaId, Member], remove: Sequence[ReplicaId]) -> None:
     for replica in remove:
         if replica not in known:
-            raise MembershipRefused(f"replica {replica} is no member of the group")
+            raise MembershipRefused(f"replica {replica} is not a member of the group")
     if len(set(remove)) != len(remove):
-        raise MembershipRefused("a replica is named twice")
+        raise MembershipRefused("the same replica is listed twice for removal")
 
 
 def _new_members(
@@ -130,7 +132,9 @@ def _new_members(
         if node in taken:
             raise MembershipRefused(f"node {node} already has a replica of the group")
         if not node or not address or len(address) > ADDRESS_CHARACTERS_MAX:
-            raise MembershipRefused("a member needs a node and an address")
+            raise MembershipRefused(
+                f"a member needs a node and an address of 1 to {ADDRESS_CHARACTERS_MAX} characters"
+            )
         taken.add(node)
         added.append(Member(ReplicaId(membership.next_id + len(added)), node, address))
     return tuple(added)

@@ -387,7 +387,7 @@ class Raft(RaftStatus):
     def compact(self, index: Index) -> SnapshotMeta:
         """Drop the log up to `index`, which must be applied and durably so; an index already
         dropped changes nothing. Returns the log's new start, for the log store."""
-        assert index <= self._state.applied, "only what was applied is dropped (R7)"
+        assert index <= self._state.applied, "cannot compact entries that are not applied (R7)"
         return self._state.log.compact(index)
 
     def report_snapshot(self, to: ReplicaId, ok: bool) -> None:
@@ -439,14 +439,16 @@ class Raft(RaftStatus):
             tuple(state.send_snapshot),
         )
         state.forget_effects()
-        assert install is None or not ready.entries, "nothing is appended during an install"
+        assert install is None or not ready.entries, (
+            "entries were appended during a snapshot install"
+        )
         return ready
 
     # Roles
 
     def _become_follower(self, term: Term, leader: ReplicaId, now: float) -> None:
         state = self._state
-        assert term >= state.term, "a term never falls (R12)"
+        assert term >= state.term, "the term must not decrease (R12)"
         led, self._leader = self._leader, None
         self._candidacy = None
         leader_before = state.leader
@@ -481,7 +483,7 @@ class Raft(RaftStatus):
     def _become_candidate(self, now: float, *, transfer: bool) -> None:
         """Enter a new term and vote for oneself; the vote counts when it comes back, durable."""
         state = self._state
-        assert state.role is not Role.LEADER, "a leader has nothing to win"
+        assert state.role is not Role.LEADER, "a leader cannot become a candidate"
         self._forwarded.refuse_all()
         state.term = Term(state.term + 1)
         state.vote = state.id
@@ -495,7 +497,7 @@ class Raft(RaftStatus):
         """Lead this term; the empty entry commits what earlier terms left (section 5.4.2)."""
         state = self._state
         assert state.role is Role.CANDIDATE and state.vote == state.id
-        assert state.log.last.term < state.term, "nobody appended in a term not led yet"
+        assert state.log.last.term < state.term, "the log already has an entry from the new term"
         state.role, state.leader, state.led_term = Role.LEADER, state.id, state.term
         self._candidacy = None
         self._leader = self._new_leader(now)

@@ -70,12 +70,12 @@ class State:
         patience: SharedElectionTimeout | None = None,
     ) -> None:
         assert log.start.last.index <= applied <= log.last.index, (
-            f"applied {applied} lies outside the log [{log.start.last.index}, {log.last.index}]"
+            f"applied index {applied} is outside the log [{log.start.last.index}, {log.last.index}]"
         )
         self.config, self.id, self.log, self.rng = config, id, log, rng
         self.patience = patience
         self.term, self.vote = hard_state
-        assert self.term >= log.last.term, "the log is ahead of the term: the promise was lost"
+        assert self.term >= log.last.term, "the log is ahead of the term: hard state was lost"
         self.role = Role.FOLLOWER
         self.leader = NO_REPLICA
         self.commit = applied
@@ -166,7 +166,7 @@ class State:
     def commit_to(self, index: Index) -> None:
         """Raise the commit index; a lower one is old news."""
         if index > self.commit:
-            assert index <= self.log.last.index, "only what the log holds is committed (R7)"
+            assert index <= self.log.last.index, "commit index is past the last index (R7)"
             self.commit = index
 
     # Effects
@@ -205,7 +205,7 @@ class State:
     def applied_to(self, index: Index) -> None:
         """The state machine shows everything up to `index`."""
         assert self.applied <= index <= self.emitted, (
-            "applied in order, and only what was handed out"
+            "applied index moved backward or past the emitted entries"
         )
         self.applied = index
         while self._unapplied and self._unapplied[0][0] <= index:

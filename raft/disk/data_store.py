@@ -158,7 +158,7 @@ class ReplicaData:
         """
         incarnation, install, install_next, before, installed, members = self._progress
         assert applied.index > before.index or applied == before, (
-            f"{applied} is applied already (R7)"
+            f"{applied} is already applied (R7)"
         )
         if membership is not None:
             self._membership_bytes, members = encode_membership(membership), membership
@@ -260,7 +260,7 @@ class ReplicaData:
         self._garbage_from = rows_prefix(self.gid, 0)
 
     def _record(self) -> Write:
-        assert not self._flips, "nothing is applied or staged while a snapshot is installed"
+        assert not self._flips, "cannot apply or stage during a snapshot install"
         return self._record_of(self._progress, self._membership_bytes)
 
     def _record_of(self, progress: Progress, membership: bytes) -> Write:
@@ -286,17 +286,17 @@ async def reconcile(log_store: LogStore, data: ReplicaData, gid: GroupId) -> Non
     applied = data.applied
     if applied.index < start.last.index:
         raise DataUnusable(
-            f"data database, group {gid}: it stands at {applied.index}, and the log begins after "
-            f"{start.last.index}: rows were lost that no log can replay. Remove the replica from "
-            "its group and add it again under a new id."
+            f"data database, group {gid}: the applied index is {applied.index}, but the log "
+            f"starts after {start.last.index}, so the lost data cannot be replayed. Remove the "
+            "replica from its group and add it again under a new ID."
         )
     if applied.index <= last.index and log_store.term_at(gid, applied.index) == applied.term:
         return
     if data.installed != applied:
         raise damaged(
             f"log database, group {gid}",
-            f"it ends at {last.index} of term {last.term} or differs below, and entry "
-            f"{applied.index} of term {applied.term} had been applied from it",
+            f"entry {applied.index} of term {applied.term} was applied but is not in the log, "
+            f"which ends at index {last.index} of term {last.term}",
         )
     await log_store.reset(gid, SnapshotMeta(applied, data.membership))
 

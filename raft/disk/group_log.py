@@ -105,7 +105,7 @@ def read_groups(disk: Disk) -> dict[GroupId, GroupLog]:
             decode_tail(gid, disk.get(group_key(TAIL, gid))),
         )
         if group.tail.last.index < group.start.meta.last.index:
-            raise damaged(f"log database, group {gid}", "its log ends before it starts")
+            raise damaged(f"log database, group {gid}", "the log ends before it starts")
         for row, _ in disk.range(group_key(ENTRY, gid), entry_key(gid, group.first)):
             group.swept = index_of(row)
             break
@@ -118,7 +118,7 @@ def read_dropped_ranges(disk: Disk) -> dict[GroupId, DroppedLogRange]:
     graves: dict[GroupId, DroppedLogRange] = {}
     for key, raw in disk.range(DROPPED_RANGE, bytes([DROPPED_RANGE[0] + 1])):
         gid = group_of(key)
-        end = decode_number(f"log database, group {gid}, grave", key, raw)
+        end = decode_number(f"log database, group {gid}, dropped range", key, raw)
         lo = end
         for row, _ in disk.range(group_key(ENTRY, gid), entry_key(gid, Index(end))):
             lo = index_of(row)

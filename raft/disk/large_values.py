@@ -291,7 +291,7 @@ class LargeValues:
         except OSError as error:
             raise ValueDamaged(f"{file}: {error.strerror}") from error
         if len(content) != length or crc32(content) != checksum:
-            raise ValueDamaged(f"{file}: its content is not what was written")
+            raise ValueDamaged(f"{file}: wrong length or checksum")
         if self._sink is not None:  # a log that is read at a start: its entries are applied again
             self._sink.note(_written(file, content))
         return head + content if head else content
@@ -395,8 +395,9 @@ class LargeValues:
         self.dead_bytes = len(self._dead)  # at least
         if gone := needed - found:
             raise DataUnusable(
-                f"{self._file(min(gone))}: gone, and {len(gone) - 1} others: they hold values of "
-                f"this database. Put them back, if they are somewhere. Otherwise: {START_AGAIN}"
+                f"{self._file(min(gone))}: large-value file is missing, along with "
+                f"{len(gone) - 1} others. Restore the files if you have them. Otherwise: "
+                f"{START_AGAIN}"
             )
         return max(found, default=0)
 

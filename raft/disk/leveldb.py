@@ -225,8 +225,8 @@ class LevelDB:
             raise DataUnusable(f"{path}: cannot be created: {error_text(error)}") from error
         if held:
             raise DataUnusable(
-                f"{path}: holds a database already ({held[0]}); nothing was changed. Choose an "
-                "empty directory."
+                f"{path}: already contains a database ({held[0]}); nothing was changed. Choose "
+                "an empty directory."
             )
         return cls._locked(path, options, on_failure, create=True)
 
@@ -253,11 +253,12 @@ class LevelDB:
             DataInUse: somebody has it open.
         """
         if not path.is_dir():
-            raise DataUnusable(f"{path}: not initialised; create the node first")
+            raise DataUnusable(f"{path}: not initialized; create the node first")
         if not (path / "CURRENT").is_file():
             raise DataUnusable(
-                f"{path / 'CURRENT'}: missing, so this is no database, or it has lost its root. "
-                f"If the node was never initialised, do that first. Otherwise: {START_AGAIN}"
+                f"{path / 'CURRENT'}: file is missing, so the directory is not a database or "
+                "is damaged. If the node was never initialized, do that first. Otherwise: "
+                f"{START_AGAIN}"
             )
         return cls._locked(
             path, options, on_failure, create=False, trust_log=trust_log, written=written
@@ -292,11 +293,11 @@ class LevelDB:
         except (plyvel.Error, OSError) as error:
             release_lock(owner)
             reason = open_files_hint(error) or (
-                "Is there space, and the right to write? If files are damaged or gone: "
+                "Check free space and write permissions. If files are damaged or missing: "
                 f"{START_AGAIN}"
             )
             raise DataUnusable(
-                f"{path}: LevelDB cannot open it: {error_text(error)}. {reason}"
+                f"{path}: LevelDB cannot open the database: {error_text(error)}. {reason}"
             ) from error
         except BaseException:
             release_lock(owner)
@@ -445,7 +446,7 @@ class LevelDB:
 
     def write(self, batch: Sequence[LateWrite]) -> None:
         """Apply a batch atomically. It is visible at once, and durable after a later `flush`."""
-        assert not self._under_way and not self._gathered, "either write or sync, not both"
+        assert not self._under_way and not self._gathered, "cannot mix write() and sync()"
         self._check()
         self._buffer.put(batch)
         self._count_rows(len(batch))
@@ -663,7 +664,7 @@ class LevelDB:
         self._db.write_batch().write()
         if newest_log(self.path) == before:
             os.close(os.open(self.path, os.O_RDONLY | os.O_CLOEXEC))  # if that fails, it says why
-            raise OSError("LevelDB could not begin another log: is there room for it?")
+            raise OSError("LevelDB could not create a new write-ahead log; check free disk space")
         self._large.ended()
         rotate_info_log(self.path / NOTES)
         if not self._yields:  # not earlier: LevelDB starts its thread when it has work for it
@@ -706,7 +707,7 @@ class LevelDB:
 
     def _check(self) -> None:
         if self._failed is not None:
-            raise StorageFailed(f"{self.path}: it failed before: {self._failed}")
+            raise StorageFailed(f"{self.path}: unusable after an earlier failure: {self._failed}")
 
     def _fail(self, error: BaseException) -> NoReturn:
         self._failed = error

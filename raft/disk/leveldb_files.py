@@ -89,7 +89,7 @@ def lock(path: Path) -> int:
         os.close(owner)
         if not isinstance(error, BlockingIOError):
             raise DataUnusable(f"{path}: cannot be locked: {error_text(error)}") from error
-        raise DataInUse(f"{path.parent}: in use by {by}; stop that one first") from error
+        raise DataInUse(f"{path.parent}: in use by {by}; stop that process first") from error
     register_lock(owner)
     return owner
 
@@ -128,8 +128,8 @@ def without_torn_end(path: Path, damage: "plyvel.CorruptionError") -> Iterator[N
         _put_back(newest, end, whole[end:])
         raise
     log.warning(
-        "a power cut left the last record of %s incomplete: nobody was told that it is durable, "
-        "and its %d bytes were cut off; the log as it was lies in %s",
+        "the last record of %s was torn by a power failure and never acknowledged; truncated "
+        "%d bytes and saved the original log in %s",
         newest, len(whole) - end, aside,
     )  # fmt: skip
 

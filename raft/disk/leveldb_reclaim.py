@@ -139,7 +139,7 @@ class Reclaimer:
         if self.deletes == self._reclaimed:
             return
         self._reclaiming, self._reclaimed = True, self.deletes
-        log.info("the space of what was deleted is given back", extra={"database": self._path.name})
+        log.info("compacting to reclaim deleted space", extra={"database": self._path.name})
         begun = perf_counter()
 
         def done(_: BaseException | None) -> None:

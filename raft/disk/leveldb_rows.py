@@ -81,8 +81,8 @@ def index_rows(db: "plyvel.DB", path: Path) -> Iterator[tuple[bytes, bytes]]:
         yield from rows_from(raw, INDEX, BEYOND)
     except plyvel.CorruptionError as damage:
         raise DataUnusable(
-            f"{path}: the rows are damaged that say which large values there are: "
-            f"{error_text(damage)}. No file was changed. {START_AGAIN}"
+            f"{path}: the index of large values is damaged: {error_text(damage)}. No file was "
+            f"changed. {START_AGAIN}"
         ) from damage
     finally:
         raw.close()

@@ -161,8 +161,8 @@ class LogStore:
         lived = found.promise is not None and found.promise.vows
         if lived or found.whole == 2 or found.damaged == 2 or read_groups(disk):
             raise DataUnusable(
-                "log database or promise: holds a node already, or what is left of one; nothing "
-                f"was changed. If it cannot be opened: {START_AGAIN}"
+                "the log database or promise file already contains a node's data; nothing was "
+                f"changed. If the node cannot be opened: {START_AGAIN}"
             )
         rows: list[Write] = [
             (IDENTITY_KEY, encode_identity(identity)),
@@ -195,22 +195,23 @@ class LogStore:
         stored = disk.get(IDENTITY_KEY)
         if promise is None:
             if stored is None and not found.written:
-                raise DataUnusable("log database: not initialised; create the node first")
+                raise DataUnusable("log database: not initialized; create the node first")
             raise no_promise()
         if stored is None:
             raise damaged(
-                "log database", f"it is empty, and node {promise.identity.node} lived here"
+                "log database",
+                f"it is empty, but this directory was used by node {promise.identity.node}",
             )
         _check_identity(decode_identity(stored), promise.identity, identity)
-        what = "log database, the write number"
+        what = "log database, write number"
         number = decode_number(what, WRITE_NUMBER_KEY, disk.get(WRITE_NUMBER_KEY))
         if number < promise.write_number:
             raise damaged(
                 "log database",
-                f"it ends at write {number}, and this node had promised {promise.write_number}: "
-                "the end of the log was cut off or an old copy put back",
+                f"it ends at write {number}, but the promise file records write "
+                f"{promise.write_number}, so the log was truncated or replaced by an older copy",
             )
-        boot = decode_number("log database, the boot number", BOOT_KEY, disk.get(BOOT_KEY)) + 1
+        boot = decode_number("log database, boot number", BOOT_KEY, disk.get(BOOT_KEY)) + 1
         groups = read_groups(disk)
         _check_vows(disk, groups, promise)
         # Write the boot number, and a promise that covers it: that also repairs a damaged slot.
@@ -300,13 +301,14 @@ class LogStore:
         """
         gid, _, replica, _ = record
         if gid in self._groups:
-            raise ReplicaRefused(f"group {gid} has a replica on this node already")
+            raise ReplicaRefused(f"group {gid} already has a replica on this node")
         if replica <= (dropped := self.tombstone(gid)):
             raise ReplicaRefused(
-                f"replica {replica} of group {gid}: ids up to {dropped} were used on this node"
+                f"cannot create replica {replica} of group {gid}: IDs up to {dropped} were "
+                "already used on this node"
             )
         state = hard_state if hard_state is not None else HardState()
-        assert state.term >= start.last.term, "a replica's term is at least its log's"
+        assert state.term >= start.last.term, "the term is below the log's last term"
         first = Start(start, first_link(record.uuid, start.last))
         group = GroupLog(record, state, first, Tail(start.last, first.chain))
         group.loaded = True
@@ -393,9 +395,11 @@ class LogStore:
         # id is on the disk. `shield`: a caller that gives up must not cancel the saves of others.
         saves = [asyncio.shield(save) for save in self._outstanding.values()]
         await asyncio.gather(*saves, return_exceptions=True)
-        assert group.loaded and self._groups[gid] is group, "it was loaded, and is still here"
+        assert group.loaded and self._groups[gid] is group, (
+            "the replica is not loaded or was dropped"
+        )
         assert record.incarnation == old.incarnation and record.uuid != old.uuid, (old, record)
-        assert record.replica > old.replica, f"{record} takes an id that was given: {old}"
+        assert record.replica > old.replica, f"{record} reuses a replica ID: {old}"
         last = group.tail.last
         term = Term(max(group.hard_state.term, last.term) + 1)
         entry = Entry(
@@ -421,7 +425,7 @@ class LogStore:
             DataUnusable: raised here or by the iterator; the message names group and index.
         """
         group = self._groups[gid]
-        assert not group.pending, "a log is loaded before it is written"
+        assert not group.pending, "cannot load a log with pending writes"
         return SavedLog(group.record, group.hard_state, group.start.meta, self._entries(group))
 
     def save(
@@ -440,7 +444,10 @@ class LogStore:
             old = group.hard_state
             assert hard_state.term > old.term or (
                 hard_state.term == old.term and old.vote in (NO_REPLICA, hard_state.vote)
-            ), f"{old} -> {hard_state}: a term falls or a vote changes within one (R2, R12)"
+            ), (
+                f"{old} -> {hard_state}: the term decreased or the vote changed within a term "
+                "(R2, R12)"
+            )
             group.hard_state = hard_state
             rows.append((group_key(HARD_STATE, gid), encode_hard_state(gid, hard_state)))
         if entries:
@@ -510,7 +517,9 @@ class LogStore:
                     stored = self._disk.range(entry_key(gid, index), entry_key(gid, hi))
                 key, raw = next(stored, (b"", b""))
                 if key != entry_key(gid, index):
-                    raise damaged(f"log database, group {gid}, entry {index}", "it is missing")
+                    raise damaged(
+                        f"log database, group {gid}, entry {index}", "the entry is missing"
+                    )
                 assert chain is not None
                 item = decode_entry(gid, index, raw, chain)
             else:
@@ -559,7 +568,7 @@ class LogStore:
     def _append(self, group: GroupLog, entries: Sequence[Entry], rows: list[Write]) -> None:
         gid = group.record.gid
         first, last = entries[0].index, group.tail.last.index
-        assert group.loaded, "a log is loaded to its end before it is written"
+        assert group.loaded, "a log must be fully loaded before it is written"
         assert group.first <= first <= last + 1, (
             f"{first} does not continue ({group.first}, {last}]"
         )
@@ -569,7 +578,7 @@ class LogStore:
             del group.totals[first - group.first :]
         expected = first
         for entry in entries:
-            assert entry.index == expected and entry.term >= term, f"{entry.id} breaks the log"
+            assert entry.index == expected and entry.term >= term, f"{entry.id} is out of order"
             chain = link(chain, entry)
             record = encode_entry(entry, chain)
             rows.append((entry_key(gid, expected), record))
@@ -611,23 +620,24 @@ class LogStore:
             if index != expected:
                 what = f"log database, group {gid}, entry {expected}"
                 raise damaged(
-                    what, f"it is missing: entry {index} comes next, the log ends at {last}"
+                    what,
+                    f"the entry is missing (the next one is {index}, and the log ends at {last})",
                 )
             entry, chain = decode_entry(gid, index, raw, chain)
             if entry.term < term:
-                raise damaged(f"log database, group {gid}, entry {index}", "its term falls")
+                raise damaged(f"log database, group {gid}, entry {index}", "the term decreases")
             term, expected = entry.term, Index(expected + 1)
             group.count((entry,))
             yield entry
         if Tail(EntryId(Index(expected - 1), term), chain) != group.tail:
             raise damaged(
                 f"log database, group {gid}, entry {expected}",
-                f"the log ends before it, and it had been written up to {last}",
+                f"the log ends before this entry, but it was written up to index {last}",
             )
         if term > group.hard_state.term:
             raise damaged(
                 f"log database, group {gid}, term and vote",
-                f"it says term {group.hard_state.term}, and entry {last} is of term {term}",
+                f"the stored term is {group.hard_state.term}, but entry {last} has term {term}",
             )
         group.loaded = True
 
@@ -712,14 +722,15 @@ def _check_identity(
     if stored != promised:
         raise damaged(
             "log database",
-            f"it belongs to node {stored.node} of cluster {stored.cluster.hex()}, its promise to "
-            f"node {promised.node} of cluster {promised.cluster.hex()}: files were exchanged",
+            f"it belongs to node {stored.node} of cluster {stored.cluster.hex()}, but the "
+            f"promise file belongs to node {promised.node} of cluster "
+            f"{promised.cluster.hex()}, so files were swapped",
         )
     if expected is not None and stored != expected:
         raise DataUnusable(
-            f"log database: it belongs to node {stored.node} of cluster {stored.cluster.hex()}, "
-            f"not to node {expected.node} of cluster {expected.cluster.hex()}. Use the directory "
-            "of this node."
+            f"log database: it belongs to node {stored.node} of cluster "
+            f"{stored.cluster.hex()}, not to node {expected.node} of cluster "
+            f"{expected.cluster.hex()}. Use this node's own data directory."
         )
 
 
@@ -732,7 +743,8 @@ def _check_vows(disk: Disk, groups: dict[GroupId, GroupLog], promise: Promise) -
                 continue  # dropped after that promise was written
             raise damaged(
                 f"log database, group {gid}",
-                f"replica {replica} is not in it, and had promised term {vowed.term}",
+                f"replica {replica} is missing, but the promise file records it at term "
+                f"{vowed.term}",
             )
         held = group.hard_state
         if held.term < vowed.term or (
@@ -740,8 +752,8 @@ def _check_vows(disk: Disk, groups: dict[GroupId, GroupLog], promise: Promise) -
         ):
             raise damaged(
                 f"log database, group {gid}, term and vote",
-                f"it says term {held.term}, vote {held.vote}, and this node had promised term "
-                f"{vowed.term}, vote {vowed.vote}",
+                f"the record has term {held.term}, vote {held.vote}, but the promise file has "
+                f"term {vowed.term}, vote {vowed.vote}",
             )
 
 

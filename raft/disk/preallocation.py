@@ -78,7 +78,7 @@ class WalPreallocator:
             own = _descriptor_of(newest)
             self._works = own is not None and not fcntl.fcntl(own, fcntl.F_GETFL) & os.O_APPEND
             if not self._works:
-                log.info("%s grows with each write: each sync waits for the journal", newest)
+                log.info("cannot preallocate %s; each fsync will wait for the journal", newest)
                 return
         handle = os.open(newest, os.O_WRONLY | os.O_CLOEXEC)
         try:

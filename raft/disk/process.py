@@ -32,7 +32,7 @@ OnFailure = Callable[[BaseException], None]
 def abort_process(error: BaseException) -> NoReturn:
     """Print the reason in one line, and end the process at once: it must not write any more."""
     text = str(error) if isinstance(error, StorageFailed) else f"{type(error).__name__}: {error}"
-    line = f"storage failed, the process ends: {text}\n".encode(errors="backslashreplace")
+    line = f"storage failed, exiting: {text}\n".encode(errors="backslashreplace")
 
     def tell() -> None:
         with contextlib.suppress(OSError):  # a closed standard error must not keep us alive
@@ -61,8 +61,8 @@ def failure(path: Path, error: BaseException) -> StorageFailed:
     if reason := open_files_hint(error):
         return OutOfFiles(f"{text}. {reason}")
     return StorageFailed(
-        f"{text}. Is the disk full or failing? Then mend that and "
-        f"start the node again. If files are damaged or gone: {START_AGAIN}"
+        f"{text}. If the disk is full or failing, fix that and restart the node. If files are "
+        f"damaged or missing: {START_AGAIN}"
     )
 
 
@@ -80,14 +80,14 @@ def open_files_hint(error: BaseException) -> str:
     number = error.errno if isinstance(error, OSError) else None
     if number == errno.ENFILE or _OF_THE_SYSTEM in text:
         return (
-            "All processes of this machine together have as many files open as the system allows "
-            "(fs.file-max). Nothing is damaged: see who has them, and start it again"
+            "The system-wide limit on open files (fs.file-max) was reached. Nothing is "
+            "damaged. Find the processes that hold the files, then restart this one"
         )
     if number == errno.EMFILE or _OF_THIS_PROCESS in text:
         allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         return (
-            f"This process has as many files open as it may, {allowed}. Nothing is damaged: allow "
-            "it more, by `ulimit -n` or systemd's LimitNOFILE, and start it again"
+            f"This process reached its limit of {allowed} open files. Nothing is damaged. "
+            "Raise the limit with `ulimit -n` or systemd's LimitNOFILE, then restart it"
         )
     return ""
 

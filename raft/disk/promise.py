@@ -87,7 +87,8 @@ def decode_promise(raw: bytes) -> Promise | None:
         return None
     if body[0] != FORMAT:
         raise DataUnusable(
-            f"promise: it has format {body[0]}, this version reads format {FORMAT}. {USE_NEWER}"
+            f"promise: the file has format {body[0]}, but this version reads format {FORMAT}. "
+            f"{USE_NEWER}"
         )
     try:
         sequence, cluster, node, write_number, vows = msgpack.unpackb(body[1:])
@@ -140,8 +141,8 @@ def find_promise(slots: Sequence[Slot]) -> PromiseSlots:
 
 def no_promise() -> DataUnusable:
     return DataUnusable(
-        f"promise: both slots are damaged or gone, so nothing says what this node promised. "
-        f"{START_AGAIN}"
+        "promise: both slots are damaged or missing, so the log cannot be checked for lost "
+        f"writes. {START_AGAIN}"
     )
 
 

@@ -85,8 +85,8 @@ APPLICATION: Final = b"k"
 """Left to whoever uses the log, for what else has to be synced; nothing here reads such rows."""
 
 START_AGAIN: Final = (
-    "This node may no longer vote for what it promised: remove its replicas from their groups and "
-    "add the node again, empty, under a new id."
+    "This node can no longer vote safely: remove its replicas from their groups, then add it "
+    "again with an empty data directory and a new ID."
 )
 USE_NEWER: Final = "Start the newer version that wrote it."
 
@@ -175,10 +175,11 @@ def unseal(what: str, key: bytes, raw: bytes | None, newest: int = FORMAT) -> by
         raise damaged(what, "the record is missing")
     body = raw[4:]
     if len(raw) < 5 or crc32(body, crc32(key)) != int.from_bytes(raw[:4], "big"):
-        raise damaged(what, "its checksum does not match")
+        raise damaged(what, "the checksum does not match")
     if not FORMAT <= body[0] <= newest:
         raise DataUnusable(
-            f"{what}: it has format {body[0]}, this version reads format {newest}. {USE_NEWER}"
+            f"{what}: the record has format {body[0]}, but this version reads format {newest}. "
+            f"{USE_NEWER}"
         )
     return body
 
@@ -199,9 +200,9 @@ def unseal_fields(
     try:
         fields = msgpack.unpackb(body[1:], use_list=True)
     except (ValueError, msgpack.UnpackException) as error:
-        raise damaged(what, f"it is not msgpack ({type(error).__name__})") from error
+        raise damaged(what, f"the record is not valid msgpack ({type(error).__name__})") from error
     if not isinstance(fields, list) or [type(field) for field in fields] != list(types):
-        raise damaged(what, "its fields have other types")
+        raise damaged(what, "the fields have unexpected types")
     if any(type(field) is int and not 0 <= field <= NUMBER_MAX for field in fields):
         raise damaged(what, "a number is out of range")
     return fields
@@ -215,16 +216,18 @@ def encode_identity(identity: NodeIdentity, version: int = FORMAT) -> bytes:
     version: One of the signs for a directory that older programs are to leave alone. Nothing else
         differs.
     """
-    assert len(identity.cluster) == CLUSTER_BYTES and identity.node, f"{identity} names nobody"
+    assert len(identity.cluster) == CLUSTER_BYTES and identity.node, (
+        f"invalid node identity: {identity}"
+    )
     return seal_fields(IDENTITY_KEY, identity, version)
 
 
 def decode_identity(raw: bytes | None) -> NodeIdentity:
-    what = "log database, the node's identity"
+    what = "log database, node identity"
     newest = SIGN_ACCESS | (0 if raw is None or len(raw) < 5 else flags_of(raw))
     cluster, node = unseal_fields(what, IDENTITY_KEY, raw, (bytes, str), newest=newest)
     if len(cluster) != CLUSTER_BYTES or not node:
-        raise damaged(what, "the cluster id is not 16 bytes, or the node has no name")
+        raise damaged(what, "the cluster ID is not 16 bytes long, or the node ID is empty")
     return NodeIdentity(cluster, NodeId(node))
 
 
@@ -245,7 +248,7 @@ def encode_number(key: bytes, number: int) -> bytes:
 def decode_number(what: str, key: bytes, raw: bytes | None) -> int:
     body = unseal(what, key, raw)
     if len(body) != 9:
-        raise damaged(what, "it is not one number")
+        raise damaged(what, "the record has the wrong length")
     number: int = _U64.unpack_from(body, 1)[0]
     if number > NUMBER_MAX:
         raise damaged(what, "the number is out of range")
@@ -256,7 +259,7 @@ def decode_number(what: str, key: bytes, raw: bytes | None) -> int:
 
 
 def encode_replica(record: ReplicaRecord) -> bytes:
-    assert len(record.uuid) == UUID_BYTES and record.replica > 0, f"{record} is no replica"
+    assert len(record.uuid) == UUID_BYTES and record.replica > 0, f"invalid replica: {record}"
     return seal_fields(group_key(REPLICA, record.gid), record)
 
 
@@ -264,7 +267,7 @@ def decode_replica(key: bytes, raw: bytes) -> ReplicaRecord:
     what = f"log database, replica record {key.hex()}"
     gid, uuid, replica, incarnation = unseal_fields(what, key, raw, (int, bytes, int, int))
     if group_key(REPLICA, gid) != key or len(uuid) != UUID_BYTES or replica == 0:
-        raise damaged(what, "the group, its uuid or the replica id do not fit")
+        raise damaged(what, "invalid group ID, UUID or replica ID")
     return ReplicaRecord(GroupId(gid), GroupUuid(uuid), ReplicaId(replica), incarnation)
 
 
@@ -276,7 +279,7 @@ def decode_hard_state(gid: GroupId, raw: bytes | None) -> HardState:
     what = f"log database, group {gid}, term and vote"
     body = unseal(what, group_key(HARD_STATE, gid), raw)
     if len(body) != _HARD_STATE.size:
-        raise damaged(what, "it is not a term and a vote")
+        raise damaged(what, "the record has the wrong length")
     _, term, vote = _HARD_STATE.unpack(body)
     if term > NUMBER_MAX or vote > NUMBER_MAX:
         raise damaged(what, "the term or the vote is out of range")
@@ -296,7 +299,7 @@ def decode_start(gid: GroupId, raw: bytes | None) -> Start:
         what, group_key(START, gid), raw, (int, int, bytes, bytes)
     )
     if len(chain) != CHAIN_BYTES:
-        raise damaged(what, "its chain value has another length")
+        raise damaged(what, "the chain value has the wrong length")
     meta = SnapshotMeta(EntryId(Index(index), Term(term)), stored_membership(what, members))
     return Start(meta, chain)
 
@@ -310,7 +313,7 @@ def decode_tail(gid: GroupId, raw: bytes | None) -> Tail:
     what = f"log database, group {gid}, end of the log"
     body = unseal(what, group_key(TAIL, gid), raw)
     if len(body) != _TAIL.size:
-        raise damaged(what, "it has another length")
+        raise damaged(what, "the record has the wrong length")
     _, _, term, chain, index = _TAIL.unpack(body)
     if term > NUMBER_MAX or index > NUMBER_MAX:
         raise damaged(what, "the index or the term is out of range")
@@ -322,7 +325,7 @@ def stored_membership(what: str, encoded: bytes) -> Membership:
     try:
         return decode_membership(encoded)
     except BadMessage as error:
-        raise damaged(what, f"the membership does not decode ({error})") from error
+        raise damaged(what, f"cannot decode the membership ({error})") from error
 
 
 # Entries and their chain
@@ -378,12 +381,13 @@ def decode_entry(
     form, kind = raw[0], raw[1]
     if form > LARGE_ENTRY:
         raise DataUnusable(
-            f"log database, group {gid}, entry {index}: it has format {form} (or is damaged), this "
-            f"version reads format {LARGE_ENTRY}. {USE_NEWER} Otherwise: {START_AGAIN}"
+            f"log database, group {gid}, entry {index}: the entry has format {form} (or is "
+            f"damaged), but this version reads format {LARGE_ENTRY}. {USE_NEWER} Otherwise: "
+            f"{START_AGAIN}"
         )
     if form < FORMAT or kind >= len(KINDS) or term > NUMBER_MAX:
         what = f"log database, group {gid}, entry {index}"
-        raise damaged(what, "its format, kind or term is out of range")
+        raise damaged(what, "the format, kind or term is out of range")
     entry = Entry(index, term, KINDS[kind], raw[_ENTRY_HEAD_BYTES:])
     if link(previous, entry, form) != chain:
         raise damaged(f"log database, group {gid}, entry {index}", "the hash chain breaks here")

@@ -63,7 +63,7 @@ class FileSlot:
 
     def _replace(self, record: bytes) -> None:
         if self._failed is not None:
-            raise StorageFailed(f"{self.path}: it failed before: {self._failed}")
+            raise StorageFailed(f"{self.path}: unusable after an earlier failure: {self._failed}")
         try:
             if self._file is None:
                 self._file = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

@@ -45,7 +45,7 @@ def decode_progress(gid: GroupId, key: bytes, raw: bytes) -> Progress:
     what = f"data database, group {gid}, progress"
     body = unseal(what, key, raw)
     if len(body) < PROGRESS_HEAD.size:
-        raise damaged(what, "it is too short")
+        raise damaged(what, "the record is too short")
     _, *numbers = PROGRESS_HEAD.unpack_from(body)
     if max(numbers) > NUMBER_MAX or numbers[1] >= numbers[2]:
         raise damaged(what, "a number is out of range")

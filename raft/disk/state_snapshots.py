@@ -118,14 +118,19 @@ class Staging:
             BadChunk: it is damaged, of another snapshot, or not the next; nothing was changed.
         """
         if self._over or self.complete:
-            raise BadChunk("the snapshot is complete, or was given up")
+            raise BadChunk("the snapshot is already complete or was aborted")
         final, before, body, end = self._opened(chunk)
         if before != self._rows:
-            raise BadChunk(f"a chunk after {before} rows, where {self._rows} came in")
+            raise BadChunk(
+                f"chunk is out of order: it starts after {before} rows, but {self._rows} were "
+                "received"
+            )
         rows = self._unpacked(body)
         count, digest = self._rows + len(rows), _digest(self._digest, body)
         if final and end != _CHUNK_END.pack(count, digest):
-            raise BadChunk(f"{count} rows came in, and the last chunk counts or sums others")
+            raise BadChunk(
+                f"received {count} rows, but the final chunk has a different count or digest"
+            )
         if rows:
             prefix = self._prefix
             self._disk.write([(prefix + key, value) for key, value in rows])
@@ -134,7 +139,7 @@ class Staging:
 
     async def install(self) -> None:
         """Make the staged rows the replica's state; that is durable once this returns."""
-        assert self.complete and not self._over, "only a complete snapshot is installed"
+        assert self.complete and not self._over, "the snapshot is incomplete or no longer staged"
         self._over = True
         await self._flip(self)
 
@@ -146,14 +151,14 @@ class Staging:
 
     def _opened(self, chunk: bytes) -> tuple[bool, int, bytes, bytes]:
         if len(chunk) < _CHUNK.size:
-            raise BadChunk("a chunk without its header")
+            raise BadChunk("chunk is shorter than its header")
         checksum, form, final, index, term, before = _CHUNK.unpack_from(chunk)
         if crc32(memoryview(chunk)[4:]) != checksum:
-            raise BadChunk("a chunk's checksum does not match")
+            raise BadChunk("chunk checksum does not match")
         if form != CHUNK_FORMAT:
-            raise BadChunk(f"a chunk of format {form}, this version reads {CHUNK_FORMAT}")
+            raise BadChunk(f"chunk has format {form}, but this version reads format {CHUNK_FORMAT}")
         if (index, term) != self.meta.last or final > 1:
-            raise BadChunk(f"a chunk of snapshot {index}/{term}, not of {self.meta.last}")
+            raise BadChunk(f"chunk belongs to snapshot {index}/{term}, not to {self.meta.last}")
         split = _CHUNK.size + (_CHUNK_END.size if final else 0)
         return bool(final), before, chunk[split:], chunk[_CHUNK.size : split]
 
@@ -161,18 +166,18 @@ class Staging:
         try:
             fields = msgpack.unpackb(body, use_list=True)
         except (ValueError, msgpack.UnpackException) as error:
-            raise BadChunk(f"a chunk is not msgpack: {type(error).__name__}") from error
+            raise BadChunk(f"chunk is not valid msgpack: {type(error).__name__}") from error
         if (
             not isinstance(fields, list)
             or len(fields) % 2
             or any(type(field) is not bytes for field in fields)
         ):
-            raise BadChunk("a chunk is not keys and values in turn")
+            raise BadChunk("chunk is not a list of alternating keys and values")
         keys = fields[::2]
         last = self._last_key
         for key in keys:
             if last is not None and key <= last:
-                raise BadChunk("a chunk's keys do not ascend")
+                raise BadChunk("chunk keys are not in ascending order")
             last = key
         return list(zip(keys, fields[1::2], strict=True))
 

@@ -137,7 +137,7 @@ class WriteBuffer:
 
     def forget(self, batch: Batch) -> None:
         """Drop the oldest batch: the database holds it now."""
-        assert self._batches[-1] is batch, "batches are handed over in order"
+        assert self._batches[-1] is batch, "batches must be written in order"
         self._batches = self._batches[:-1]
 
 

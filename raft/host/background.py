@@ -48,7 +48,7 @@ async def cancel_and_wait(*tasks: "asyncio.Task[Any] | None") -> None:
 async def _kept_up(begin: Callable[[], Work], without_it: str) -> None:
     pause = PAUSE_SECONDS
     while (error := await _failure(begin())) is not None:
-        message = f"{without_it}, unless it goes better in {pause:g} s"
+        message = f"{without_it}; retrying in {pause:g} s"
         # Without the task: Python 3.12 would enter its context, in which this runs already.
         asyncio.get_running_loop().call_exception_handler({"message": message, "exception": error})
         await asyncio.sleep(pause)

@@ -150,7 +150,7 @@ class Host:
         self._orphans = True  # rows of dropped replicas may lie on the data disk
         self._sweep = OrphanSweep(data_disk)
         self._housekeeper = start_supervised_task(
-            self._keep_house, "logs are no longer cut on this node, and grow for ever"
+            self._keep_house, "log compaction failed, so the Raft logs on this node keep growing"
         )
 
     def messages_dropped(self) -> "Counter[str]":
@@ -234,7 +234,7 @@ class Host:
         stopped here; `start_replica` starts it again as what it is now.
         """
         replica = self.replicas.pop(gid)
-        replica.stop("it is born again as another group")
+        replica.stop("it is being re-created by recovery")
         old = replica.record
         id = ReplicaId(replica.core.membership.next_id + IDS_SKIPPED)
         record = ReplicaRecord(gid, uuid, id, old.incarnation)
@@ -256,16 +256,16 @@ class Host:
         """
         data = ReplicaData(self._data_disk, gid)
         await reconcile(self._log_store, data, gid)
-        assert gid not in self.replicas, f"the replica of group {gid} runs already"
+        assert gid not in self.replicas, f"the replica of group {gid} is already running"
         saved = self._log_store.load(gid)
         log_ = Log(saved.start, self._reader(gid), self.entry_memory)
         log_.restore(saved.entries)
         applied = data.applied.index
         if not saved.start.last.index <= applied <= log_.last.index:
             raise DataUnusable(
-                f"group {gid}: the state machine stands at {applied}, the log spans "
-                f"({saved.start.last.index}, {log_.last.index}]: the two databases do not belong "
-                "together; remove this replica and add it again"
+                f"group {gid}: applied index {applied} is outside the log "
+                f"({saved.start.last.index}, {log_.last.index}], so the log and data databases "
+                "do not belong together; remove this replica and add it again"
             )
         core = QuiescentRaft(
             self._config,
@@ -602,7 +602,7 @@ class Host:
             if to is not None:
                 replica.transfer(to)
 
-    def stop(self, because: str = "the node stops") -> None:
+    def stop(self, because: str = "the node is stopping") -> None:
         """Let every replica fall silent at once; saves under way may still land."""
         self._closed = True
         self._housekeeper.cancel()

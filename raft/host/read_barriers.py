@@ -99,7 +99,7 @@ class ReadBarriers:
         for futures in lost.values():
             for future in futures:
                 if not future.done():
-                    future.set_exception(Unavailable("the leader did not confirm in time"))
+                    future.set_exception(Unavailable("the leader did not confirm the read in time"))
         return True
 
     def confirmed(self, read: ReadState, applied: Index) -> None:

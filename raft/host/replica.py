@@ -457,7 +457,7 @@ class Replica:
 
     def _fall_silent(self, error: Exception) -> None:
         """A broken invariant stops this replica, not its neighbours."""
-        log.error("group %d: replica %d stops", self.gid, self.id, exc_info=error)
+        log.error("group %d: replica %d stopped", self.gid, self.id, exc_info=error)
         self.stop(f"{type(error).__name__}: {error}")
 
     def _turn(self) -> None:
@@ -604,7 +604,7 @@ class Replica:
             if awaited and entry.data in awaited:
                 break  # its state must not hold what comes after it
         last = entries[-1]
-        assert entries[0].index == self.applied + 1, "entries are applied in order, each once (R6)"
+        assert entries[0].index == self.applied + 1, "entries must be applied once, in order (R6)"
         membership: Membership | None = None
         for entry in entries:
             if entry.kind is EntryKind.MEMBERSHIP:
@@ -634,7 +634,7 @@ class Replica:
         self._led = not self._led
         self.times_led += self._led
         self._led_until = self._loop.time()
-        words = "leads" if self._led else "leads no more"
+        words = "became leader" if self._led else "lost leadership"
         log.info("group %d: replica %d %s, term %d", self.gid, self.id, words, self.core.term)
         self._machine.leadership_changed(self._led)
 
@@ -686,5 +686,5 @@ class Replica:
     def _reap(self, task: "asyncio.Task[None]") -> None:
         self._tasks.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("group %d: replica %d stops", self.gid, self.id, exc_info=error)
+            log.error("group %d: replica %d stopped", self.gid, self.id, exc_info=error)
             self.stop(f"{type(error).__name__}: {error}")

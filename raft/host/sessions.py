@@ -108,7 +108,10 @@ class SessionRowDamaged(StopReplica):
     """A row of a session table does not read as this version writes it."""
 
     def __init__(self, key: bytes, row: bytes) -> None:
-        super().__init__(f"session row {key.hex()} of {len(row)} bytes begins {row[:16].hex()}")
+        super().__init__(
+            f"cannot decode session record {key.hex()} ({len(row)} bytes, starting with "
+            f"{row[:16].hex()})"
+        )
         self.key, self.row = key, row
 
 

@@ -122,7 +122,7 @@ class SnapshotTransfers:
         )
         log.info(
             "group %d: snapshot %d to replica %d %s", self._gid, last.index, follower,
-            "sent" if complete else "given up",
+            "sent" if complete else "aborted",
         )  # fmt: skip
         if self.streams.get(follower) is stream:
             stream.sent = complete
@@ -154,8 +154,8 @@ class SnapshotTransfers:
         for follower, stream in list(self.streams.items()):
             if max(stream.floor, self._match(follower) if stream.sent else 0) <= floor:
                 log.warning(
-                    "group %d: the snapshot to replica %d is given up: it travels more slowly than "
-                    "the group writes, and the log must not grow for ever", self._gid, follower,
+                    "group %d: aborting the snapshot to replica %d to limit log growth, "
+                    "because the transfer is slower than the group's writes", self._gid, follower,
                 )  # fmt: skip
                 self._end(follower)
                 self._core.report_snapshot(follower, ok=False)
@@ -194,7 +194,9 @@ class SnapshotTransfers:
         try:
             expects = self.receiver.take(chunk)
         except BadChunk as error:
-            log.warning("group %d: snapshot from replica %d: %s", self._gid, chunk.source, error)
+            log.warning(
+                "group %d: rejected a snapshot from replica %d: %s", self._gid, chunk.source, error
+            )
             self.receiver.abort()
             expects = -1
         reply = ChunkReply(self._id, chunk.source, chunk.stream, expects)

@@ -161,7 +161,7 @@ def test_a_damaged_database_is_refused_with_its_name_and_what_to_do(
         damage(copy / name, kind)
         said = refusal(warm, copy)
         assert str(copy / database) in said or f"{database} database" in said, (name, said)
-        assert "under a new id" in said, (name, said)
+        assert "a new ID" in said, (name, said)
         shutil.rmtree(copy)
 
 

@@ -109,7 +109,7 @@ async def refused_on_the_disk(cluster: Cluster, eyes: Eyes, load: Load) -> None:
     process = await asyncio.to_thread(cluster.restart, "n3", wait=False)
     assert await asyncio.to_thread(process.wait, 60) == 4
     said = (cluster.directory / "n3.err").read_text()
-    assert "it has format 2, this version reads format 1. Start the newer version" in said
+    assert "has format 2, but this version reads format 1. Start the newer version" in said
     await load.some(200, 60)
     for slot, ours in zip(slots, kept, strict=True):
         slot.write_bytes(ours)

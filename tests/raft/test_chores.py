@@ -84,8 +84,8 @@ def test_what_goes_on_for_ever_is_begun_anew_after_a_failure() -> None:
 
     assert begun == [0.0, PAUSE_SECONDS, 3 * PAUSE_SECONDS]
     assert told == [
-        "nothing is swept, unless it goes better in 1 s",
-        "nothing is swept, unless it goes better in 2 s",
+        "nothing is swept; retrying in 1 s",
+        "nothing is swept; retrying in 2 s",
     ]
 
 

@@ -190,7 +190,7 @@ def test_ongaro_2015_no_change_before_a_commit_of_ones_own_term(
         lambda: bool(cluster.leading()) and cluster.leading()[-1].id != 1, 20 * E, "L1: no S2"
     )
     s2 = cluster.leading()[-1]
-    with pytest.raises(MembershipBusy, match="no entry of this leader's term"):
+    with pytest.raises(MembershipBusy, match="not yet committed an entry in its term"):
         change(cluster, s2, **second)
 
     cluster.lost = lambda m: False

@@ -271,7 +271,7 @@ def test_proposals_beyond_the_bound_are_refused_until_something_commits() -> Non
     replica = leader(1, voters=TWO, config=replace(PRODUCTION, uncommitted_bytes_max=100))
     replica.propose(b"x" * 60)
     replica.propose(b"x" * 40)
-    with pytest.raises(Overloaded, match="100 bytes wait for commit, 100 may"):
+    with pytest.raises(Overloaded, match=r"100 bytes are waiting to commit \(limit 100\)"):
         replica.propose(b"x")
     effects(replica)
 
@@ -326,7 +326,7 @@ def test_a_page_never_skips_what_it_did_not_hold() -> None:
 def test_applying_out_of_order_is_a_broken_invariant() -> None:
     replica = core(1, "1 1", voters=TWO)
 
-    with pytest.raises(AssertionError, match="in order"):
+    with pytest.raises(AssertionError, match="applied index moved backward or past"):
         replica.applied_to(Index(1))
 
 

@@ -222,7 +222,7 @@ def test_a_log_store_that_gives_another_entry_is_found_out() -> None:
     log = Log(SnapshotMeta(ZERO, THREE), read, 1)
     log.restore(entries("1 1 1 1"))
 
-    with pytest.raises(AssertionError, match="another entry 1"):
+    with pytest.raises(AssertionError, match="entry 1 in the log store has an unexpected"):
         log.slice(at(1), at(3), BIG)
 
 

@@ -81,14 +81,14 @@ def test_what_makes_no_sense_is_refused_with_the_reason() -> None:
     three = membership(1, 2, 3)
 
     refused(three, "nothing to change")
-    refused(three, "replica 9 is no member", remove=[ReplicaId(9)])
-    refused(three, "named twice", remove=[ReplicaId(1), ReplicaId(1)])
+    refused(three, "replica 9 is not a member", remove=[ReplicaId(9)])
+    refused(three, "listed twice", remove=[ReplicaId(1), ReplicaId(1)])
     refused(three, "at least one voter", remove=[ReplicaId(n) for n in (1, 2, 3)])
     refused(three, "node n2 already has", add=[(NodeId("n2"), "elsewhere:1")])
     refused(three, "node n4 already has", add=[N4, N4])
     refused(membership(1, learners=(4,)), "node n4 already has", add=[N4])
     refused(three, "needs a node and an address", add=[(NodeId("n4"), "")])
-    refused(membership(*range(1, 10)), "at most 9", add=[(NodeId("n10"), "n10:1")])
+    refused(membership(*range(1, 10)), "limited to 9", add=[(NodeId("n10"), "n10:1")])
 
 
 def test_one_change_at_a_time() -> None:
@@ -97,9 +97,9 @@ def test_one_change_at_a_time() -> None:
         membership(1, 2, 3, learners=(4,), promote=(4,)),
         membership(2, 3, 4, outgoing=(1, 2, 3)),
     ):
-        refused(busy, "another change", add=[N5])
-        refused(busy, "another change", remove=[ReplicaId(2)])
-        refused(busy, "another change", remove=[ReplicaId(4), ReplicaId(2)])
+        refused(busy, "another membership change", add=[N5])
+        refused(busy, "another membership change", remove=[ReplicaId(2)])
+        refused(busy, "another membership change", remove=[ReplicaId(4), ReplicaId(2)])
 
 
 def test_a_node_may_replace_its_own_replica() -> None:

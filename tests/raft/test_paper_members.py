@@ -344,7 +344,7 @@ def test_no_change_while_the_leadership_is_handed_over() -> None:
     replica = leader(1)
     replica.transfer(N2)
 
-    with pytest.raises(MembershipRefused, match="handed over"):
+    with pytest.raises(MembershipRefused, match="leadership transfer"):
         replica.change_members(add=ADD_4)
 
 
@@ -378,7 +378,7 @@ def test_ongaro_2015(first: str, second: str) -> None:
     s2 = core(2, "1", voters=four, term=2)
     elect(s2)
     assert s2.term == 3
-    with pytest.raises(MembershipRefused, match="no entry of this leader's term"):
+    with pytest.raises(MembershipRefused, match="not yet committed an entry in its term"):
         ask(s2, second, 3 if second == "remove" else 6)
 
     everybody_acknowledges(s2, 1)

@@ -131,7 +131,7 @@ def test_asking_again_for_the_same_target_changes_nothing() -> None:
     replica.transfer(N2)
 
     assert said(replica) == []
-    with pytest.raises(TransferRefused, match="to replica 2 is under way"):
+    with pytest.raises(TransferRefused, match="to replica 2 is already in progress"):
         replica.transfer(N3)
 
 

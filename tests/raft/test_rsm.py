@@ -326,7 +326,7 @@ async def test_while_one_has_waited_for_too_long_the_next_is_refused_at_once(sce
     younger = rsm.submit(b"b")
     await asyncio.sleep(LATE / 2)
 
-    with pytest.raises(Overloaded, match=r"the oldest command waits for 3\.0 s, 2 s may"):
+    with pytest.raises(Overloaded, match=r"the oldest command has waited 3\.0 s \(limit 2 s\)"):
         await rsm.submit(b"c")
 
     assert len(replica.log) == 2, "nothing of it was proposed"

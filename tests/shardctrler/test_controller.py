@@ -415,7 +415,7 @@ def test_a_change_whose_session_was_never_opened_was_certainly_not_made() -> Non
         for node in world.nodes:
             world.network.cut(Address(node), Address("client1"))  # answers do not arrive
 
-        with pytest.raises(Unavailable, match="no session"):
+        with pytest.raises(Unavailable, match="cannot open a controller session"):
             await client.join([group(1)], timeout=2.5)
 
     run(main())

@@ -357,7 +357,7 @@ def test_a_group_that_is_lost_whole_is_given_up_and_nobody_waits_for_it(seed: in
         untouched = [key for key in world.workload.keys if routing(key) not in given_up.lost]
         assert len(untouched) > 2
         world.judge(last, untouched)
-        with pytest.raises(ChangeRefused, match="another group"):
+        with pytest.raises(ChangeRefused, match="a different group"):
             await world.admin.join([world.cluster.joining(G1)])
         for node in world.replicas(G1):  # and should they come back, they answer nobody
             await node.start()

@@ -260,7 +260,7 @@ def test_a_log_database_of_another_day_is_refused(built: Path, tmp_path: Path) -
     asyncio.run(live_on())
     shutil.rmtree(path / "log")
     shutil.copytree(old, path / "log")
-    with pytest.raises(DataUnusable, match="old copy put back"):
+    with pytest.raises(DataUnusable, match="replaced by an older copy"):
         asyncio.run(start(path))
 
 
@@ -271,5 +271,5 @@ def test_a_data_database_that_was_emptied_is_refused_once_the_log_was_cut(node: 
 
     asyncio.run(cut_log(node))
     asyncio.run(empty_data())
-    with pytest.raises(DataUnusable, match="rows were lost that no log can replay"):
+    with pytest.raises(DataUnusable, match="the lost data cannot be replayed"):
         asyncio.run(start(node))

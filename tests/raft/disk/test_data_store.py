@@ -230,16 +230,16 @@ def test_every_chunk_that_does_not_fit_is_refused() -> None:
 
         newer = sealed(bytes([2]) + good[1][5:])
         cases = {
-            "without its header": b"",
+            "shorter than its header": b"",
             "header": good[1][:20],
             "checksum": good[1][:-1],
             "checksum does": good[1][:40] + b"?" + good[1][41:],
             "format 2": newer,
-            "of snapshot 6/2": foreign[1],
+            "belongs to snapshot 6/2": foreign[1],
             "after 0 rows": good[0],
-            "rows, where": good[2],
-            "not msgpack": sealed(good[1][4:-1]),
-            "in turn": sealed(good[1][4:30] + b"\x91\x01"),
+            "out of order": good[2],
+            "not valid msgpack": sealed(good[1][4:-1]),
+            "alternating": sealed(good[1][4:30] + b"\x91\x01"),
         }
         for said, chunk in cases.items():
             with pytest.raises(BadChunk, match=said):
@@ -309,7 +309,7 @@ def test_a_stream_cut_short_or_spliced_is_no_snapshot() -> None:
         staging = target.stage(meta(5, 2))
         for chunk in good[:-1]:
             staging.add(chunk)
-        with pytest.raises(BadChunk, match="counts or sums"):
+        with pytest.raises(BadChunk, match="count or digest"):
             staging.add(spliced[-1])
 
     run(main())
@@ -557,7 +557,7 @@ def test_a_log_that_lost_what_was_applied_is_refused() -> None:
         image.volumes["data"] = now.volumes["data"]
         storage.drive.restore(image)
         store = await storage.open()
-        with pytest.raises(DataUnusable, match="entry 3 of term 1 had been applied"):
+        with pytest.raises(DataUnusable, match="entry 3 of term 1 was applied"):
             await reconcile(store, storage.data(), G1)
 
     run(main())
@@ -572,7 +572,7 @@ def test_a_state_that_lost_what_the_log_no_longer_has_is_refused() -> None:
         await store.cut(G1, meta(3, 1))
         storage.cut(store)
         store = await storage.open()
-        with pytest.raises(DataUnusable, match="rows were lost that no log can replay"):
+        with pytest.raises(DataUnusable, match="the lost data cannot be replayed"):
             await reconcile(store, storage.data(), G1)
 
     run(main())

@@ -52,7 +52,7 @@ def test_no_id_of_the_group_that_it_was_comes_back() -> None:
 
         await store.drop_replica(G1)
 
-        with pytest.raises(ReplicaRefused, match="ids up to 1001"):
+        with pytest.raises(ReplicaRefused, match="IDs up to 1001"):
             store.create_replica(record(replica=1), meta(0, 0))
 
     run(main())

@@ -324,7 +324,7 @@ def test_a_lost_file_is_found_at_the_start(tmp_path: Path) -> None:
         await disk.close()
         lost = files(tmp_path / "db")[0]
         lost.rename(tmp_path / "aside")
-        with pytest.raises(DataUnusable, match=f"{lost}: gone"):
+        with pytest.raises(DataUnusable, match=f"{lost}: large-value file is missing"):
             LevelDB.open(tmp_path / "db", SHORT, trust_log=True)
 
         (tmp_path / "aside").rename(lost)
@@ -348,7 +348,7 @@ def test_a_file_that_was_changed_is_noticed(tmp_path: Path) -> None:
         ):
             told: list[BaseException] = []
             disk = LevelDB.open(tmp_path / "db", SHORT, trust_log=True, on_failure=told.append)
-            with pytest.raises(StorageFailed, match="not what was written"):
+            with pytest.raises(StorageFailed, match="wrong length or checksum"):
                 look(disk)
             assert len(told) == 1
             await disk.close()

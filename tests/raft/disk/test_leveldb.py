@@ -227,15 +227,15 @@ def test_what_was_deleted_here_and_there_is_given_back_where_the_disk_is_full(
 
 def test_opening_creates_nothing(tmp_path: Path) -> None:
     """Safeguard G01, bad inputs 31."""
-    with pytest.raises(DataUnusable, match="not initialised"):
+    with pytest.raises(DataUnusable, match="not initialized"):
         LevelDB.open(tmp_path / "new", trust_log=True)
     assert files(tmp_path) == []
     (tmp_path / "empty").mkdir()
-    with pytest.raises(DataUnusable, match="CURRENT: missing"):
+    with pytest.raises(DataUnusable, match="CURRENT: file is missing"):
         LevelDB.open(tmp_path / "empty", trust_log=True)
     assert files(tmp_path / "empty") == []
     (tmp_path / "file").write_bytes(b"")
-    with pytest.raises(DataUnusable, match="not initialised"):
+    with pytest.raises(DataUnusable, match="not initialized"):
         LevelDB.open(tmp_path / "file", trust_log=True)
 
 
@@ -249,11 +249,11 @@ def test_creating_overwrites_nothing(tmp_path: Path) -> None:
         await disk.close()
 
     asyncio.run(main())
-    with pytest.raises(DataUnusable, match="holds a database already"):
+    with pytest.raises(DataUnusable, match="already contains a database"):
         LevelDB.create(tmp_path / "db")
     (tmp_path / "db" / "CURRENT").unlink()
     before = files(tmp_path / "db")
-    with pytest.raises(DataUnusable, match="holds a database already"):
+    with pytest.raises(DataUnusable, match="already contains a database"):
         LevelDB.create(tmp_path / "db")
     assert files(tmp_path / "db") == before
     (tmp_path / "file").write_bytes(b"")
@@ -318,7 +318,7 @@ def test_a_refused_start_lets_go_of_the_lock(tmp_path: Path) -> None:
         await LevelDB.create(path).close()
         current = (path / "CURRENT").read_bytes()
         (path / "CURRENT").write_bytes(b"MANIFEST-999999\n")
-        with pytest.raises(DataUnusable, match=r"LevelDB cannot open it: [A-Z]"):
+        with pytest.raises(DataUnusable, match=r"LevelDB cannot open the database: [A-Z]"):
             LevelDB.open(path, trust_log=True)
         (path / "CURRENT").write_bytes(current)
         await LevelDB.open(path, trust_log=True).close()
@@ -975,9 +975,9 @@ def test_a_failed_sync_is_the_end_of_the_handle(tmp_path: Path) -> None:
         assert len(told) == 1, "the first failure is the last"
         assert "no space left on device" in told[0] and str(tmp_path / "db") in told[0]
         for call in (lambda: disk.sync([(b"c", b"")]), lambda: disk.write([(b"c", b"")])):
-            with pytest.raises(StorageFailed, match="failed before"):
+            with pytest.raises(StorageFailed, match="after an earlier failure"):
                 call()
-        with pytest.raises(StorageFailed, match="failed before"):
+        with pytest.raises(StorageFailed, match="after an earlier failure"):
             await disk.flush()
         await disk.close()
         disk = LevelDB.open(tmp_path / "db", trust_log=True)
@@ -1004,7 +1004,7 @@ def test_what_leveldb_could_not_be_told_stays_readable_and_the_handle_closes(
             await disk.flush()
         assert disk.get(b"k") == b"v"
         assert len(report.errors) == 1
-        with pytest.raises(StorageFailed, match="failed before"):
+        with pytest.raises(StorageFailed, match="after an earlier failure"):
             disk.write([(b"k", b"w")])
         async with asyncio.timeout(10):
             await disk.close()
@@ -1054,7 +1054,7 @@ def test_a_failed_write_ends_the_process(tmp_path: Path, what: str) -> None:
     )  # fmt: skip
 
     assert (ran.returncode, ran.stdout) == (4, "")
-    assert ran.stderr.startswith("storage failed, the process ends: ")
+    assert ran.stderr.startswith("storage failed, exiting: ")
     assert ran.stderr.count("\n") == 1
 
 

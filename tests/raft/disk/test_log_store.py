@@ -572,7 +572,7 @@ def test_the_promise_follows_entries_within_a_tenth_of_a_second() -> None:
         storage.cut(store)
         image.records.update(storage.drive.image().records)
         storage.drive.restore(image)
-        with pytest.raises(DataUnusable, match=r"ends at write 3, .* had promised 4"):
+        with pytest.raises(DataUnusable, match=r"ends at write 3, .* records write 4"):
             await storage.open()
 
     run(main())
@@ -588,7 +588,7 @@ def test_closing_writes_the_last_promise() -> None:
         storage.drive.crash()
         image.records.update(storage.drive.image().records)
         storage.drive.restore(image)
-        with pytest.raises(DataUnusable, match="had promised"):
+        with pytest.raises(DataUnusable, match="the promise file"):
             await storage.open()
 
     run(main())
@@ -749,7 +749,7 @@ def test_two_damaged_slots_are_refused(how: Callable[[str], Damage]) -> None:
         with pytest.raises(DataUnusable, match="both slots"):
             await storage.open()
         storage.drive.crash()
-        with pytest.raises(DataUnusable, match="holds a node already"):
+        with pytest.raises(DataUnusable, match="already contains a node's data"):
             await storage.create()
 
     run(main())
@@ -765,7 +765,7 @@ def test_an_old_copy_of_the_log_put_back_is_refused() -> None:
         storage.drive.crash()
         old.records.update(storage.drive.image().records)
         storage.drive.restore(old)
-        with pytest.raises(DataUnusable, match="old copy put back"):
+        with pytest.raises(DataUnusable, match="replaced by an older copy"):
             await storage.open()
 
     run(main())
@@ -774,9 +774,9 @@ def test_an_old_copy_of_the_log_put_back_is_refused() -> None:
 @pytest.mark.parametrize(
     ("left", "said"),
     [
-        pytest.param(vote(7, 1), "it says term 7", id="a term"),
-        pytest.param(vote(8), "it says term 8, vote 0", id="a vote"),
-        pytest.param(vote(8, 2), "it says term 8, vote 2", id="another vote"),
+        pytest.param(vote(7, 1), "the record has term 7", id="a term"),
+        pytest.param(vote(8), "the record has term 8, vote 0", id="a vote"),
+        pytest.param(vote(8, 2), "the record has term 8, vote 2", id="another vote"),
     ],
 )
 def test_a_vote_missing_from_the_log_is_refused(left: HardState, said: str) -> None:
@@ -805,14 +805,14 @@ FLIPPED = b"flip"
 @pytest.mark.parametrize(
     ("key", "value", "said"),
     [
-        pytest.param(IDENTITY_KEY, FLIPPED, "the node's identity", id="identity flipped"),
+        pytest.param(IDENTITY_KEY, FLIPPED, "node identity", id="identity flipped"),
         pytest.param(IDENTITY_KEY, None, "it is empty", id="identity gone"),
         pytest.param(WRITE_NUMBER_KEY, FLIPPED, "write number", id="write number flipped"),
         pytest.param(WRITE_NUMBER_KEY, None, "write number", id="write number gone"),
         pytest.param(BOOT_KEY, FLIPPED, "boot number", id="boot number flipped"),
         pytest.param(BOOT_KEY, None, "boot number", id="boot number gone"),
         pytest.param(group_key(REPLICA, G1), FLIPPED, "replica record", id="replica flipped"),
-        pytest.param(group_key(REPLICA, G1), None, "replica 1 is not in it", id="replica gone"),
+        pytest.param(group_key(REPLICA, G1), None, "replica 1 is missing", id="replica gone"),
         pytest.param(group_key(HARD_STATE, G1), FLIPPED, "term and vote", id="hard state flipped"),
         pytest.param(group_key(HARD_STATE, G1), None, "term and vote", id="hard state gone"),
         pytest.param(group_key(START, G1), FLIPPED, "start of the log", id="start flipped"),
@@ -841,7 +841,7 @@ def test_a_damaged_record_is_refused_by_name(key: bytes, value: bytes | None, sa
 
         with pytest.raises(DataUnusable, match=said) as refused:
             loaded(await storage.open())
-        assert "add the node again" in str(refused.value) or "newer version" in str(refused.value)
+        assert "add it again" in str(refused.value) or "newer version" in str(refused.value)
 
     run(main())
 
@@ -877,7 +877,7 @@ def test_a_log_ahead_of_its_term_is_refused() -> None:
         store = await one_group(storage, "1 1")
         await store.save(G1, None, entries(3, "2"))
         store = await storage.reopen(store)
-        with pytest.raises(DataUnusable, match="term and vote: it says term 1, and entry 3 is of"):
+        with pytest.raises(DataUnusable, match="term and vote: the stored term is 1, but entry 3"):
             loaded(store)
 
     run(main())
@@ -933,7 +933,7 @@ def test_a_newer_format_is_refused_as_such() -> None:
         storage.drive.crash()
         key = group_key(HARD_STATE, G1)
         await storage.rewrite(key, seal(key, b"\x02something new"))
-        with pytest.raises(DataUnusable, match=r"it has format 2, .* Start the newer version"):
+        with pytest.raises(DataUnusable, match=r"has format 2, .* Start the newer version"):
             await storage.open()
 
     run(main())
@@ -998,7 +998,7 @@ def test_slots_of_another_node_are_refused() -> None:
         await (await LogStore.create(other.log_disk(), slots, stranger)).close()
         storage.drive.crash()
         records_of(storage).update(records_of(other))
-        with pytest.raises(DataUnusable, match="files were exchanged"):
+        with pytest.raises(DataUnusable, match="files were swapped"):
             await storage.open()
 
     run(main())
@@ -1007,7 +1007,7 @@ def test_slots_of_another_node_are_refused() -> None:
 def test_a_node_never_created_is_refused_and_nothing_is_made() -> None:
     async def main() -> None:
         storage = Storage()
-        with pytest.raises(DataUnusable, match="not initialised"):
+        with pytest.raises(DataUnusable, match="not initialized"):
             await storage.open()
         assert (storage.drive.syncs, dict(storage.drive.durable("log"))) == (0, {})
 
@@ -1019,7 +1019,7 @@ def test_creation_never_overwrites() -> None:
         storage = Storage()
         store = await one_group(storage, "1 1")
         storage.cut(store)
-        with pytest.raises(DataUnusable, match="holds a node already"):
+        with pytest.raises(DataUnusable, match="already contains a node's data"):
             await storage.create()
         storage.drive.crash()
         assert held(await storage.open()) == [(1, 1), (2, 1)]

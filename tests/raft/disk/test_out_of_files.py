@@ -40,10 +40,10 @@ def no_file_left() -> Iterator[None]:
 @pytest.mark.parametrize(
     ("error", "said"),
     [
-        (OSError(errno.EMFILE, "Too many open files"), "as many files open as it may"),
-        (OSError(errno.ENFILE, "Too many open files in system"), "All processes of this machine"),
+        (OSError(errno.EMFILE, "Too many open files"), "This process reached its limit"),
+        (OSError(errno.ENFILE, "Too many open files in system"), "system-wide limit on open files"),
         (plyvel.IOError(b"IO error: /d/000012.log: Too many open files"), "LimitNOFILE"),
-        (plyvel.IOError(b"IO error: Too many open files in system"), "All processes"),
+        (plyvel.IOError(b"IO error: Too many open files in system"), "system-wide limit"),
         (OSError(errno.EIO, "Input/output error"), None),
         (OSError(errno.ENOSPC, "No space left on device"), None),
     ],

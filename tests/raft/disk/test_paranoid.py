@@ -99,5 +99,5 @@ def test_a_dropped_replica_does_not_come_back_with_a_flipped_bit(tmp_path: Path)
             store.abandon()
             return held
 
-    with pytest.raises(DataUnusable, match="LevelDB cannot open it"):
+    with pytest.raises(DataUnusable, match="LevelDB cannot open the database"):
         pytest.fail(f"it starts, with the groups {asyncio.run(start())}")

@@ -47,9 +47,9 @@ def test_it_is_what_the_controller_does(controller: Controller, change: Change) 
     ("change", "says"),
     [
         (Leave((G1, G2)), "last one"),
-        (Leave((G3,)), "group 3 does not take part"),
+        (Leave((G3,)), "group 3 is not in the configuration"),
         (Move(ShardId(99), G1), "shard"),
-        (Join((group(1),)), "takes part"),
+        (Join((group(1),)), "has already joined"),
     ],
 )
 def test_it_refuses_what_the_controller_refuses(

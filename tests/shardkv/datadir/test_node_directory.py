@@ -128,7 +128,7 @@ def test_a_node_that_lost_a_database_is_not_told_to_be_made_first(
 ) -> None:
     shutil.rmtree(made / database)
 
-    with pytest.raises(DataUnusable, match=f"{database}: gone, .* under a new id"):
+    with pytest.raises(DataUnusable, match=f"{database}: gone, .* a new ID"):
         asyncio.run(node_directory.open_databases(made, node_directory.identity(made)))
 
 

@@ -204,7 +204,7 @@ def test_a_disk_that_fails_closes_the_store_and_not_the_program(tmp_path: Path) 
     ("values", "size", "pattern", "told"),
     [
         (600, 90_000, "data/*.ldb", "checksum mismatch"),  # so many are put into tables
-        (1, 900_000, "log/large/*", "not what was written"),
+        (1, 900_000, "log/large/*", "wrong length or checksum"),
     ],
     ids=["a table", "a large value"],
 )

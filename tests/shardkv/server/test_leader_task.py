@@ -96,7 +96,7 @@ def test_a_failure_is_told_and_is_not_the_end() -> None:
         *("task 1, round 0", "task 1, round 1", "task 1 is over"),
         *("task 2, round 0", "forgotten", "task 2 is over"),
     ]
-    assert told == ["nobody goes round, unless it goes better in 1 s"]
+    assert told == ["nobody goes round; retrying in 1 s"]
 
 
 def test_it_ends_with_its_replica() -> None:
