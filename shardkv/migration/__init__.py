@@ -1,5 +1,5 @@
-"""The leader of a group that is given a shard pulls it over.
+"""Shard migration: the leader of the destination group pulls each shard from its previous owner.
 
-Begin with `plan.py`, which says what is due, then `driver.py`, which does it. The source's side is
-`shardkv/server/transfer_source.py`.
+Start with `plan.py`, which decides which steps are due, and then read `driver.py`, which executes
+them. The source group's side is in `shardkv/server/transfer_source.py`.
 """

@@ -1,18 +1,21 @@
-"""What a group's leader does when the group at the other end of a hand-over was given up for lost.
+"""Resolve shard migrations whose source or destination group has been abandoned.
 
-The directory says that a gid means no group any more, and one configuration of the history says
-which shards are lost with it (`shardctrler.commands.Abandon`). Shards that were to go to the lost
-group are settled at once.
+When an operator abandons a lost group (`shardctrler.commands.Abandon`), the controller's directory
+retires its gid, and one configuration in the history records which shards are lost with it. Shards
+that were migrating *to* the lost group are resolved immediately.
 
-Shards that were to come from it begin anew, but only once no group further back serves them. For
-the lost group may never have taken a shard over from the owner before it, which then serves it
-until it comes to the configuration that moved the shard on. So for each such shard, look for the
-last owner that is not lost itself. That group must have come to this group's configuration: then it
-has settled every configuration before, and with it whatever lies still further back. The group that
-is furthest back waits for nobody, so all get on.
+Shards that were migrating *from* the lost group start again empty, but only after no earlier owner
+can still be serving them. The lost group may never have installed such a shard. In that case the
+owner before it keeps serving the shard until it applies the configuration that moved the shard
+away.
 
-That owner is found in the history, whether it still takes part or not: a group that has left serves
-its shards until they are gone, and may be far behind.
+For each such shard, the leader therefore finds the most recent owner that is not itself abandoned,
+and waits until that owner has reached this group's configuration. By then the owner has finished
+the migrations of every earlier configuration, which also accounts for the owners before it. The
+wait cannot deadlock, because the group with the oldest configuration never waits for another.
+
+The owner is looked up in the configuration history, even if it has left the cluster. A group that
+has left still serves its shards until they have migrated, and it may be far behind.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -29,7 +32,7 @@ Unsettled = Sequence[tuple[ShardId, ShardRecord]]
 
 
 def waits_for_lost(unsettled: Unsettled, view: View | None) -> bool:
-    """Whether a shard is on its way to or from a group that was given up."""
+    """Return whether any shard is migrating to or from an abandoned group."""
     if view is None:
         return False
     groups = view.directory.groups
@@ -46,14 +49,16 @@ async def what_to_propose(
     feed: ConfigFeed,
     stands_at: Callable[[GroupId], Awaitable[int]],
 ) -> Abandoned | None:
-    """The command that is due; None while something is not known yet, or must be waited for.
+    """Return the `Abandoned` command to propose, or None if the caller must retry later.
+
+    The result is None while information is missing or an earlier owner has not caught up.
 
     Args:
-        gid: The group's own.
-        number: Of the group's configuration.
-        unsettled: Its shards that are on their way here or away.
-        stands_at: Asks another group for the number of the configuration that it has applied; 0 if
-            it does not answer.
+        gid: This group's ID.
+        number: The number of this group's current configuration.
+        unsettled: This group's incoming and outgoing shards.
+        stands_at: Queries another group for the number of the configuration that it has applied.
+            Returns 0 if the group does not respond.
     """
     config = await _giving_up(number, unsettled, feed)
     if config is None or feed.view is None:
@@ -76,7 +81,7 @@ async def what_to_propose(
 async def _giving_up(
     number: ConfigNumber, unsettled: Unsettled, feed: ConfigFeed
 ) -> ShardConfig | None:
-    """The first configuration after `number` that gives up a group which this one waits for."""
+    """Return the first configuration after `number` that abandons a peer of an unsettled shard."""
     peers = [record.peer for _, record in unsettled]
     for later in range(number + 1, feed.number + 1):
         config = await feed.config(ConfigNumber(later))
@@ -88,8 +93,10 @@ async def _giving_up(
 
 
 async def _owner_before(shard: ShardId, number: ConfigNumber, feed: ConfigFeed) -> GroupId | None:
-    """The last owner before configuration `number` that is not given up; `NO_GROUP` if there was
-    none, None if that is not known."""
+    """Return the shard's last owner before configuration `number` that is not abandoned.
+
+    Returns `NO_GROUP` if there was no such owner, and None if the history is unavailable.
+    """
     assert feed.view is not None, "the view is needed to tell which groups are abandoned"
     groups = feed.view.directory.groups
     for at in range(number, 0, -1):

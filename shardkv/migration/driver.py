@@ -1,18 +1,19 @@
-"""Carries out what is due for configurations and copies while this replica leads its group.
+"""The shard migration driver, which executes migration steps while this replica leads its group.
 
-One task a step; when it ends, what is due is read off the applied state anew (`plan.todo`).
-So nothing has to be remembered: a new leader starts where the log stands, and a step done twice,
-by two leaders or after a lost answer, is done once by the state machine.
+Each step runs in its own task. When a task finishes, the driver derives the due steps from the
+applied state again (`plan.due_steps`), so it needs no durable state of its own and a new leader
+resumes from the log. If a step is proposed twice, by two leaders or after a lost response, the
+state machine applies it only once.
 
-The driver proposes one batch of consecutive chunks per shard at a time, and fetches the next batch
-while that one commits. This is safe because chunks may be read at any moment
-(`statemachine/chunks.py`), and a chunk that does not continue what is staged changes nothing. A
-batch is one log entry, and has several chunks only on an idle node
-(`TransferThrottle.batch_chunks`). A group copies up to `COPIES_MAX` shards at a time, and all
-copies that arrive at a node share one rate limit. The last chunk is proposed together with the
-install, so only one call and one commit lie between the freeze and the install.
+The driver proposes one batch of consecutive chunks per shard at a time, and prefetches the next
+batch while the current one commits. This is safe because chunks may be read at any time
+(`statemachine/chunks.py`), and a chunk that does not continue the staged data has no effect. A
+batch is one log entry, and contains several chunks only on an idle node
+(`TransferThrottle.batch_chunks`). A group transfers up to `COPIES_MAX` shards concurrently, and all
+incoming transfers on a node share one rate limit. The last chunk is proposed together with the
+install, so only one RPC and one commit separate the freeze from the install.
 
-No step waits for another group with anything held: it asks, and asks again after a pause.
+No step holds a resource while it waits for another group. It polls that group with backoff instead.
 """
 
 import asyncio
@@ -69,23 +70,30 @@ from shardkv.util.backoff import REST_SECONDS_MAX, Backoff, TransferThrottle
 log = logging.getLogger("shardkv.handover")
 
 LOOK_SECONDS: Final = 1.0
-"""How often the applied state is looked at when nothing said that it changed."""
+"""Interval at which the driver polls the applied state if it is not notified of a change."""
 
 BATCH_ROWS: Final = 1_024
-"""A batch ends once it has this many rows. Replicas apply it in one go, and should not be blocked
-for much longer than by a single chunk of small rows."""
+"""Number of rows at which a batch is closed.
+
+Replicas apply a batch without yielding, and it should not block them much longer than a single
+chunk of small rows does.
+"""
 
 _ADVANCE, _GIVE_UP = ShardId(-1), ShardId(-2)
-"""In place of a shard, for steps of the whole group."""
+"""Placeholder shard IDs for the steps that concern the whole group."""
 
 
 _Batch: TypeAlias = list[migration.PullReply]
-"""Replies with consecutive chunks, or one reply without a chunk. Empty if the source gave nothing
-usable."""
+"""Replies that carry consecutive chunks, or a single reply without a chunk.
+
+The list is empty if the source returned nothing usable.
+"""
 
 
 def _is_of_rows(step: MigrationStep) -> bool:
-    """Whether it copies a shard that is served meanwhile and has long to go."""
+    """Return whether the step is a pull in the bulk phase, when the source still serves the
+    shard.
+    """
     return isinstance(step, Pull) and counter_at(step.cursor) is None
 
 
@@ -101,39 +109,41 @@ def _may_grow(batch: _Batch, chunks_max: int) -> bool:
 
 
 def _after(pull: Pull, chunk: Chunk) -> Pull:
-    """Return the pull for whatever follows `chunk`."""
+    """Return the pull for the chunk that follows `chunk`."""
     return pull._replace(copy_id=chunk.copy_id, cursor=chunk.next_cursor)
 
 
 def _seen(task: "asyncio.Task[_Batch]") -> None:
-    """Of a question that was asked ahead: who wants the answer meets the error, too."""
+    """Mark a prefetch task's exception as retrieved. Awaiting the task still raises it."""
     if not task.cancelled():
         task.exception()
 
 
 class _UnresponsiveGroup:
-    """A group that gave nothing when it was asked last."""
+    """Backoff state for a source group whose last pull made no progress."""
 
     __slots__ = ("asked", "backoff")
 
     def __init__(self, rng: Random) -> None:
-        self.asked = ShardId(-1)  # for this shard
+        self.asked = ShardId(-1)  # the shard that was requested last
         self.backoff = Backoff(rng)
 
 
 class _OwnerHistory:
-    """Who was to have a shard since it was given away, as far as the history was looked at."""
+    """The owners of an outgoing shard since it was reassigned, as far as the history was
+    scanned.
+    """
 
     __slots__ = ("ask", "number", "owners")
 
     def __init__(self, ask: ConfirmTakeover) -> None:
         self.ask = ask
-        self.number = ask.number  # of the next configuration
+        self.number = ask.number  # the next configuration to scan
         self.owners: dict[GroupId, None] = {}
 
 
 class MigrationDriver:
-    """The steps of one group, done by this replica while it leads."""
+    """The executor of one group's migration steps. It is active only while this replica leads."""
 
     def __init__(
         self,
@@ -152,8 +162,8 @@ class MigrationDriver:
         self._steps: dict[ShardId, tuple[MigrationStep, asyncio.Task[None]]] = {}
         self._backoffs: dict[ShardId, Backoff] = {}
         self._silent: dict[GroupId, _UnresponsiveGroup] = {}
-        self._held_up = ""  # why this group does not know the rows of shards that are to come
-        self._miscounted = ConfigNumber(0)  # the last configuration not taken for its shards
+        self._held_up = ""  # why the group cannot reach the feature level of incoming rows
+        self._miscounted = ConfigNumber(0)  # the last configuration with a wrong shard count
         self._since: dict[ShardId, _OwnerHistory] = {}
         self._meters: dict[ShardId, ProgressMeter] = {}
         self._ahead: dict[ShardId, tuple[Pull, asyncio.Task[_Batch]]] = {}
@@ -171,8 +181,9 @@ class MigrationDriver:
         await cancel_and_wait(*[task for _, task in (*self._steps.values(), *self._ahead.values())])
 
     def look(self) -> None:
-        """Begin every step that is due and not under way; end them all where this replica does
-        not lead."""
+        """Start every due step that is not running, or cancel all steps if this is not the
+        leader.
+        """
         if self._closed:
             return
         if not self._server.rsm.leads:
@@ -182,7 +193,8 @@ class MigrationDriver:
         unsettled = machine.unsettled
         recovered = self._recovered()
         steps = due_steps(machine.number, unsettled, machine.changes, CHANGE_ROWS_MAX, recovered)
-        for step in sorted(self._due(steps), key=_is_of_rows):  # who may be frozen comes first
+        # Start with the shards that may be frozen.
+        for step in sorted(self._due(steps), key=_is_of_rows):
             self._begin(step)
         if waits_for_lost(unsettled, self._feed.view):
             self._begin(GiveUp(machine.number))
@@ -190,8 +202,11 @@ class MigrationDriver:
         self._timer = self._loop.call_later(LOOK_SECONDS, self.look)
 
     def _recovered(self) -> ConfigNumber | None:
-        """`todo`'s argument of this name. None, too, while the controller has not been heard, and
-        for what is left of the group that the recovered one took the place of."""
+        """Return the `recovered` argument for `due_steps`.
+
+        The result is also None before the node has heard from the controller, and on a leftover
+        replica of the group that a recovered group has replaced.
+        """
         machine, view = self._server.machine, self._feed.view
         if machine.is_named or view is None:
             return None
@@ -224,29 +239,33 @@ class MigrationDriver:
         if shard in self._steps:
             return
         if isinstance(step, Advance) and step.number > self._feed.number:
-            return  # the feed will say when there is news
+            return  # the feed calls `look` when there is a new configuration
         if (
             isinstance(step, Pull)
             and step.source not in self._silent
             and self._active_transfers >= COPIES_MAX
         ):
-            return  # begun when one of them ends
+            return  # the pull starts when another transfer finishes
         task = self._loop.create_task(self._run(shard, step))
         self._steps[shard] = (step, task)
         task.add_done_callback(lambda ended: self._ended(shard, ended))
 
     @property
     def _active_transfers(self) -> int:
-        """Without those that ask a silent group: it may be gone for good, and others must not wait
-        for that."""
+        """The number of running pulls, excluding those from unresponsive groups.
+
+        An unresponsive group may be permanently lost, and must not block other transfers.
+        """
         return sum(
             isinstance(step, Pull) and step.source not in self._silent
             for step, _ in self._steps.values()
         )
 
     def _due(self, steps: Iterable[MigrationStep]) -> Iterator[MigrationStep]:
-        """The steps, but of all pulls from one silent group a single one: its shards take turns to
-        ask whether it is back."""
+        """Yield the steps, but at most one pull for each unresponsive group.
+
+        That pull probes whether the group is back. The group's shards take turns as the probe.
+        """
         probes: dict[GroupId, Pull] = {}
         for step in steps:
             if not isinstance(step, Pull) or step.source not in self._silent:
@@ -259,7 +278,7 @@ class MigrationDriver:
         yield from (probe for source, probe in probes.items() if source not in asked)
 
     async def _run(self, shard: ShardId, step: MigrationStep) -> None:
-        """Do one step; one that could not be done is followed by a pause."""
+        """Execute one step, and back off if it made no progress."""
         try:
             done = await self._do(step)
         except (RaftError, RpcError, BadFrame) as error:
@@ -279,7 +298,7 @@ class MigrationDriver:
             await asyncio.sleep(backoff.next())
 
     async def _do(self, step: MigrationStep) -> bool:
-        """Whether the step got on."""
+        """Execute a step, and return whether it made progress."""
         match step:
             case Advance():
                 return await self._advance(step)
@@ -297,23 +316,24 @@ class MigrationDriver:
     def _ended(self, shard: ShardId, task: "asyncio.Task[None]") -> None:
         del self._steps[shard]
         if not task.cancelled() and (error := task.exception()) is not None:
-            raise error  # a mistake of ours: let the loop's handler report it
+            raise error  # this is a bug, so let the event loop's exception handler report it
         self.look()
 
     async def _propose(self, command: bytes) -> bool:
-        """Whether the state machine took the step, now or before."""
+        """Propose a step, and return whether the state machine accepted it, now or earlier."""
         answer = await self._server.rsm.submit(command)
         assert isinstance(answer, Answer), answer
         return answer.code is Code.OK
 
-    # The steps
+    # Steps
 
     async def _advance(self, advance: Advance) -> bool:
         config = await self._feed.config(advance.number)
         if config is None:
             return False
         if len(config.shards) != self._server.machine.nshards:
-            # The controller's leader counts wrongly, or this node does: an entry would stop others.
+            # The controller's leader or this node has the wrong shard count. Proposing the
+            # configuration would stop the other replicas.
             if self._miscounted != config.number:
                 self._miscounted = config.number
                 log.error(
@@ -326,7 +346,9 @@ class MigrationDriver:
         return await self._propose(encode(Configure(encode_config(config))))
 
     async def _pull(self, pull: Pull) -> bool:
-        """Stage the next batch. Among the change rows, also ask the source to freeze the shard."""
+        """Stage the next batch. In the change-row phase, also ask the source to freeze the
+        shard.
+        """
         near = counter_at(pull.cursor) is not None
         if near:
             self._server.holds.begin(pull.shard)
@@ -340,21 +362,22 @@ class MigrationDriver:
                 return await self._start_over(pull)
             if got.end is None:
                 self._server.holds.end(pull.shard)
-                if not near and not self._server.takes_rows:  # its source serves on
+                if not near and not self._server.takes_rows:  # the source keeps serving the shard
                     await asyncio.sleep(LOOK_SECONDS)
                     return True
             for reply in batch:
                 if reply.chunk is not None and not await self._knows(reply.chunk):
                     return False
             wait = self._pace.charge(sum([len(reply.data) for reply in batch]))
-            if wait and got.end is None:  # else nobody serves the shard: what follows pays for it
-                await asyncio.sleep(wait)  # an answer ahead would only get old
+            # A frozen shard is unavailable, so it is not throttled. Later transfers make up for it.
+            if wait and got.end is None:
+                await asyncio.sleep(wait)  # do not prefetch: the response would go stale
             elif self._look_ahead(pull, got):
                 begun = self._loop.time()
             done = await self._stage(pull, batch)
         finally:
             self._server.holds.end(pull.shard)
-        if done and got.end is None:  # else nobody serves the shard until all of it is here
+        if done and got.end is None:  # never pause while the shard is frozen and unavailable
             took = self._loop.time() - begun
             if not near:
                 await asyncio.sleep(self._pace.rest(took))
@@ -374,7 +397,7 @@ class MigrationDriver:
     async def _fetch(self, pull: Pull) -> _Batch:
         """Fetch as many consecutive chunks as may be proposed together.
 
-        A batch never extends into the change rows, because asking for those can freeze the shard.
+        A batch never extends into the change rows, because requesting those can freeze the shard.
         """
         got = await self._ask_for(pull)
         if got is None:
@@ -407,9 +430,11 @@ class MigrationDriver:
         return await self._peers.pull(request, lambda reply: self._is_of_use(pull, reply))
 
     def _look_ahead(self, pull: Pull, got: migration.PullReply) -> bool:
-        """Ask for what follows a chunk that is about to be staged. Not for change rows of a shard
-        that is served: they are asked for with the wish to freeze it, and from the freeze on each
-        moment counts."""
+        """Prefetch the batch after a chunk that is about to be staged; return whether it started.
+
+        Change rows are not prefetched while the source still serves the shard. A request for them
+        also asks for the freeze, and any delay after the freeze is downtime.
+        """
         if got.chunk is None:
             return False
         chunk = got.chunk
@@ -423,7 +448,10 @@ class MigrationDriver:
         return True
 
     async def _start_over(self, pull: Pull) -> bool:
-        """The source has dropped what this group, which was recovered, has no entry of taking."""
+        """Reset an incoming shard to empty because the source has already dropped it.
+
+        This happens in a recovered group that has lost the log entries that installed the shard.
+        """
         recovered = self._recovered()
         if recovered is None:
             return False
@@ -435,7 +463,7 @@ class MigrationDriver:
         return await self._propose(encode(Renew(pull.shard, pull.number, recovered, arriving=True)))
 
     def _is_of_use(self, pull: Pull, got: migration.PullReply) -> bool:
-        """Whether the copy gets on with an answer."""
+        """Return whether a reply lets the transfer make progress."""
         if got.chunk is not None:
             return answers(pull, got.chunk)
         return got.end is not None or (got.code is Code.OLD and self._recovered() is not None)
@@ -472,14 +500,14 @@ class MigrationDriver:
         return True
 
     async def _knows(self, chunk: Chunk) -> bool:
-        """Whether this group knows the rows of a copy; it may have to reach another level first."""
+        """Return whether the group supports a chunk's rows, raising its feature level if needed."""
         if chunk.level <= self._server.machine.level:
             return True
         levels = self._server.levels
         trouble = "this replica cannot raise the feature level"
         if levels is not None:
             trouble = await levels.reach(chunk.level, is_known=True)
-        if trouble and trouble != self._held_up:  # once, and not for each shard and each try
+        if trouble and trouble != self._held_up:  # log once, not for every shard and retry
             log.warning(
                 "group %d cannot accept incoming shards yet because their rows require "
                 "feature level %d: %s",
@@ -489,11 +517,15 @@ class MigrationDriver:
         return not trouble
 
     async def _freeze_or_restart(self, freeze: Freeze) -> Freeze | Restart:
-        """A copy that cannot keep up with what is written needs the freeze. Where nobody copies,
-        because the next owner is down, or copies others first, the shard would be served by nobody
-        until its turn comes: so it begins again, however often."""
+        """Return `freeze` if the destination is pulling this transfer, and otherwise a `Restart`.
+
+        A transfer that cannot keep up with the write rate needs the freeze in order to finish. But
+        if the destination is down or is pulling other shards first, a frozen shard would be
+        unavailable until its turn came. In that case the transfer restarts instead, as often as
+        necessary.
+        """
         to = self._server.machine.record(freeze.shard).peer
-        for _ in range(len(self._feed.members(to)) + 1):  # the leader that is known, and each
+        for _ in range(len(self._feed.members(to)) + 1):  # the known leader, then each member
             stands = await self._peers.settled(to, freeze.shard, freeze.number)
             if (
                 stands is not None
@@ -504,11 +536,12 @@ class MigrationDriver:
         return Restart(freeze.shard, freeze.number, freeze.copy_id)
 
     async def _ask(self, ask: ConfirmTakeover) -> bool:
-        """Ask who may have taken the shard since; the first yes lets it be dropped here.
+        """Query the shard's later owners, and propose `Drop` once one confirms the takeover.
 
-        First whom it was given to, and who owns it now: one of them nearly always says it, and the
-        history between may be long. Nor is that looked through while the first one has yet to take
-        the shard over: owners follow each other (S2), so nobody after it has it.
+        The direct destination and the current owner are queried first, because one of them almost
+        always confirms and the history between them may be long. The history is also skipped while
+        the direct destination has yet to install the shard: ownership passes from each owner to the
+        next in order (S2), so no later owner can have it.
         """
         drop = encode(Drop(ask.shard, ask.number))
         first = await self._peers.settled(ask.owner, ask.shard, ask.number)
@@ -519,14 +552,17 @@ class MigrationDriver:
         if likely[-1] != ask.owner and await self._any_is_in(likely[1:], ask):
             return await self._propose(drop)
         if first is not None and first.leader and first.config_number <= ask.number:
-            return False  # a group that lives says so, and not what is left of one
+            return False  # a live group reported this, not a leftover replica
         owners = await self._owners_since(ask)
         others = [owner for owner in owners if owner not in likely]
         return await self._any_is_in(others, ask) and await self._propose(drop)
 
     async def _owners_since(self, ask: ConfirmTakeover) -> Iterable[GroupId]:
-        """Who was to have the shard since; none while the controller does not say all of it. Each
-        configuration is looked at once, however often who is silent is asked."""
+        """Return the shard's owners since the migration, or nothing if the history is incomplete.
+
+        The result is cached, so each configuration is scanned once however often an unresponsive
+        owner is retried.
+        """
         since = self._since.get(ask.shard)
         if since is None or since.ask != ask:
             since = self._since[ask.shard] = _OwnerHistory(ask)
@@ -557,14 +593,16 @@ class MigrationDriver:
         return command is not None and await self._propose(encode(command))
 
     async def _applied_config_of(self, gid: GroupId) -> int:
-        """The number of the configuration that another group has applied; 0 if none answers."""
+        """Return the number of the configuration that a group has applied, or 0 without a reply."""
         stands = await self._peers.settled(gid, ShardId(0), ConfigNumber(1))
         return 0 if stands is None else stands.config_number
 
-    # For people
+    # Progress reporting
 
     def progress(self, shard: ShardId, record: ShardRecord) -> Progress:
-        """How far the copy of an arriving shard has come; rates are known where it is pulled."""
+        """Return the progress of an incoming transfer. Only the replica that pulls it has a
+        rate.
+        """
         meter = self._meters.get(shard)
         if meter is None or meter.copy_id != record.copy_id:
             meter = ProgressMeter(record.copy_id, self._loop.time())

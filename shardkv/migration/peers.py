@@ -1,7 +1,8 @@
-"""Asks other groups: for the next chunk of a copy, and whether they have taken a shard over.
+"""Client for the shard migration RPCs: pull chunks from other groups and confirm takeovers.
 
-Any replica of a group answers, from its applied state. Who leads it is asked first, if that is
-known; else its members take turns, and one that was asked in vain is not asked again at once.
+Any replica of a group can respond from its applied state. Requests that benefit from the leader go
+to it if it is known. Otherwise the client rotates through the members, moving to the next one after
+a failed request.
 """
 
 from collections.abc import Callable
@@ -15,35 +16,35 @@ from shardkv.protocol import migration
 from shardkv.server.config_feed import ConfigFeed
 
 ASK_SECONDS: Final = 1.0
-"""How long another group has for an answer."""
+"""Timeout of one RPC to another group."""
 ATTEMPTS: Final = 3
-"""Members that one pull asks before it pauses, when each names another."""
+"""Maximum number of members that one pull tries, following leader hints, before it backs off."""
 
 
 class Peers:
-    """The other groups, as one group's leader asks them."""
+    """The RPC client through which a group's leader reaches other groups."""
 
     def __init__(self, feed: ConfigFeed, transport: Transport) -> None:
         self._feed = feed
         self._transport = transport
-        self._turns: dict[tuple[ShardId, GroupId], int] = {}  # which member to ask next
-        self._leaders: dict[GroupId, Address] = {}  # as they said last
+        self._turns: dict[tuple[ShardId, GroupId], int] = {}  # which member to try next
+        self._leaders: dict[GroupId, Address] = {}  # the leader that each group last reported
 
     def has_leader(self, gid: GroupId) -> bool:
-        """Whether a group has said who leads it, and nothing has spoken against it since."""
+        """Return whether a group has reported a leader and no later RPC has contradicted that."""
         return gid in self._leaders
 
     async def pull(
         self, request: migration.PullRequest, is_of_use: Callable[[migration.PullReply], bool]
     ) -> migration.PullReply | None:
-        """What a group gives; None if that is nothing of use.
+        """Pull the next chunk from a group. Return None if it has nothing usable.
 
-        A freeze is its leader's to grant, so that one is asked at once where another replica has
-        nothing more to give.
+        Only the leader can grant a freeze, so if another replica has nothing more to send, the
+        request is retried on the leader immediately.
 
         Raises:
-            RpcError: a member did not answer.
-            BadFrame: it did, and nobody could read it.
+            RpcError: A member did not respond.
+            BadFrame: A member's response could not be decoded.
         """
         gid, shard = request.gid, request.shard
         body = migration.encode_pull(request)
@@ -66,8 +67,11 @@ class Peers:
     async def settled(
         self, gid: GroupId, shard: ShardId, number: ConfigNumber
     ) -> migration.SettledReply | None:
-        """How another group stands, and whether it has taken a shard over under configuration
-        `number` or later; None: who was asked does not answer."""
+        """Query whether a group has taken over a shard in configuration `number` or later.
+
+        The reply also describes the group's state. Returns None if the chosen member does not
+        respond.
+        """
         member = self._whom(gid, shard, leader=True)
         if member is None:
             return None
@@ -78,20 +82,23 @@ class Peers:
             return None
         said = migration.decode_settled_reply(reply)
         self._heard(gid, said.leader)
-        if not said.leader:  # it may have stopped, and know no more than it did then
+        if not said.leader:  # the replica may have stopped, leaving its state stale
             self._next_turn(gid, shard)
         return said
 
     def _whom(self, gid: GroupId, shard: ShardId, *, leader: bool) -> Address | None:
-        """The group's leader, if that is wanted and known; else the member whose turn it is to be
-        asked about a shard. None: no member is known."""
+        """Choose the member to contact about a shard, or return None if no member is known.
+
+        This is the leader if `leader` is true and the leader is known, and otherwise the next
+        member in the rotation.
+        """
         if leader and gid in self._leaders:
             return self._leaders[gid]
         members = self._feed.members(gid)
         return members[self._turns.get((shard, gid), 0) % len(members)] if members else None
 
     def _next_turn(self, gid: GroupId, shard: ShardId) -> None:
-        """Another member of the group is asked about the shard next."""
+        """Advance the rotation, so that the next request about the shard goes to another member."""
         self._turns[shard, gid] = self._turns.get((shard, gid), 0) + 1
 
     async def _call(
@@ -105,7 +112,7 @@ class Peers:
             raise
 
     def _heard(self, gid: GroupId, leader: str) -> None:
-        """A member of another group has said where its leader is; "" if it does not know."""
+        """Record the leader address that a member reported, which is "" if it knows no leader."""
         if leader:
             self._leaders[gid] = Address(leader)
         else:

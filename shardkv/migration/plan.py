@@ -1,43 +1,46 @@
-"""What the leader of a group has to do next about configurations and shards (pure).
+"""Shard migration planning: the steps that a group's leader must take next.
 
-`due_steps` looks at what the state machine knows and lists the steps that are due. The replica that
-leads the group carries them out (`driver.py`), as many at a time as it likes and in any order,
-and asks again. `due_steps` has no memory of its own: a new leader finds in the applied state where
-the last one stopped. A step that two leaders both propose takes effect once, because the state
-machine takes a step only where it fits (`statemachine/ownership.py`).
+`due_steps` derives the due steps from the applied state and performs no I/O. The leader executes
+them (`driver.py`) in any order and with any concurrency, and then calls `due_steps` again. The
+planner is stateless, so a new leader resumes from the applied state where its predecessor stopped.
+If two leaders propose the same step, it takes effect once, because the state machine accepts a step
+only in the state that it was meant for (`statemachine/ownership.py`).
 
 =====================  ===========================================================================
-a shard here is        the step
+Phase of the shard     Step
 =====================  ===========================================================================
-ARRIVING               `Pull`: ask any replica of the source for the next chunk, and propose it.
-                       Once the rows are copied and change rows follow, the source's leader is also
-                       asked to freeze the shard if little is left. It answers that the shard is
-                       frozen, and where its change rows end: with the last one propose `Install`
-MOVING                 none, until it has too many change rows: then propose `Restart`. After
-                       `RESTARTS_MAX` of those propose `Freeze`, if the next owner is copying
-LEAVING                `ConfirmTakeover` the owners since configuration n whether one of them has
-taken the
-                       shard over, under n or later; after a yes propose `Drop`
-MOVING or LEAVING, in  `Renew` before anything else: this group may have forgotten what it did with
-a recovered group      the shard, and others may know it (`steps.renew`)
-none is unsettled      `Advance`: find the next configuration, propose `Configure`
+ARRIVING               `Pull`: request the next chunk from any replica of the source, and propose
+                       it. Once the rows are copied and only change rows remain, also ask the
+                       source's leader to freeze the shard if little is left. The reply then says
+                       that the shard is frozen and where its change rows end. Propose `Install`
+                       together with the last chunk.
+MOVING                 None, until the shard has too many change rows; then propose `Restart`.
+                       After `RESTARTS_MAX` restarts, propose `Freeze` instead, provided that the
+                       destination is pulling the shard.
+LEAVING                `ConfirmTakeover`: ask the owners since configuration n whether one of them
+                       has taken over the shard in n or later. If so, propose `Drop`.
+MOVING or LEAVING, in  `Renew`, before any other step. This group may have lost its record of what
+a recovered group      it did with the shard, while others have acted on it (`transitions.renew`).
+No shard is migrating  `Advance`: fetch the next configuration and propose `Configure`.
 =====================  ===========================================================================
 
-One step is not in the list of `due_steps`, since the applied state does not call for it: `GiveUp`,
-which the leader begins when it hears that a group it waits for was given up for lost
-(`abandoned.py`).
+`due_steps` never returns `GiveUp`, because that step does not follow from the applied state. The
+leader starts it when it learns that a group it is waiting for has been abandoned (`abandoned.py`).
 
-No step waits for another (invariant L12): a group answers pulls and questions from its applied
-state, however far its own copies are. So two groups that swap shards each give while they take.
+**No step waits for another (invariant L12).** A group serves pulls and takeover queries from its
+applied state, regardless of the progress of its own transfers. Two groups that swap shards
+therefore send and receive at the same time.
 
-And the whole gets on. Of all groups take one whose configuration n is the lowest. The sources of
-its arriving shards have come to n, and give them out. The targets of its leaving shards can come to
-n, or have passed it. So it waits for no group that is further behind. A copy ends however fast its
-shard is written: its change rows are bounded, so is the number of times that it begins again while
-somebody copies it, and after those the shard is frozen.
+**The cluster always makes progress.** Consider a group whose configuration n is the lowest of all
+groups. The sources of its incoming shards have reached n, so they serve its pulls. The destinations
+of its outgoing shards can reach n or have passed it. The group therefore never waits for a group
+that is further behind. Each transfer also finishes at any write rate: the number of change rows is
+limited, so is the number of restarts while the destination is pulling, and after the last restart
+the shard is frozen.
 
-A source that has not heard of n yet answers OUT_OF_STEP. To ask again is right then, because a
-source that is asked about a number it does not know looks for news.
+A source that has not yet learned of configuration n responds with OUT_OF_STEP. Retrying is correct,
+because a request with an unknown configuration number makes the source look for newer
+configurations.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -54,20 +57,21 @@ from shardkv.types import NO_COPY, CopyId
 
 
 class Pull(NamedTuple):
-    """Ask group `source` for the chunk of `shard` at `cursor`, and propose that chunk."""
+    """Step that requests the chunk of `shard` at `cursor` from group `source` and proposes it."""
 
     shard: ShardId
     number: ConfigNumber
     source: GroupId
-    copy_id: CopyId  # NO_COPY before the first chunk: any copy will do
+    copy_id: CopyId  # NO_COPY before the first chunk, which matches any transfer
     cursor: bytes
 
 
 class ConfirmTakeover(NamedTuple):
-    """Ask the owners of `shard` since configuration `number` whether one of them has taken it over.
+    """Step that checks whether an owner since configuration `number` has taken over `shard`.
 
-    `owners_since` lists them, `owner` first. The later ones are asked too, because `owner` may have
-    had the shard, handed it on and been switched off since. A yes makes `Drop(shard, number)` due.
+    `owners_since` lists these owners, starting with `owner`. The later ones are queried too,
+    because `owner` may have received the shard, passed it on and been shut down. After a
+    confirmation, the leader proposes `Drop(shard, number)`.
     """
 
     shard: ShardId
@@ -76,15 +80,15 @@ class ConfirmTakeover(NamedTuple):
 
 
 class Advance(NamedTuple):
-    """Take configuration `number`, the next one, as soon as it exists."""
+    """Step that applies the next configuration, `number`, as soon as it exists."""
 
     number: ConfigNumber
 
 
 class GiveUp(NamedTuple):
-    """Wait no more for groups that a later configuration gives up for lost (`abandoned.py`)."""
+    """Step that stops waiting for groups that a later configuration abandons (`abandoned.py`)."""
 
-    number: ConfigNumber  # of the group's own configuration
+    number: ConfigNumber  # this group's current configuration
 
 
 MigrationStep: TypeAlias = Pull | Freeze | Restart | Renew | ConfirmTakeover | Advance | GiveUp
@@ -97,16 +101,16 @@ def due_steps(
     changes_max: int = CHANGE_ROWS_MAX,
     recovered: ConfigNumber | None = None,
 ) -> tuple[MigrationStep, ...]:
-    """The steps that are due, by shard; none depends on another.
+    """Return the steps that are due, in shard order. The steps are independent of each other.
 
     Args:
-        number: Of the group's configuration (`StoreMachine.number`).
-        unsettled: The shards that are on their way here or away (`StoreMachine.unsettled`).
-        changes: How many change rows a shard has (`StoreMachine.changes`).
-        changes_max: A copy with more change rows begins again.
-        recovered: For a recovered group that has not yet come to the configuration that names it:
-            the number of that configuration, or of a later one that names it alike. None for any
-            other group.
+        number: The number of the group's current configuration (`StoreMachine.number`).
+        unsettled: The incoming and outgoing shards (`StoreMachine.unsettled`).
+        changes: Returns the number of change rows of a shard (`StoreMachine.changes`).
+        changes_max: The number of change rows above which a transfer restarts.
+        recovered: For a recovered group that has not yet reached the configuration that names it,
+            the number of that configuration or of a later one that names it identically. None for
+            any other group.
     """
     if not unsettled:
         return (Advance(ConfigNumber(number + 1)),)
@@ -141,10 +145,10 @@ def _step(
 
 
 def answers(pull: Pull, chunk: Chunk) -> bool:
-    """Whether `chunk` is what `pull` asked for, or the beginning of a newer copy. Otherwise it came
-    late or belongs to another pull, and is dropped.
+    """Return whether `chunk` is the one that `pull` requested, or the start of a newer transfer.
 
-    This only saves log space: the machine checks the chunk again when it is applied.
+    Any other chunk is late or belongs to another pull, and is discarded. This check only saves log
+    space; the state machine checks the chunk again on apply.
     """
     if (chunk.shard, chunk.number) != (pull.shard, pull.number):
         return False
@@ -154,11 +158,12 @@ def answers(pull: Pull, chunk: Chunk) -> bool:
 
 
 def install(pull: Pull, chunk: Chunk | None, end: int | None) -> Install | None:
-    """The install that is due once `chunk` is staged; None if something is still missing.
+    """Return the `Install` that is due once `chunk` is staged, or None if data is still missing.
 
     Args:
-        chunk: What the source gave for `pull`, if anything.
-        end: Where the source has said that the frozen copy ends; None: it is not frozen.
+        chunk: The chunk that the source returned for `pull`, if any.
+        end: The final number of change rows, as reported by the source. None if the shard is not
+            frozen.
     """
     staged = (pull.copy_id, pull.cursor)
     copy_id, cursor = staged if chunk is None else (chunk.copy_id, chunk.next_cursor)
@@ -170,13 +175,13 @@ def install(pull: Pull, chunk: Chunk | None, end: int | None) -> Install | None:
 def owners_since(
     shard: ShardId, number: ConfigNumber, configs: Iterable[ShardConfig]
 ) -> tuple[GroupId, ...]:
-    """The groups that own `shard` in configuration `number` or a later one, in that order.
+    """Return the groups that own `shard` in configuration `number` or later, in that order.
 
     Args:
-        configs: The history as far as it is known, ascending; those before `number` are skipped.
+        configs: The known history in ascending order. Configurations before `number` are skipped.
 
     Returns:
-        Each group once; never 0, which owns nothing.
+        Each group once. The result never includes gid 0, which owns no shards.
     """
     owners = dict.fromkeys(config.shards[shard] for config in configs if config.number >= number)
     owners.pop(GroupId(0), None)

@@ -1,4 +1,4 @@
-"""How far a copy that arrives has come, for people: as the leader that pulls it sees it."""
+"""Progress estimates for incoming shard transfers, as seen by the leader that pulls them."""
 
 from typing import NamedTuple
 
@@ -8,15 +8,15 @@ from shardkv.types import NO_COPY, CopyId
 
 
 class Progress(NamedTuple):
-    """How far one arriving shard has come."""
+    """The progress of one incoming shard, for display to operators."""
 
     phase: str  # "waiting" (for the source), "rows" or "changes"
-    bytes_left: int = 0  # about
+    bytes_left: int = 0  # an estimate
     bytes_per_second: int = 0
 
 
 class ProgressMeter:
-    """Counts what one leader stages of one copy."""
+    """Counters for the data that one leader has staged for one transfer."""
 
     def __init__(self, copy_id: CopyId, now: float) -> None:
         self.copy_id = copy_id
@@ -29,7 +29,7 @@ class ProgressMeter:
         self._changes_left = 0
 
     def took(self, size: int, reply: PullReply) -> None:
-        """A chunk of `size` bytes came."""
+        """Record the receipt of a chunk of `size` bytes."""
         self._bytes += size
         self._shard_bytes = reply.shard_bytes
         self._changes_left = reply.changes_left
@@ -42,8 +42,10 @@ class ProgressMeter:
                 self._change_bytes += size
 
     def progress(self, cursor: bytes, now: float) -> Progress:
-        """Where the copy stands at `now`, in loop seconds, if `cursor` is staged. The rate is an
-        average since the beginning, so it falls while the copy stands still."""
+        """Return the progress at event loop time `now`, given that `cursor` is staged.
+
+        The rate is the average since the transfer started, so it falls while the transfer stalls.
+        """
         if self.copy_id == NO_COPY:
             return Progress("waiting")
         seconds = now - self._began
@@ -57,4 +59,4 @@ class ProgressMeter:
 
 
 CHANGE_BYTES = 256
-"""How large a change is taken to be before the first one has come."""
+"""Assumed size of a change row in bytes, until the first one has been received."""

@@ -1,8 +1,8 @@
-"""Every byte that crosses a process or enters a log: messages, commands, and how they are encoded.
+"""Wire and log formats: RPC messages, Raft log commands and their encodings.
 
-`commands.py` is what logs say, and `command_codec.py` has its bytes, with a `*_codec.py` for what
-came later. `kv.py` is what clerks and groups say to each other, `migration.py` what groups do. The
-rest is named after who asks or what is asked for.
+`commands.py` defines the log commands. `command_codec.py` encodes them, and the other `*_codec.py`
+modules add the later formats. `kv.py` defines the RPCs between clients and groups, and
+`migration.py` those between groups. The remaining modules are named after their caller or subject.
 
 `shardkv/access/rpc_table.py` lists every internal RPC with the permission that it requires.
 """

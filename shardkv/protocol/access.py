@@ -1,7 +1,8 @@
-"""What a node tells of its users: the bodies of three calls, in the form of `protocol.admin`.
+"""Messages of the `access.*` RPCs, which report on authentication. They use the `admin` encoding.
 
-Method `access.who` tells a client who it is there, `access.callers` an operator who all are, and
-`access.version` which table holds. All are asked by an empty question.
+`access.who` returns the user that the client is authenticated as, `access.callers` lists the
+connected clients for an operator, and `access.version` returns the version of the user table in
+effect. All three take an empty request.
 """
 
 from typing import Final, NamedTuple
@@ -10,46 +11,50 @@ WHO: Final = "access.who"
 CALLERS: Final = "access.callers"
 VERSION: Final = "access.version"
 TABLE: Final = "access.table"
-"""The table of users that holds at one node, as `shardctrler.codec.encode_access` writes it. It is
-answered while the controller is silent, too."""
+"""The RPC that returns a node's user table, encoded by `shardctrler.codec.encode_access`.
+
+It works even while the controller is unavailable.
+"""
 CALLERS_MAX: Final = 200
 GATEWAY: Final = "redis-gateway"
-"""What a gateway calls itself on connections that stand for Redis clients."""
+"""The sender name that a gateway uses on connections made on behalf of Redis clients."""
 GATEWAY_ITSELF: Final = "redis-gateway-itself"
-"""The same on those that it keeps ready for clients without a login, whether any are there or not.
-They are no reason to leave a cluster open."""
+"""The sender name on connections that a gateway keeps open for unauthenticated clients.
+
+These exist even without any such client, so they are no reason to leave authentication off.
+"""
 
 
 class Identity(NamedTuple):
-    """The user that a client is taken for, and what that one may do."""
+    """The user that a client is authenticated as, and that user's permissions."""
 
     name: str
-    operates: int  # 1: may do everything
+    operates: int  # 1 if the user has every permission
     reads: tuple[bytes, ...]
     writes: tuple[bytes, ...]
 
 
 class ConnectedClient(NamedTuple):
-    """A client, or a node, that is connected to the port for clients."""
+    """A client or node that is connected to the client port."""
 
     name: str  # the user; "" for a node
     address: str
-    sender: str  # what it calls itself
-    seconds: int  # since it connected
-    stays: int  # 1: also if the cluster asked everybody who he or she is
+    sender: str  # the name that it sent in the handshake
+    seconds: int  # time since it connected
+    stays: int  # 1 if it would stay connected when authentication is required
 
 
 class ConnectedClients(NamedTuple):
-    """The first `CALLERS_MAX` of them, those first who would not stay."""
+    """The first `CALLERS_MAX` clients, starting with those that authentication would disconnect."""
 
     total: int
     callers: tuple[ConnectedClient, ...]
 
 
 class AccessStatus(NamedTuple):
-    """Which table holds at a node, and by what it knows other nodes."""
+    """The version of a node's user table, and how the node authenticates other nodes."""
 
-    version: int  # 0: there is none, or the node has yet to hear
-    age_ms: int  # for so long it may have missed a change
-    secret_mark: bytes  # `shardkv.access.tokens.secret_fingerprint` the nodes' secret
-    asks_certificates: int  # 1: whoever connects shows one
+    version: int  # 0 if there is no table or the node has not received it yet
+    age_ms: int  # for how long the node may have missed a change
+    secret_mark: bytes  # `shardkv.access.tokens.secret_fingerprint` of the node secret
+    asks_certificates: int  # 1 if the node requires client certificates

@@ -1,21 +1,23 @@
-"""What an operator's tools and a node say to each other: the bodies of the `admin.*` calls.
+"""Messages of the `admin.*` RPCs between operator tools and nodes.
 
-Each is a msgpack array of the format's number and the message, which is an array with one element
-for each field, in the order of the classes below. By these classes the type and range of every
-field are checked when a message is read.
+Each body is a msgpack array of the format number and the message. The message is an array with one
+element per field, in the order of the classes below. The decoder uses these classes to check the
+type and range of every field.
 
 A request must have exactly the fields of its class (`decode`). A reply may have more or fewer
 (`decode_reply`), so a reply class can gain trailing fields that have defaults. Versions up to 0.4.0
 reject such replies; while they are supported, a new field still needs a new RPC.
 
-**Signs of life** (`Beat`) are asked for, once a second. Why so: the node that leads the
-controller's group asks every registered node, so nobody else needs to know who that is, and silence
-is measured by one clock. One small call a node a second carries the sign of life *and* all that a
-decision needs (a node tells of the groups that it leads, a hundred bytes each), so nothing else is
-ever asked in an idle cluster. Cheaper ways were looked at: the watches of configurations come every
-two seconds anyway, but say nothing of groups, and clients send them too; peers' heartbeats reach
-only nodes that share a group; `admin.status` carries every shard, which takes a millisecond to
-read. The cost: 0.5 ms of processor a node and second, half of it at the leader.
+**Liveness checks** (`Beat`) are polled instead of pushed. The controller's leader calls every
+registered node once per second, so no other node needs to know the leader, and a single clock
+measures how long a node has been unresponsive. The reply also carries everything that self-healing
+needs for its decisions, about 100 bytes for each group that the node leads, so an idle cluster
+needs no other queries. The cost is 0.5 ms of CPU time per node per second, half of it on the
+leader.
+
+The alternatives are inadequate. Configuration watches arrive every 2 seconds anyway, but they carry
+no group state and clients send them too. Raft heartbeats reach only nodes that share a group.
+`admin.status` lists every shard, which takes 1 ms to decode.
 """
 
 import types
@@ -49,18 +51,18 @@ STANDING: Final = "admin.standing"
 INTEGER_MAX: Final = 2**63 - 1
 TEXT_CHARACTERS_MAX: Final = 4096
 OCTETS_MAX: Final = 4096
-"""As many as a key, or the name of a lock, may have."""
+"""Maximum length of a bytes field, which is enough for any key or lock name."""
 ITEMS_MAX: Final = 16_384
 
 T = TypeVar("T", bound=tuple[Any, ...])
 
 
 class BadAdmin(Exception):
-    """Bytes that are not the message they should be; the text names the field."""
+    """The bytes are not a valid message of the expected type. The error text names the field."""
 
 
 class MemberStatus(NamedTuple):
-    """A member of a group, as the replica that is asked knows the membership."""
+    """A member of a group, according to the responding replica."""
 
     replica: int
     node: str
@@ -68,52 +70,53 @@ class MemberStatus(NamedTuple):
 
 
 class ShardStatus(NamedTuple):
-    """A shard that a group holds, awaits or gives away."""
+    """A shard that a group serves, is receiving or is sending."""
 
     shard: int
     phase: str
-    other: int  # the group it comes from or goes to; 0 if none
-    progress: str  # of a copy that arrives: "waiting", "rows" or "changes"; else ""
-    bytes_left: int = 0  # about, of a copy that arrives; 0 where it is not pulled from
+    other: int  # the source or destination group; 0 if none
+    progress: str  # "waiting", "rows" or "changes" for an incoming transfer; otherwise ""
+    bytes_left: int = 0  # estimate for an incoming transfer; 0 on replicas that do not pull it
     bytes_per_second: int = 0
 
 
 # Wire format: other nodes and the CLI compare `ReplicaStatus.stopped` with this text.
 SUPERSEDED: Final = "its gid means another group by now: this one was recovered or abandoned"
-"""Why a replica fell silent although it has lost nothing: the group goes on from another
-survivor, or was given up."""
+"""Why an intact replica stopped: its group was recovered from another survivor, or abandoned."""
 
 
 AGE_MS_MAX: Final = 2**31
 
 
 class ReplicaStatus(NamedTuple):
-    """One replica of the node that answers."""
+    """The status of one replica on the responding node."""
 
     gid: int
     uuid: bytes
     replica: int
     role: str
-    stopped: str  # why it fell silent; "" while it lives
+    stopped: str  # why the replica stopped; "" while it runs
     term: int
-    leader: str  # the node that leads, as far as known
+    leader: str  # the leader's node, if known
     commit: int
     applied: int
     last: int
     log_bytes: int
     voters: tuple[MemberStatus, ...]
-    outgoing: tuple[MemberStatus, ...]  # not empty: a change of voters is under way
+    outgoing: tuple[MemberStatus, ...]  # not empty during joint consensus
     learners: tuple[MemberStatus, ...]
-    config_number: int  # of the configuration that a store group has applied; 0 if none
+    config_number: int  # the configuration that a store group has applied; 0 if none
     shards: tuple[ShardStatus, ...]
     lost: tuple[MemberStatus, ...] = ()
-    """What a leader knows of members that lost what they had acknowledged in this term,
-    and count no more."""
+    """On a leader, the members that lost entries they had acknowledged in this term.
+
+    They no longer count toward a quorum.
+    """
     promote: tuple[int, ...] = ()  # learners that become voters once they have caught up
-    leaving: tuple[int, ...] = ()  # voters that leave in the same change
-    membership_at: int = 0  # the index of the membership shown; past `commit` it may be undone
-    next_id: int = 0  # the replica id that the next added member gets
-    age_ms: int = 0  # how far it is behind its leader at most; AGE_MS_MAX: or more
+    leaving: tuple[int, ...] = ()  # voters that the same membership change removes
+    membership_at: int = 0  # log index of this membership; it may be undone if above `commit`
+    next_id: int = 0  # the replica ID for the next member that is added
+    age_ms: int = 0  # upper bound on its lag behind the leader; capped at AGE_MS_MAX
 
     @property
     def leads(self) -> bool:
@@ -121,50 +124,52 @@ class ReplicaStatus(NamedTuple):
 
     @property
     def superseded(self) -> bool:
-        """Whether the replica is of a former group, and silent. Nobody counts on it, and only an
-        operator deletes it (`shardkv ctl retire`)."""
+        """Whether the replica has stopped because it belongs to a replaced or abandoned group.
+
+        The cluster does not rely on such a replica, and only an operator deletes it (`shardkv ctl
+        retire`).
+        """
         return self.stopped == SUPERSEDED
 
 
 class NodeStatus(NamedTuple):
-    """What a node says of itself, without asking anybody else."""
+    """A node's report on itself, made without contacting other nodes."""
 
     node: str
     cluster: bytes
     version: str
     pid: int
-    boot: int  # drawn anew at each start of the process
+    boot: int  # random ID that changes whenever the process starts
     uptime_ms: int
     client: str
     peer: str
     http: str
     nshards: int
     state: str  # "starting", "running" or "stopping"
-    config_number: int  # of the newest configuration that it has heard of
-    known: tuple[tuple[str, str], ...]  # registered nodes: name, where each takes clients' calls
+    config_number: int  # the newest configuration that the node knows
+    known: tuple[tuple[str, str], ...]  # the name and client address of each registered node
     replicas: tuple[ReplicaStatus, ...]
 
     def replica(self, gid: int) -> ReplicaStatus | None:
-        """Its replica of a group, if it has one."""
+        """Return the node's replica of a group, if it has one."""
         return next((replica for replica in self.replicas if replica.gid == gid), None)
 
 
 class CreateGroup(NamedTuple):
-    """Give birth to a group here, with one voter, which is this node, and a uuid
-    that is drawn now."""
+    """Request to bootstrap a group with a new random UUID and this node as its only voter."""
 
     gid: int
-    boot: int  # of the process that is meant: the node refuses if it was started again since
+    boot: int  # the intended incarnation; the node rejects the request if it has restarted since
 
 
 class GroupCreated(NamedTuple):
-    """The uuid that the group has for ever."""
+    """Reply with the new group's permanent UUID."""
 
     uuid: bytes
 
 
 class CreateReplica(NamedTuple):
-    """Create a blank replica here, under the id that the group's log has given it."""
+    """Request to create an empty replica with the ID that the group's log has assigned to it."""
 
     gid: int
     uuid: bytes
@@ -173,24 +178,27 @@ class CreateReplica(NamedTuple):
 
 
 class ChangeMembers(NamedTuple):
-    """For a group's leader: take nodes into the group, as learners that become voters, and take
-    replicas out of it once they have. The leader refuses what would leave too few voters alive."""
+    """Request to a group's leader to change the membership.
+
+    The added nodes join as learners and are promoted to voters, after which the listed replicas are
+    removed. The leader rejects a change that would leave too few live voters.
+    """
 
     gid: int
     uuid: bytes
     add: tuple[tuple[str, str], ...]  # node, peer address
     remove: tuple[int, ...] = ()
-    learners: int = 0  # 1: `remove` are learners; refused if one of them votes by now
+    learners: int = 0  # 1 if `remove` lists learners; rejected if one has become a voter
 
 
 class MembersChanging(NamedTuple):
-    """The change has begun. The replica ids of the added nodes, in their order."""
+    """Reply that the change has started, with the replica IDs of the added nodes in order."""
 
     replicas: tuple[int, ...]
 
 
 class Transfer(NamedTuple):
-    """For a group's leader: hand the leadership to another voter."""
+    """Request to a group's leader to transfer leadership to another voter."""
 
     gid: int
     uuid: bytes
@@ -198,7 +206,7 @@ class Transfer(NamedTuple):
 
 
 class AskStanding(NamedTuple):
-    """Is this replica still a member of its group, by what you know to be committed?"""
+    """Query whether a replica is still a member, according to the receiver's committed state."""
 
     gid: int
     uuid: bytes
@@ -206,21 +214,21 @@ class AskStanding(NamedTuple):
 
 
 class MembershipStatus(NamedTuple):
-    """What is committed of a replica here: "member", "removed" (for ever), or "unknown"."""
+    """A replica's committed membership status: "member", "removed" (permanently) or "unknown"."""
 
     standing: str
 
 
 class Done(NamedTuple):
-    """It is done, and durable."""
+    """Reply that the request has been applied durably."""
 
 
 class Nothing(NamedTuple):
-    """A question without fields."""
+    """An empty message."""
 
 
 def encode(message: tuple[Any, ...]) -> bytes:
-    """One of the classes above, as bytes."""
+    """Encode an instance of one of the message classes."""
     packed: bytes = msgpack.packb((FORMAT, message), use_bin_type=True)
     return packed
 
@@ -262,16 +270,16 @@ def _decode(kind: type[T], data: bytes, *, is_reply: bool) -> T:
 
 
 Reader: TypeAlias = Callable[[Any], Any]
-"""Turns what msgpack read into a value of the right type, or raises `BadAdmin`."""
+"""A function that converts a decoded msgpack value to the right type, or raises `BadAdmin`."""
 
 
 @cache
 def _reader(kind: Any, place: str, is_reply: bool) -> Reader:
-    """The reader for an int, str, bytes, NamedTuple, or a tuple of those; its errors name `place`.
+    """Return the reader for an int, str, bytes, NamedTuple or tuple; its errors name `place`.
 
-    It is made once for each type and place. Every second a node that heals reads what every other
-    node says of all its groups; to look at the types and put the names together each time took
-    longer than all the rest.
+    Readers are cached by type and place. The self-healing node decodes every node's report on all
+    its groups once per second, and inspecting the types and building the names each time would cost
+    more than the rest of the decoding.
     """
     if kind is int:
         return partial(_integer, place)
@@ -338,11 +346,11 @@ def _reply_fields(
 
 
 Seen: TypeAlias = Mapping[str, NodeStatus | None]
-"""What each node said of itself; None: it did not answer."""
+"""The status of each node by name, or None for a node that did not respond."""
 
 
 def leader_of(gid: int, seen: Seen) -> tuple[str, ReplicaStatus] | None:
-    """The node that leads a group, and its replica; of several that think so, the latest term."""
+    """Return the node and replica that lead a group. If several claim to, the latest term wins."""
     leaders = [
         (node, replica)
         for node, status in seen.items()
@@ -359,10 +367,10 @@ Question = TypeVar("Question", bound=tuple[object, ...])
 def rpc_handler(
     kind: type[Question], answer: Callable[[Question], Awaitable[tuple[object, ...] | bytes]]
 ) -> Callable[[bytes], Awaitable[bytes]]:
-    """A handler for a transport. It refuses what is no question of this kind.
+    """Return a transport handler that decodes requests of type `kind` and rejects all others.
 
     Args:
-        answer: Returns a message, or bytes that go out as they are.
+        answer: Returns a message, or bytes that are sent unchanged.
     """
 
     async def handler(body: bytes) -> bytes:
@@ -380,20 +388,23 @@ LOAD: Final = "admin.load"
 
 
 class NodeLoad(NamedTuple):
-    """A node's numbers, as `admin.load` answers. All but `waiting` only grow while it lives."""
+    """A node's load counters, as returned by `admin.load`.
 
-    boot: int  # of the process; the numbers begin anew with each
+    All counters except `waiting` increase monotonically during the lifetime of the process.
+    """
+
+    boot: int  # identifies the process; the counters reset when it changes
     reads: int
     writes: int
     rejected: int
     read_buckets: tuple[int, ...]
     write_buckets: tuple[int, ...]
-    waiting: int  # operations of clients in flight on this node now
+    waiting: int  # client operations that are in flight on this node
     http_requests: int
-    http_errors: int  # answered with 500 or more
-    read_us: int = 0  # that all reads took together, in microseconds
+    http_errors: int  # responses with status 500 or above
+    read_us: int = 0  # total latency of all reads, in microseconds
     write_us: int = 0
-    sync_buckets: tuple[int, ...] = ()  # synced batches of the log database
+    sync_buckets: tuple[int, ...] = ()  # latency histogram of fsynced WAL batches
 
     @property
     def operations(self) -> int:
@@ -401,15 +412,15 @@ class NodeLoad(NamedTuple):
 
 
 STORAGE: Final = "admin.storage"
-"""Nodes of older versions do not know it: `NodeLoad` can have no further fields."""
+"""A separate RPC because `NodeLoad` cannot gain fields. Older nodes do not implement it."""
 
 
 class NodeStorage(NamedTuple):
-    """What a node keeps, and from where its state machines read it."""
+    """A node's disk usage, and where its state machines' reads are served from."""
 
-    memory_reads: int  # single rows, from where the latest writes gather
-    table_reads: int  # single rows, by LevelDB
-    data_bytes: int  # of the database's files, up to a minute ago
+    memory_reads: int  # single-row reads served from the in-memory buffer of recent writes
+    table_reads: int  # single-row reads served by LevelDB
+    data_bytes: int  # size of the database files; up to 1 minute old
     log_bytes: int
 
     @property
@@ -418,15 +429,16 @@ class NodeStorage(NamedTuple):
 
     @property
     def hit_percent(self) -> float | None:
-        """The share of the rows that were in memory; None if none was read."""
+        """The percentage of row reads served from memory, or None if there were no reads."""
         reads = self.memory_reads + self.table_reads
         return round(100 * self.memory_reads / reads, 1) if reads else None
 
 
 def percentile_ms(before: tuple[int, ...], now: tuple[int, ...], share: float) -> float | None:
-    """The bound below which `share` of what was added between two looks lies, in milliseconds.
+    """Return the `share` quantile, in milliseconds, of the samples added between two histograms.
 
-    None when nothing was added. What is past the last bound counts as the last bound.
+    The result is the upper bound of a bucket, or None if no samples were added. Samples above the
+    last bound count as the last bound.
     """
     added = [b - a for a, b in zip(before, now, strict=True)]
     total = sum(added)
@@ -442,30 +454,31 @@ def percentile_ms(before: tuple[int, ...], now: tuple[int, ...], share: float) -
 
 BEAT: Final = "admin.beat"
 BEAT_2: Final = "admin.beat2"
-"""The same, how busy the node is, and where. Nodes of older versions do not know it, and are asked
-for `BEAT`."""
+"""Like `BEAT`, plus the node's load and location. Older nodes lack it and are sent `BEAT`."""
 HEALTH: Final = "admin.health"
 # Wire format: clients search the controller leader's report for it (`HealthReport.coming`).
 IT_WILL: Final = " s it will "
-"""Stands in a sentence of `HealthReport.why` that tells a step beforehand."""
+"""The marker of a sentence in `HealthReport.why` that announces a future step."""
 # Wire format: clients search the controller leader's report for it (`HealthReport.at_risk`).
 STOPS_IF: Final = " stops if "
-"""Stands in a sentence of `HealthReport.why` that tells of a group which the loss of one place
-would stop, and need not."""
+"""The marker of a sentence in `HealthReport.why` about a group that is needlessly at risk.
+
+The loss of a single failure domain would stop such a group.
+"""
 SILENT: Final = "admin.silent"
-"""Tells a node who is silent: it may be the next that looks."""
+"""The RPC that reports unresponsive nodes to a node that may take over the monitoring."""
 
 
 class Follower(NamedTuple):
-    """A member of a group, as its leader sees it."""
+    """A member of a group, as seen by its leader."""
 
     node: str
     lag: int  # entries that it has not acknowledged
-    silent_ms: int  # since it answered last
+    silent_ms: int  # time since its last response
 
 
 class LedGroup(NamedTuple):
-    """A group, by the replica that leads it as far as it knows."""
+    """The state of a group, reported by the replica that believes it is the leader."""
 
     gid: int
     uuid: bytes
@@ -476,93 +489,95 @@ class LedGroup(NamedTuple):
     promote: tuple[int, ...]
     leaving: tuple[int, ...]
     next_id: int
-    settled: int  # 1: its membership is committed, and no leadership is being handed over
-    moving: int  # 1: shards come or go
+    settled: int  # 1 if the membership is committed and no leadership transfer is in progress
+    moving: int  # 1 if shards are migrating to or from the group
     followers: tuple[Follower, ...]
 
 
 class Beat(NamedTuple):
-    """A node's sign of life."""
+    """A node's reply to a liveness check."""
 
     node: str
-    boot: int  # drawn anew at each start of the process
-    running: int  # 0: it is stopping; 2: it has just started again, and shall not lead yet
-    roomy: int  # 0: its disk is below the watermark
-    quick: int  # 0: its disk held up a group lately
-    replicas: tuple[tuple[int, int], ...]  # (gid, replica id) of those it runs
+    boot: int  # random ID that changes whenever the process starts
+    running: int  # 0 if it is stopping; 2 if it has just restarted and should not lead yet
+    roomy: int  # 0 if its free disk space is below the watermark
+    quick: int  # 0 if its disk has recently stalled a group
+    replicas: tuple[tuple[int, int], ...]  # (gid, replica ID) of each running replica
     led: tuple[LedGroup, ...]
 
 
 class GroupWork(NamedTuple):
-    """What a node does for a group that it leads."""
+    """The load that a group puts on the node that leads it."""
 
     gid: int
-    busy: int  # its part of `Work.busy`, by the operations that it asked for
+    busy: int  # the group's share of `Work.busy`, in proportion to its operations
 
 
 class Work(NamedTuple):
-    """How busy a node is, in thousandths of the last seconds. What one loop can do is the limit of
-    a node, however many cores its machine has."""
+    """A node's utilization over the last few seconds, in thousandths.
 
-    busy: int  # its loop had something to do
-    waited: int  # part of that: it had to wait for a core
-    machine: str  # alike for all nodes of one machine, and for no others; "" if it cannot tell
+    A node's capacity is that of one event loop, however many cores its machine has.
+    """
+
+    busy: int  # time in which the event loop had work
+    waited: int  # the part of `busy` that was spent waiting for a CPU core
+    machine: str  # an ID shared by exactly the nodes on one machine; "" if unknown
     groups: tuple[GroupWork, ...]
 
 
 class FullBeat(NamedTuple):
-    """The answer to `BEAT_2`."""
+    """The reply to `BEAT_2`."""
 
     beat: Beat
     work: Work
-    new: int  # 1: it never held a replica
-    location: str  # from general to particular, parted by "/"; "" if nobody has said
-    filled: int  # thousandths of its disk
+    new: int  # 1 if the node has never held a replica
+    location: str  # failure domains from largest to smallest, separated by "/"; "" if not set
+    filled: int  # disk usage in thousandths
 
 
 class SilentNode(NamedTuple):
-    """Somebody who answers nobody."""
+    """A node that does not respond."""
 
     node: str
     silent_ms: int
 
 
 class SilentNodes(NamedTuple):
-    """The question of `SILENT`; the answer is `Nothing`."""
+    """The request of `SILENT`. The reply is `Nothing`."""
 
     nodes: tuple[SilentNode, ...]
 
 
 class NodeHealth(NamedTuple):
-    """A node as the controller's leader sees it."""
+    """A node's health, as seen by the controller's leader."""
 
     node: str
     health: str  # "alive", "suspect" or "dead"
-    silent_ms: int  # since it was first asked in vain; 0: it answers
+    silent_ms: int  # time since the first failed check; 0 if it responds
     roomy: int
     quick: int
-    leads: int  # groups
-    replicas: int  # memberships, by the groups' leaders
+    leads: int  # number of groups that it leads
+    replicas: int  # number of groups whose leaders list it as a member
 
 
 class HealthReport(NamedTuple):
-    """What the controller's leader sees and would do."""
+    """The cluster's health and the self-healing plan, as reported by the controller's leader."""
 
-    leads: int  # 0: this node does not lead the controller's group, and the rest means nothing
-    heal: int  # 0: switched off
+    leads: int  # 0 if this node is not the controller's leader; ignore the other fields then
+    heal: int  # 0 if self-healing is disabled
     grace_ms: int
-    watched_ms: int  # for how long it has been watching: silence is counted from then on
+    watched_ms: int  # how long this leader has been monitoring; earlier downtime is not counted
     nodes: tuple[NodeHealth, ...]
-    step: str  # what it does next, in words; "" for nothing
-    why: tuple[str, ...]  # what is not as it should be, and what is waited for
-    done: tuple[str, ...]  # the last steps that it took, the newest last
+    step: str  # a description of the next step; "" if there is none
+    why: tuple[str, ...]  # the current problems, and what the healer is waiting for
+    done: tuple[str, ...]  # the most recent steps, oldest first
 
     @property
     def coming(self) -> tuple[str, ...]:
-        """What it does next, and what it will do unless something changes."""
+        """The next step, and the steps that will follow unless the situation changes."""
         return (*filter(None, [self.step]), *(line for line in self.why if IT_WILL in line))
 
     @property
     def at_risk(self) -> tuple[str, ...]:
-        """The groups that the loss of one place would stop, and need not, a sentence each."""
+        """One sentence for each group that the loss of one failure domain would needlessly stop."""
         return tuple([line for line in self.why if STOPS_IF in line])

@@ -1,7 +1,7 @@
-"""What a node has found wrong that no other call tells: one sentence each, for `shardkv status`.
+"""The `admin.troubles` RPC, which returns a node's alarms for `shardkv status`.
 
-Method `admin.troubles`: an empty question, answered by `Alarms`. Older nodes refuse it, and
-whoever asks does without.
+Each alarm is one sentence about a problem that no other RPC reports. The request is empty and the
+reply is `Alarms`. Older nodes reject the RPC, and callers continue without it.
 """
 
 from typing import Final, NamedTuple
@@ -10,7 +10,9 @@ TROUBLES: Final = "admin.troubles"
 
 
 class Alarms(NamedTuple):
-    """Replicas that differ (`verify/scrubber.py`), and processes of the node's name
-    (`duplicate_nodes.py`)."""
+    """Alarms about divergent replicas and about other processes that use this node's name.
+
+    See `verify/scrubber.py` and `duplicate_nodes.py`.
+    """
 
     found: tuple[str, ...]

@@ -1,14 +1,15 @@
-"""The bodies of the `backup.*` calls, by which a backup reads the state of replicas.
+"""Messages of the `backup.*` RPCs, through which a backup reads the state of replicas.
 
-- `PauseTransactions` -> `LeaderState`. The leader of a group begins no transaction over several
-  groups for a while, and says how it stands.
-- `OpenSnapshot` -> `SnapshotOpened`. The node holds the replica's state as it is at that moment,
-  for a while. The answer gives the number of a stream that reads it.
-- `NextChunk` -> the bytes of a chunk, the same as a follower gets (`raft/disk/state_snapshots.py`).
-- `CloseSnapshot` -> `SnapshotClosed`. The node lets the state go.
-- `Nothing` -> `NodeSettings`. The node's settings that a restore carries over. Since 0.4.0.
+- `PauseTransactions` -> `LeaderState`. A group's leader temporarily stops starting cross-group
+  transactions, and reports its state.
+- `OpenSnapshot` -> `SnapshotOpened`. The node holds a snapshot of the replica's current state for a
+  limited time. The reply contains the ID of a stream that reads it.
+- `NextChunk` -> the bytes of a chunk, in the format that a follower receives
+  (`raft/disk/state_snapshots.py`).
+- `CloseSnapshot` -> `SnapshotClosed`. The node releases the snapshot.
+- `Nothing` -> `NodeSettings`. The node's settings that a restore carries over. Added in 0.4.0.
 
-All of them may be repeated: the store is not changed.
+All of these RPCs are safe to retry, because none of them modifies the store.
 """
 
 from typing import Final, NamedTuple
@@ -20,61 +21,65 @@ CLOSE: Final = "backup.close"
 SETTINGS: Final = "backup.settings"
 
 CHUNK_BYTES_MAX: Final = 128 * 1024
-"""The size of the rows in a chunk, which has at least one row. While a node reads a chunk, its
-clients wait for a millisecond or so."""
+"""Maximum total size of the rows in a chunk, although a chunk always has at least one row.
+
+Reading a chunk blocks the node's clients for about 1 ms.
+"""
 
 
 class PauseTransactions(NamedTuple):
-    """Begin no transaction over several groups for so long; 0: go on."""
+    """Request to start no cross-group transaction for `ms` milliseconds, or to resume if it is
+    0.
+    """
 
     gid: int
     ms: int
 
 
 class PendingParticipant(NamedTuple):
-    """A part of a transaction that is not finished yet."""
+    """A prepared participant of an unfinished transaction."""
 
     shard: int
-    home: int  # the shard that decides, or has decided
+    home: int  # the home shard (coordinator)
 
 
 class LeaderState(NamedTuple):
-    """How the group's leader stands, behind a read barrier.
+    """The state of a group's leader, read after a read barrier.
 
-    If it says the same twice, without a part that waits and without a shard on its way, the group
-    had no part of any transaction in between.
+    If two replies are identical and show neither a prepared participant nor a migrating shard, the
+    group held no prepared participant at any time between them.
     """
 
-    level: int  # below 3 there are no transactions over several groups
+    level: int  # feature level; cross-group transactions require 3
     term: int
     number: int  # the configuration that the group has applied
-    unsettled: int  # how many shards are on their way to it, or away
+    unsettled: int  # the number of incoming and outgoing shards
     parts_made: int
     waiting: tuple[PendingParticipant, ...]
 
 
 class OpenSnapshot(NamedTuple):
-    """Hold the state of this node's replica of a group, after everything acknowledged so far."""
+    """Request for a snapshot of this node's replica that includes every acknowledged write."""
 
     gid: int
-    uuid: bytes  # the group's; b"": whichever group has this gid here (used for the controller)
+    uuid: bytes  # the group's UUID, or b"" for any group with this gid (used for the controller)
 
 
 class MigratingShard(NamedTuple):
-    """A shard that is on its way to a group, or away from it."""
+    """A shard that is migrating to or from a group."""
 
     shard: int
     phase: str
-    other: int  # the group it comes from or goes to
+    other: int  # the source or destination group
 
 
 class SnapshotOpened(NamedTuple):
-    """The node holds a state; this says which one."""
+    """Reply that identifies the snapshot that the node now holds."""
 
     stream: int
     node: str
     uuid: bytes
-    index: int  # type: ignore[assignment]  # the last entry whose effects it holds
+    index: int  # type: ignore[assignment]  # the last entry included in the snapshot
     term: int  # that entry's term
     newest_term: int  # the highest term that the replica has seen
     number: int  # the configuration that the group has applied; for the controller, its newest
@@ -82,20 +87,20 @@ class SnapshotOpened(NamedTuple):
 
 
 class NextChunk(NamedTuple):
-    """Ask for a chunk by its number, from 0. It must be the one given last, or the next one."""
+    """Request for a chunk by its zero-based number, which must be the last one sent or the next."""
 
     stream: int
     number: int
 
 
 class CloseSnapshot(NamedTuple):
-    """The state is no longer needed."""
+    """Request to release a snapshot."""
 
     stream: int
 
 
 class SnapshotClosed(NamedTuple):
-    """The state is no longer held."""
+    """Reply that the snapshot has been released."""
 
 
 class NodeSettings(NamedTuple):

@@ -1,54 +1,60 @@
-"""What a client has seen, so that a replica that is behind does not show it less.
+"""Causal tokens, which keep a lagging replica from showing a client less than it has seen.
 
-A `ReadSession` gathers a *mark* for each shard that it wrote to or read from: the shard's *epoch*
-and an index. A replica may serve a read of that session only if its state of the shard is at the
-mark or beyond it. Within one session, key by key, this means:
+A `ReadSession` records a *mark* for each shard that it has read or written. A mark consists of the
+shard's *epoch* and a log index. A replica may serve a read for the session only if its state of the
+shard is at or beyond the mark. For each key, this gives the session these guarantees:
 
-- A read shows the session's own writes (read-your-writes), and never less than a read before it
-  (monotonic reads).
-- A write takes its place after everything that the session had read or written
-  (writes-follow-reads, monotonic writes). It goes through the log of the shard's owner, where all
-  that was shown is committed already.
+- A read reflects the session's own writes (read-your-writes), and never returns an older state than
+  an earlier read did (monotonic reads).
+- A write is ordered after everything that the session has read or written (writes-follow-reads and
+  monotonic writes). It goes through the log of the shard's owner, in which everything that the
+  session has seen is already committed.
 
-The epoch of a shard tells which log its state is of. It is 2n + 1, where n is the number of the
-configuration under which its owner took it over (`ShardRecord.taken`). In a group that was
-recovered it is 2m, where configuration m names that group (`StoreMachine.epoch`). A later owner
-that took the shard over under m or later serves it under 2m + 1 at least. Another one may have
-taken it over under an earlier configuration, to which the recovered group had yet to come: it
-serves nothing before it has come to m itself, and then under 2m, under which the recovered group
-never served the shard.
+**Epochs.** A shard's epoch identifies the log that its state comes from. It is 2n + 1, where n is
+the configuration in which the owner took over the shard (`ShardRecord.taken`). In a recovered group
+it is 2m, where m is the configuration that names the group (`StoreMachine.epoch`). A later owner
+that took over the shard in m or later serves it under an epoch of at least 2m + 1. A later owner
+may instead have taken it over in an earlier configuration, which the recovered group had not yet
+reached. That owner serves nothing until it has reached m itself, and then uses epoch 2m, under
+which the recovered group never served the shard.
 
-The index of a mark is what the answering replica had applied. A replica at (e', i') covers a mark
-(e, i)
+**Comparing marks.** The index of a mark is the applied index of the responding replica. Whether a
+replica at (e', i') covers a mark (e, i) depends on the epochs:
 
-- if e' = e and i' >= i: both are states of one log, the second not before the first;
-- if e' > e, whatever the indexes: the shard has moved, or was parked and came back. Owners follow
-  the configurations one by one (S2). Each takes over the frozen state of the one before (S3), and
-  the freeze stands in the log behind everything that was done there under e. So the state at the
-  install has everything of e. (Or the group was recovered, and what it lost is lost for sessions
-  too.)
-- never if e' < e: that replica has not heard yet that its shard was moved away and came back.
+- If e' = e, it covers the mark when i' >= i. Both are states of the same log, and the replica's is
+  not the earlier one.
+- If e' > e, it covers the mark regardless of the indexes. The shard has migrated, or was parked and
+  reassigned. Ownership follows the configurations in order (S2), each owner installs the frozen
+  state of its predecessor (S3), and the freeze comes after every write of epoch e in the
+  predecessor's log. The installed state therefore includes all of epoch e. The other possibility is
+  that the group was recovered, in which case the writes that it lost are lost to sessions too.
+- If e' < e, it never covers the mark. The replica has not yet learned that its shard migrated away
+  and back.
 
-So a token survives the shard's moves, and epochs are compared as whole numbers. Marks are of
-shards: a session promises nothing about the order of writes to two shards. The text of a token says
-which cluster it is of and carries a digest, so that a token that was cut, edited or mixed up is
-refused rather than believed. It is no secret, and proves nothing about who shows it.
+A token therefore remains valid across shard migrations, and epochs are compared as integers. Marks
+are per shard, so a session guarantees nothing about the order of writes to different shards.
+
+The text form of a token includes the cluster ID and a digest, so a token that was truncated, edited
+or taken from another cluster is rejected. A token is not a secret and does not authenticate its
+holder.
 """
 
 from typing import Final, NamedTuple
 
 
 class Mark(NamedTuple):
-    """A state of a shard, by epoch and index. Marks of one shard are in the order of its states."""
+    """A state of a shard, identified by epoch and index. Marks sort in the order of the states."""
 
     epoch: int
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody calls
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is unused
 
     def is_covered_by(self, epoch: int, applied: int) -> bool:
-        """Whether a replica that holds the shard under `epoch`, with everything up to `applied`,
-        shows this state or a later one; see the module's text."""
+        """Return whether a replica at `epoch` and `applied` has this state or a later one.
+
+        The module docstring explains the rule.
+        """
         return epoch > self.epoch or (epoch == self.epoch and applied >= self.index)
 
 
 NOTHING: Final = Mark(0, 0)
-"""Covered by every replica."""
+"""The mark that every replica covers."""

@@ -1,27 +1,28 @@
-"""News of keys: what a watch asks the leader of a group, and what it answers.
+"""Messages of the change feed, through which a watch polls a group's leader for change events.
 
 =========  ============================================================================
-question   [format, gid, config number, wait_ms, prefix, whole, [place, ...]]
-place      [shards, epoch, index] | [shards]
-answer     [format, status, config number, leader, applied, [part, ...], [row, ...]]
+request    [format, gid, config number, wait_ms, prefix, whole, [position, ...]]
+position   [shards, epoch, index] | [shards]
+response   [format, status, config number, leader, applied, [part, ...], [row, ...]]
 part       [shards, 200, epoch] | [shards, 109] | [shards, code, fact, ...]
 row        [key, version, value or nil]
-shards     bytes: shard s is one of them if bit s % 8 of byte s // 8 is set
+shards     a bitmap: shard s is included if bit s % 8 of byte s // 8 is set
 =========  ============================================================================
 
-The answer has each key that begins with `prefix` (or, with `whole`, is that very key) and changed
-behind its shard's place, *as the key is now*. It comes when there is something to tell, or after
-`wait_ms`. With 0 it comes at once, and holds everything that was acknowledged before the question.
-Who goes on asks behind `applied`, under the epoch of the part (`causal_tokens.py` says what an
-epoch is).
+The response contains the *current state* of each key that starts with `prefix` (or equals it, if
+`whole` is set) and has changed after its shard's position. The leader responds as soon as there is
+something to report, or after `wait_ms`. If `wait_ms` is 0, it responds immediately and includes
+every write that was acknowledged before the request. To continue, the client sends `applied` and
+the part's epoch as its next position. `causal_tokens.py` defines epochs.
 
-A place without an epoch means *from now on*: the answer comes at once, and says where that is.
-`109`, FORGOTTEN, says that the leader does not remember what changed behind the place: the keys
-must be listed again. Version 0 means that the key is absent. A value that has no room in the answer
-is left out (a version, and nil) and is to be read.
+A position without an epoch means *from now on*: the leader responds immediately with the current
+position. Code 109 (FORGOTTEN) means that the leader no longer has the changes after the position,
+so the client must list the keys again. Version 0 means that the key does not exist. A value that
+does not fit in the response is omitted, leaving a version and nil, and the client must read it
+separately.
 
-Most watches follow all shards of a group, and have the same place in all of them. So shards travel
-as a set: otherwise they would make up most of the message, and of the work that it is.
+Most watches follow all shards of a group and have the same position in each. Shards are therefore
+sent as a set; listing them individually would dominate the size and cost of the message.
 """
 
 from functools import lru_cache
@@ -38,46 +39,46 @@ from shardkv.protocol.reads import Refusal, refusal_of
 from shardkv.types import Answer
 
 CHANGE_FEED: Final = "news"
-"""The method."""
+"""The RPC method name."""
 WAIT_MS_MAX: Final = 20_000
 KEYS_MAX: Final = 10_000
-"""How many changed keys a leader remembers, and so the most that one answer holds."""
+"""Number of changed keys that a leader remembers, and therefore the maximum in one response."""
 ROWS: Final = 1_000
-"""With so many rows an answer ends at the next entry, and may lack later changes."""
+"""Number of rows after which a response stops at the next log entry, omitting later changes."""
 _FOLLOWED: Final = 200
 _FORGOTTEN: Final = 109
 
 
 Shards: TypeAlias = tuple[ShardId, ...]
-"""In ascending order."""
+"""Shard IDs in ascending order."""
 
 
 class WatchPosition(NamedTuple):
-    """Where a watch stands in some shards; None: it begins now."""
+    """A watch's position in a set of shards. A `mark` of None means from now on."""
 
     shards: Shards
     mark: Mark | None
 
 
 class CaughtUp(NamedTuple):
-    """The answer has all that changed in these shards behind their places, up to `applied`."""
+    """The response has all changes to these shards after their positions, up to `applied`."""
 
     epoch: int
 
 
 class HistoryLost(NamedTuple):
-    """Nobody remembers what changed in these shards."""
+    """The leader no longer has the change history of these shards."""
 
 
 class ShardChanges(NamedTuple):
-    """What is said of some shards."""
+    """The result for a set of shards."""
 
     shards: Shards
     said: CaughtUp | HistoryLost | Answer
 
 
 class NewsQuestion(NamedTuple):
-    """A question of one watch, to the leader of one group."""
+    """A request from one watch to the leader of one group."""
 
     gid: GroupId
     config_number: int
@@ -88,8 +89,10 @@ class NewsQuestion(NamedTuple):
 
 
 class ChangeFeedReply(NamedTuple):
-    """The parts name each shard that was asked about once. `leader` is its address for clients, ""
-    if that is not known."""
+    """A change feed response, whose parts list each requested shard once.
+
+    `leader` is the leader's client address, or "" if it is unknown.
+    """
 
     status: Status
     config_number: int = 0

@@ -1,15 +1,16 @@
-"""The bytes of commands, as logs and frames have them.
+"""Encoding of commands in Raft logs and RPC frames.
 
 A command is a msgpack array `[format, kind, field, ...]`. The type and range of every field are
-checked when it is read: by the server that lets the command in, and again by each replica that
-applies it. Here is format 1. `transaction_codec.py` has format 2, and `two_phase_codec.py` and
-`ttl_codec.py` formats 3 and 4, and `hinted_codec.py` format 5; a group takes a format only
-once all nodes know it. Bytes of a newer one raise `StopReplica`, and so does a newer kind: a
-replica that guessed what they mean, or passed them over, would differ from the others. Keys and
-rows in a command are bytes, and are kept exactly.
+checked on decoding, first by the server that admits the command and again by each replica that
+applies it. Keys and rows in a command are bytes, and are preserved exactly.
 
-Answers are encoded too (`types.Answer`), because sessions and request names record them;
-`decode_answer` reads them back.
+This module implements format 1. Format 2 is in `transaction_codec.py`, formats 3 and 4 are in
+`two_phase_codec.py` and `ttl_codec.py`, and format 5 is in `hinted_codec.py`. A group accepts a
+format only after all nodes support it. A command of a newer format or kind raises `StopReplica`,
+because a replica that guessed its meaning or skipped it would diverge from the others.
+
+Results (`types.Answer`) are also encoded, because sessions and idempotency records store them.
+`decode_answer` decodes them.
 """
 
 from collections.abc import Callable
@@ -86,18 +87,16 @@ from shardkv.types import Answer, Code, SessionId, Version
 
 FORMAT: Final = 1
 NEWEST_FORMAT: Final = hinted_codec.FORMAT
-"""The newest format of commands that this version reads: a group's level at most."""
-_ROW_KEY_BYTES_MAX: Final = KEY_BYTES_MAX + 16  # a row's key under its shard: a kind, and a key
-_ROW_BYTES_MAX: Final = (
-    VALUE_BYTES_MAX + 64
-)  # a row: a value and what `statemachine/rows.py` puts before it
+"""The newest command format that this version can read, and so its highest feature level."""
+_ROW_KEY_BYTES_MAX: Final = KEY_BYTES_MAX + 16  # a row key within a shard: a kind and a key
+_ROW_BYTES_MAX: Final = VALUE_BYTES_MAX + 64  # a value and its header (`statemachine/rows.py`)
 
 _pack: Final[Callable[[Any], bytes]] = msgpack.Packer(use_bin_type=True).pack
 
 
-_BATCH: Final = 4  # after the kinds of an `Op`
-_CHUNK: Final = 24  # 21 and 22 were steps of an older kind of copy, which froze its shard first
-_configuration: Final = raw("config", 1 << 20)  # thousands of members
+_BATCH: Final = 4  # follows the kinds in `Op`
+_CHUNK: Final = 24  # 21 and 22 belonged to an older migration protocol that froze the shard first
+_configuration: Final = raw("config", 1 << 20)  # enough for thousands of members
 
 _PLAIN: Final[tuple[Plain, ...]] = (
     plain(OpenSession, FORMAT, 10, shard_id),
@@ -124,11 +123,11 @@ _FIELDS: Final[dict[type, Callable[[Any], tuple[Any, ...]]]] = {
     **two_phase_codec.FIELDS,
     **ttl_codec.FIELDS,
 }
-"""What is packed for a command whose format depends on what it says."""
+"""Functions that return the fields to pack, for commands whose format depends on the content."""
 
 
 def encode(command: Command) -> bytes:
-    """The command's bytes. Its limits are the caller's to check (`check_key` and the others)."""
+    """Encode a command. The caller must check its limits (`check_key` and related functions)."""
     if type(command) is Mutation:
         return encode_mutation(*command)
     if type(command) is Batch:
@@ -155,19 +154,19 @@ def encode_mutation(
     if_version: Version | None,
     once: IdempotencyKey | None,
 ) -> bytes:
-    """As `encode`, of a `Mutation` with these fields."""
+    """Encode a `Mutation` with these fields, as `encode` does."""
     if once is None:
         return _pack((FORMAT, op, shard, session, seq, floor, key, value, if_version))
     return _pack((FORMAT, op, shard, session, seq, floor, key, value, if_version, once))
 
 
 def decode(data: bytes) -> Command:
-    """The command that `data` holds, every field checked.
+    """Decode a command and validate every field.
 
     Raises:
-        BadCommand: Not a command, or a field of the wrong type or out of range.
-        InvalidArgument: A client's limit is broken (`KeyTooLong` and the others).
-        StopReplica: A newer format or kind than this version knows.
+        BadCommand: The data is not a command, or a field has the wrong type or is out of range.
+        InvalidArgument: The command exceeds a client limit (for example, `KeyTooLong`).
+        StopReplica: The format or kind is newer than this version supports.
     """
     try:
         fields = msgpack.unpackb(data, strict_map_key=True)
@@ -195,8 +194,8 @@ def decode(data: bytes) -> Command:
     decoder = _DECODERS.get(kind) if type(kind) is int else None
     if decoder is None:
         if type(kind) is int and kind > _NEWEST_KIND:
-            # No leader lets a kind in that it does not know. So where one stands in a log, the
-            # leader was of a newer version, and others have carried the command out.
+            # A leader never admits a kind that it does not know. If one is in the log, the leader
+            # ran a newer version, and other replicas have applied the command.
             raise StopReplica(
                 f"command has kind {kind}, but this version supports kinds up to {_NEWEST_KIND}"
             )
@@ -216,7 +215,7 @@ def _mutation(fields: list[Any]) -> Mutation:
             raise BadCommand(f"a write must have 9 or 10 fields, got {len(fields)}")
         once = request_name(fields.pop())
     _, op, shard, session, seq, floor, key, value, if_version = fields
-    # One expression for the good case, which is the hot path; the bad one is told apart below.
+    # The hot path validates everything in one expression. The code below finds the specific error.
     if (
         type(shard) is type(session) is type(seq) is type(floor) is int
         and type(key) is type(value) is bytes
@@ -229,7 +228,7 @@ def _mutation(fields: list[Any]) -> Mutation:
         and (if_version is None or (type(if_version) is int and 0 <= if_version <= INTEGER_MAX))
         and (op != _DELETE or not value)
     ):
-        # As a NamedTuple makes itself, but for one call less: all is checked above.
+        # Bypass the NamedTuple constructor to save a call. All fields were validated above.
         return _new(Mutation, (_OPS[op], shard, session, seq, floor, key, value, if_version, once))
     key_of(key)
     octets("value", value)
@@ -280,9 +279,9 @@ def _batch_write(row: Any) -> BatchWrite:
 def _chunk(fields: list[Any]) -> Chunk:
     """Decode and validate a chunk.
 
-    Invariant: a malformed chunk never reaches the state, and all replicas decide alike. Every
-    `Chunk` that a state machine applies was returned by this function for exactly the bytes in the
-    log. Replicas of all versions must therefore accept the same set of chunks.
+    Invariant: a malformed chunk never reaches the state, and all replicas make the same decision.
+    Every `Chunk` that a state machine applies was returned by this function for exactly the bytes
+    in the log. Replicas of all versions must therefore accept the same set of chunks.
     """
     shard, number, copied, cursor, next_cursor, pairs = take(fields, "Chunk", 6)
     counter, _ = change_at(cursor), change_at(next_cursor)
@@ -344,7 +343,7 @@ def _column_bytes(what: str, column: list[Any], length_max: int) -> int:
 
 
 def change_at(value: Any) -> int | None:
-    """Where a cursor stands among the change rows; None: among the rows."""
+    """Return a cursor's position in the change rows, or None if it is still in the data rows."""
     try:
         return counter_at(octets("cursor", value, _ROW_KEY_BYTES_MAX))
     except ValueError as error:
@@ -370,16 +369,16 @@ _NEWER_DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = 
     **two_phase_codec.DECODERS,
     **ttl_codec.DECODERS,
 }
-"""By format and kind."""
+"""Decoders by format and kind."""
 
 
-# Answers back from bytes
+# Decoding results
 
 _CODES: Final = {int(code): code for code in Code}
 
 
 def decode_answer(data: bytes) -> Answer:
-    """The answer that `data` holds; BadCommand if it is none."""
+    """Decode a result. Raise `BadCommand` if the data is not one."""
     try:
         fields = msgpack.unpackb(data, strict_map_key=True)
     except (ValueError, msgpack.UnpackException) as error:

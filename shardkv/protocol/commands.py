@@ -1,7 +1,7 @@
-"""What a group's log says: commands of clients, of configurations and of copies.
+"""The commands in a group's Raft log: client writes, configuration changes and migration steps.
 
-`command_codec.py` turns them into bytes and back. Here is what they mean, and what limits clients
-have to keep, which are checked at both ends.
+This module defines what the commands mean, and the limits that both clients and servers check.
+`command_codec.py` encodes and decodes them.
 """
 
 from collections.abc import Sequence
@@ -37,16 +37,16 @@ from shardkv.limits import (
 )
 from shardkv.types import CopyId, SessionId, Version
 
-# Cursors say how far a copy of a shard has come: a row's key, or after all rows the number of a
-# change.
+# A cursor is the position of a shard transfer. It is a row key or, after all rows are copied, the
+# number of a change row.
 
 COPY_END: Final = b"\xff"
-"""Above every key under a copy's prefix."""
+"""A key that sorts after every row key within a shard."""
 COUNTER: Final = Struct(">Q")
 
 
 def changes_cursor(counter: int) -> bytes:
-    """The cursor of a copy whose rows are done, at a change row."""
+    """Return the cursor of a transfer that has copied all rows and is at change row `counter`."""
     return COPY_END + COUNTER.pack(counter)
 
 
@@ -54,10 +54,10 @@ ROWS_DONE: Final = changes_cursor(0)
 
 
 def counter_at(cursor: bytes) -> int | None:
-    """Which change row a cursor stands at; None: it is still among the rows.
+    """Return the change row that a cursor points to, or None if it is still in the data rows.
 
     Raises:
-        ValueError: It is no cursor.
+        ValueError: The cursor is malformed.
     """
     if not cursor.startswith(COPY_END):
         return None
@@ -69,39 +69,42 @@ def counter_at(cursor: bytes) -> int | None:
 
 TOKEN_BYTES: Final = 16
 NAME_BYTES_MAX: Final = 255
-"""The length of a request's name as the client gives it."""
+"""Maximum length of an idempotency key as supplied by the client."""
 PASS_MS_MAX: Final = 900 * 1000
-"""One `PassTime` adds at most so much to a shard's age, however long its leader slept."""
+"""Maximum time that one `PassTime` adds to a shard's age, however long its leader was paused."""
 
 
 class IdempotencyKey(NamedTuple):
-    """The name of a request, as a digest of what the client gave."""
+    """An idempotency key, stored as a digest of the value that the client supplied."""
 
-    token: bytes  # TOKEN_BYTES
+    token: bytes  # TOKEN_BYTES long
 
     @classmethod
     def named(cls, name: bytes) -> "IdempotencyKey":
-        """From the name as the client gave it, whatever bytes it is."""
+        """Create an idempotency key from the arbitrary bytes that the client supplied."""
         return cls(blake2b(name, digest_size=TOKEN_BYTES).digest())
 
     def for_key(self, key: bytes) -> "IdempotencyKey":
-        """The name for a request to this key. The same name with another key is another request,
-        and a shard that holds both keys must not take one for the other."""
+        """Return this idempotency key scoped to `key`.
+
+        The same idempotency key with a different key identifies a different request, and a shard
+        that holds both keys must not confuse the two.
+        """
         return IdempotencyKey(blake2b(key, digest_size=TOKEN_BYTES, key=self.token).digest())
 
 
-_no_digest: Final = blake2b(digest_size=8).copy  # cheaper than one made from its parameters
-_DIGEST_HEAD: Final = Struct(">BqI")  # op, if_version or -1, bytes of the key
+_no_digest: Final = blake2b(digest_size=8).copy  # copying is cheaper than constructing a hash
+_DIGEST_HEAD: Final = Struct(">BqI")  # op, if_version or -1, key length
 
 
 KEEP_MS: Final = 0
-"""The ttl of a write that leaves its key's end as it is."""
+"""The TTL value that tells a write to keep the key's current expiration time."""
 WHOLE_SECOND_MS: Final = 1000
-"""A shorter ttl is of format 4, and so is `KEEP_MS`."""
+"""TTLs below this value, including `KEEP_MS`, require format 4."""
 
 
 class Op(IntEnum):
-    """What a client does to a key. The numbers are stored."""
+    """The operation of a write. The numeric values are stored on disk."""
 
     PUT = 1
     APPEND = 2
@@ -109,12 +112,13 @@ class Op(IntEnum):
 
 
 class Mutation(NamedTuple):
-    """One client's write to one key.
+    """A client's write to one key.
 
-    `shard` is the key's: the server that lets the command in has checked it against the routing,
-    which replicas need not know. `seq` counts from 1 in its session. The client waits for no answer
-    to a sequence below `floor` (RIFL's *firstIncomplete*). With `if_version` None the write is done
-    whatever version the key has. A delete's `value` is empty.
+    `shard` is the key's shard. The server that admits the command checks it against the routing, so
+    replicas do not need to know the routing. `seq` is the sequence number within the session,
+    starting at 1. The client no longer waits for any sequence number below `floor` (RIFL's
+    *firstIncomplete*). If `if_version` is None, the write is unconditional. For a delete, `value`
+    is empty.
     """
 
     op: Op
@@ -126,14 +130,14 @@ class Mutation(NamedTuple):
     value: bytes = b""
     if_version: Version | None = None
     once: IdempotencyKey | None = None
-    """The name that a client behind a clerk gave the request (`statemachine/idempotency.py`)."""
+    """The idempotency key that the application supplied, if any (`statemachine/idempotency.py`)."""
 
     @property
     def digest(self) -> bytes:
-        """What tells this command from another under the same sequence number: 8 bytes.
+        """An 8-byte digest that distinguishes commands sent with the same sequence number.
 
-        Session, sequence and floor are not in it, since a repetition may bring a newer floor and is
-        the same command; nor is the name of the request.
+        It excludes the session, sequence number and floor, because a retry of the same command may
+        carry a newer floor. It also excludes the idempotency key.
         """
         op, _, _, _, _, key, value, if_version, _ = self
         head = _DIGEST_HEAD.pack(op, -1 if if_version is None else if_version, len(key))
@@ -162,22 +166,22 @@ class Base(NamedTuple):
 
 
 class Stamp(NamedTuple):
-    """Orders one client's writes to one key, whichever nodes they pass through."""
+    """A stamp that orders one client's writes to one key, whichever nodes they pass through."""
 
     writer: int
     """A random ID; 0 if the client is unknown."""
     counter: int
 
     def follows(self, other: "Stamp") -> bool:
-        """Whether both are from the same known writer, and this one is later."""
+        """Return whether both stamps are from the same known writer, and this one is later."""
         return self.writer != 0 and self.writer == other.writer and self.counter > other.counter
 
     def is_covered_by(self, other: "Stamp") -> bool:
-        """Whether `other` is this very write, or a later one of the same known writer."""
+        """Return whether `other` is the same write, or a later one by the same known writer."""
         return self.writer != 0 and self.writer == other.writer and self.counter <= other.counter
 
     def forked(self) -> "Stamp":
-        """Return this stamp under a new writer ID, which a client and a node derive alike."""
+        """Return this stamp with a new writer ID, which clients and nodes derive identically."""
         digest = blake2b(b"%d %d" % (self.writer, self.counter), digest_size=7).digest()
         return Stamp(int.from_bytes(digest, "big") + 1, self.counter)
 
@@ -190,12 +194,12 @@ NO_STAMP: Final = Stamp(0, 0)
 class HintedWrite(NamedTuple):
     """A put or delete with `consistency="one"`, as a node sends it to the key's group.
 
-    It is applied if the key is still in state `base`, or if its last change was an earlier write of
+    It is applied if the key is still in state `base`, or if its last change was an earlier write by
     the same writer. A `base` of None matches any state. A `value` of None deletes the key. The
     other fields are those of a `Mutation`.
 
-    The answer is OK or VERSION_MISMATCH with the key's resulting `Base` as its two facts, or
-    SUPERSEDED if the writer's own later write has been applied already.
+    The result is OK or VERSION_MISMATCH, with the key's resulting `Base` as its two facts. It is
+    SUPERSEDED if a later write by the same writer has already been applied.
     """
 
     shard: ShardId
@@ -213,7 +217,7 @@ class HintedWrite(NamedTuple):
 
     @property
     def digest(self) -> bytes:
-        """Identify the command to its session, as `Mutation.digest` does."""
+        """A digest that identifies the command within its session, like `Mutation.digest`."""
         version, horizon = (-1, -1) if self.base is None else self.base
         fields = (self.op, version, horizon, self.stamp.writer, self.stamp.counter, len(self.key))
         whole = blake2b(b"hinted %d %d %d %d %d %d " % fields, digest_size=8)
@@ -233,24 +237,25 @@ class TrackKeys(NamedTuple):
 
 
 class BatchWrite(NamedTuple):
-    """One operation of a batch; fields as a `Mutation`'s."""
+    """One operation of a batch. The fields have the same meaning as in `Mutation`."""
 
     op: Op
     key: bytes
     value: bytes = b""
     if_version: Version | None = None
     ttl_ms: int | None = None
-    """How long the key then lives; None: it stays; `KEEP_MS`: it ends when it would have. Only
-    transactions have it, from format 3 on."""
+    """The key's new TTL: None for no expiration, or `KEEP_MS` to keep the current expiration time.
+
+    Only transactions of format 3 or later can carry a TTL.
+    """
 
 
 class Batch(NamedTuple):
-    """One client's writes to keys of one shard: all of them are done, or none
-    (`statemachine/batches.py`).
+    """A client's atomic writes to keys in one shard (`statemachine/batches.py`).
 
-    They count as one command, with one sequence and one answer. They are done in their order, so
-    each sees what those before it wrote. `check_batch` has their limits. The other fields are as a
-    `Mutation`'s.
+    A batch is one command, with one sequence number and one result. Its writes are applied in
+    order, so each sees the effects of the earlier ones. `check_batch` enforces the limits. The
+    other fields have the same meaning as in `Mutation`.
     """
 
     shard: ShardId
@@ -262,8 +267,11 @@ class Batch(NamedTuple):
 
     @property
     def digest(self) -> bytes:
-        """As a `Mutation`'s, and never taken for one: what is hashed there begins with the number
-        of an operation, here with a `b`."""
+        """A digest like `Mutation.digest`.
+
+        The two cannot be confused, because a mutation's hash input starts with an operation number
+        and a batch's starts with `b`.
+        """
         whole = blake2b(b"batch", digest_size=8)
         for op, key, value, if_version, _ in self.writes:
             guard = -1 if if_version is None else if_version
@@ -274,15 +282,15 @@ class Batch(NamedTuple):
 
 
 class CheckKind(IntEnum):
-    """What a check of a transaction asks. The numbers are stored."""
+    """The kind of condition that a transaction checks. The numeric values are stored on disk."""
 
-    VERSION = 1  # the key has this version; 0: it is absent; None: it is there, at any version
+    VERSION = 1  # the key has this version; 0 means absent, and None means any existing version
     VALUE = 2  # the key has this value
-    AT_LEAST = 3  # the value is a number and not below this one; an absent key counts as 0
+    AT_LEAST = 3  # the value is a number and at least this; an absent key counts as 0
 
 
 class Check(NamedTuple):
-    """What must be true of a key for a transaction to be done."""
+    """A condition on a key that must hold for a transaction to commit."""
 
     kind: CheckKind
     key: bytes
@@ -290,17 +298,17 @@ class Check(NamedTuple):
 
 
 class Addition(NamedTuple):
-    """Add to the number that is the key's value, as text. (It is no `Op`: batches know none.)"""
+    """An increment of a number stored as text. It is not an `Op`, because batches lack it."""
 
     key: bytes
     number: int
     if_version: Version | None = None
     ttl_ms: int | None = None
-    """As a `BatchWrite`'s."""
+    """See `BatchWrite.ttl_ms`."""
 
 
 class Part(NamedTuple):
-    """What a transaction checks and writes in one shard; the writes in their order."""
+    """A transaction's checks and ordered writes in one shard."""
 
     shard: ShardId
     checks: tuple[Check, ...]
@@ -308,8 +316,9 @@ class Part(NamedTuple):
 
 
 class TransactionId(NamedTuple):
-    """By what everybody knows a transaction: the number under which its client sends the `Commit`.
-    It is given once."""
+    """The unique ID of a transaction: the home shard, session and sequence number of its
+    `Commit`.
+    """
 
     home: ShardId
     session: SessionId
@@ -317,14 +326,18 @@ class TransactionId(NamedTuple):
 
     @property
     def digest(self) -> bytes:
-        """By what the home's session knows `Commit` and `Settle`: whoever has to ask what became of
-        a transaction asks under the same number, and needs to know no more."""
+        """The digest under which the home shard's session records both `Commit` and `Settle`.
+
+        The ID alone is therefore enough to query the outcome of a transaction.
+        """
         return blake2b(b"commit %d %d %d" % self, digest_size=8).digest()
 
 
 class PreparedId(NamedTuple):
-    """By what a shard's session knows the `Prepare` of a transaction: the shard has one part of it,
-    so the transaction's id says enough."""
+    """The identity of a transaction's `Prepare` within a participant shard's session.
+
+    A shard has only one part of each transaction, so the transaction ID is sufficient.
+    """
 
     id: TransactionId
 
@@ -334,12 +347,13 @@ class PreparedId(NamedTuple):
 
 
 class Commit(NamedTuple):
-    """A transaction of one client: all of it is done, or nothing (`statemachine/transactions.py`).
+    """The command that atomically commits a client's transaction (`statemachine/transactions.py`).
 
-    `shard` is its *home*: there the client has its session, and the answer is remembered. What is
-    checked and written in this very entry stands in `parts`, one a shard, the home's first; one
-    group serves them all. `others` are the shards where a `Prepare` has put a part of it before,
-    ascending. `once` is only for a single shard.
+    `shard` is the home shard (coordinator), which holds the client's session and records the
+    result. `parts` contains the checks and writes that this log entry itself applies, one part per
+    shard with the home shard first. All of those shards belong to one group. `others` lists, in
+    ascending order, the participant shards that have already received a `Prepare`. `once` is
+    allowed only for a single-shard transaction.
     """
 
     shard: ShardId
@@ -356,12 +370,12 @@ class Commit(NamedTuple):
 
     @property
     def digest(self) -> bytes:
-        """By its number alone, not by what it does."""
+        """A digest of the transaction's ID, independent of its content."""
         return self.id.digest
 
     @property
     def content(self) -> bytes:
-        """What the transaction does, in 8 bytes: the request's name stands for this."""
+        """An 8-byte digest of the checks and writes, to which an idempotency key is bound."""
         whole = blake2b(b"transaction", digest_size=8)
         for part in self.parts:
             for check in part.checks:
@@ -381,11 +395,12 @@ class Commit(NamedTuple):
 
 
 class Prepare(NamedTuple):
-    """Check and lock the keys of one shard for a transaction that another shard will decide, and
-    keep what it writes (`statemachine/two_phase_commit.py`).
+    """The first phase of two-phase commit in one shard (`statemachine/two_phase_commit.py`).
 
-    The number is one of the client's session in this shard. `home_floor` is the floor of its
-    session in the home, for whoever has to settle the transaction.
+    The participant runs the checks, locks the keys and stores the writes until the home shard
+    decides the outcome. `session` and `seq` refer to the client's session in the participant shard.
+    `home_floor` is the floor of the client's session in the home shard, which is needed to resolve
+    the transaction.
     """
 
     shard: ShardId
@@ -403,8 +418,10 @@ class Prepare(NamedTuple):
 
 
 class Finish(NamedTuple):
-    """The transaction was done, or was not, as its home has said: write the shard's part of it, or
-    drop it. It may come again and again."""
+    """The second phase of two-phase commit: apply or discard a participant's prepared writes.
+
+    `done` is the home shard's decision. The command is idempotent.
+    """
 
     shard: ShardId
     id: TransactionId
@@ -412,8 +429,11 @@ class Finish(NamedTuple):
 
 
 class Settle(NamedTuple):
-    """Ask a transaction's home what became of it. If nothing did, nothing ever will: the answer is
-    recorded under the number of its `Commit`."""
+    """Ask a transaction's home shard for the outcome, aborting the transaction if it has none.
+
+    The result is recorded under the sequence number of the `Commit`, so a late `Commit` can no
+    longer succeed.
+    """
 
     shard: ShardId
     session: SessionId
@@ -426,29 +446,34 @@ class Settle(NamedTuple):
 
 
 class Forget(NamedTuple):
-    """No shard has a part of these transactions any more: their home, `shard`, need not know that
-    they were done. Without any it only asks whether the group takes such commands."""
+    """Delete the commit records of transactions that no participant holds any longer.
+
+    `shard` is their home shard. With no IDs, the command only probes whether the group accepts this
+    format.
+    """
 
     shard: ShardId
     ids: tuple[TransactionId, ...] = ()
 
 
 class At(NamedTuple):
-    """A command that gives keys a ttl, or renews them, with the time of the shards where it does
-    (`statemachine/store_machine.py`). The leader puts it around the command."""
+    """A wrapper that adds shard clock times to a command that sets or renews TTLs.
+
+    The leader wraps the command before proposing it (`statemachine/store_machine.py`).
+    """
 
     times: tuple[tuple[ShardId, int], ...]
-    """Of each shard, in milliseconds of its own clock."""
+    """The time of each affected shard, in milliseconds on that shard's own clock."""
     wall: int
-    """The wall clock in milliseconds, in an embedded store; else 0."""
+    """The wall clock in milliseconds in an embedded store, and 0 otherwise."""
     command: bytes
 
 
 class Expire(NamedTuple):
-    """It is this time in a shard: end keys that are due by it.
+    """Advance a shard's clock to `time`, and delete the keys that have expired by then.
 
-    `most` is how many to look at, in the order in which they are filed; 0 only says the time.
-    `keys` are looked at before those.
+    `most` is the number of keys to examine, in the order of the expiration index. If it is 0, the
+    command only advances the clock. `keys` are examined first.
     """
 
     shard: ShardId
@@ -459,25 +484,27 @@ class Expire(NamedTuple):
 
 
 class Prolong(NamedTuple):
-    """Let keys live for their whole ttl again, each if it still has this version; or give them
-    another ttl. Their values stay as they are, and their versions, too.
+    """Renew the full TTL of keys that still have the given versions, or give them new TTLs.
 
-    A renewal that comes late harms nobody. A new ttl that comes late would undo a newer one, and
-    end a key that is to stay: so it has a number, as a write has, and is done once.
+    Values and versions do not change. A delayed renewal is harmless. A delayed TTL change could
+    overwrite a newer one and expire a key that should persist, so it carries a sequence number,
+    like a write, and is applied at most once.
     """
 
     shard: ShardId
     keys: tuple[tuple[bytes, Version], ...]
     ttls: tuple[int | None, ...] = ()
-    """One a key, in milliseconds; 0: it stays for good; None: as it was. Empty: all as they were,
-    and the command has no number."""
+    """One TTL per key, in milliseconds. 0 removes the TTL, and None keeps its duration.
+
+    If the tuple is empty, the command is a plain renewal and has no sequence number.
+    """
     session: SessionId = SessionId(0)
     seq: int = 0
     floor: int = 0
 
     @property
     def digest(self) -> bytes:
-        """As a `Mutation`'s."""
+        """A digest like `Mutation.digest`."""
         whole = blake2b(b"prolong", digest_size=8)
         for (key, version), ttl in zip(self.keys, self.ttls, strict=True):
             whole.update(b" %d %d %d " % (version, -1 if ttl is None else ttl, len(key)))
@@ -486,32 +513,39 @@ class Prolong(NamedTuple):
 
 
 class Raise(NamedTuple):
-    """Let the group take commands of this format from here on: every node can read them
-    (`server/feature_levels.py`)."""
+    """Raise the group's feature level, so that it accepts commands of this format from now on.
+
+    It is proposed once every node can read the format (`server/feature_levels.py`).
+    """
 
     level: int = 2
 
 
 class OpenSession(NamedTuple):
-    """Open a session in `shard`; the answer's fact is its number. A lost answer leaves a session
-    that nobody uses, until it expires."""
+    """Open a session in `shard`. The result carries the session ID.
+
+    If the response is lost, the session stays unused until it expires.
+    """
 
     shard: ShardId
 
 
 class OpenSessionFor(NamedTuple):
-    """As `OpenSession`, and no other limited user may use it (`server/session_owners.py`). The
-    leader logs it in the place of a limited user's `OpenSession`; no client sends it."""
+    """Like `OpenSession`, but no other limited user may use the session.
+
+    The leader logs this in place of a limited user's `OpenSession`; clients never send it. See
+    `server/session_owners.py`.
+    """
 
     shard: ShardId
     user: str
 
 
 class ExpireSessions(NamedTuple):
-    """Forget sessions that nobody has used for long.
+    """Delete sessions that have been idle for a long time.
 
-    Each is named with the highest sequence that it had used when the leader found it idle. A
-    session that was used since then stays.
+    Each session is listed with the highest sequence number that it had used when the leader found
+    it idle. A session that has been used since then is kept.
     """
 
     shard: ShardId
@@ -519,28 +553,35 @@ class ExpireSessions(NamedTuple):
 
 
 class PassTime(NamedTuple):
-    """Let a shard grow older by so many milliseconds, as its leader measured them
-    (`statemachine/idempotency.py`)."""
+    """Add `ms` milliseconds, measured by the leader, to a shard's age.
+
+    See `statemachine/idempotency.py`.
+    """
 
     shard: ShardId
     ms: int
 
 
 class Configure(NamedTuple):
-    """Take the next configuration. It is in the command whole, as an encoded `ShardConfig`, so that
-    a replica that applies it need ask nobody."""
+    """Apply the next configuration.
+
+    The command contains the whole encoded `ShardConfig`, so replicas can apply it without
+    contacting the controller.
+    """
 
     config: bytes
 
 
 class Chunk(NamedTuple):
-    """A piece of a copy, as a replica of the source gives it and the destination logs it.
+    """One chunk of a shard transfer, as the source sends it and the destination logs it.
 
-    It holds what copy `copy_id`, made for configuration `number`, has from `cursor` to
-    `next_cursor` (`statemachine/rows.py`): rows with their keys below the copy's prefix, ascending,
-    data and session rows alike. While the cursors stand among the rows, these are the rows between
-    the two. Once they stand among the change rows, it is each row that those name, once, as it
-    stood when it was read; None where the row is absent.
+    It holds the data from `cursor` to `next_cursor` (`statemachine/rows.py`) of transfer `copy_id`,
+    which belongs to configuration `number`. The rows include both user data and sessions, in
+    ascending order, with keys relative to the shard's storage prefix.
+
+    While the cursors are in the data rows, the chunk contains the rows between them. Once they are
+    in the change rows, it contains each row that those changes name, once, with its value at the
+    time it was read, or None if the row no longer exists.
     """
 
     shard: ShardId
@@ -550,13 +591,18 @@ class Chunk(NamedTuple):
     next_cursor: bytes
     rows: tuple[tuple[bytes, bytes | None], ...]
     level: int = 1
-    """Which level a group needs to know the rows of the copy: 1 or 3. It is the format that the
-    command is written in, so an older program does not stage what it would take for nothing."""
+    """The feature level that a group needs in order to understand the rows.
+
+    It is also the format of the encoded command, so an older version never stages rows that it
+    would ignore.
+    """
 
 
 class Install(NamedTuple):
-    """Serve from here on what copy `copy_id` has staged. The source has said that the shard is
-    frozen, and that it has `end` change rows in all."""
+    """Start serving the data that transfer `copy_id` has staged.
+
+    The source has reported that the shard is frozen and has `end` change rows in total.
+    """
 
     shard: ShardId
     number: ConfigNumber
@@ -565,7 +611,7 @@ class Install(NamedTuple):
 
 
 class Freeze(NamedTuple):
-    """Answer no client any more about a shard whose copy `copy_id` is being given out."""
+    """Stop serving clients from a shard that is being sent by transfer `copy_id`."""
 
     shard: ShardId
     number: ConfigNumber
@@ -573,7 +619,7 @@ class Freeze(NamedTuple):
 
 
 class Restart(NamedTuple):
-    """Begin the copy `copy_id` again: too much has changed since it began."""
+    """Restart transfer `copy_id` because too many rows have changed since it started."""
 
     shard: ShardId
     number: ConfigNumber
@@ -581,49 +627,54 @@ class Restart(NamedTuple):
 
 
 class Drop(NamedTuple):
-    """Forget the frozen copy: a group that owned the shard since configuration `number` has said
-    that it has taken the shard over."""
+    """Garbage-collect a frozen shard.
+
+    A group that has owned the shard since configuration `number` has confirmed the takeover.
+    """
 
     shard: ShardId
     number: ConfigNumber
 
 
 class Abandoned(NamedTuple):
-    """Wait no longer for a group that a later configuration gives up for lost."""
+    """Stop waiting for a group that a later configuration has abandoned."""
 
     config: bytes
-    """That configuration, an encoded `ShardConfig`."""
+    """That configuration, as an encoded `ShardConfig`."""
     arriving: bool
-    """True: shards that were to come from the lost group begin anew here, empty. False: shards that
-    were to go there stay here, or are dropped."""
+    """Which shards to resolve.
+
+    If true, shards that were to come from the lost group start empty here. If false, shards that
+    were to go to it stay here or are dropped.
+    """
 
 
 class Renew(NamedTuple):
-    """Settle what a recovered group may have forgotten about a shard on its way.
+    """Resolve the migration of a shard whose progress a recovered group may have lost.
 
-    The group was recovered from a survivor that may have lacked entries, and has not yet come to
-    the configuration that names it. What those entries did with the shard stands in nobody's log
-    any more, but others may have acted on it. See `transitions.renew`.
+    The group was recovered from a survivor that may have lacked log entries, and has not yet
+    reached the configuration that names it. No log records any longer what those entries did with
+    the shard, but other groups may have acted on them. See `transitions.renew`.
     """
 
     shard: ShardId
     number: ConfigNumber
     named: ConfigNumber
-    """The configuration that names the group, or a later one that names it alike."""
+    """The configuration that names the group, or a later one that names it identically."""
     arriving: bool
-    """True: the shard was to come here, and the source has it no longer. False: it leaves."""
+    """True for an incoming shard that the source has already dropped; false for an outgoing one."""
 
 
 Lifetimes: TypeAlias = At | Expire | Prolong
-"""What is said about keys that end by themselves."""
+"""The commands that implement TTLs."""
 ShardStep: TypeAlias = Chunk | Install | Freeze | Restart | Renew | Drop
-"""A step of a hand-over."""
+"""The commands that implement shard migration."""
 Transaction: TypeAlias = Commit | Prepare | Finish | Settle | Forget
-"""What a transaction is made of."""
+"""The commands that implement transactions."""
 Asked: TypeAlias = (
     Mutation | HintedWrite | Batch | OpenSession | OpenSessionFor | Transaction | Prolong
 )
-"""What clients ask of a group."""
+"""The commands that a group logs on behalf of clients."""
 Command: TypeAlias = (
     Asked | Lifetimes | ExpireSessions | PassTime | TrackKeys | Configure | Abandoned | Raise
     | ShardStep
@@ -631,48 +682,50 @@ Command: TypeAlias = (
 
 
 def frees_keys(command: Asked) -> bool:
-    """Whether others may be waiting for what a command does: it unlocks keys, or is needed for
-    that. A renewal counts as one: an overload would end leases, and make more load."""
+    """Return whether a command unlocks keys or is needed to, so that others may be waiting for it.
+
+    Renewals are included, because delaying them under overload would expire leases and add more
+    load.
+    """
     if isinstance(command, Commit):
         return bool(command.others)
     return isinstance(command, Finish | Settle | Forget | Prolong)
 
 
-# Limits of clients, checked at both ends
+# Limits that both clients and servers check
 
 
 def check_key(key: bytes) -> None:
-    """Raises KeyEmpty or KeyTooLong."""
+    """Raise `KeyEmpty` or `KeyTooLong` if the key's length is out of range."""
     if not KEY_BYTES_MIN <= len(key) <= KEY_BYTES_MAX:
         raise KeyTooLong(len(key)) if key else KeyEmpty()
 
 
 def check_value(value: bytes) -> None:
-    """Raises ValueTooLong."""
+    """Raise `ValueTooLong` if the value exceeds the size limit."""
     if len(value) > VALUE_BYTES_MAX:
         raise ValueTooLong(len(value))
 
 
 def needs_fine_grained_ttl(writes: Sequence[BatchWrite | Addition]) -> bool:
-    """Whether a write keeps its key's end, or gives it less than a second: programs before format 4
-    know neither."""
+    """Return whether a write keeps its key's TTL or sets one below 1 s, which needs format 4."""
     return any(write.ttl_ms is not None and write.ttl_ms < WHOLE_SECOND_MS for write in writes)
 
 
 def check_ttl(ttl_ms: int | None) -> None:
-    """Raises TtlOutOfRange."""
+    """Raise `TtlOutOfRange` if the TTL is out of range."""
     if ttl_ms is not None and not TTL_SECONDS_MIN * 1000 <= ttl_ms <= TTL_SECONDS_MAX * 1000:
         raise TtlOutOfRange(ttl_ms / 1000)
 
 
 def check_if_version(version: int | None) -> None:
-    """Raises VersionOutOfRange."""
+    """Raise `VersionOutOfRange` if the version is out of range."""
     if version is not None and not 0 <= version <= INTEGER_MAX:
         raise VersionOutOfRange(version)
 
 
 def check_batch(writes: Sequence[BatchWrite]) -> None:
-    """Raises BatchCount or BatchTooLong; or what the checks above raise, of one operation."""
+    """Raise `BatchCount` or `BatchTooLong`, or the error of the first invalid operation."""
     if not 1 <= len(writes) <= BATCH_OPERATIONS_MAX:
         raise BatchCount(len(writes))
     for at, write in enumerate(writes):
@@ -689,11 +742,12 @@ def check_batch(writes: Sequence[BatchWrite]) -> None:
 
 
 def check_transaction(parts: Sequence[Part]) -> int:
-    """Returns how many bytes its keys and values have together.
+    """Validate a transaction, and return the total size of its keys and values in bytes.
 
     Raises:
-        TransactionCount, TransactionTooLong: it has too much of them, or nothing.
-        And what the checks above raise, of one operation.
+        TransactionCount: The transaction has no operations, or too many.
+        TransactionTooLong: The keys and values are too large in total.
+        InvalidArgument: One operation fails one of the checks above.
     """
     count = length = 0
     for _, checks, writes in parts:

@@ -1,10 +1,10 @@
-"""Where the nodes of a cluster keep their data, and so what starts them again.
+"""The `admin.homes` RPC, which reports the data directory of each node.
 
-When nodes are down, the others are asked for that. `shardkv/node/peer_directories.py` says how they
-know.
+When a node is down, the others are queried for its directory, which gives the command that restarts
+it. `shardkv/node/peer_directories.py` explains how they learn it.
 
-Method `admin.homes`: an empty question, answered by `NodeLocations`. Older nodes refuse it, and
-whoever asks does without.
+The request is empty and the reply is `NodeLocations`. Older nodes reject the RPC, and callers
+continue without it.
 """
 
 import shlex
@@ -14,7 +14,7 @@ HOMES: Final = "admin.homes"
 
 
 class NodeLocation(NamedTuple):
-    """A node, where it takes clients' calls, and its directory."""
+    """A node's name, client address and data directory."""
 
     node: str
     client: str
@@ -22,11 +22,11 @@ class NodeLocation(NamedTuple):
 
     @property
     def command(self) -> str:
-        """What starts the node."""
+        """The shell command that starts the node."""
         return shlex.join(["shardkv", "node", "--data", self.directory])
 
 
 class NodeLocations(NamedTuple):
-    """What is known of the nodes' directories."""
+    """The known data directories of the cluster's nodes."""
 
     nodes: tuple[NodeLocation, ...]

@@ -12,7 +12,7 @@ EVENTS: Final = "admin.events"
 
 
 class NodeEvent(NamedTuple):
-    """What happened to a node, as the controller's leader saw it."""
+    """A change in a node's health, as observed by the controller's leader."""
 
     node: str
     what: str  # "silent", "back", "full", "roomy", "slow" or "quick"
@@ -20,12 +20,12 @@ class NodeEvent(NamedTuple):
 
 
 class RecentEvents(NamedTuple):
-    """What happened lately."""
+    """The request of `admin.news`: recent changes in the health of nodes."""
 
     notices: tuple[NodeEvent, ...]
 
 
 class Events(NamedTuple):
-    """A node's event log, each event as JSON."""
+    """A node's event log, with each event as a JSON document."""
 
     documents: tuple[str, ...]

@@ -6,5 +6,5 @@ from shardkv.protocol.fields import whole
 from shardkv.protocol.kv import message
 
 SPEAKS: Final = "admin.speaks"
-"""Asks a node for the newest command format that it reads."""
+"""The RPC that returns the newest command format that a node can read."""
 decode_newest_format: Final = message(int, whole("format"))

@@ -1,9 +1,9 @@
-"""Checks fields as they are read, and declares the messages that are sent seldom.
+"""Field validators, and declarative decoders for messages that are not on the hot path.
 
-    array(TransactionId, shard_id, session_id, whole("seq", 1))       reads [3, 7, 5]
+    array(TransactionId, shard_id, session_id, whole("seq", 1))       decodes [3, 7, 5]
 
-What does not fit raises `BadCommand`, which names the field. What puts, gets and transactions pass
-all the time is read by hand instead, in one expression for the good case.
+Invalid data raises `BadCommand`, which names the field. Puts, gets and transactions use
+hand-written decoders instead, which validate the common case in one expression.
 """
 
 from collections.abc import Callable
@@ -18,12 +18,12 @@ from shardkv.types import CopyId, SessionId
 
 T = TypeVar("T")
 GID_MAX: Final = 2**31 - 1
-"""The highest number that a group may have."""
+"""The highest valid group ID."""
 _NAME_CHARACTERS_MAX: Final = 300
 
 
 def integer(what: str, value: Any, lo: int = 0, hi: int = INTEGER_MAX) -> int:
-    """`value` if it is a whole number in `[lo, hi]`, both included. (A bool is none.)"""
+    """Return `value` if it is an integer in `[lo, hi]`, inclusive. Booleans are rejected."""
     if type(value) is not int or not lo <= value <= hi:
         raise BadCommand(f"{what} must be an integer from {lo} to {hi}, got {value!r:.32}")
     return value
@@ -38,7 +38,7 @@ def octets(what: str, value: Any, length_max: int = INTEGER_MAX) -> bytes:
 
 
 def text(what: str, value: Any) -> str:
-    """A short one."""
+    """Return `value` if it is a string of at most `_NAME_CHARACTERS_MAX` characters."""
     if type(value) is not str or len(value) > _NAME_CHARACTERS_MAX:
         raise BadCommand(f"{what} must be a string of at most {_NAME_CHARACTERS_MAX} characters")
     return value
@@ -65,7 +65,7 @@ def session_id(value: Any) -> SessionId:
 
 
 def key_of(value: object) -> bytes:
-    """A user's key; raises KeyEmpty or KeyTooLong, too."""
+    """Return `value` if it is a valid user key. May also raise `KeyEmpty` or `KeyTooLong`."""
     key = octets("key", value)
     check_key(key)
     return key
@@ -82,13 +82,13 @@ def request_name(value: object) -> IdempotencyKey:
 
 
 def take(fields: list[Any], what: str, count: int) -> list[Any]:
-    """The fields of a command behind its format and kind."""
+    """Return the `count` fields that follow a command's format and kind."""
     if len(fields) != 2 + count:
         raise BadCommand(f"{what} must have {count} fields, got {len(fields) - 2}")
     return fields[2:]
 
 
-# Declarations
+# Declarative decoders
 
 
 def whole(what: str, lo: int = 0, hi: int = INTEGER_MAX) -> Callable[[Any], int]:
@@ -117,7 +117,7 @@ def optional(read: Callable[[Any], T]) -> Callable[[Any], T | None]:
 
 
 def each(what: str, read: Callable[[Any], T], lo: int, hi: int) -> Callable[[Any], tuple[T, ...]]:
-    """A list of `lo` to `hi` of them."""
+    """Return a decoder for a list of `lo` to `hi` items."""
 
     def read_all(value: Any) -> tuple[T, ...]:
         if type(value) is not list or not lo <= len(value) <= hi:
@@ -134,11 +134,11 @@ def as_tuple(*fields: Any) -> tuple[Any, ...]:
 def array(
     make: Callable[..., T], *readers: Callable[[Any], Any], rule: Callable[[T], None] | None = None
 ) -> Callable[[Any], T]:
-    """An array with a field for each reader, in their order.
+    """Return a decoder for an array that has one field per reader, in order.
 
     Args:
-        make: Takes the fields.
-        rule: Raises `BadCommand` where fields that are right by themselves do not go together.
+        make: Builds the result from the decoded fields.
+        rule: Raises `BadCommand` if individually valid fields are inconsistent with each other.
     """
 
     def read(row: Any) -> T:
@@ -153,7 +153,7 @@ def array(
 
 
 class Plain(NamedTuple):
-    """A kind of command whose bytes are `[format, number, field, ...]`, as its class has them."""
+    """A command type encoded as `[format, number, field, ...]`, in the order of its class."""
 
     kind: type
     head: tuple[int, int]

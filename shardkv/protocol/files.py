@@ -1,13 +1,13 @@
-"""What a file is made of: values of ordinary keys (pure).
+"""The storage format of large files, which consist of ordinary keys.
 
-    the file's own key     its *head*: how long the file is, and where its bytes are
-    HIDDEN c/ID/NUMBER     a *chunk*: up to 512 KiB of it, and a seal
-    HIDDEN f/ID            its *record*: the file's key, and how many chunks there are
-    HIDDEN n/NAME          a *note*: which content a request with an idempotency key has written
+    the file's own key     its *head*: the file's size and the location of its data
+    HIDDEN c/ID/NUMBER     a *chunk*: up to 512 KiB of data and a checksum (the *seal*)
+    HIDDEN f/ID            its *record*: the file's key and the number of chunks
+    HIDDEN n/NAME          a *note*: the content written by a request with an idempotency key
 
-`ID` are 128 random bits, new for each time that a file is written, in hexadecimal digits. So chunks
-are written once, spread over all shards by their keys, and never changed.
-`shardkv/client/recipes/files.py` has the order in which these keys come and go.
+`ID` is 128 random bits in hexadecimal, generated each time a file is written. Chunks are therefore
+immutable, and their keys spread them over all shards. `shardkv/client/recipes/files.py` describes
+the order in which these keys are created and deleted.
 """
 
 import re
@@ -20,14 +20,14 @@ from shardkv.file_errors import FileDamaged
 from shardkv.limits import KIB
 
 HIDDEN: Final = b"\xff\xffshardkv\xff"
-"""Keys that begin with this are in no list, and no watch tells of them."""
+"""The prefix of internal keys, which are excluded from lists and watches."""
 HIDDEN_END: Final = HIDDEN[:-1] + b"\xff" * 64
-"""Above all of them."""
+"""A key that sorts after all hidden keys."""
 HEAD: Final = b"\xffshardkv file\xff\x01"
-"""A value that begins with this is the head of a file. (No text does.)"""
+"""The prefix that marks a value as the head of a file. No UTF-8 text starts with it."""
 CHUNK_BYTES: Final = 512 * KIB
 INLINE_BYTES_MAX: Final = 16 * KIB
-"""A file up to this long lies in its head, and has neither chunks nor a record."""
+"""Maximum size of a file that is stored inline in its head, without chunks or a record."""
 SEAL_BYTES: Final = 16
 _CHUNKS: Final = HIDDEN + b"c/"
 RECORDS: Final = HIDDEN + b"f/"
@@ -37,25 +37,25 @@ _RECORD_KEY: Final = re.compile(RECORDS + rb"[0-9a-f]{32}")
 
 
 class Head(NamedTuple):
-    """What the value of a file's key says."""
+    """A file's metadata, stored as the value of the file's key."""
 
     id: str
     size: int
     chunk_bytes: int
-    """Of each chunk but the last one."""
+    """The size of every chunk except the last."""
     digest: bytes
-    """Of the content: the same bytes have the same digest."""
+    """The digest of the content. Identical content has the same digest."""
     modified_ms: int
-    """When it was written, by the clock of whoever wrote it; since 1970."""
+    """The time of the write in milliseconds since the Unix epoch, by the writer's clock."""
     inline: bytes | None = None
-    """The content itself, where it is short."""
+    """The content itself, if the file is stored inline."""
 
     @property
     def chunks(self) -> int:
         return 0 if self.inline is not None else -(-self.size // self.chunk_bytes)
 
     def length(self, number: int) -> int:
-        """How many bytes chunk `number` has."""
+        """Return the size of chunk `number` in bytes."""
         return min(self.chunk_bytes, self.size - number * self.chunk_bytes)
 
     def encode(self) -> bytes:
@@ -64,11 +64,14 @@ class Head(NamedTuple):
 
 
 class Record(NamedTuple):
-    """That chunks of a file may stay for good. It is there before the first of them does, until the
-    last one has a ttl again."""
+    """The record of a file whose chunks may have no TTL.
+
+    It is written before the first chunk loses its TTL, and exists until the last chunk has a TTL
+    again.
+    """
 
     key: bytes
-    """The file's."""
+    """The key of the file."""
     chunks: int
 
     def encode(self) -> bytes:
@@ -77,7 +80,7 @@ class Record(NamedTuple):
 
 
 class IdempotencyRecord(NamedTuple):
-    """What a request with an idempotency key has written."""
+    """The digest and size of the content that a request with an idempotency key wrote."""
 
     digest: bytes
     size: int
@@ -88,7 +91,7 @@ class IdempotencyRecord(NamedTuple):
 
 
 def decode_note(value: bytes) -> IdempotencyRecord:
-    """Raises FileDamaged."""
+    """Decode a note. Raise `FileDamaged` if it is invalid."""
     _, digest, size = _fields(value, 3)
     return IdempotencyRecord(digest, size)
 
@@ -98,7 +101,7 @@ def is_head(value: bytes | None) -> bool:
 
 
 def decode_head(value: bytes) -> Head:
-    """Raises FileDamaged."""
+    """Decode a head. Raise `FileDamaged` if it is invalid."""
     at = len(HEAD) + SEAL_BYTES
     body = value[at:]
     if value[len(HEAD) : at] != digest_of(body):
@@ -107,7 +110,7 @@ def decode_head(value: bytes) -> Head:
 
 
 def decode_record(value: bytes) -> Record:
-    """Raises FileDamaged."""
+    """Decode a record. Raise `FileDamaged` if it is invalid."""
     _, key, chunks = _fields(value, 3)
     if type(key) is not bytes or type(chunks) is not int:
         raise FileDamaged("the value is not a valid file record")
@@ -136,7 +139,7 @@ def record_key(file: str) -> bytes:
 
 
 def record_key_of(chunk: bytes) -> bytes:
-    """Of the file that the chunk with this key is of."""
+    """Return the record key of the file that the chunk key belongs to."""
     return RECORDS + chunk[len(_CHUNKS) :].partition(b"/")[0]
 
 
@@ -161,7 +164,7 @@ def _seal(key: bytes, digest: bytes) -> bytes:
 
 
 def seal(key: bytes, data: bytes | bytearray | memoryview, digest: bytes) -> bytes:
-    """The value of a chunk: its data, and what shows that these are its own, whole.
+    """Return a chunk's stored value: the data, followed by a checksum of the key and the data.
 
     Args:
         digest: `digest_of(data)`.
@@ -170,7 +173,7 @@ def seal(key: bytes, data: bytes | bytearray | memoryview, digest: bytes) -> byt
 
 
 def unseal(key: bytes, value: bytes, length: int) -> bytes:
-    """The data of a chunk that should be `length` bytes long. Raises FileDamaged."""
+    """Return a chunk's data. Raise `FileDamaged` if its length or checksum is wrong."""
     data = value[:-SEAL_BYTES]
     if len(data) != length or value[-SEAL_BYTES:] != _seal(key, digest_of(data)):
         raise FileDamaged(
@@ -180,7 +183,7 @@ def unseal(key: bytes, value: bytes, length: int) -> bytes:
 
 
 class Digest:
-    """Of a whole content, from the digests of its chunks in their order."""
+    """The digest of a whole file, computed from the digests of its chunks in order."""
 
     def __init__(self) -> None:
         self._whole = blake2b(digest_size=SEAL_BYTES)

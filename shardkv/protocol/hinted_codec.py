@@ -5,7 +5,7 @@
             [version, horizon] or nil, [writer, counter]]             HintedWrite
     [5, 41, shard, [prefix, ...]]                                     TrackKeys
 
-A Chunk is of format 5 if its source group is at level 5.
+A Chunk uses format 5 if its source group is at feature level 5.
 """
 
 from typing import Final

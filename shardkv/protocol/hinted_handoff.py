@@ -28,24 +28,24 @@ from shardkv.types import Version
 KEEP: Final = "keep"
 KEEP_2: Final = "keep.2"
 ABOUT: Final = "keep.about"
-"""The methods."""
+"""The RPC method names."""
 HINTED_KEYS_MAX: Final = 100_000
 HINTED_BYTES_MAX: Final = 64 * MIB
-"""How much one node keeps."""
+"""Maximum number of keys and bytes that one node holds as hinted writes."""
 WAIT_MS_MAX: Final = 3_600_000
 COPY: Final = b"/copy/"
-"""What stands in the key of a copy, between the key and the copy's id."""
+"""The separator between the original key and the sibling ID in a sibling's key."""
 ID_BYTES: Final = 8
 _DELETION: Final = bytes.fromhex("de1e7ed0")
-"""The ID of a sibling that stands for a delete begins with these bytes."""
+"""The prefix of the ID of a sibling that represents a delete."""
 HINTED_KEY_BYTES_MAX: Final = KEY_BYTES_MAX - len(b"{}") - len(COPY) - 2 * ID_BYTES
-"""The key of a copy has to be a key."""
+"""Maximum length of a hinted key, such that its siblings' keys are still within the limit."""
 _A_COPY: Final = re.compile(rb"(.+)%b[0-9a-f]{%d}" % (COPY, 2 * ID_BYTES), re.DOTALL)
 _WHY_CHARACTERS_MAX: Final = 300
 
 
 class HintedOp(IntEnum):
-    """What is asked for one key. The numbers travel."""
+    """The operation requested for a key. The numeric values are part of the wire format."""
 
     PUT = 1
     DELETE = 2
@@ -54,19 +54,19 @@ class HintedOp(IntEnum):
 
 
 class HintedStatus(IntEnum):
-    """How it ended. The numbers travel."""
+    """The outcome of a request. The numeric values are part of the wire format."""
 
-    DONE = 1  # by the key's group; or a read was answered
-    KEPT = 2  # the node keeps it, or answers from what it keeps
-    NOT_HERE = 3  # this node keeps nothing of this key: ask its group
-    REFUSED = 4  # not done
-    UNKNOWN = 5  # perhaps done
-    SUPERSEDED = 6  # `keep.2` only: the client has a later write than this one, or than this value
-    FORKED = 7  # `keep.2` only: as KEPT, and the write's stamp is now `Stamp.forked()`
+    DONE = 1  # the key's group applied the write, or a read was served
+    KEPT = 2  # the node stored the write as a hint, or responded from its hints
+    NOT_HERE = 3  # this node does not handle the key; send the request to its group
+    REFUSED = 4  # the write was not applied
+    UNKNOWN = 5  # the write may have been applied
+    SUPERSEDED = 6  # `keep.2` only: the client has a later write than this write or value
+    FORKED = 7  # `keep.2` only: like KEPT, and the write's stamp is now `Stamp.forked()`
 
 
 class Question(NamedTuple):
-    """A write or a read of one key."""
+    """A request to read or write one key."""
 
     act: HintedOp
     key: bytes
@@ -79,7 +79,7 @@ class Question(NamedTuple):
 
 
 class HintedReply(NamedTuple):
-    """What came of it."""
+    """The response to a `Question`."""
 
     end: HintedStatus
     version: Version = Version(0)
@@ -93,12 +93,12 @@ class HintedReply(NamedTuple):
 
 
 class HintedWriteResult(NamedTuple):
-    """What came of a write that needs no majority."""
+    """The result of a write that does not require a quorum."""
 
     version: Version
-    """That its key has since; 0 if it was deleted, or the write is kept."""
+    """The key's new version, or 0 if the key was deleted or the write was hinted."""
     kept_by: str = ""
-    """The node that keeps it; "": the key's group has done it."""
+    """The node that holds the hinted write, or "" if the key's group applied it."""
 
 
 class Conflict(ShardKVError):
@@ -110,25 +110,25 @@ class Conflict(ShardKVError):
 
 
 class HintQueueStatus(NamedTuple):
-    """What a node keeps, and of which keys it would."""
+    """The status of a node's hinted write queue, and the prefixes that it accepts."""
 
     node: str
     prefixes: tuple[str, ...] = ()
-    """That of every key is ""."""
+    """The key prefixes with hinted handoff. The empty prefix matches every key."""
     keys: int = 0
     size: int = 0
     age_ms: int = 0
-    """For how long it has kept the oldest."""
+    """The age of the oldest hinted write."""
     damaged: int = 0
-    """Rows of it that cannot be read."""
+    """The number of queue rows that cannot be read."""
 
     def covers(self, key: bytes) -> bool:
-        """Whether the node keeps writes to this key."""
+        """Return whether the node accepts hinted writes to this key."""
         return is_covered(key, tuple(prefix.encode() for prefix in self.prefixes))
 
     @property
     def sentences(self) -> tuple[str, ...]:
-        """What an operator has to know of it; nothing if it keeps nothing."""
+        """Warnings for an operator about the queue, or an empty tuple if the queue is empty."""
         keys = f"{self.keys:,} key" + "s" * (self.keys != 1)
         kept = (
             f"{self.node} holds undelivered hinted writes to {keys}, stored on no other disk; "
@@ -159,7 +159,7 @@ _READ_QUESTION: Final = {
 
 
 def decode_question(body: bytes, method: str = KEEP) -> Question:
-    """Raises BadFrame."""
+    """Decode a request. Raise `BadFrame` if it is invalid."""
     return _READ_QUESTION[method](body)
 
 
@@ -180,7 +180,7 @@ _REPLY_READERS: Final = {
 
 
 def decode_hinted_reply(body: bytes, method: str = KEEP) -> HintedReply:
-    """Raises BadFrame."""
+    """Decode a response. Raise `BadFrame` if it is invalid."""
     return _REPLY_READERS[method](body)
 
 
@@ -190,22 +190,25 @@ def sibling_id(random: bytes, *, is_deletion: bool) -> bytes:
 
 
 def is_deletion(sibling: bytes, value: bytes | None) -> bool:
-    """Whether this key and value are a sibling that stands for a conflicting delete."""
+    """Return whether this key and value are a sibling that represents a conflicting delete."""
     has_mark = sibling[-2 * ID_BYTES :].startswith(_DELETION.hex().encode())
     return not value and has_mark and original_of(sibling) is not None
 
 
 def is_covered(key: bytes, prefixes: tuple[bytes, ...]) -> bool:
-    """Whether writes to a key are kept where these prefixes are named."""
+    """Return whether a key is eligible for hinted handoff under these prefixes."""
     return key.startswith(prefixes) and sibling_prefix(key) is not None
 
 
 def sibling_prefix(key: bytes) -> bytes | None:
-    """What the keys of a key's copies begin with: `{cart/7}/copy/`, or `{7}cart/copy/` if it has a
-    tag of its own. So they share its shard, and the rights to it.
+    """Return the common prefix of a key's siblings, or None if the key cannot have siblings.
 
-    None: it can have no copies, so no write to it is kept. It is too long; or it has a `}` and is
-    not a tag with something beside it, and its place might be another key's.
+    The prefix has the form `{cart/7}/copy/`, or `{7}cart/copy/` if the key has its own hash tag.
+    Siblings therefore share the key's shard and permissions.
+
+    A key without a sibling prefix does not accept hinted writes. This applies to a key that is too
+    long. It also applies to a key that contains `}` but does not consist of a hash tag plus other
+    text, because its prefix could collide with another key's.
     """
     if len(key) > HINTED_KEY_BYTES_MAX:
         return None
@@ -218,7 +221,7 @@ def sibling_prefix(key: bytes) -> bytes | None:
 
 
 def original_of(key: bytes) -> bytes | None:
-    """The key that this one is a copy of; None: it is no copy."""
+    """Return the key that this key is a sibling of, or None if it is not a sibling."""
     found = _A_COPY.fullmatch(key)
     if found is None:
         return None

@@ -1,28 +1,30 @@
-"""What clerks and groups say to each other: the bodies of calls, as versioned msgpack arrays.
+"""The key/value RPCs between clerks (clients) and groups, encoded as versioned msgpack arrays.
 
-Method `kv` carries a frame of operations for one group, answered by one result each, in order. A
-message costs a hundred microseconds, an operation in it a few: so everything that a clerk has for a
-group travels together. A write travels as the encoded command that the group will log
-(`commands.py`): the server checks it at the door, and proposes the very same bytes.
+Method `kv` carries a *frame*, a batch of operations for one group. The reply has one result per
+operation, in order. A message costs about 100 microseconds and each operation in it only a few, so
+a clerk sends all its pending operations for a group together. A write is sent as the encoded
+command that the group will log (`commands.py`). The server validates it and proposes the same
+bytes.
 
 =========  ===================================================================
-frame      [format, gid, config number, [operation, ...]], and if wanted whether the reply shall
-           have marks, and [[position, W3C traceparent], ...] of operations that are traced
+frame      [format, gid, config number, [operation, ...]], optionally followed by whether the
+           reply must have marks, and [[position, W3C traceparent], ...] for traced operations
 operation  key of a Get, as an array [key] | bytes of an encoded client command
-           | by `kv.3` also [key, true]: how long the key still lives
-           | by `kv.4` also [key, true, true]: the same, with its value
-reply      [format, status, config number, leader or nil, [result, ...]], and if the frame wanted
-           marks: applied index, [epoch of the operation's shard, ...]
-leader     [node id, address for clients, or ""]
+           | with `kv.3`, also [key, true]: get the key's remaining TTL
+           | with `kv.4`, also [key, true, true]: get its value and remaining TTL
+reply      [format, status, config number, leader or nil, [result, ...]], followed, if the frame
+           requested marks, by the applied index and [epoch of the operation's shard, ...]
+leader     [node ID, client address or ""]
 result     [code, fact, ...] | [200, version, value or nil] | [101 to 105]
-           | [110, why]: not allowed, and nothing was done
-           | [201, version, ms that the key still lives, or nil, whether any key of its shard ends]
-           | [202, version, value or nil, ms that the key still lives, or nil]
+           | [110, reason]: permission denied; the operation was not applied
+           | [201, version, remaining TTL in ms or nil, whether any key in the shard has a TTL]
+           | [202, version, value or nil, remaining TTL in ms or nil]
 =========  ===================================================================
 
-The type and range of every field are checked when it is read. What does not fit raises `BadFrame`,
-which names the rule. If only some operations are invalid, the node answers those with `BAD_COMMAND`
-and runs the others (`server/invalid_operations.py`). Otherwise nothing of the frame is done.
+The type and range of every field are checked on decoding. Invalid data raises `BadFrame`, which
+names the rule that was violated. If only some operations are invalid, the node returns
+`BAD_COMMAND` for those and executes the others (`server/invalid_operations.py`). Otherwise it
+executes none of the frame.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -64,22 +66,25 @@ from shardkv.protocol.ttl_codec import oldest_format, timed_shards
 from shardkv.types import Answer, Code, Row, Version
 
 KV: Final = "kv"
-"""The method of clients' frames."""
+"""The RPC method for ordinary client frames."""
 TOO_EARLY: Final = "FAILED_PRECONDITION"
-"""How a whole frame of `KV_2` or `KV_3` is refused while the group does not take such commands; the
-text says why."""
+"""The code that rejects a whole `KV_2` or `KV_3` frame while the feature level is too low.
+
+The error message gives the reason.
+"""
 KV_2: Final = "kv.2"
-"""The method of frames that hold transactions within one group. A node that does not know these
-refuses the whole frame, so they travel in frames of their own."""
+"""The RPC method for transactions within one group.
+
+A node that does not support them rejects the whole frame, so they are sent in separate frames.
+"""
 KV_3: Final = "kv.3"
-"""As `KV_2`, for commands of format 3 as well. The group is at level 3 before it looks at any."""
+"""Like `KV_2`, but also for format 3. The group reaches feature level 3 before executing any."""
 KV_4: Final = "kv.4"
-"""As `KV_3`, for commands of format 4 as well."""
+"""Like `KV_3`, but also for format 4."""
 
 FORMAT: Final = 1
 OPERATION_OVERHEAD_BYTES: Final = 64
-"""How much an operation adds to a frame besides its key and value: seven
-numbers, lengths, kinds."""
+"""Bytes that an operation adds besides its key and value: seven numbers, lengths and type tags."""
 DENIED: Final = 110
 _ROW: Final = 200
 _TTL_RESULT: Final = 201
@@ -92,7 +97,7 @@ assert max(_ONE_OPERATION_BYTES_MAX, _ONE_BATCH_BYTES_MAX) <= FRAME_BYTES_MAX, (
 
 
 class BadFrame(Exception):
-    """The bytes are no message of this method; the text says which rule they break."""
+    """The bytes are not a valid message for this method. The error text names the violated rule."""
 
 
 class Get(NamedTuple):
@@ -102,14 +107,14 @@ class Get(NamedTuple):
 
 
 class GetTtl(NamedTuple):
-    """How long a key still lives. Whoever asks sees no key whose time is over."""
+    """A read of a key's remaining TTL. It never returns a key that has expired."""
 
     key: bytes
     life: bool = True
 
 
 class GetWithTtl(NamedTuple):
-    """A key's value, and how long it still lives. As `GetTtl`."""
+    """A read of a key's value and remaining TTL, with the same guarantee as `GetTtl`."""
 
     key: bytes
     life: bool = True
@@ -117,7 +122,7 @@ class GetWithTtl(NamedTuple):
 
 
 class Proposal(NamedTuple):
-    """A client's command, as the bytes that came and as they read."""
+    """A client's command, both as received and decoded."""
 
     data: bytes
     command: Asked
@@ -127,27 +132,30 @@ Operation: TypeAlias = Get | GetTtl | GetWithTtl | Proposal
 
 
 class FailureReason(IntEnum):
-    """Why an operation got no answer from the group's state."""
+    """The reason why an operation has no result from the group's state machine."""
 
-    NOT_LEADER = 101  # certainly not done through this replica: ask the leader
-    UNKNOWN = 102  # proposed, and whether it will be applied cannot be known here
-    BUSY = 103  # nothing was done: too much waits to be committed
-    NO_ROOM = 105  # nothing was done: the leader's disk, or most voters', are below the watermark
-    REPLY_FULL = 104  # a Get whose value has no room in this reply: ask again at once
+    NOT_LEADER = 101  # definitely not applied through this replica; retry on the leader
+    UNKNOWN = 102  # proposed, but this replica cannot tell whether it will be applied
+    BUSY = 103  # not applied: too many proposals are waiting to commit
+    NO_ROOM = 105  # not applied: free space is below the watermark on the leader or most voters
+    REPLY_FULL = 104  # the value of a Get does not fit in this reply; retry immediately
 
 
 class TtlResult(NamedTuple):
-    """The key's version, 0 if it is absent, and how long it still lives; None: it stays."""
+    """A key's version (0 if it is absent) and remaining TTL (None if it does not expire)."""
 
     version: Version
     left_ms: int | None
     any_ends: bool = True
-    """Whether any key of its shard may end: else nobody need ask for the others."""
+    """Whether any key in the shard may have a TTL. If not, the other keys need not be queried."""
 
 
 class RowWithTtl(NamedTuple):
-    """A key's value and version, None and 0 if it is absent, and how long it still lives; None: it
-    stays."""
+    """A key's value, version and remaining TTL.
+
+    For an absent key, the value is None and the version is 0. `left_ms` is None if the key does not
+    expire.
+    """
 
     value: bytes | None
     version: Version
@@ -155,54 +163,63 @@ class RowWithTtl(NamedTuple):
 
 
 class Denied(NamedTuple):
-    """The user has no right to an operation; nothing was done. Clients of protocol version 1 do not
-    know this result."""
+    """The user lacks permission for an operation, which was not applied.
+
+    Clients of protocol version 1 do not support this result.
+    """
 
     why: str
 
 
 Result: TypeAlias = Answer | Row | TtlResult | RowWithTtl | FailureReason | Denied
-"""A Get that was served is answered by a `Row`, a `GetTtl` by a `TtlResult`, a `GetWithTtl` by a
-`RowWithTtl`. If it was not, it is answered like any other operation."""
+"""The result of one operation.
+
+A successful `Get` returns a `Row`, a `GetTtl` a `TtlResult`, and a `GetWithTtl` a `RowWithTtl`. A
+failed read returns the same results as any other operation.
+"""
 
 
 class Status(IntEnum):
-    """What became of a whole frame. Unless it is ANSWERED, nothing of the frame was done."""
+    """The status of a whole frame. Unless it is ANSWERED, none of the operations was applied."""
 
-    ANSWERED = 0  # one result an operation
-    NOT_LEADER = 1  # `leader` says who to ask, where known
+    ANSWERED = 0  # the reply has one result per operation
+    NOT_LEADER = 1  # `leader` names the node to retry on, if known
     NO_SUCH_GROUP = 2  # this node hosts no replica of the group
-    BUSY = 3  # the node has its fill of operations in flight
+    BUSY = 3  # the node has reached its limit of in-flight operations
 
 
 class Leader(NamedTuple):
-    """The node to ask, and its address for clients ("" if the replica does not know it)."""
+    """The leader's node and client address, which is "" if the replica does not know it."""
 
     node: NodeId
     address: str
 
 
 class Frame(NamedTuple):
-    """Operations for one group. If `config_number` is news to the group, it looks for
-    that configuration."""
+    """A batch of operations for one group.
+
+    If `config_number` is newer than the group's configuration, the group fetches that
+    configuration.
+    """
 
     gid: GroupId
     config_number: int
     operations: tuple[Operation, ...]
     marks: bool = False
-    """Whether the reply shall say which states were shown, for a session (`causal_tokens.py`)."""
+    """Whether the reply must include marks for a read session (`causal_tokens.py`)."""
     traces: tuple[tuple[int, str], ...] = ()
-    """The operations that are traced: the position of each in the frame, and its
-    W3C `traceparent`."""
+    """The position in the frame and the W3C `traceparent` of each traced operation."""
     is_urgent: bool = False
-    """Whether others may be waiting for what it does: something in it frees keys."""
+    """Whether the frame unlocks keys, so that other operations may be waiting for it."""
     timed: bool = False
-    """Whether the leader has to know what time it is, since keys get a ttl, or are asked for it."""
+    """Whether the leader needs the shard clock, because the frame sets or reads a TTL."""
 
 
 class Reply(NamedTuple):
-    """`config_number` is the newest configuration that the replica has
-    applied; 0 if it has none."""
+    """The reply to a frame.
+
+    `config_number` is the newest configuration that the replica has applied, or 0 if there is none.
+    """
 
     status: Status
     config_number: int = 0
@@ -210,8 +227,7 @@ class Reply(NamedTuple):
     results: tuple[Result, ...] = ()
     applied: int = 0
     epochs: tuple[int, ...] = ()
-    """One for each operation if the frame wanted marks, else none; for each part of a
-    transaction."""
+    """The epoch for each operation, or each part of a transaction, if the frame requested marks."""
 
 
 def encode_frame(
@@ -222,10 +238,12 @@ def encode_frame(
     marks: bool = False,
     traces: Sequence[tuple[int, str]] = (),
 ) -> bytes:
-    """Args:
-    operations: Gets, and client commands already encoded.
-    marks: Whether the reply is to say which states were shown.
-    traces: Of at most `TRACES_MAX` operations: position, and `traceparent`.
+    """Encode a frame.
+
+    Args:
+        operations: Reads, and client commands that are already encoded.
+        marks: Whether the reply must include marks.
+        traces: The position and `traceparent` of at most `TRACES_MAX` operations.
     """
     fields = (FORMAT, gid, config_number, list(operations))
     if traces:
@@ -234,8 +252,11 @@ def encode_frame(
 
 
 def decode_frame(body: bytes, method: str = KV) -> Frame:
-    """Raises:
-    BadFrame: not a frame of this method, or one past a limit, which the message names.
+    """Decode and validate a frame.
+
+    Raises:
+        BadFrame: The body is not a valid frame for this method, or it exceeds a limit, which the
+            message names.
     """
     if len(body) > FRAME_BYTES_MAX:
         raise BadFrame(f"a frame must be at most {FRAME_BYTES_MAX} bytes, got {len(body)}")
@@ -259,7 +280,8 @@ def decode_frame(body: bytes, method: str = KV) -> Frame:
         )
         return _new(Frame, frame)
     except (InvalidArgument, StopReplica) as error:
-        # A command that only a newer client knows is, at the door, no reason to stop anything.
+        # An unknown command from a newer client is not in the log yet, so it must not stop the
+        # replica.
         raise BadFrame(str(error)) from None
 
 
@@ -291,11 +313,13 @@ def encode_reply(reply: Reply) -> bytes:
 
 
 def decode_reply(body: bytes, marks: int | None = None) -> Reply:
-    """Args:
-    marks: How many epochs there are, if any; None: one an operation.
+    """Decode and validate a reply.
+
+    Args:
+        marks: The expected number of epochs if the reply has any. None means one per operation.
 
     Raises:
-    BadFrame: not a reply of this version.
+        BadFrame: The body is not a valid reply of this version.
     """
     try:
         status, config_number, leader, rows, *more = unpack(body, 4, most=6)
@@ -330,7 +354,7 @@ def _transactions(rows: list[Any], method: str) -> tuple[Operation, ...]:
 
 
 def _transaction(row: object, method: str) -> Operation:
-    """What travels by `KV_2` and later: of a transaction, or what opens a session for one."""
+    """Decode an operation of `KV_2` or later: a transaction command, `OpenSession` or TTL read."""
     if type(row) is list and method != KV_2:
         if len(row) == 2 and row[1] is True:
             return GetTtl(key_of(row[0]))
@@ -384,8 +408,8 @@ _ASKED: Final = (Mutation, Batch, OpenSession, HintedWrite)
 _OF_TRANSACTIONS: Final = (*get_args(commands.Transaction), Prolong)
 _STATUSES: Final = tuple(Status)
 _OK: Final = Code.OK
-_pack_frame: Final[Callable[[Any], bytes]] = msgpack.Packer().pack  # `packb` makes one each time
-_new: Final = tuple.__new__  # half of what a NamedTuple's own constructor takes
+_pack_frame: Final[Callable[[Any], bytes]] = msgpack.Packer().pack  # `packb` creates one per call
+_new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
 _CODES: Final = {int(code): code for code in Code}
 _TROUBLES: Final = {int(trouble): trouble for trouble in FailureReason}
 
@@ -394,7 +418,7 @@ def _result(row: Any) -> Result:
     if type(row) is not list or not row or type(row[0]) is not int:
         raise BadFrame("a result must be an array that starts with its code")
     number = row[0]
-    # The good case of a write first, which is the hot path.
+    # Check for a successful write first, because it is the hot path.
     if number == 0 and len(row) == 2:
         fact = row[1]
         if type(fact) is int and 0 <= fact <= INTEGER_MAX:
@@ -453,7 +477,7 @@ def message(
     bytes_max: int = INTEGER_MAX,
     rule: Callable[[T], None] | None = None,
 ) -> Callable[[bytes], T]:
-    """Reads a message of these fields, as `fields.array` does; raises BadFrame."""
+    """Return a message decoder that works like `fields.array` but raises `BadFrame`."""
     read = array(make, *readers, rule=rule)
 
     def decode(body: bytes) -> T:
@@ -473,7 +497,7 @@ holds the GIL throughout a call."""
 
 
 def unpack(body: bytes, count: int, *, most: int = 0) -> list[Any]:
-    """The `count` fields after the format number, or up to `most`; raises BadFrame."""
+    """Return the `count` to `most` fields after the format number, or raise `BadFrame`."""
     try:
         fields = msgpack.unpackb(body)
     except (ValueError, msgpack.UnpackException) as error:

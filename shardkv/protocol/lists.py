@@ -1,29 +1,31 @@
-"""Pages of keys: what a clerk asks a group for, and how a replica answers.
+"""Messages of the `list` RPC, which returns one page of keys from a group.
 
 =========  ============================================================================
-question   [format, gid, config number, stale, age_ms_max, prefix, values, rows_max,
+request    [format, gid, config number, stale, age_ms_max, prefix, values, rows_max,
            bytes_max, [[shard, after or nil, epoch, index], ...]]
-answer     [format, status, config number, applied, [part, ...], [row, ...]]
+response   [format, status, config number, applied, [part, ...], [row, ...]]
 part       [200, epoch, whether more follow] | [code, fact, ...] | [105 to 108, age_ms]
 row        [key, version, value or nil]
 =========  ============================================================================
 
-A *page* has the least keys, in order, of all the shards asked for: keys that begin with `prefix`
-and follow `after`. The replica merges them, so that no more rows travel than are wanted, however
-many shards there are.
+A *page* contains, in order, the smallest keys across all requested shards that start with `prefix`
+and sort after `after`. The replica merges the shards, so it never sends more rows than requested,
+however many shards there are.
 
-Each shard has its *part* in the page: all of its keys up to the page's last one, or to the shard's
-end if no more follow. All parts are read in one step of the loop, by a replica that may answer at
-that moment, and only from shards that it serves at that moment (`reads.py`). So each part is a
-linearizable read of the range from `after` to the page's last key. A shard that has moved is
-refused and has no rows in the page; the clerk goes on with the same `after` at its owner.
+Each shard contributes a *part* to the page: all its keys up to the page's last key, or up to the
+end of the shard if no more follow. The replica reads all parts in one event loop iteration, at a
+moment when it is allowed to serve reads, and only from shards that it serves at that moment
+(`reads.py`). Each part is therefore a linearizable read of the range from `after` to the page's
+last key. A shard that has migrated is rejected and contributes no rows; the clerk continues at the
+new owner with the same `after`.
 
-A page ends before the first key that a transaction is about to write. If that is the first key of
-all, its shard is refused as a write to the key would be (`types.LOCKED`), and has no rows in it.
+A page ends before the first key that a transaction is about to write. If that would be the first
+key of the page, its shard is rejected with `types.LOCKED`, as a write to the key would be, and
+contributes no rows.
 
-An answer holds at most 1,000 rows and about 1 MiB; one row always has room. At most 4 MiB of rows
-are looked at for it, so that keys with large values do not hold up the node's loop. A shard that
-was not looked at for that reason is refused with REPLY_FULL.
+A response is limited to 1,000 rows and about 1 MiB, but always has space for one row. The replica
+scans at most 4 MiB of rows per request, so that large values do not block the event loop. A shard
+that was skipped for that reason is rejected with REPLY_FULL.
 """
 
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -55,13 +57,13 @@ from shardkv.protocol.reads import AGE_MS_MAX, Refusal, refusal_of, wire_refusal
 from shardkv.types import Answer, Version
 
 LIST: Final = "list"
-"""The method."""
+"""The RPC method name."""
 ROW_OVERHEAD_BYTES: Final = 16
 _PART: Final = 200
 
 
 class Listed(NamedTuple):
-    """A key, and what it held when its page was read; `value` is None in lists of keys alone."""
+    """A key and its state when its page was read. `value` is None in a keys-only list."""
 
     key: bytes
     version: Version
@@ -69,12 +71,12 @@ class Listed(NamedTuple):
 
     @property
     def is_deletion(self) -> bool:
-        """Whether this is a sibling that stands for a hinted delete which met a conflict."""
+        """Whether this is a sibling that represents a conflicting hinted delete."""
         return is_deletion(self.key, self.value)
 
 
 class ShardCursor(NamedTuple):
-    """Where the page begins in a shard, and what the reader's session has seen of that shard."""
+    """The start of the page in one shard, and the session's mark for that shard."""
 
     shard: ShardId
     after: bytes | None
@@ -82,7 +84,7 @@ class ShardCursor(NamedTuple):
 
 
 class ShardPage(NamedTuple):
-    """One shard's part in a page. `more`: keys with the prefix may follow the page's last key."""
+    """One shard's part of a page. `more` is true if matching keys may follow the page."""
 
     epoch: int
     more: bool
@@ -92,7 +94,7 @@ Parts: TypeAlias = tuple[ShardPage | Answer | Refusal, ...]
 
 
 class ListFrame(NamedTuple):
-    """A question for a page, to one replica."""
+    """A request to one replica for a page."""
 
     gid: GroupId
     config_number: int
@@ -106,7 +108,7 @@ class ListFrame(NamedTuple):
 
 
 class ListReply(NamedTuple):
-    """A part for each shard that was asked for, in their order, and the rows of all of them."""
+    """A page: one part per requested shard, in request order, and the merged rows."""
 
     status: Status
     config_number: int = 0
@@ -121,7 +123,7 @@ def encode_list(frame: ListFrame) -> bytes:
 
 
 def _start(shard: ShardId, after: bytes | None, epoch: int, index: int) -> ShardCursor:
-    # One mark serves the many shards of a list without a session.
+    # A list without a session shares one mark among all its shards.
     return ShardCursor(shard, after, Mark(epoch, index) if epoch or index else NOTHING)
 
 
@@ -148,7 +150,7 @@ def encode_list_reply(reply: ListReply) -> bytes:
 
 
 def _parts(rows: Any) -> Parts:
-    """Most parts of a reply are equal: one is only read if it differs from the one before it."""
+    """Decode the parts. Most are identical, so each is decoded only if it differs from the last."""
     if type(rows) is not list or len(rows) > FRAME_OPERATIONS_MAX:
         raise BadFrame("a reply must contain a list of shard results")
     found: list[ShardPage | Answer | Refusal] = []
@@ -177,7 +179,7 @@ _more: Final = flag("more-rows flag")
 listed: Final = array(
     Listed, raw("key", KEY_BYTES_MAX), whole("version"), optional(raw("value", VALUE_BYTES_MAX))
 )
-"""Reads a row as it travels."""
+"""The decoder for one row."""
 decode_list_reply: Final = message(
     ListReply, status_of, whole("config number"), whole("index"), _parts,
     each("rows", listed, 0, PAGE_ROWS_MAX),

@@ -8,13 +8,13 @@ PAST: Final = "admin.past"
 
 
 class LoadSample(NamedTuple):
-    """A node's numbers at the end of a step."""
+    """A node's load counters at the end of one sampling interval."""
 
-    ago: int  # how many steps
+    ago: int  # age in sampling intervals
     load: NodeLoad
 
 
 class LoadSamples(NamedTuple):
-    """What a node has noted, the oldest first."""
+    """A node's recorded samples, oldest first."""
 
     notes: tuple[LoadSample, ...]

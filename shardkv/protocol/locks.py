@@ -1,19 +1,19 @@
-"""Locks, as the leaders of groups tell of them: which there are, and whose turn it is.
+"""Messages for listing distributed locks and for waiting in a lock's queue.
 
-A lock is a queue of keys below `{name}/lock/`, one for each client that wants it; the one with the
-lowest version holds it (`shardkv/client/recipes/lock_queue.py`). An operator asks by method
-`admin.locks`, with an empty question, and is answered by `Locks`. A client asks by method `queue`
-about its own place:
+A lock is a queue of keys under `{name}/lock/`, one *claim* for each client that wants it. The claim
+with the lowest version holds the lock (`shardkv/client/recipes/lock_queue.py`). An operator lists
+locks with `admin.locks`, which takes an empty request and returns `Locks`. A client waits for its
+turn with `queue`:
 
 =========  ============================================================================
-question   [format, gid, config number, wait_ms, prefix, key]
-answer     [format, status, standing]
+request    [format, gid, config number, wait_ms, prefix, key]
+response   [format, status, standing]
 =========  ============================================================================
 
-The keys that begin with `prefix` are a queue, in the order of their versions. All of them lie in
-the shard of `key`, which is one of them or is on its way there. The answer comes when `key` is the
-first, or after `wait_ms`. A node of an older version does not know the methods; then, and wherever
-the answer is UNKNOWN, the keys are to be listed.
+The keys that start with `prefix` form a queue, ordered by version. They are all in the same shard
+as `key`, which is already in the queue or is being written to it. The leader responds when `key` is
+first, or after `wait_ms`. Older nodes do not implement these methods. In that case, and whenever
+the response is UNKNOWN, the caller must list the keys instead.
 """
 
 from enum import IntEnum
@@ -27,30 +27,30 @@ from shardkv.protocol.kv import FORMAT, BadFrame, Status, message, pack, status_
 
 LOCKS: Final = "admin.locks"
 CLAIM: Final = b"/lock/"
-"""What stands in the key of a claim, between the lock and who wants it."""
+"""The separator between the lock name and the contender in a claim's key."""
 NAMED_MAX: Final = 500
-"""How many locks an answer names."""
+"""Maximum number of locks listed in one response."""
 
 
 class LockInfo(NamedTuple):
-    """One lock."""
+    """The state of one lock. `token` is the holder's fencing token."""
 
     name: bytes
-    value: bytes  # what its holder says of itself
+    value: bytes  # the holder's description of itself
     token: int
-    waiting: int  # clients behind the holder
+    waiting: int  # number of clients queued behind the holder
 
 
 class Locks(NamedTuple):
-    """Those of the groups that a node leads."""
+    """The locks in the groups that a node leads."""
 
     held: int
-    waiting: int  # clients, for any of them
-    named: tuple[LockInfo, ...]  # the first of them, by name
+    waiting: int  # total number of clients waiting for these locks
+    named: tuple[LockInfo, ...]  # the first locks in name order
 
 
 def lock_of(key: bytes) -> bytes | None:
-    """The lock that a key is a claim of; None: it is none."""
+    """Return the name of the lock that a key claims, or None if the key is not a claim."""
     place, claim, _ = key.rpartition(CLAIM)
     start = place.find(b"{")
     end = place.find(b"}", start + 2)
@@ -60,20 +60,20 @@ def lock_of(key: bytes) -> bytes | None:
 
 
 QUEUE: Final = "queue"
-"""The method."""
+"""The RPC method name."""
 
 
 class QueueStatus(IntEnum):
-    """Where a key stands in its queue."""
+    """A key's position in its queue."""
 
-    UNKNOWN = 0  # this replica cannot say
+    UNKNOWN = 0  # this replica cannot determine it
     FIRST = 1
-    BEHIND = 2  # others are before it
+    BEHIND = 2  # other keys are ahead of it
     ABSENT = 3
 
 
 class QueueQuestion(NamedTuple):
-    """A question about one key, to the leader of its group."""
+    """A request to a group's leader for a key's position in a queue."""
 
     gid: GroupId
     config_number: int

@@ -1,24 +1,25 @@
-"""What groups ask each other in a hand-over: the next chunk of a copy, and whether a shard is in.
+"""The shard migration RPCs between groups: pull the next chunk, and confirm a takeover.
 
 ===============  ====================================  =====================================
-method           question                              answer
+method           request                               response
 ===============  ====================================  =====================================
 `shard.pull`     [format, gid, shard, number,          [format, a Chunk command's bytes or
-                 copy id, cursor, bytes_max,           nil, code, end or nil, change rows
-                 whether to freeze]                    left, bytes of the shard, leader]
+                 transfer ID, cursor, bytes_max,       nil, code, end or nil, change rows
+                 whether to freeze]                    left, shard size in bytes, leader]
 `shard.settled`  [format, gid, shard, number]          [format, whether the shard was taken
-                                                       over under `number` or later, config
-                                                       number, copy id, leader]
+                                                       over in `number` or later, config
+                                                       number, transfer ID, leader]
 ===============  ====================================  =====================================
 
-`gid` is the group that is asked. Any of its replicas answers, from applied state, which is
-committed. `end` is how many change rows there are, and is told of a frozen shard only. The
-`copy id` of an answer is that of the copy which the group is receiving or giving out, 0 for none.
-`leader` is the address of the group's leader, as far as the replica knows it, else "".
+`gid` is the group that receives the request. Any of its replicas can respond, using its applied and
+therefore committed state. `end` is the total number of change rows, and is reported only for a
+frozen shard. The transfer ID (`copy_id`) in a response identifies the transfer that the group is
+receiving or sending, and is 0 if there is none. `leader` is the address of the group's leader, or
+"" if the replica does not know it.
 
-Every question may be repeated. Only one changes anything: a pull that wishes for the freeze. The
-group's leader grants it if little is left to copy, or if the copy does not get on
-(`server/transfer_source.py`), and then answers from the frozen shard.
+Every request is safe to retry. The only one with a side effect is a pull that requests the freeze.
+The source's leader grants it if little data remains or if the transfer is not converging
+(`server/transfer_source.py`), and then responds from the frozen shard.
 """
 
 from typing import Any, Final, NamedTuple
@@ -51,35 +52,38 @@ _CODES: Final = {int(code): code for code in Code}
 
 
 class PullRequest(NamedTuple):
-    """Ask for what follows `cursor` of a shard that leaves under configuration `number`."""
+    """A request for the data after `cursor` in a shard that configuration `number` reassigns."""
 
     gid: GroupId
     shard: ShardId
     number: ConfigNumber
     copy_id: CopyId = NO_COPY
-    """The copy that `cursor` belongs to; NO_COPY before the first chunk."""
+    """The transfer that `cursor` belongs to, or NO_COPY before the first chunk."""
     cursor: bytes = b""
-    """The `next_cursor` of the chunk before."""
+    """The `next_cursor` of the previous chunk."""
     bytes_max: int = CHUNK_BYTES_MAX
-    """What the rows may take; one row is always given."""
+    """Maximum total size of the rows. The source always returns at least one row."""
     freeze: bool = False
-    """Freeze the shard if little is left."""
+    """Whether the source should freeze the shard if little data remains."""
 
 
 class PullReply(NamedTuple):
-    """The chunk as the destination logs it; or None, and why (OK: nothing follows the cursor)."""
+    """The next chunk, in the form that the destination logs.
+
+    If `chunk` is None, `code` gives the reason. OK means that nothing follows the cursor.
+    """
 
     chunk: Chunk | None = None
-    data: bytes = b""  # the chunk's command, encoded
+    data: bytes = b""  # the encoded Chunk command
     code: Code = Code.OK
     end: int | None = None
     changes_left: int = 0
-    shard_bytes: int = 0  # roughly; 0: not known
+    shard_bytes: int = 0  # an estimate; 0 if unknown
     leader: str = ""
 
 
 class SettledRequest(NamedTuple):
-    """Has the group taken `shard` over, under configuration `number` or a later one?"""
+    """A query whether the group has taken over `shard` in configuration `number` or later."""
 
     gid: GroupId
     shard: ShardId
@@ -88,8 +92,8 @@ class SettledRequest(NamedTuple):
 
 class SettledReply(NamedTuple):
     settled: bool
-    config_number: int  # of the configuration that the group has applied
-    copy_id: CopyId = NO_COPY  # of the copy that the group receives or gives out
+    config_number: int  # the configuration that the group has applied
+    copy_id: CopyId = NO_COPY  # the transfer that the group is receiving or sending
     leader: str = ""
 
 
@@ -103,7 +107,7 @@ def _cursor(value: Any) -> bytes:
 
 
 _PLACE: Final = (whole("gid", 1, GID_MAX), shard_id, config_number)
-_copy_id: Final = whole("transfer ID")  # or NO_COPY
+_copy_id: Final = whole("transfer ID")  # may be NO_COPY
 decode_pull: Final = message(
     PullRequest, *_PLACE, _copy_id, _cursor, whole("bytes_max", 1, CHUNK_BYTES_MAX),
     flag("freeze flag"),

@@ -1,15 +1,16 @@
-"""Reads that any replica may answer: the messages.
+"""Messages of the `read` RPC for follower reads, which any replica may serve.
 
 =========  ===========================================================================
-question   [format, gid, config number, stale, age_ms_max, [[key, epoch, index], ...]]
-answer     [format, status, config number, applied, [result, ...]]
+request    [format, gid, config number, stale, age_ms_max, [[key, epoch, index], ...]]
+response   [format, status, config number, applied, [result, ...]]
 result     [200, version, value or nil, epoch] | [code, fact, ...] | [105 to 108, age_ms]
-           | [110, why]: not allowed
+           | [110, reason]: permission denied
 =========  ===========================================================================
 
-`epoch` and `index` in a question are a session's mark of the key's shard (`causal_tokens.py`), 0
-and 0 without a session. The answer's `applied` and a result's `epoch` are the mark of what was
-shown. When a replica may answer, and why its answer is right, is in `shardkv/server/reads.py`.
+In a request, `epoch` and `index` are the session's mark for the key's shard (`causal_tokens.py`),
+or both 0 without a session. The response's `applied` and a result's `epoch` form the mark of the
+state that was read. `shardkv/server/reads.py` explains when a replica may serve a read and why the
+result is correct.
 """
 
 from enum import IntEnum
@@ -44,25 +45,25 @@ from shardkv.protocol.kv import (
 from shardkv.types import Answer, Code, Row, Version
 
 READ: Final = "read"
-"""The method."""
+"""The RPC method name."""
 AGE_MS_MAX: Final = int(STALE_SECONDS_MAX * 1000)
 UNKNOWN_AGE_MS: Final = 2**53
-"""The age that a replica tells if it has not heard from a leader since it started."""
+"""The age that a replica reports if it has not heard from a leader since it started."""
 
 _ROW: Final = 200
 
 
 class ReadFailureReason(IntEnum):
-    """Why a replica gave no answer to a question; another one may."""
+    """The reason why a replica could not serve a read. Another replica may be able to."""
 
-    UNCONFIRMED = 105  # no leader confirmed in time how far this replica has to be
-    TOO_OLD = 106  # nor that, and its state is older than the bound
-    BEHIND = 107  # it lacks something that the session has seen
-    REPLY_FULL = 108  # the value has no room in this reply: ask again at once
+    UNCONFIRMED = 105  # no leader confirmed the read index in time
+    TOO_OLD = 106  # as UNCONFIRMED, and the replica's state exceeds the staleness limit
+    BEHIND = 107  # the replica has not reached the session's mark
+    REPLY_FULL = 108  # the value does not fit in this reply; retry immediately
 
 
 class Refusal(NamedTuple):
-    """Why there is no answer, and how old the replica's state may be, in milliseconds."""
+    """The reason for a rejected read, and an upper bound on the age of the replica's state."""
 
     trouble: ReadFailureReason
     age_ms: int = UNKNOWN_AGE_MS
@@ -76,7 +77,7 @@ class ServedRow(NamedTuple):
 
 
 class KeyRead(NamedTuple):
-    """A key, and what its reader's session has seen of the shard."""
+    """A key to read, and the session's mark for its shard."""
 
     key: bytes
     mark: Mark
@@ -86,7 +87,7 @@ Result: TypeAlias = ServedRow | Answer | Refusal | Denied
 
 
 class ReadFrame(NamedTuple):
-    """Questions to one replica, all of one kind."""
+    """A batch of reads for one replica, all with the same consistency level."""
 
     gid: GroupId
     config_number: int
@@ -96,8 +97,11 @@ class ReadFrame(NamedTuple):
 
 
 class ReadReply(NamedTuple):
-    """`status` is as of any frame. `applied` is the index that the answering
-    replica had applied."""
+    """The reply to a `ReadFrame`.
+
+    `status` has the same meaning as for any frame. `applied` is the responding replica's applied
+    index.
+    """
 
     status: Status
     config_number: int = 0
@@ -137,7 +141,7 @@ def _wire(result: Result) -> tuple[object, ...]:
     return wire_refusal(result)
 
 
-# What lists and reads have in common (`shardkv/protocol/lists.py`)
+# Shared with lists (`shardkv/protocol/lists.py`)
 
 _CODES: Final = {int(code): code for code in Code}
 _TROUBLES: Final = {int(trouble): trouble for trouble in ReadFailureReason}

@@ -1,21 +1,24 @@
-"""What is left of a group whose majority is lost, and what may be gone with the rest (pure).
+"""Messages for recovery from quorum loss, and what the surviving replicas can guarantee.
 
-Raft answers a client once a majority holds the write. So only this is certain from what is left:
+Raft acknowledges a write once a majority has stored it. After a majority is lost, only the
+following is certain:
 
-- Every entry that a survivor knows to be committed was committed, and is in the log of the longest
-  survivor.
-- If every majority has a survivor among its members, every acknowledged write is in the log of the
-  longest one: longest by (term, index), which is how a leader is chosen (Raft, section 5.4.1).
-- Otherwise the lost replicas may have been a majority by themselves, and may have held entries
-  behind the last one that is left. How many, nobody can say without seeing their disks.
-- All of this is about one group. If it was recovered since, its majorities say nothing about what
-  was written to the group after it: to go on from a replica of the former group is to lose that.
+- Every entry that a survivor knows to be committed was committed, and is in the most up-to-date
+  surviving log.
+- If every possible majority includes a survivor, every acknowledged write is in the most up-to-date
+  surviving log. Logs are compared by (term, index), as in a leader election (Raft, section 5.4.1).
+- Otherwise the lost replicas may have formed a majority on their own, and may have committed
+  entries beyond the last surviving one. The number of such entries cannot be determined without
+  their disks.
+- These guarantees apply to one incarnation of a group. If the group has been recovered since, its
+  old majorities say nothing about writes to the new group. Recovering from a replica of the old
+  group loses those writes.
 
-The new group keeps the whole log of its survivor and commits it. Entries behind the highest known
-commit may never have been acknowledged. Keeping them is right for those that were; for the others
-it is one of the outcomes that "unknown" allows. An entry may also have been refused, because
-another leader had put its own entry in the place. If that leader and its entry are lost, the
-refused write is done after all.
+The new group keeps the survivor's whole log and commits it. Entries beyond the highest known commit
+index may never have been acknowledged. Keeping them is required for those that were, and for the
+others it is one of the results that an unknown outcome allows. There is one exception: a write may
+have been reported as rejected because another leader replaced its entry. If that leader and its
+entry are lost, the rejected write is applied after all.
 """
 
 from collections.abc import Iterable
@@ -32,71 +35,78 @@ RETIRE: Final = "recover.retire"
 
 
 class AskLeft(NamedTuple):
-    """What does this node hold of a group?"""
+    """Request for the state of this node's replica of a group."""
 
     gid: int
 
 
 class Voter(NamedTuple):
-    """A member that is counted. Its node may hold another replica by now, made after the voter's
-    own was lost; that one has promised nothing to anybody."""
+    """A voting member of the group.
+
+    Its node may now hold a different replica, created after the voter was lost. That replica has
+    made none of the voter's promises.
+    """
 
     replica: int
     node: str
 
 
 class SurvivingReplica(NamedTuple):
-    """A replica that is left. If it was read from a directory, `boot` and `applied` are 0, and
-    `commit` is where its log begins, since no more is certain."""
+    """The state of a surviving replica.
+
+    If it was read from a data directory, `boot` and `applied` are 0, and `commit` is the start of
+    its log, because nothing later is known to be committed.
+    """
 
     node: str
-    boot: int  # of the process that runs it
+    boot: int  # identifies the process that runs it
     gid: int
     uuid: bytes
     replica: int
-    term: int  # the highest that it has seen
+    term: int  # the highest term that it has seen
     last_index: int
     last_term: int
-    commit: int  # as far as it knows
+    commit: int  # the highest commit index that it knows
     applied: int
-    leads: int  # 1: it leads, or believes so
-    leader: str  # the leader that it hears; "" if none
+    leads: int  # 1 if it believes that it is the leader
+    leader: str  # the leader that it hears from; "" if none
     stopped: str
     voters: tuple[Voter, ...]
-    outgoing: tuple[Voter, ...]  # not empty: a change of voters was under way
+    outgoing: tuple[Voter, ...]  # not empty if the group was in joint consensus
 
     @property
     def reach(self) -> tuple[int, int]:
-        """How far its log goes, as Raft compares logs."""
+        """The (term, index) of its last entry, by which Raft compares logs."""
         return self.last_term, self.last_index
 
     @property
     def lives(self) -> bool:
-        """Whether a process runs it."""
+        """Whether a process is running the replica."""
         return self.boot > 0 and self.stopped in ("", SUPERSEDED)
 
     def succeeds(self, uuid: bytes, replica: int) -> bool:
-        """Whether its group came, by one recovery or several, from the group (`uuid`) of replica
-        `replica`. The ids of the replicas tell this, so it is known even if no controller can be
-        asked.
+        """Return whether this replica's group descends from group `uuid` by one or more recoveries.
 
-        A birth skips `IDS_SKIPPED` ids, of which the old group has given few if any. So every
-        replica of the new group has an id above all of the old one's, by more than half of the
-        skip. Two groups that were born from the same one count from about the same id: neither
-        succeeds the other, and only an operator can say which one is meant.
+        `replica` is the ID of a replica of that group. The replica IDs alone determine the result,
+        so this works even if the controller is unavailable.
+
+        A recovery skips `IDS_SKIPPED` IDs, of which the old group has assigned few, if any. Every
+        ID in the new group therefore exceeds every ID in the old group by more than half of the
+        skip. Two groups recovered from the same one start from about the same ID. Neither succeeds
+        the other, and an operator must choose between them.
         """
         return self.uuid != uuid and self.replica - replica > IDS_SKIPPED // 2
 
 
 class AskStands(NamedTuple):
-    """How do a group's shards stand, by this node's replica of it?"""
+    """Request for the state of a group's shards, according to this node's replica."""
 
     gid: int
-    whole: int  # 1: as if its whole log were committed, which is what a recovery makes of it
+    whole: int  # 1 to treat the whole log as committed, as a recovery would
 
 
 class ShardState(NamedTuple):
-    """A shard's record (`statemachine.rows.ShardRecord`), as far as others are concerned."""
+    """The externally relevant fields of a `statemachine.rows.ShardRecord`."""
 
     shard: int
     phase: int
@@ -106,35 +116,35 @@ class ShardState(NamedTuple):
 
 
 class ShardStates(NamedTuple):
-    """How a replica's shards stand. A shard that is not listed is absent, and was never there."""
+    """The state of a replica's shards. A shard that is not listed has never been in the group."""
 
     node: str
     gid: int
     uuid: bytes
-    config_number: int  # for the controller's group: of the newest one in its state
+    config_number: int  # for the controller's group, the newest configuration in its state
     shards: tuple[ShardState, ...]
 
 
 class Rebirth(NamedTuple):
-    """Be the first member of a new group, with all that this replica holds."""
+    """Request to re-create a group from this replica's data, with it as the first member."""
 
     gid: int
     boot: int
-    uuid: bytes  # of the group that it is of now
+    uuid: bytes  # the replica's current group
     replica: int
-    last_index: int  # as the plan saw it: refused if its log has changed since
+    last_index: int  # as seen by the recovery plan; the request is rejected if the log has changed
     last_term: int
     new_uuid: bytes
 
 
 class Reborn(NamedTuple):
-    """The new group is born, durably; its first member has this replica id."""
+    """Reply that the new group was created durably, with the replica ID of its first member."""
 
     replica: int
 
 
 class Retire(NamedTuple):
-    """Delete a replica of a former group: its gid means another uuid now."""
+    """Request to delete a replica of a former group, whose gid now refers to another UUID."""
 
     gid: int
     boot: int
@@ -143,9 +153,9 @@ class Retire(NamedTuple):
 
 
 class Retired(NamedTuple):
-    """The replica is deleted, durably."""
+    """Reply that the replica was deleted durably."""
 
 
 def voters_of(members: Iterable[Member]) -> tuple[Voter, ...]:
-    """Members as `SurvivingReplica` names them."""
+    """Convert Raft members to the form used in `SurvivingReplica`."""
     return tuple(Voter(member.id, member.node) for member in members)

@@ -1,15 +1,15 @@
-"""The bytes of transactions within one group, and of what lets a group take newer commands.
+"""Encoding of command format 2: transactions within one group, and feature level changes.
 
     [2, 13]                                                              Raise, to level 2
     [2, 31, home, session, seq, floor, [part, ...], [], nil]             Commit
     part    [shard, [[kind, key, operand], ...], [write, ...]]
     write   [1 put | 2 append | 3 delete, key, value, if_version or nil, nil]
-            [5 add, key, whole number, if_version or nil, nil]
+            [5 add, key, integer, if_version or nil, nil]
 
-What is empty or nil here has a meaning in format 3 (`two_phase_codec.py`). A command is written in
-the older format where that says it all, so a group takes it as soon as it can. Where something is
-not known, a later version has written it, and others may have carried it out: `StopReplica`, as for
-a newer format.
+The fields that are empty or nil here are used by format 3 (`two_phase_codec.py`). A command is
+encoded in the oldest format that can represent it, so that a group can accept it as early as
+possible. An unknown value means that a newer version wrote the command and other replicas may have
+applied it, so it raises `StopReplica`, as a newer format does.
 """
 
 from collections.abc import Callable, Sequence
@@ -47,16 +47,18 @@ from shardkv.types import Version
 FORMAT: Final = 2
 LATER_FORMAT: Final = 3
 FINE_FORMAT: Final = 4
-"""Of format 3, with a ttl that keeps the key's end (0), or of less than a second
-(`needs_fine_grained_ttl`)."""
+"""Format 3 extended with TTLs below 1 s and with 0, which keeps the key's expiration time.
+
+See `needs_fine_grained_ttl`.
+"""
 RAISE: Final = 13
 COMMIT: Final = 31
 _ADD: Final = 5
-_OP_PUT: Final = Op.PUT  # to look it up in the enum takes 60 ns
+_OP_PUT: Final = Op.PUT  # an enum lookup takes 60 ns
 _PUT: Final = int(Op.PUT)
 _CHECK_VERSION: Final = CheckKind.VERSION
 _VERSION: Final = int(CheckKind.VERSION)
-_new: Final = tuple.__new__  # half of what a NamedTuple's own constructor takes
+_new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
 _OPS: Final = {int(op): op for op in Op}
 _CHECKS: Final = {int(kind): kind for kind in CheckKind}
 
@@ -66,8 +68,11 @@ def raise_fields(command: Raise) -> tuple[Any, ...]:
 
 
 def commit_format(command: Commit) -> int:
-    """The oldest format that says all of it. It is written in no other, so a group may go by this
-    where it asks whether every node can read the command."""
+    """Return the oldest format that can represent the command.
+
+    The command is always encoded in this format, so a group can use it to decide whether every node
+    can read the command.
+    """
     home, _, _, _, parts, others, once = command
     oldest = LATER_FORMAT if others or once is not None else FORMAT
     for shard, _, writes in parts:
@@ -82,7 +87,7 @@ def commit_format(command: Commit) -> int:
 
 
 def commit_fields(command: Commit) -> tuple[Any, ...]:
-    """What is packed for a `Commit`."""
+    """Return the fields to pack for a `Commit`."""
     shard, session, seq, floor, parts, others, once = command
     rows = [(part.shard, part.checks, write_rows(part.writes)) for part in parts]
     return (commit_format(command), COMMIT, shard, session, seq, floor, rows, others, once)
@@ -99,9 +104,9 @@ def read_raise(fields: list[Any]) -> Raise:
 
 def _commit(fields: list[Any]) -> Commit:
     home, session, seq, floor, rows, others, once = take(fields, "Commit", 7)
-    plain = plain_parts(rows)  # most are: what else there is, or is wrong, the long way below sees
+    plain = plain_parts(rows)  # fast path; the code below handles other cases and all errors
     if plain is not None and is_numbered(session, seq, floor) and plain[0].shard == home:
-        home = plain[0].shard  # a whole number, which 9.0 and True are not
+        home = plain[0].shard  # a true int, whereas 9.0 and True only compare equal to one
         if fields[0] == FORMAT and others == [] and once is None:
             return _new(Commit, (home, session, seq, floor, plain, (), None))
         if fields[0] == LATER_FORMAT and others and once is None:
@@ -134,13 +139,13 @@ def _commit(fields: list[Any]) -> Commit:
         _others(others, shards) if others != [] else (),
         None if once is None else _name(once, shards, others),
     )
-    if fields[0] != FORMAT and commit_format(command) != fields[0]:  # format 2 is checked by now
+    if fields[0] != FORMAT and commit_format(command) != fields[0]:  # format 2 was checked above
         raise BadCommand(f"this transaction must be encoded in format {commit_format(command)}")
     return command
 
 
 def is_numbered(session: Any, seq: Any, floor: Any) -> bool:
-    """Whether these are a session, a sequence and a floor, all in their ranges."""
+    """Return whether the session, sequence number and floor are all integers in range."""
     return (
         type(session) is type(seq) is type(floor) is int
         and 0 < session <= INTEGER_MAX
@@ -150,8 +155,11 @@ def is_numbered(session: Any, seq: Any, floor: Any) -> bool:
 
 
 def plain_parts(rows: Any) -> tuple[Part, ...] | None:
-    """The parts of a transaction that compares versions at most, and only puts, on no condition and
-    for good, with the highest shard first; None: it is another one, or breaks a limit."""
+    """Decode the parts of a simple transaction, or return None if it is not simple or not valid.
+
+    A simple transaction has only version checks and unconditional puts without a TTL, and lists its
+    shards in descending order.
+    """
     if type(rows) is not list:
         return None
     parts: list[Part] = []
@@ -200,7 +208,7 @@ def _others(others: Any, shards: Sequence[ShardId]) -> tuple[ShardId, ...]:
     if type(others) is not list or len(others) > TRANSACTION_OPERATIONS_MAX:
         raise BadCommand("the participant shards must be a list")
     found = [shard_id(other) for other in others]
-    if len(found) == 1 and found[0] not in shards:  # as nearly always
+    if len(found) == 1 and found[0] not in shards:  # the common case
         return (found[0],)
     if found != sorted(set(found) - set(shards)):
         raise BadCommand(
@@ -224,7 +232,7 @@ def _part(row: Any, version: int) -> Part:
 def checks_and_writes(
     checks: Any, writes: Any, version: int
 ) -> tuple[tuple[Check, ...], tuple[BatchWrite | Addition, ...]]:
-    """What a shard has of a transaction, in a command of format `version`."""
+    """Decode one shard's checks and writes from a command of format `version`."""
     if type(checks) is not list or type(writes) is not list or not (checks or writes):
         raise BadCommand("a part must have at least one check or write")
     if len(checks) + len(writes) > TRANSACTION_OPERATIONS_MAX:
@@ -253,7 +261,7 @@ def _check(row: Any) -> Check:
 
 
 def _write(row: Any, version: int) -> BatchWrite | Addition:
-    # Most writes are puts without a condition, and each replica reads each of them.
+    # Fast path for unconditional puts, which are most writes. Every replica decodes every write.
     if type(row) is list and len(row) == 5 and type(row[0]) is int and row[0] == _PUT:
         _, key, value, if_version, ttl = row
         if type(key) is type(value) is bytes and if_version is ttl is None:
@@ -274,7 +282,7 @@ def _write(row: Any, version: int) -> BatchWrite | Addition:
 
 
 def _ttl_ms(ttl: object, version: int) -> int:
-    """How long a key lives that a write of format `version` makes."""
+    """Validate and return the TTL of a write in a command of format `version`."""
     if version == FORMAT:
         raise _later("TTL in format 2")
     return integer("ttl", ttl, 0)

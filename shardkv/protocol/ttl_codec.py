@@ -1,14 +1,15 @@
-"""The bytes of what lets keys end: commands of format 3.
+"""Encoding of the TTL commands of format 3.
 
-    [3, 35, [[shard, time], ...], wall clock or 0, bytes of a command]                   At
-    [3, 36, shard, time, wall clock or 0, how many to look at, [key, ...]]               Expire
-    [3, 37, shard, [[key, version], ...]]                                                Prolong
-    [3, 37, shard, [[key, version], ...], [ttl or nil, ...], session, seq, floor]     a new ttl each
+    [3, 35, [[shard, time], ...], wall clock or 0, bytes of a command]        At
+    [3, 36, shard, time, wall clock or 0, keys to examine, [key, ...]]        Expire
+    [3, 37, shard, [[key, version], ...]]                                     Prolong (renewal)
+    [3, 37, shard, [[key, version], ...], [ttl or nil, ...],
+            session, seq, floor]                                              Prolong (new TTLs)
 
-A Prolong that gives a ttl of less than a second is of format 4.
+A Prolong that sets a TTL below 1 second uses format 4.
 
-Times are in milliseconds of the shard's clock (`statemachine/ttl.py`). Where a new ttl is
-given, version 0 stands for whichever the key has.
+Times are in milliseconds on the shard's clock (`statemachine/ttl.py`). When a Prolong sets new
+TTLs, version 0 matches any version of the key.
 """
 
 from collections.abc import Callable, Sequence
@@ -57,12 +58,11 @@ from shardkv.types import Version
 FORMAT: Final = 3
 AT: Final = 35
 PROLONG: Final = 37
-_AT_HEAD: Final = bytes((0x90 + 5, FORMAT, AT))  # an array of five, and two small numbers
+_AT_HEAD: Final = bytes((0x90 + 5, FORMAT, AT))  # a 5-element msgpack array and two small integers
 
 
 def timed_shards(command: Asked) -> list[ShardId]:
-    """The shards in which a command gives keys a ttl, or renews them: it is logged with the time
-    that it is there."""
+    """Return the shards in which a command sets or renews TTLs. It is logged with their times."""
     if isinstance(command, Prepare):
         return [command.shard] if _ends(command.writes) else []
     if isinstance(command, Commit):
@@ -71,7 +71,7 @@ def timed_shards(command: Asked) -> list[ShardId]:
 
 
 def keys_keeping_ttl(command: Asked) -> list[tuple[ShardId, bytes]]:
-    """The keys, with their shards, whose end a command leaves as it is."""
+    """Return the shard and key of each write in a command that keeps the key's expiration time."""
     if isinstance(command, Prepare):
         return _kept(command.shard, command.writes)
     if isinstance(command, Commit):
@@ -84,7 +84,7 @@ def _kept(shard: ShardId, writes: Sequence[BatchWrite | Addition]) -> list[tuple
 
 
 def oldest_format(command: Commit | Prepare | Prolong) -> int:
-    """The oldest format that says all of a command."""
+    """Return the oldest format that can represent the command."""
     if isinstance(command, Commit):
         return commit_format(command)
     if isinstance(command, Prepare):
@@ -98,7 +98,7 @@ def _ends(writes: Sequence[BatchWrite | Addition]) -> bool:
 
 
 def without_time(command: bytes) -> bytes:
-    """A logged command as its client sent it: what an `At` brings, and any other as it is."""
+    """Return a logged command as the client sent it, removing the `At` wrapper if there is one."""
     if not command.startswith(_AT_HEAD):
         return command
     bare: bytes = msgpack.unpackb(command)[-1]

@@ -1,17 +1,19 @@
-"""The bytes of transactions over several groups: commands of format 3.
+"""Encoding of the two-phase commit commands of format 3, for cross-group transactions.
 
     [3, 13]                                                              Raise, to level 3
     [3, 30, shard, session, seq, floor, [home, session, seq, floor], checks, writes]     Prepare
-    [3, 31, home, session, seq, floor, [part, ...], [other shard, ...], name or nil]     Commit
-    [3, 32, shard, [home, session, seq], whether it was done]            Finish
+    [3, 31, home, session, seq, floor, [part, ...], [other shard, ...],
+            idempotency key or nil]                                      Commit
+    [3, 32, shard, [home, session, seq], whether it committed]           Finish
     [3, 33, home, session, seq, floor]                                   Settle
     [3, 34, home, [[home, session, seq], ...]]                           Forget
-    [3, 24, ...]                                   Chunk, as in format 1, of rows that need level 3
+    [3, 24, ...]                               Chunk, as in format 1, with rows that need level 3
 
-Prepare, Commit, Raise and Chunk are of format 4 where a ttl in them is, or the rows need level 4.
+Prepare, Commit, Raise and Chunk use format 4 if one of their TTLs requires it or their rows need
+feature level 4.
 
-Checks, writes and parts are those of format 2 (`transaction_codec.py`). A write's last field is how
-many milliseconds its key then lives, or nil.
+Checks, writes and parts are encoded as in format 2 (`transaction_codec.py`). The last field of a
+write is the key's TTL in milliseconds, or nil.
 """
 
 from collections.abc import Callable
@@ -53,7 +55,7 @@ from shardkv.protocol.transaction_codec import (
 
 FORMAT: Final = 3
 PREPARE: Final = 30
-_new: Final = tuple.__new__  # half of what a NamedTuple's own constructor takes
+_new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
 
 
 def _prepare_fields(command: Prepare) -> tuple[Any, ...]:
@@ -77,7 +79,7 @@ def _prepare(fields: list[Any]) -> Prepare:
         and type(home) is int
         and 0 <= home < SLOTS
         and home != shard
-    ):  # as nearly always
+    ):  # the common case
         id_ = _new(TransactionId, (home, home_session, home_seq))
         return _new(Prepare, (shard, session, seq, floor, id_, home_floor, *plain[0][1:]))
     part = Part(shard_id(shard), *checks_and_writes(checks, writes, FORMAT))

@@ -1,13 +1,13 @@
-"""The bodies of the `verify.*` calls, by which the replicas of a group are compared.
+"""Messages of the `verify.*` RPCs, which check that the replicas of a group are consistent.
 
-- `Begin` -> `Begun`. The replica waits for a mark in its group's log. As it applies that, it holds
-  its state, and hashes it in slices.
-- `Mark` -> `Marked`, for the group's leader: put a mark into the log.
-- `Ask` -> `VerifyProgress`. How far that is.
-- `Condemn` -> `Condemned`. The replica's state is not that of the others: it stops, and goes.
+- `Begin` -> `Begun`. The replica waits for a marker entry in its group's log. When it applies the
+  marker, it takes a snapshot of its state and hashes it incrementally.
+- `Mark` -> `Marked`. The group's leader appends a marker to the log.
+- `Ask` -> `VerifyProgress`. The replica reports its progress.
+- `Condemn` -> `Condemned`. The replica has diverged from the others, so it stops and is removed.
 
-A node that was started before there were these calls refuses them as `UNIMPLEMENTED`, and applies a
-mark like any entry, for there is nothing in it.
+A node that predates these RPCs rejects them with `UNIMPLEMENTED`. It applies a marker like any
+other entry, because the marker is empty.
 """
 
 from typing import Final, NamedTuple
@@ -24,68 +24,71 @@ DONE: Final = "done"
 
 
 class Begin(NamedTuple):
-    """Hold this replica's state as the next mark leaves it, and hash it."""
+    """Request to hash this replica's state as of the next marker."""
 
     gid: int
     uuid: bytes
-    shards: tuple[int, ...]  # only these; none: all
-    bytes_per_second: int  # how fast to read at most
+    shards: tuple[int, ...]  # the shards to hash; empty for all
+    bytes_per_second: int  # the read rate limit
 
 
 class Begun(NamedTuple):
-    """The replica waits for a mark."""
+    """Reply that the replica is waiting for a marker."""
 
     ticket: int
     replica: int
 
 
 class Mark(NamedTuple):
-    """For the leader: put a mark into the group's log."""
+    """Request to the leader to append a marker to the group's log."""
 
     gid: int
     uuid: bytes
 
 
 class Marked(NamedTuple):
-    """Where the mark stands, if the entry is committed."""
+    """The marker's position in the log, provided that the entry commits."""
 
     index: int  # type: ignore[assignment]
     term: int
 
 
 class Ask(NamedTuple):
-    """How far is it?"""
+    """Request for the progress of a verification."""
 
     ticket: int
 
 
 class ShardDigest(NamedTuple):
-    """What the replica holds of one shard (`verify/digests.py`)."""
+    """The digest of the replica's data in one shard (`verify/digests.py`)."""
 
     shard: int
     digest: bytes
 
 
 class VerifyProgress(NamedTuple):
-    """How far it is. Only `DONE` says something of all shards."""
+    """The progress of a verification. The digests cover all shards only in state `DONE`."""
 
     state: str
-    index: int  # type: ignore[assignment]  # of the mark that the state was held at; 0: none yet
+    index: int  # type: ignore[assignment]  # index of the marker; 0 before it is applied
     term: int
     bytes_read: int
     digests: tuple[ShardDigest, ...]
 
 
 class Condemn(NamedTuple):
-    """Stop, and delete the replica's data once the others go on without it, so that a new one can
-    be made: of this shard they have another digest at the same index."""
+    """Request to stop a replica whose digest of a shard differs from the others' at one index.
+
+    The node deletes the replica's data once the group continues without it, so that a new replica
+    can be created.
+    """
 
     ticket: int
     shard: int
-    digest: bytes  # what most replicas have; b"": they have nothing of it
+    digest: bytes  # the digest on most replicas; b"" if they have no data for the shard
     others: tuple[str, ...]  # the nodes that agree
-    places: tuple[str, ...]  # where each of them takes clients' calls
+    places: tuple[str, ...]  # the client address of each of those nodes
 
 
 class Condemned(NamedTuple):
-    """The replica has stopped."""
+    """Reply that the replica has stopped."""

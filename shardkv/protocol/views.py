@@ -1,16 +1,16 @@
-"""What a node knows of configurations, for those whom the controller cannot tell.
+"""RPCs that return a node's cached configurations when the controller is unavailable.
 
-A clerk learns the configuration from the controller, linearizably. Without a majority of the
-controller there is none to be had, and a clerk that has just begun could not even do a stale read,
-which needs no majority. So every node tells what it knows itself. That may be old, and it is only
-where to ask: what is served is decided by the phase of the shard, as always.
+A clerk normally reads the configuration from the controller, linearizably. That requires a
+controller quorum, so without one a newly started clerk could not even perform a stale read, which
+needs no quorum. Every node therefore serves its own cached view. The view may be stale, but it is
+used only for routing: the shard's phase still decides whether a request is served.
 
-Where the controller itself goes on from a survivor that lacks configurations, nodes are asked for
-them page by page (`shardkv/recovery/controller_history.py`): a node has the last ones that it heard
-of, and those that its groups have applied.
+If the controller is recovered from a survivor that lacks some configurations, recovery fetches them
+from the nodes one at a time (`shardkv/recovery/controller_history.py`). A node has the most recent
+configurations that it received, and those that its groups have applied.
 
-Method `view`: an empty question, answered by [format, encoded view or nil]. Method `view.page`:
-[format, number], answered by [format, number of the newest known, encoded configuration or nil].
+Method `view` takes an empty request and returns [format, encoded view or nil]. Method `view.page`
+takes [format, number] and returns [format, newest known number, encoded configuration or nil].
 """
 
 from collections.abc import Callable
@@ -24,7 +24,7 @@ from shardkv.protocol.kv import FORMAT, BadFrame, message, pack
 T = TypeVar("T")
 VIEW: Final = "view"
 PAGE: Final = "view.page"
-"""The methods."""
+"""The RPC method names."""
 
 
 def encode_last(view: View | None) -> bytes:
@@ -32,7 +32,7 @@ def encode_last(view: View | None) -> bytes:
 
 
 def _decoded(read: Callable[[bytes], T]) -> Callable[[Any], T | None]:
-    """What `shardctrler/codec.py` reads, or nil."""
+    """Wrap a decoder from `shardctrler/codec.py` so that it also accepts nil."""
 
     def decoded(data: Any) -> T | None:
         try:
@@ -49,8 +49,11 @@ decode_last: Final[Callable[[bytes], View | None]] = message(
 
 
 class Page(NamedTuple):
-    """A configuration that a node was asked for, None if it does not have it; and the number of the
-    newest that it knows of, 0 if of none."""
+    """The reply to `view.page`.
+
+    `newest` is the number of the newest configuration that the node knows, or 0 if it knows none.
+    `config` is the requested configuration, or None if the node does not have it.
+    """
 
     newest: int
     config: ShardConfig | None
