@@ -354,7 +354,7 @@ def test_a_body_may_have_four_mebibytes_and_no_byte_more() -> None:
             largest = bytes(BODY_BYTES_MAX)
             assert await me.call(peer.address, "echo", largest, timeout=SOON) == largest
 
-            with pytest.raises(Refused, match="INVALID_ARGUMENT: a body of 4194305 bytes"):
+            with pytest.raises(Refused, match="INVALID_ARGUMENT: request too large: 4194305 bytes"):
                 await me.call(peer.address, "echo", largest + b"x", timeout=SOON)
 
             assert await me.call(peer.address, "echo", b"a", timeout=SOON) == b"a"

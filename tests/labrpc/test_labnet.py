@@ -471,7 +471,7 @@ def test_an_answer_that_is_not_bytes_is_named(waits: bool) -> None:
         network.add_server("s", LabServer({"Raft.Vote": handler}))
         await end_to(network, "s").call("Raft.Vote", b"")
 
-    with pytest.raises(Unhandled, match=r"the handler of 'Raft\.Vote' returned None"):
+    with pytest.raises(Unhandled, match=r"the handler of 'Raft\.Vote' must return bytes, got None"):
         play(scenario)
 
 

@@ -160,7 +160,7 @@ def test_an_asyncio_client_stays_with_its_process_and_a_child_can_open_one(endpo
     ends, errors = said(OF_ASYNCIO, endpoint)
 
     assert ends == [{"7": 5}, {"9": 5}]
-    assert errors.count("open its own") == 5
+    assert errors.count("open a separate one") == 5
 
 
 MEETING = """
@@ -380,4 +380,4 @@ def test_the_client_is_installed_without_the_server(endpoint: str, tmp_path: Pat
     assert done.returncode == 0, done.stderr
     numbers, refusal = done.stdout.splitlines()
     assert numbers == "2 2000000"
-    assert "'shardkv.node' is not in the distribution `shardkv-client`" in refusal
+    assert "'shardkv.node' is not part of the installed distribution `shardkv-client`" in refusal

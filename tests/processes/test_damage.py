@@ -347,7 +347,7 @@ def test_a_port_in_use_is_refused_before_data_is_touched(
     address = f"127.0.0.1:{listener.getsockname()[1]}"
     ended = warm.run("node", "--data", str(copy), port, address)
     assert ended.status == 5 and ended.err.count("\n") == 1, ended
-    assert f"cannot listen on {address}: the address is in use" in ended.err
+    assert f"cannot listen on {address}: address already in use" in ended.err
     assert contents(copy) == before
 
 

@@ -101,7 +101,10 @@ def test_a_table_is_read_as_it_was_written() -> None:
         (TABLE._replace(users=(OPS, User(ANYBODY))), "must be first"),
         (TABLE._replace(users=(*TABLE.users, WEB)), "must be unique"),
         (TABLE.with_user(User(ANYBODY, secrets=OPS.secrets)), "cannot have credentials"),
-        (TABLE.with_user(User("other", certificates=("web.example",))), "certificates"),
+        (
+            TABLE.with_user(User("other", certificates=("web.example",))),
+            "a certificate name must not",
+        ),
     ],
 )
 def test_a_table_that_contradicts_itself_is_refused(table: UserTable, why: str) -> None:

@@ -178,12 +178,12 @@ def test_a_port_that_is_none_for_clients_is_called_so() -> None:
     async def main() -> None:
         server = await asyncio.start_server(http, "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
-        with pytest.raises(Unavailable, match="speaks HTTP/1: not a node's port for clients"):
+        with pytest.raises(Unavailable, match="speaks HTTP/1, so it is not a node's client port"):
             await find_cluster([f"127.0.0.1:{port}"], timeout=5.0)
         server.close()
         peers = GrpcTransport(ONE, "n", address=Address("127.0.0.1:0"))
         try:
-            with pytest.raises(Unavailable, match="has no service for clients"):
+            with pytest.raises(Unavailable, match="has no client service"):
                 await find_cluster([await peers.start()], timeout=5.0)
         finally:
             await peers.close()

@@ -229,7 +229,7 @@ def test_a_copy_of_a_store_is_the_store_and_no_other_process_gets_it(tmp_path: P
     with shardkv.open(tmp_path / "s") as kv:
         assert copy.copy(kv) is kv
         assert copy.deepcopy({"store": kv})["store"] is kv
-        with pytest.raises(TypeError, match="let each process open its own"):
+        with pytest.raises(TypeError, match="open a separate one in each process"):
             pickle.dumps(kv)
 
 

@@ -127,7 +127,7 @@ def test_a_reply_without_results_is_read(status: Status) -> None:
         pytest.param(
             msgpack.packb([2, 1, 0, []]), "format 2; this version supports format 1", id="format 2"
         ),
-        pytest.param(msgpack.packb([1, 1, 0]), "2 fields where 3", id="a field too few"),
+        pytest.param(msgpack.packb([1, 1, 0]), "expected 3 fields, got 2", id="a field too few"),
         pytest.param(msgpack.packb([1, -1, 0, [[b"k"]]]), "gid must be", id="a gid below 0"),
         pytest.param(msgpack.packb([1, True, 0, [[b"k"]]]), "gid must be", id="a gid that is true"),
         pytest.param(

@@ -104,7 +104,7 @@ def test_what_an_older_node_cannot_read_travels_by_a_method_that_it_does_not_kno
         if fields is WITHIN:
             decode_frame(frame, KV_2)
         else:
-            with pytest.raises(BadFrame, match=r"travels by kv\.3"):
+            with pytest.raises(BadFrame, match=r"must be sent with method kv\.3"):
                 decode_frame(frame, KV_2)
         with pytest.raises(BadFrame, match="not a client command"):
             decode_frame(frame)
