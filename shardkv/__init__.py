@@ -1,17 +1,22 @@
-"""A sharded, replicated key/value store: linearizable, each write exactly once.
+"""A sharded, Raft-replicated key/value store with linearizable reads and exactly-once writes.
 
-    with shardkv.open("./store") as kv:              # inside this process
-    with shardkv.connect("host:7400") as kv:         # a client of a cluster
+Use `open` to embed a store in this process, or `connect` to use a running cluster:
 
-    kv.put("greeting", "hello")
-    kv.batch([Put("name", "Ada"), Delete("draft")])  # both or neither
-    kv.txn([AtLeast("stock", 1)], [Add("stock", -1), Put("order/7", "Ada")])  # if one is there
-    kv.transact(function)                            # reads and writes as if it were alone
+```python
+import shardkv
+from shardkv import Add, AtLeast, Delete, Put
 
-`shardkv.aio` has the same for asyncio. Each name is imported on first use.
+with shardkv.open("./store") as kv:  # or: shardkv.connect("host:7400")
+    kv.put("stock", "3")
+    kv.batch([Put("name", "Ada"), Delete("draft")])  # atomic
+    kv.txn([AtLeast("stock", 1)], [Add("stock", -1), Put("order/7", "Ada")])  # conditional
+    kv.transact(lambda t: t.put("owner", t["name"]))  # serializable read-modify-write
+```
+
+`shardkv.aio` provides the same API for asyncio. Each name is imported on first use.
 """
 
-# ruff: noqa: E402 - before anything of ours is imported
+# ruff: noqa: E402 - the import checks must run before any other project import
 import sys as _sys
 from typing import TYPE_CHECKING
 
@@ -116,7 +121,7 @@ __all__ = [
     "Store",
     "TlsFiles",
     "Pem",
-    # Objects that a blocking client returns. `shardkv.aio` has their asyncio counterparts
+    # Objects that a blocking client returns. `shardkv.aio` has their asyncio counterparts.
     "Transaction",
     "Lock",
     "HeldLock",
@@ -284,5 +289,5 @@ def _load_and_bind(module: str) -> object:
 
 
 def __dir__() -> list[str]:
-    """What users call."""
+    """Return the public names."""
     return __all__

@@ -1,4 +1,4 @@
-"""`python -m shardkv`."""
+"""Entry point for `python -m shardkv`."""
 
 from shardkv.cli import main
 

@@ -1,9 +1,18 @@
-"""The store for asyncio.
+"""The asyncio client.
 
-async with shardkv.aio.open("./store") as kv: ...
-async with shardkv.aio.connect("host:7400,host:7410") as kv: ...
+Use `open` to embed a store in this process, or `connect` to use a running cluster:
 
-kv = await shardkv.aio.connect("host:7400")  # to keep it; `await kv.aclose()` closes it
+```python
+async with shardkv.aio.connect("host:7400,host:7410") as kv:
+    await kv.put("greeting", "hello")
+```
+
+To keep a client open beyond one block, await it and close it later:
+
+```python
+kv = await shardkv.aio.open("./store")
+await kv.aclose()
+```
 """
 
 import time
@@ -61,11 +70,11 @@ _LAZY: Final = {
 
 NAME: Final = CLIENT
 WHO_SECONDS: Final = 2.0
-"""How long a node may take to say whom it takes this client for, before another one is asked."""
+"""Timeout for verifying the client's credentials with one node before trying the next."""
 
 
 def __dir__() -> list[str]:
-    """What users call. There is no `__all__`, which would take names away from `import *`."""
+    """Return the public names. An `__all__` would remove existing names from `import *`."""
     return ["Opening", "Store", "Transaction", "connect", "open", *_LAZY]
 
 
@@ -79,12 +88,16 @@ if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
 
 
 class Opening(AbstractAsyncContextManager[Clerk]):
-    """A store that is about to be opened: by `async with`, or by `await`, to be kept."""
+    """The return value of `open` and `connect`: a store that is not open yet.
+
+    Use it in `async with` to close the store at the end of the block, or await it and call
+    `Store.aclose` later.
+    """
 
     def __init__(self, whole: AbstractAsyncContextManager[Clerk]) -> None:
         self._whole = whole
 
-    if not TYPE_CHECKING:  # type checkers know what is missing
+    if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
 
         def __getattr__(self, name: str) -> NoReturn:
             raise AttributeError(
@@ -95,7 +108,7 @@ class Opening(AbstractAsyncContextManager[Clerk]):
             )
 
     def __await__(self) -> Generator[Any, Any, Clerk]:
-        """The store, open until its `aclose` is called."""
+        """Open and return the store, which stays open until `aclose` is called."""
         return self._opened().__await__()
 
     async def _opened(self) -> Clerk:
@@ -116,44 +129,49 @@ class Opening(AbstractAsyncContextManager[Clerk]):
 
 
 def clerk_maker(tracer_provider: "TracerProvider | None") -> Callable[..., Clerk]:
-    """What makes a clerk: `Clerk`, or if there is a provider one whose operations are traced."""
+    """Return a factory for clients, which trace their operations if a provider is given."""
     if tracer_provider is None:
         return Clerk
-    from shardkv.client.engine.tracing import SpanTracer  # OpenTelemetry: only where it is wanted
+    from shardkv.client.engine.tracing import SpanTracer  # OpenTelemetry is optional.
 
     return partial(Clerk, tracer=SpanTracer(tracer_provider))
 
 
-def open(  # as the builtin: it opens a store
+def open(  # The name deliberately mirrors the builtin.
     path: str | PathLike[str], *, shards: int | None = None, timeout: float = TIMEOUT_SECONDS
 ) -> Opening:
-    """Open a store that runs inside this process, on a directory or in memory.
+    """Open an embedded store that runs inside this process, on disk or in memory.
+
+    The store is opened, and errors are raised, when the result is awaited or entered with `async
+    with`.
 
     Args:
         path: The store's directory, which is created if it is missing. `":memory:"` opens a new,
             private store that uses no files and is discarded when it is closed. If a non-empty
             directory named `:memory:` exists, it is opened instead, and a warning is logged.
-        shards: How many shards a new store has; 64 where not given.
-        timeout: Seconds that an operation may take where its caller names none.
+        shards: The number of shards of a new store. Defaults to 64.
+        timeout: The default timeout for operations, in seconds.
 
-    Raises, once it is opened:
-        StoreInUse: It is open already, in this process or another one.
-        DataUnusable: Something else is there, or the data is damaged; nothing was changed.
-        InvalidArgument: The number of shards is out of range, or not the store's.
+    Raises:
+        StoreInUse: The store is already open in this or another process.
+        DataUnusable: The directory does not contain a store, or its data is corrupt. Nothing was
+            changed.
+        InvalidArgument: `shards` is out of range or differs from that of the existing store.
     """
-    from shardkv.node import embedded  # loads the servers and LevelDB, which clients do not need
+    from shardkv.node import embedded  # Loads the server and LevelDB, which clients do not need.
 
     directory = embedded.directory_of(path)
     return Opening(embedded.open_store(directory, shards=shards, timeout=_usual(timeout)))
 
 
 def awake_or_asleep() -> float:
-    """Seconds that pass while the machine sleeps, too."""
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))  # macOS
+    """Return monotonic seconds, including time during which the machine was suspended."""
+    # macOS has no CLOCK_BOOTTIME.
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 def _usual(timeout: object) -> float:
-    """How long operations may take whose callers name no timeout, in seconds."""
+    """Validate a client's default timeout and cap it at `TIMEOUT_SECONDS_MAX`."""
     seconds = seconds_of(timeout)
     if not seconds > 0:
         raise invalid_timeout_error(seconds)
@@ -161,7 +179,7 @@ def _usual(timeout: object) -> float:
 
 
 def _several(endpoints: object) -> list[str]:
-    """The addresses, each once."""
+    """Parse `endpoints` into a list of unique addresses."""
     several = endpoints.split(",") if isinstance(endpoints, str) else endpoints
     given = list(several) if isinstance(several, Iterable) else [several]
     texts = [address.strip() for address in given if isinstance(address, str)]
@@ -184,28 +202,34 @@ def connect(
     password: str | None = None,
     clear_login: bool = False,
 ) -> Opening:
-    """A clerk of a running cluster.
+    """Connect to a running cluster.
+
+    The connection is made, and errors are raised, when the result is awaited or entered with `async
+    with`.
 
     Args:
-        endpoints: Addresses of some of its nodes for clients, `host:port`, in a text with commas
-            between or as a sequence; the other nodes are learned from them.
-        timeout: Seconds that an operation may take where its caller names none; the first answer
-            of the cluster is awaited for as long, also where nobody listens yet.
-        tracer_provider: Of OpenTelemetry (`opentelemetry-sdk`): the operations that its
-            sampler wants are traced, here and through the nodes that trace too.
-        tls: Certificates of the nodes' CA and, where the nodes ask for one, of this client; None:
-            in the clear.
-        token: What says who this client is: a token itself, or the `Path` of its file. Else the
-            environment may say it (docs/security.md).
-        user, password: Or a name and a password.
-        clear_login: Whether these may go in the clear to other machines.
+        endpoints: The client addresses (`host:port`) of one or more nodes, as a comma-separated
+            string or a sequence. The other nodes are discovered automatically.
+        timeout: The default timeout for operations, in seconds. It also limits the wait for the
+            cluster's first response, during which refused connections are retried.
+        tracer_provider: An OpenTelemetry provider (from `opentelemetry-sdk`). Operations that its
+            sampler selects are traced, in this client and on the nodes that have tracing enabled.
+        tls: The CA certificate of the nodes and, for mutual TLS, this client's certificate. If
+            None, the connection is not encrypted.
+        token: An access token, or the `Path` of a file that contains one. If no credentials are
+            passed, they are read from `SHARDKV_TOKEN_FILE`, `SHARDKV_TOKEN`, or `SHARDKV_USER` and
+            `SHARDKV_PASSWORD`.
+        user: The user name for password authentication, instead of `token`.
+        password: The password of `user`.
+        clear_login: Allow credentials to be sent to other machines without TLS.
 
-    Raises, once it is opened:
-        InvalidArgument: no address, or one that is none.
-        Unavailable: no node answered in time.
-        ClusterMismatch: the addresses belong to different clusters.
-        NotLoggedIn: the cluster asks who one is, or nobody has this name and secret.
-        ConfigError: a file of `tls` cannot be used; an `InvalidArgument`.
+    Raises:
+        InvalidArgument: `endpoints` is empty or contains an invalid address.
+        Unavailable: No node responded within `timeout`.
+        ClusterMismatch: The endpoints belong to different clusters.
+        Unauthenticated: The cluster requires authentication, and the credentials are missing or
+            invalid.
+        ConfigError: A file in `tls` cannot be used. This is a subclass of `InvalidArgument`.
     """
     with fork_safe():
         from shardkv.client import credentials
@@ -215,7 +239,7 @@ def connect(
             endpoints, token, user, password, clear_login=clear_login
         )
     except InvalidArgument:
-        endpoints = ()  # there may be a secret before them, and tracebacks may show variables
+        endpoints = ()  # They may contain a secret, and tracebacks may show local variables.
         raise
     finally:
         token = password = None
@@ -233,12 +257,12 @@ async def connected(
     login: "Login | None" = None,
     sender: str = NAME,
 ) -> AsyncIterator[Clerk]:
-    """See `connect`.
+    """Implement `connect`, with credentials that are already parsed.
 
     Args:
-        again: See `find_cluster`.
-        login: Who the client is; None: the environment may say it.
-        sender: What it calls itself.
+        again: Whether to retry unreachable addresses until the timeout (see `find_cluster`).
+        login: The client's credentials, or None to read them from the environment.
+        sender: The name that the client sends in handshakes.
     """
     addresses = _several(endpoints)
     timeout = _usual(timeout)
@@ -264,7 +288,7 @@ async def connected(
         login = await credentials.with_stored_spelling(login, found, secured, addresses, seconds)
     shown = await credentials.credential_for(login, found, secured)
 
-    book = AddressBook()  # the controller's client fills it for all transports
+    book = AddressBook()  # The controller client fills it for all transports.
 
     def dialling() -> GrpcTransport:
         return GrpcTransport(
@@ -278,7 +302,7 @@ async def connected(
         except BaseException:
             await transport.close()
             raise
-    rng = SystemRandom()  # whoever foretells the id of a file can read it
+    rng = SystemRandom()  # File IDs must be unpredictable: knowing one is enough to read the file.
     controller = ControllerClient(transport, [Address(address) for address in addresses], rng)
     clerk = clerk_maker(tracer_provider)(
         transport,

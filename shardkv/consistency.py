@@ -1,21 +1,12 @@
-"""Which read to use: how new an answer must be, and who may give it.
+"""Consistency levels: how fresh a read must be, and which replica may serve it.
 
-=================  =========================================  ==================================
-`consistency`      what an answer shows                       who answers
-=================  =========================================  ==================================
-`linearizable`     everything acknowledged before the call    the leader of the key's group
-`spread`           the same                                   any replica, in turn; it asks its
-                                                              leader how far it has to be
-`stale`            everything acknowledged `max_age` seconds  any replica, in turn, by itself
-                   before the call, perhaps more              while it is new enough
-=================  =========================================  ==================================
+`Consistency` describes the levels. The names from quorum-based stores are accepted as aliases for
+the level with the same guarantee: `one` is stale, and `quorum` and `all` are linearizable. With
+hinted handoff (`shardkv/hinted_handoff/`), `one` also returns the hinted writes on the client's
+node.
 
-Words of stores where one says how many replicas must answer mean the read that promises the same:
-`one` is stale, `quorum` and `all` are linearizable. Where the cluster keeps writes while a majority
-is away (`shardkv/hinted_handoff/`), `one` also shows what the client's node keeps.
-
-`docs/data-model.md` says which to choose; `raft/core/reads.py` and `raft/host/staleness.py` why
-they are right.
+`docs/data-model.md` explains which level to choose. `raft/core/reads.py` and
+`raft/host/staleness.py` explain why the reads are correct.
 """
 
 from enum import Enum
@@ -25,12 +16,22 @@ from typing import Final, NamedTuple
 from shardkv.errors import InvalidArgument
 
 STALE_SECONDS: Final = 10.0
-"""The bound of a stale read where its caller names none."""
+"""The default `max_age` of a stale read."""
 STALE_SECONDS_MAX: Final = 86_400.0
 
 
 class Consistency(Enum):
-    """See the module's text."""
+    """The consistency level of a read. Methods also accept the string value, such as `"stale"`.
+
+    Attributes:
+        LINEARIZABLE: The read reflects every write acknowledged before the call, and is served by
+            the leader of the key's group. This is the default. `"quorum"` and `"all"` are aliases.
+        SPREAD: The same guarantee, but the replicas serve reads in round-robin order (follower
+            reads). A follower first asks its leader how far it must have applied the log.
+        STALE: The read reflects at least every write acknowledged `max_age` seconds before the call
+            (bounded staleness). The replicas serve reads in round-robin order, without contacting
+            the leader while they are fresh enough. `"one"` is an alias.
+    """
 
     LINEARIZABLE = "linearizable"
     SPREAD = "spread"
@@ -46,11 +47,11 @@ ONE: Final = "one"
 
 
 class Reading(NamedTuple):
-    """A consistency and, of a stale read, its bound."""
+    """A consistency level and, for a stale read, its staleness bound."""
 
     consistency: Consistency = Consistency.LINEARIZABLE
     age_ms_max: int = 0
-    """In milliseconds; 0 for what is not stale."""
+    """The staleness bound in milliseconds, or 0 if the read is not stale."""
 
     @property
     def is_stale(self) -> bool:
@@ -62,13 +63,13 @@ _DEFAULT: Final = (Consistency.LINEARIZABLE, "linearizable")
 
 
 def reading(consistency: Consistency | str, max_age: float | None = None) -> Reading:
-    """Check what a caller asks for.
+    """Validate the `consistency` and `max_age` arguments of a read.
 
     Raises:
-        InvalidArgument: there is no such consistency; or the bound is out of range, or is given for
-            a read that is not stale.
+        InvalidArgument: The level is unknown, or `max_age` is out of range or was given for a read
+            that is not stale.
     """
-    if consistency in _DEFAULT and max_age is None:  # most of them
+    if consistency in _DEFAULT and max_age is None:  # Fast path for the common case.
         return LINEARIZABLE
     try:
         chosen = REPLICAS.get(str(consistency)) or Consistency(consistency)
@@ -92,15 +93,15 @@ def reading(consistency: Consistency | str, max_age: float | None = None) -> Rea
 
 
 def allows_hinted_write(consistency: object, *terms: object) -> bool:
-    """Whether one node may keep a write. Any other is done by a majority.
+    """Return whether a single node may accept the write as a hint. Other writes need a quorum.
 
     Args:
-        consistency: None: nothing was said.
-        terms: Its condition, name, life and session. Only a majority can see to these, so each has
-            to be None.
+        consistency: The requested level, or None for the default.
+        terms: The write's condition, idempotency key, TTL and session. Only a quorum can honor
+            these, so all of them must be None.
 
     Raises:
-        InvalidArgument: there is no such consistency.
+        InvalidArgument: The consistency level is not valid for a write.
     """
     if consistency in (None, *REPLICAS, "linearizable", Consistency.LINEARIZABLE):
         return consistency == ONE and all(term is None for term in terms)

@@ -1,4 +1,4 @@
-"""The nouns of coordination: what a watch tells, and who holds a lock."""
+"""Result types of watches and locks."""
 
 from typing import NamedTuple
 
@@ -6,7 +6,13 @@ from shardkv.types import Version
 
 
 class Change(NamedTuple):
-    """A key's newest state. It is gone where `value` is None; then `version` is 0."""
+    """A watch event: the latest state of a key that changed.
+
+    Attributes:
+        key: The key.
+        value: The new value, or None if the key was deleted or has expired.
+        version: The new version, or 0 if the key no longer exists.
+    """
 
     key: bytes
     value: bytes | None
@@ -14,7 +20,12 @@ class Change(NamedTuple):
 
 
 class Holder(NamedTuple):
-    """Who holds a lock: what it says of itself, and its token."""
+    """The current holder of a lock.
+
+    Attributes:
+        value: The value that the holder passed to `Store.lock`.
+        token: The holder's fencing token.
+    """
 
     value: bytes
     token: int

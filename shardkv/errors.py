@@ -1,53 +1,54 @@
-"""What can go wrong with a request to the store. Callers branch on policy, not on names.
+"""Exceptions raised by the store.
 
+Retry logic should use the attributes of `ShardKVError`, such as `retriable`, rather than class
+names.
+
+```text
 ShardKVError
-├── InvalidArgument        the request breaks a limit; it was never sent, or refused at the door
+├── InvalidArgument        the request violates a limit; it was not sent, or rejected on arrival
 │   ├── KeyEmpty
 │   ├── KeyTooLong
-│   ├── ValueTooLong       also when an append would make it so: the old value is kept
+│   ├── ValueTooLong       also for an append that would exceed the limit; the old value is kept
 │   ├── VersionOutOfRange
 │   ├── TtlOutOfRange
-│   ├── BatchCount         a batch of no operations, or of too many
-│   ├── BatchTooLong       the keys and values of a batch are too long together
-│   ├── NotOneShard        the keys of a batch or transaction lie with several groups
-│   ├── TransactionCount   a transaction of nothing, or of too many checks and writes
-│   ├── TransactionTooLong the keys and values of a transaction are too long together
-│   └── BadCommand         bytes that are no command of this version
-├── VersionMismatch        `if_version` was not the key's version: nothing was written
-├── CheckFailed            a check of a transaction is not true: nothing was written
-├── LockLost               the lock is not held any more: nothing was written
-├── LockTimeout            somebody else held the lock for all that time
-├── NotANumber             there is no number to add to: nothing was written
-├── RequestNameReused      the client gave the name of another request to this one: not done
-├── WrongGroup             another group serves the shard: refresh the configuration, ask again
-├── ShardNotReady          the shard is on its way to this group: ask again, here or at its source
-├── Overloaded             no room: ask again after `retry_seconds`
-├── NamesFull              the shard remembers no more request names: not done; come again later
-├── DiskFull               the disks of the shard's group are below their watermark, the leader's or
-│                          most voters': nothing was written; free some space, or add a node
-├── Unavailable            nobody could take the request in time: it certainly was not done
-│   ├── IncompatibleCluster  another cluster runs at these addresses now: connect again
-│   └── Unfinished         the nodes answer, and what an operator waits for is not so yet
-├── TooStale               no replica's state is known to be as new as a stale read asks for
-├── OutcomeUnknown         it was sent, and whether it was done cannot be known
-├── SessionError           the shard will not take this request of this session
-│   ├── SessionExpired     the shard forgot the session: whether an unanswered request was done
-│   │                      cannot be known; a new session is needed for new ones
-│   ├── SequenceStale      acknowledged before: its answer is gone
-│   ├── SequenceReused     the sequence belonged to a different command
-│   └── WindowFull         too many requests of one session in flight: wait for answers
-├── NotAllowed             the user has no right to this: nothing was done, now or by an earlier try
-│   └── NotLoggedIn        the cluster asks who one is
-│       └── WrongLogin     nobody has the name and secret that were shown
-├── StepRefused            a step of a configuration or copy that is not due (never a client's)
-├── Closed                 the clerk or store was closed before: nothing was sent
-│   └── Forked             it belongs to the process that this one was forked from
-├── StoreInUse             another process, or this one, has the embedded store's directory open
-└── DataUnusable           what is in the embedded store's directory is no store, or is damaged
-
-`retriable`: the same request may be sent again as it is, and may then succeed. Nothing was done, or
-the session keeps it from being done twice. `config_is_stale`: learn the newer configuration first.
-`operation`: which operation of a batch the error is about, from 0. Nothing of the batch was done.
+│   ├── BatchCount         a batch is empty or has too many operations
+│   ├── BatchTooLong       the keys and values of a batch are too large in total
+│   ├── NotOneShard        the keys of a batch or transaction span shards or groups, but must not
+│   ├── TransactionCount   a transaction is empty or has too many checks and writes
+│   ├── TransactionTooLong the keys and values of a transaction are too large in total
+│   └── BadCommand         this version cannot decode the command
+├── VersionMismatch        `if_version` differs from the key's version; nothing was written
+├── CheckFailed            a check of a transaction failed; nothing was written
+├── LockLost               the lock is no longer held; nothing was written
+├── LockTimeout            another client held the lock for the whole wait
+├── NotANumber             the value to add to is not an integer; nothing was written
+├── RequestNameReused      the idempotency key belongs to a different request; not applied
+├── WrongGroup             another group serves the shard; refresh the configuration and retry
+├── ShardNotReady          the shard is migrating to this group; retry here or at the source
+├── Overloaded             a capacity limit was reached; retry after `retry_seconds`
+├── NamesFull              the shard is at its limit of idempotency keys; not applied, retry later
+├── DiskFull               free space on the group's leader, or on most voters, is below the
+│                          watermark; nothing was written; free some space or add a node
+├── Unavailable            no node served the request in time; it was definitely not applied
+│   ├── IncompatibleCluster  a different cluster now runs at these addresses; reconnect
+│   └── Unfinished         the nodes respond, but an administrative change has not completed
+├── TooStale               no replica is known to be fresh enough for a stale read
+├── OutcomeUnknown         the request was sent and may or may not have been applied
+├── SessionError           the shard's deduplication table rejected the request
+│   ├── SessionExpired     the shard dropped the session; unanswered requests have an unknown
+│   │                      outcome, and new requests need a new session
+│   ├── SequenceStale      the request was already acknowledged, so its result is gone
+│   ├── SequenceReused     the sequence number belongs to a different command
+│   └── WindowFull         the session has too many requests in flight; wait for responses
+├── NotAllowed             permission denied; neither this nor an earlier attempt was applied
+│   └── NotLoggedIn        the cluster requires authentication
+│       └── WrongLogin     the credentials are invalid
+├── StepRefused            a configuration or migration step is out of order (internal)
+├── Closed                 the client or store was already closed; nothing was sent
+│   └── Forked             the object belongs to the parent of this forked process
+├── StoreInUse             the embedded store is already open in this or another process
+└── DataUnusable           the embedded store's directory is not a store, or is corrupt
+```
 """
 
 from collections.abc import Mapping
@@ -73,7 +74,16 @@ from shardkv.types import LOCKED, Answer, Code, Version
 
 
 class ShardKVError(Exception):
-    """Base of everything that the store raises on purpose."""
+    """Base class of all exceptions that shardkv raises.
+
+    Attributes:
+        retriable: Whether the same request can safely be sent again and may then succeed. Either it
+            had no effect, or deduplication prevents it from being applied twice.
+        config_is_stale: Whether the client must fetch a newer cluster configuration before it
+            retries.
+        operation: The zero-based index of the operation in a batch or transaction that caused the
+            error, or None. If it is set, none of the operations was applied.
+    """
 
     retriable = False
     config_is_stale = False
@@ -86,9 +96,11 @@ class ShardKVError(Exception):
         )
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Let another process unpickle the error as it is. By default an exception is made anew
-        from its text: these would then say something else, or fail to be made, which ends a
-        pool of processes."""
+        """Pickle the error without calling its constructor.
+
+        By default, unpickling passes the message to the constructor. For these classes that would
+        change the message or raise an exception, which breaks a process pool.
+        """
         return _as_it_is, (type(self), self.args), self.__dict__
 
 
@@ -97,18 +109,22 @@ def _as_it_is(kind: type[ShardKVError], args: tuple[Any, ...]) -> ShardKVError:
 
 
 class InvalidArgument(ShardKVError):
-    """The request breaks a limit, which the message names; nothing was done."""
+    """An argument is invalid or exceeds a limit. The request had no effect."""
 
 
 class KeyEmpty(InvalidArgument):
-    """A key has at least one byte."""
+    """The key is empty. Keys must have at least 1 byte."""
 
     def __init__(self) -> None:
         super().__init__(f"key must be {KEY_BYTES_MIN} to {KEY_BYTES_MAX} bytes, not 0")
 
 
 class KeyTooLong(InvalidArgument):
-    """The key is longer than a key may be."""
+    """The key is longer than 4 KiB.
+
+    Attributes:
+        length: The length of the key in bytes.
+    """
 
     def __init__(self, length: int) -> None:
         super().__init__(f"key must be {KEY_BYTES_MIN} to {KEY_BYTES_MAX} bytes, not {length}")
@@ -116,7 +132,11 @@ class KeyTooLong(InvalidArgument):
 
 
 class ValueTooLong(InvalidArgument):
-    """The value is, or an append would make it, longer than a value may be."""
+    """The value is longer than 1 MiB, or an append would make it longer than that.
+
+    Attributes:
+        length: The length that the value would have had, in bytes.
+    """
 
     def __init__(self, length: int) -> None:
         super().__init__(
@@ -129,7 +149,11 @@ class ValueTooLong(InvalidArgument):
 
 
 class VersionOutOfRange(InvalidArgument):
-    """`if_version` is no version that a key can have."""
+    """`if_version` is negative or greater than 2^63 - 1.
+
+    Attributes:
+        version: The rejected value.
+    """
 
     def __init__(self, version: int) -> None:
         super().__init__(f"if_version must be 0 (absent) to {INTEGER_MAX}, not {version}")
@@ -137,7 +161,11 @@ class VersionOutOfRange(InvalidArgument):
 
 
 class TtlOutOfRange(InvalidArgument):
-    """No key may live for so short a time, or so long."""
+    """`ttl` is shorter than 1 millisecond or longer than 10 years.
+
+    Attributes:
+        seconds: The rejected value.
+    """
 
     def __init__(self, seconds: float) -> None:
         super().__init__(
@@ -147,7 +175,11 @@ class TtlOutOfRange(InvalidArgument):
 
 
 class BatchCount(InvalidArgument):
-    """A batch has at least one operation, and no more than fit into one answer."""
+    """The batch is empty or has more than 128 operations.
+
+    Attributes:
+        count: The number of operations.
+    """
 
     def __init__(self, count: int) -> None:
         super().__init__(f"a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, not {count}")
@@ -155,7 +187,11 @@ class BatchCount(InvalidArgument):
 
 
 class BatchTooLong(InvalidArgument):
-    """The keys and values of a batch are longer together than a batch may be."""
+    """The keys and values of the batch total more than 1 MiB.
+
+    Attributes:
+        length: The total size in bytes.
+    """
 
     def __init__(self, length: int) -> None:
         super().__init__(
@@ -169,9 +205,18 @@ ONE_SHARD_RULE: Final = "a batch with an idempotency key must stay within one sh
 
 
 class NotOneShard(InvalidArgument):
-    """What is done together is done by one group, and these keys lie with several; or it has a name
-    (`once`), and then it is done by one shard. `operation` is the first whose key lies in another
-    shard than that of the first one, or with another group; None for a check."""
+    """The keys of a batch or transaction are in different shards, but must be together.
+
+    A batch with an idempotency key must stay within one shard. While some node is too old to
+    support cross-group transactions, a batch or transaction must also stay within one group. Keys
+    with the same `{tag}` are always in the same shard.
+
+    Attributes:
+        operation: The index of the first write whose key is in a different shard or group than that
+            of the first operation, or None if the key belongs to a check.
+        shard: The shard of that key.
+        first: The shard of the first operation's key.
+    """
 
     def __init__(
         self,
@@ -189,7 +234,11 @@ class NotOneShard(InvalidArgument):
 
 
 class TransactionCount(InvalidArgument):
-    """A transaction does something, and no more than fits into one answer."""
+    """The transaction is empty or has more than 512 checks and writes.
+
+    Attributes:
+        count: The number of checks and writes.
+    """
 
     def __init__(self, count: int) -> None:
         super().__init__(
@@ -200,7 +249,11 @@ class TransactionCount(InvalidArgument):
 
 
 class TransactionTooLong(InvalidArgument):
-    """The keys and values of a transaction are longer together than they may be."""
+    """The keys and values of the transaction total more than 960 KiB.
+
+    Attributes:
+        length: The total size in bytes.
+    """
 
     def __init__(self, length: int) -> None:
         super().__init__(
@@ -211,11 +264,15 @@ class TransactionTooLong(InvalidArgument):
 
 
 class BadCommand(InvalidArgument):
-    """Bytes that do not decode to a command of this version; the message says where."""
+    """This version cannot decode the command. The message identifies the invalid part."""
 
 
 class VersionMismatch(ShardKVError):
-    """The key has another version than `if_version`; nothing was written. 0 means absent."""
+    """The key's version differs from `if_version`. Nothing was written.
+
+    Attributes:
+        version: The key's current version, or 0 if the key does not exist.
+    """
 
     def __init__(self, version: Version) -> None:
         super().__init__(
@@ -225,8 +282,12 @@ class VersionMismatch(ShardKVError):
 
 
 class CheckFailed(ShardKVError):
-    """A check of the transaction is not true; nothing was written. `check` says which, from 0, and
-    `version` is that of its key; 0 means absent."""
+    """A check of the transaction failed. Nothing was written.
+
+    Attributes:
+        check: The zero-based index of the check that failed.
+        version: The current version of the checked key, or 0 if the key does not exist.
+    """
 
     def __init__(self, check: int, version: Version) -> None:
         state = f"at version {version}" if version else "absent (version 0)"
@@ -235,17 +296,21 @@ class CheckFailed(ShardKVError):
 
 
 class LockLost(ShardKVError):
-    """The lock has ended, or somebody took it away. What was to be written through it was not; what
-    was written before is there, and whoever holds the lock now sees it."""
+    """The lock has expired or was taken away.
+
+    The write that raised this error was not applied. Earlier writes under the lock remain in place
+    and are visible to the next holder.
+    """
 
     def __init__(self) -> None:
         super().__init__("the lock is no longer held")
 
 
 class LockTimeout(ShardKVError):
-    """Somebody else had the lock for as long as one wanted to wait; the text says who.
+    """The lock could not be acquired within `wait` seconds. The message identifies the holder.
 
-    `holder` is the key of whoever has it; None: nobody could say.
+    Attributes:
+        holder: The key that represents the current holder, or None if it could not be determined.
     """
 
     def __init__(self, text: str, holder: bytes | None = None) -> None:
@@ -254,8 +319,11 @@ class LockTimeout(ShardKVError):
 
 
 class NotANumber(ShardKVError):
-    """There is no whole number to add to, or the sum would not fit into 63 bits and a sign; nothing
-    was written. `operation` says which addition of a transaction it was, from 0."""
+    """An addition failed because the value is not an integer or the sum is out of range.
+
+    The magnitude of the sum must not exceed 2^63 - 1. Nothing was written. In a transaction,
+    `operation` is the zero-based index of the addition.
+    """
 
     def __init__(self) -> None:
         super().__init__(
@@ -265,8 +333,10 @@ class NotANumber(ShardKVError):
 
 
 class RequestNameReused(ShardKVError):
-    """The name that the client gave this request belonged to another request within the last day.
-    Nothing was written."""
+    """The idempotency key was used for a different request in the last 24 hours.
+
+    Nothing was written.
+    """
 
     def __init__(self) -> None:
         super().__init__(
@@ -275,9 +345,9 @@ class RequestNameReused(ShardKVError):
 
 
 class WrongGroup(ShardKVError):
-    """Another group serves the shard: refresh the configuration, then ask again.
+    """Another group serves the shard. Refresh the configuration and retry.
 
-    A `config_number` below the one that the client knows means that this group is *behind*.
+    If `config_number` is lower than the client's, the responding group is lagging.
     """
 
     retriable = True
@@ -289,7 +359,7 @@ class WrongGroup(ShardKVError):
 
 
 class ShardNotReady(ShardKVError):
-    """The shard is on its way to this group, from `source`: ask again shortly."""
+    """The shard is still migrating from group `source` to this group. Retry shortly."""
 
     retriable = True
 
@@ -305,7 +375,12 @@ class ShardNotReady(ShardKVError):
 
 
 class Overloaded(ShardKVError):
-    """No room for the request; `what` names the limit. Nothing was done."""
+    """The client or a node has reached a capacity limit. The request had no effect.
+
+    Attributes:
+        what: A description of the limit.
+        retry_seconds: How long to wait before retrying.
+    """
 
     retriable = True
 
@@ -315,22 +390,29 @@ class Overloaded(ShardKVError):
 
 
 class TooManyLogins(Overloaded):
-    """There were so many wrong passwords for a user from one address that none is looked at."""
+    """Logins for this user from this address are rate-limited after too many wrong passwords.
+
+    The password was not checked. Retry after `retry_seconds`.
+    """
 
     known_name = ""
-    """As that of `WrongLogin`."""
+    """The user name that was presented, if such a user exists. Used for the audit log."""
 
     def __init__(self, user: str, address: str, retry_seconds: float) -> None:
         super().__init__(f"too many wrong passwords for {user} from {address}", retry_seconds)
 
 
 class DiskFull(ShardKVError):
-    """The node that leads the shard's group has less free on its disk than the watermark
-    and no other could take the lead, or most voters' disks have. Nothing was written. Reads
-    and deletes go on.
+    """There is not enough free disk space for the write. Nothing was written.
+
+    Free space is below the `free_percent_min` watermark either on a majority of the group's voters,
+    or on its leader while no other replica can take over. Reads and deletes still work.
 
     Args:
-        is_embedded: Whether the store is a directory of this process, so that there are no others.
+        shard: The shard of the rejected write.
+        group: The group that serves the shard.
+        is_embedded: Whether the store is embedded, in which case the message does not mention other
+            nodes.
     """
 
     def __init__(self, shard: ShardId, group: GroupId, *, is_embedded: bool = False) -> None:
@@ -350,11 +432,12 @@ class DiskFull(ShardKVError):
 
 
 class Unavailable(ShardKVError):
-    """Nobody could take the request in time. It was certainly not done.
+    """No node could serve the request in time. It was definitely not applied.
 
-    `outage` says which nodes are missing and what to do, as the text does; "" if that is not known,
-    or if no node is missing. `silent` says of each address why nobody answers there, if that is so
-    at all that were given.
+    Attributes:
+        outage: Which nodes are unavailable and what to do about it, as in the message. Empty if
+            this is unknown or all nodes are available.
+        silent: The reason for each endpoint, if none of the given endpoints was reachable.
     """
 
     retriable = True
@@ -363,14 +446,14 @@ class Unavailable(ShardKVError):
 
 
 def unavailable(outage: str) -> Unavailable:
-    """The error that says which nodes are missing."""
+    """Return an `Unavailable` error that names the unavailable nodes."""
     error = Unavailable(f"nothing was done: {outage}")
     error.outage = outage
     return error
 
 
 def no_node_reachable_error(troubles: Mapping[str, str]) -> Unavailable:
-    """The error if no node answers at any of the addresses that were given; with each, why."""
+    """Return the error for when no endpoint is reachable, given the reason for each address."""
     reasons = "; ".join(f"{address}: {trouble}" for address, trouble in troubles.items())
     error = Unavailable(f"no node is reachable: {reasons}")
     error.silent = dict(troubles)
@@ -378,9 +461,10 @@ def no_node_reachable_error(troubles: Mapping[str, str]) -> Unavailable:
 
 
 class IncompatibleCluster(Unavailable):
-    """The nodes have another cluster ID or protocol version than when this client connected.
+    """The cluster ID or protocol version of the nodes changed after this client connected.
 
-    A restore from a backup creates a new cluster ID. Retrying with the same client cannot help.
+    Restoring a backup creates a new cluster ID. Retrying with the same client cannot succeed; open
+    a new connection.
     """
 
     retriable = False
@@ -393,13 +477,19 @@ class IncompatibleCluster(Unavailable):
 
 
 class Unfinished(Unavailable):
-    """The nodes answer, but what is waited for is not so yet."""
+    """The nodes respond, but the awaited change has not completed yet."""
 
 
 class TooStale(ShardKVError):
-    """No replica of the key's group is known to be as new as `max_age` asks for: ask again, or
-    with a wider bound. `age` is that of the youngest that answered, in seconds; None if none
-    knows its own."""
+    """No replica of the key's group is known to be within `max_age` of the latest state.
+
+    Retry the read, or use a larger `max_age`.
+
+    Attributes:
+        max_age: The requested staleness bound in seconds.
+        age: The age in seconds of the freshest replica that responded, or None if no replica knows
+            its age.
+    """
 
     retriable = True
 
@@ -417,26 +507,27 @@ class TooStale(ShardKVError):
 
 
 class OutcomeUnknown(ShardKVError):
-    """The request was sent and its answer never came: it may have been done, or may yet be.
+    """The request was sent, but no response arrived. It may have been applied, or may still be.
 
-    Not retriable: the clerk has repeated it within its session for as long as it was allowed to,
-    and a repetition under a new number could be done a second time.
+    The client has already retried the request with deduplication until its timeout. A new call is a
+    new request and could apply the write a second time, so this error is not retriable unless the
+    write has an idempotency key that the retry reuses.
     """
 
 
 class SessionError(ShardKVError):
-    """The shard's session table refuses the request; it was not done by this attempt."""
+    """The shard's deduplication table rejected the request. This attempt was not applied."""
 
 
 class SessionExpired(SessionError):
-    """The shard forgot the session; an earlier attempt of the request may have been done."""
+    """The shard has dropped the session. An earlier attempt may have been applied."""
 
     def __init__(self) -> None:
         super().__init__("the session has expired; open a new one")
 
 
 class SequenceStale(SessionError):
-    """The client said before that it no longer waits for this request."""
+    """The client has already acknowledged this request, so its result was discarded."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -445,7 +536,7 @@ class SequenceStale(SessionError):
 
 
 class SequenceReused(SessionError):
-    """The client gave the number of one request to another."""
+    """The client used the same sequence number for two different requests."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -454,8 +545,13 @@ class SequenceReused(SessionError):
 
 
 class NamesFull(ShardKVError):
-    """The shard remembers as many named requests as it may, each for a day. This one was not done.
-    Come again later, or without a name."""
+    """The shard has reached its limit of idempotency keys, each of which is kept for 24 hours.
+
+    The request was not applied. Retry later, or omit the idempotency key.
+
+    Attributes:
+        names: The limit.
+    """
 
     retriable = True
 
@@ -468,7 +564,7 @@ class NamesFull(ShardKVError):
 
 
 class WindowFull(SessionError):
-    """Too many requests of one session are unacknowledged: wait, or open another session."""
+    """The session has too many unacknowledged requests. Wait, or open another session."""
 
     retriable = True
 
@@ -478,7 +574,7 @@ class WindowFull(SessionError):
 
 
 class StepRefused(ShardKVError):
-    """A configuration or a step of a copy does not fit the group's state; nothing was changed."""
+    """A configuration or migration step does not match the group's state. Nothing was changed."""
 
     def __init__(self, code: Code, facts: tuple[int, ...]) -> None:
         super().__init__(f"step rejected: {code.name} {facts}")
@@ -486,12 +582,14 @@ class StepRefused(ShardKVError):
 
 
 class NotAllowed(ShardKVError):
-    """The user may not do this; nothing was done. The text is made of the request alone, so it does
-    not tell whether a key exists."""
+    """The user does not have permission for the request, which had no effect.
+
+    The message is derived only from the request, so it does not reveal whether a key exists.
+    """
 
 
 class NotLoggedIn(NotAllowed):
-    """Who shows nothing may not do this here."""
+    """The cluster requires authentication, and no valid credentials were presented."""
 
     def __init__(
         self,
@@ -502,10 +600,12 @@ class NotLoggedIn(NotAllowed):
 
 
 class WrongLogin(NotLoggedIn):
-    """One text for an unknown name and for a wrong secret."""
+    """The credentials are invalid. The message is the same for an unknown user and a wrong
+    secret.
+    """
 
     known_name = ""
-    """For the node's audit: the name that was shown, if a user has it."""
+    """The user name that was presented, if such a user exists. Used for the audit log."""
 
     def __init__(self) -> None:
         # Wire format: clients compare this text to choose the exception (`access/rules.py`).
@@ -513,18 +613,22 @@ class WrongLogin(NotLoggedIn):
 
 
 class Closed(ShardKVError):
-    """The clerk, or the store it belongs to, was closed; nothing was sent."""
+    """The client, or an object that belongs to it, is closed. Nothing was sent."""
 
     def __init__(self, why: str = "the store is closed") -> None:
         super().__init__(why)
 
 
 class Forked(Closed, RuntimeError):
-    """It belongs to the process that this one was forked from; nothing was sent."""
+    """The object was created before a fork and belongs to the parent process. Nothing was sent."""
 
 
 class StoreInUse(ShardKVError):
-    """The directory is open already, in another process or in this one; nothing was touched."""
+    """The embedded store is already open in this or another process. Nothing was changed.
+
+    Attributes:
+        path: The store's directory.
+    """
 
     def __init__(self, path: str) -> None:
         super().__init__(f"{path} is in use: the store is already open in this or another process")
@@ -532,20 +636,22 @@ class StoreInUse(ShardKVError):
 
 
 class DataUnusable(ShardKVError):
-    """The directory cannot be opened as a store: the message says what is there, or is damaged, and
-    what to do. Nothing was changed."""
+    """The directory does not contain a store, or its data is corrupt. Nothing was changed.
+
+    The message describes the problem and how to resolve it.
+    """
 
 
 OF_A_TRANSACTION: Final = (Code.CHECK_FAILED, Code.NOT_A_NUMBER)
-"""Refusals that tell of a key, too."""
+"""Rejections that are specific to transactions and also reveal the state of a key."""
 OF_AN_OPERATION: Final = (Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG)
-"""Refusals that also name the operation if they are of a batch."""
+"""Rejections that include the index of the operation when they refer to a batch."""
 
 
 def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError | None:
-    """The error that an answer of `group` about `shard` stands for; None if it is OK.
+    """Return the exception for a response from `group` about `shard`, or None if it is OK.
 
-    `types.Code` says what the facts of each code are.
+    `types.Code` documents the `facts` of each code.
     """
     code, facts = answer
     if code in OF_AN_OPERATION and len(facts) > 1:

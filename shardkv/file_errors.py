@@ -1,6 +1,7 @@
-"""What can go wrong with files of any size. All are a `ShardKVError`, as everything else.
+"""Exceptions raised by file operations.
 
-Those that Python knows by other names have these as well: `except FileNotFoundError` works.
+All of them derive from `ShardKVError`. Those with a built-in equivalent also derive from it, so
+that `except FileNotFoundError` works.
 """
 
 from shardkv.errors import ShardKVError
@@ -8,11 +9,11 @@ from shardkv.util.text import quoted
 
 
 class FileError(ShardKVError):
-    """Something about a file."""
+    """Base class of the exceptions about files."""
 
 
 class IsAFile(FileError):
-    """The key holds a file, not a value."""
+    """The key holds a file, not a value. Read it with `Store.files`."""
 
     def __init__(self, key: bytes) -> None:
         super().__init__(
@@ -23,7 +24,7 @@ class IsAFile(FileError):
 
 
 class NotAFile(FileError):
-    """The key holds a value, not a file."""
+    """The key holds a value, not a file. Read it with `Store.get`."""
 
     def __init__(self, key: bytes) -> None:
         super().__init__(
@@ -34,7 +35,7 @@ class NotAFile(FileError):
 
 
 class NoSuchFile(FileError, FileNotFoundError):
-    """There is nothing by this key."""
+    """The file does not exist. This is also a `FileNotFoundError`."""
 
     def __init__(self, key: bytes) -> None:
         super().__init__(f"no such file: {quoted(key)}")
@@ -42,7 +43,7 @@ class NoSuchFile(FileError, FileNotFoundError):
 
 
 class FileIsThere(FileError, FileExistsError):
-    """There is something by this key, and the file was to be a new one."""
+    """The file was opened for exclusive creation, but the key exists. Also a `FileExistsError`."""
 
     def __init__(self, key: bytes) -> None:
         super().__init__(f"{quoted(key)} already exists; nothing was written")
@@ -50,11 +51,11 @@ class FileIsThere(FileError, FileExistsError):
 
 
 class FileNotWritten(FileError):
-    """Nothing of the file is seen; what was there before is there still."""
+    """The file was not written. The previous content of the key is unchanged."""
 
 
 class FileReplaced(FileError):
-    """The content that a reader had open was replaced or deleted long ago, and is gone."""
+    """The file was replaced or deleted while it was open, and its old content has expired."""
 
     def __init__(self, key: bytes) -> None:
         super().__init__(
@@ -65,4 +66,4 @@ class FileReplaced(FileError):
 
 
 class FileDamaged(FileError):
-    """A part of a file is missing, or is not what was written."""
+    """A chunk of the file is missing or corrupt."""

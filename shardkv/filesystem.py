@@ -1,10 +1,12 @@
-"""An `fsspec` file system: pandas, pyarrow, dask and others read and write `shardkv://` paths.
+"""An `fsspec` file system that lets pandas, pyarrow, dask and others use `shardkv://` paths.
 
-    pandas.read_parquet("shardkv://sales/2026.parquet", storage_options={"endpoints": "host:7400"})
+```python
+pandas.read_parquet("shardkv://sales/2026.parquet", storage_options={"endpoints": "host:7400"})
+```
 
-It shows the files of a store (`kv.files`), not its values. Directories are what stands before a `/`
-in keys, so there are no empty ones: to make one does nothing. A key that no path names, such as
-`a//b` or `a/../b`, is not shown.
+It exposes the files of a store (`kv.files`), not its values. Directories are implied by `/` in
+keys, so empty directories do not exist and creating one has no effect. Keys that are not valid
+paths, such as `a//b` or `a/../b`, are hidden.
 """
 
 import errno
@@ -42,37 +44,38 @@ from shardkv.util.output_files import writing
 
 VARIABLE: Final = "SHARDKV_ENDPOINTS"
 ENDPOINTS: Final = "127.0.0.1:7400"
-"""Where neither `endpoints` nor the environment says it."""
+"""The default if neither `endpoints` nor `SHARDKV_ENDPOINTS` is set."""
 TLS_KEYS: Final = ("tls_ca", "tls_cert", "tls_key")
 LOGIN_KEYS: Final = ("token", "user", "password", "clear_login")
 NO_NAMES: Final = (b"", b".", b"..")
 OPTIONS_OF_ALL: Final = frozenset(
     {"use_listings_cache", "listings_expiry_time", "max_paths", "asynchronous", "loop"}
 )
-"""Options of fsspec's that any file system takes."""
+"""The fsspec options that every file system accepts."""
 
 
 class ValueIsThere(NotAFile, FileNotFoundError):
-    """By this name there is a value, and no file."""
+    """The path refers to a plain value, not a file."""
 
 
 class _Store:
-    """The store that all file systems of this process with the same options have in common: fsspec
-    makes one for each thread, and an embedded store can be opened once.
+    """A store shared by all file systems in this process that have the same options.
 
-    Whoever closes it closes it for all. What is under way ends first, and who comes later opens it
-    anew.
+    Sharing is necessary because fsspec creates one file system per thread, and an embedded store
+    can be opened only once. Closing it closes it for all users, after the operations in progress
+    have finished. The next use reopens it.
     """
 
     def __init__(self, opening: Callable[[], shardkv.Store]) -> None:
         self._opening = opening
-        self._lock = threading.RLock()  # a file that the garbage collector closes may come between
+        # Reentrant because the garbage collector may close a file while the lock is held.
+        self._lock = threading.RLock()
         self._kv: shardkv.Store | None = None
         self._uses = 0
         self._closes = False
 
     def begin(self) -> shardkv.Store:
-        """To be followed by `end`."""
+        """Return the store, opening it if necessary. Each call must be paired with `end`."""
         with self._lock:
             if self._kv is None:
                 self._kv, self._closes = self._opening(), False
@@ -99,7 +102,9 @@ _stores: Final[dict[object, _Store]] = {}
 
 
 def _renew_locks() -> None:
-    """In a forked process a lock that another thread had taken would stay taken."""
+    """Replace the locks after a fork, because one held by another thread would never be
+    released.
+    """
     for store in _stores.values():
         store._lock = threading.RLock()
 
@@ -107,18 +112,27 @@ def _renew_locks() -> None:
 os.register_at_fork(after_in_child=_renew_locks)
 
 
-class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no types
-    """The files of a store.
+class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is untyped
+    """An fsspec file system for the files in a store.
+
+    Pickling omits secrets but keeps the path of a token file. Without such a path, the receiving
+    process reads its credentials from the environment.
 
     Args:
-        endpoints: Some nodes of a running cluster, `host:port,...`.
-        path: Or the directory of an embedded store, which this process alone has open.
-        timeout: Seconds that each step may take, such as half a MiB, or to connect.
-        tls: Certificates, as for `shardkv.connect`.
-        tls_ca, tls_cert, tls_key: Or the files that they are in; else the environment names them,
-            as for the command line.
-        token, user, password, clear_login: Who one is, as for `shardkv.connect`. A pickled file
-            system has no secret, but the path of a token: else the environment says it there.
+        endpoints: The addresses of one or more nodes of a running cluster, as `host:port,...`.
+        path: The directory of an embedded store, instead of `endpoints`. No other process may have
+            it open.
+        timeout: The timeout in seconds for each step, such as connecting or transferring one 512
+            KiB chunk.
+        tls: The certificates, as for `shardkv.connect`.
+        tls_ca: The path of the CA certificate, instead of `tls`. This and the next two options
+            default to the same environment variables as on the command line.
+        tls_cert: The path of the client certificate.
+        tls_key: The path of the client's private key.
+        token: An access token or the `Path` of a token file, as for `shardkv.connect`.
+        user: The user name for password authentication.
+        password: The password of `user`.
+        clear_login: Allow credentials to be sent to other machines without TLS.
     """
 
     protocol = "shardkv"
@@ -178,11 +192,11 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
             opening = lambda: sync.connected(nodes, timeout=seconds, tls=tls, login=login)  # noqa: E731
         self._store = _stores.setdefault(key, _Store(opening))
         with self._use():
-            pass  # who cannot be reached is told now
+            pass  # Connect now, so that an unreachable store is reported immediately.
 
     @property
     def storage_options(self) -> dict[str, Any]:
-        """What fsspec makes this file system of anew, after it was pickled or written as JSON."""
+        """The options, without secrets, from which fsspec rebuilds a serialized file system."""
         return self._options_kept
 
     @storage_options.setter
@@ -203,10 +217,11 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
         self._args_kept = tuple(credentials.split_login(each)[1] for each in given)
 
     def close(self) -> None:
-        """Close the store; this file system cannot be used any more."""
+        """Close the store. This file system cannot be used afterwards."""
         self._closed = True
         for token, one in list(self._cache.items()):
-            if one is self:  # or the next caller with the same options would get it
+            # Otherwise fsspec would return it to the next caller with the same options.
+            if one is self:
                 self._cache.pop(token, None)
         self._store.close()
 
@@ -226,7 +241,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
             return [cls._strip_protocol(each) for each in path]
         return super()._strip_protocol(path).strip("/")
 
-    # What is there
+    # Metadata and listings
 
     def info(self, path: str, **_: Any) -> dict[str, Any]:
         name = self._strip_protocol(path)
@@ -236,10 +251,10 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
         with self._use() as kv, _told():
             try:
                 return _file(kv.files.stat(key, timeout=self._timeout))
-            except (NoSuchFile, NotAFile):  # there may be files below it
+            except (NoSuchFile, NotAFile):  # The path may still be a directory.
                 if not self._has_files(kv, key):
                     raise
-            except NotAllowed as refusal:  # who has the prefix `web/` has no right to `web`
+            except NotAllowed as refusal:  # Permission for the prefix `web/` does not cover `web`.
                 try:
                     has_files = self._has_files(kv, key)
                 except NotAllowed:
@@ -249,14 +264,15 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
         return _directory(name)
 
     def _has_files(self, kv: shardkv.Store, key: bytes) -> bool:
-        """Whether there are any below this name."""
+        """Return whether any file exists under this directory."""
         below = kv.files.list(key + b"/", limit=1, timeout=self._timeout)
         return len(key) < KEY_BYTES_MAX and next(below, None) is not None
 
     def exists(self, path: str, **_: Any) -> bool:
         try:
             self.info(path)
-        except (FileNotFoundError, KeyTooLong):  # and no other: who asks may be about to write
+        # Other errors must propagate: the caller may be about to overwrite the file.
+        except (FileNotFoundError, KeyTooLong):
             return False
         return True
 
@@ -269,7 +285,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
         return found if detail else [each["name"] for each in found]
 
     def _below(self, kv: shardkv.Store, prefix: str) -> Iterator[dict[str, Any]]:
-        """The files and directories right below; what is deeper is skipped."""
+        """Yield the direct children of a directory, skipping the contents of subdirectories."""
         start, after = os.fsencode(prefix), None
         while True:
             for info in kv.files.list(start, after=after, timeout=self._timeout):
@@ -277,7 +293,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
                 if slash:
                     if name not in NO_NAMES:
                         yield _directory(os.fsdecode(start + name))
-                    # The last key that the directory may have.
+                    # Skip to the greatest key that the subdirectory can contain.
                     after = (start + name + b"/").ljust(KEY_BYTES_MAX, b"\xff")
                     break
                 elif name not in NO_NAMES:
@@ -286,7 +302,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
                 return
 
     def created(self, path: str) -> datetime:
-        """As `modified`: a file is written at once, and anew each time."""
+        """Return the modification time, because every write replaces the whole file."""
         return self.modified(path)
 
     def modified(self, path: str) -> datetime:
@@ -295,14 +311,16 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
             raise IsADirectoryError(errno.EISDIR, "a directory has no modification time", path)
         return datetime.fromtimestamp(info["mtime"], UTC)
 
-    # What names mean
+    # Glob patterns and path expansion
 
     def _is_name(self, path: Any) -> bool:
-        """Whether a path that looks like a pattern is the name of something: then it is that."""
+        """Return whether a path that looks like a glob pattern exists, and so is meant
+        literally.
+        """
         return has_magic(stringify_path(path)) and self.exists(path)
 
     def _as_pattern(self, path: str) -> str:
-        """The same, where the directories that are there stand for themselves: `run[1]/*`."""
+        """Escape the existing directories in a glob pattern, such as `run[1]` in `run[1]/*`."""
         name: str = self._strip_protocol(path)
         directory = name
         while has_magic(directory := directory.rpartition("/")[0]):
@@ -338,14 +356,16 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
     def _pairs(
         self, path: Any, target: Any, into: bool, recursive: bool, maxdepth: int | None
     ) -> tuple[list[str], list[str]]:
-        """What is copied to where, by the rules of fsspec. Its own `copy` and `get` take names for
-        patterns, and names without a `/` for directories.
+        """Return the sources and destinations of a copy, following fsspec's rules.
+
+        fsspec's own `copy` and `get` mistake literal names for patterns, and names without a `/`
+        for directories.
 
         Args:
             into: Whether the target is a directory.
 
         Raises:
-            FileExistsError: Several files would go to one place.
+            FileExistsError: Several files would have the same destination.
         """
         is_one = isinstance(path, str)
         is_pattern = is_one and has_magic(path) and not self.exists(path)
@@ -367,7 +387,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
         on_error: str | None = None,
         **kwargs: Any,
     ) -> None:
-        """Copy files. Each is copied as it was before: also if another one takes its place."""
+        """Copy files, ordered so that each source is read before another copy overwrites it."""
         if not (isinstance(path1, list) and isinstance(path2, list)):
             into = isinstance(path1, str) and isinstance(path2, str)
             into = into and (trailing_sep(path2) or self.isdir(path2))
@@ -411,7 +431,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
         outfile: Any = None,
         **kwargs: Any,
     ) -> None:
-        """A file on the disk is replaced whole, or stays as it was."""
+        """Download a file, replacing the local file atomically."""
         if outfile is not None or isfilelike(lpath) or self.isdir(rpath):
             super().get_file(rpath, lpath, callback, outfile, **kwargs)
             return
@@ -429,7 +449,8 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
         **kwargs: Any,
     ) -> None:
         both = isinstance(lpath, str) and isinstance(rpath, str)
-        if both and has_magic(lpath) and Path(lpath).exists():  # a name on the disk, and no pattern
+        # A literal local path, not a pattern.
+        if both and has_magic(lpath) and Path(lpath).exists():
             name, target = make_path_posix(lpath).rstrip("/"), rpath.rstrip("/")
             if not trailing_sep(lpath) and (trailing_sep(rpath) or self.isdir(rpath)):
                 target += "/" + name.rpartition("/")[2]
@@ -452,8 +473,11 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
         maxdepth: int | None = None,
         **kwargs: Any,
     ) -> None:
-        """Move files. One that was written meanwhile stays, be it by this call: `a/x` to `a`."""
-        # Looked up before the copies are there: the pattern may fit them, too.
+        """Move files. A source is kept if it was rewritten meanwhile, even by this call.
+
+        For example, moving `a/x` to `a` rewrites its own source.
+        """
+        # Expand the pattern before copying, because it may also match the copies.
         found = map(self.info, self.expand_path(path1, recursive=recursive, maxdepth=maxdepth))
         moved = [info for info in found if info["type"] == "file"]
         self.copy(path1, path2, recursive, maxdepth, on_error="raise", **kwargs)
@@ -462,7 +486,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
                 with suppress(VersionMismatch):
                     kv.delete(os.fsencode(info["name"]), if_version=info["version"])
 
-    # What changes
+    # Deleting and copying
 
     def rm_file(self, path: str) -> None:
         with self._use() as kv, _told():
@@ -471,11 +495,11 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
         for name in self.expand_path(path, recursive=recursive, maxdepth=maxdepth):
             if self.isdir(name):
-                continue  # it is gone with its last file
+                continue  # A directory disappears with its last file.
             try:
                 self.rm_file(name)
             except NoSuchFile:
-                if not recursive:  # else somebody else was quicker
+                if not recursive:  # In a recursive delete, another client deleted it first.
                     raise
 
     def cp_file(self, path1: str, path2: str, **_: Any) -> None:
@@ -485,12 +509,12 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
             while piece := source.read(MIB):
                 target.write(piece)
 
-    # What files hold
+    # File contents
 
     def cat_file(
         self, path: str, start: int | None = None, end: int | None = None, **_: Any
     ) -> bytes:
-        """A part of a file; negative places count from its end."""
+        """Return a byte range of a file. Negative offsets count from the end."""
         name = os.fsencode(self._strip_protocol(path))
         with self._use() as kv, _told(), kv.files.open(name, timeout=self._timeout) as file:
             begin, stop, _step = slice(start, end).indices(file.size)
@@ -535,19 +559,20 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # it has no 
         )
 
 
-class File(AbstractBufferedFile):  # type: ignore[misc]  # it has no types
-    """An open file. One that is written is seen when it is closed, whole.
+class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
+    """An open file.
 
-    One that is read stays what it was when it was opened.
+    A file that is being written becomes visible atomically when it is closed. A file that is being
+    read keeps the content that it had when it was opened.
     """
 
     _reader: Any = None
     _writer: Any = None
     _uses: _Store | None = None
-    """What is to be told that the file is closed."""
+    """The shared store to release when the file is closed."""
     _is_given_up = False
     _is_cut_off = False
-    """Whether a wrapper has written its last bytes while an error left its block."""
+    """Whether a wrapper flushed its last bytes while an exception was leaving its `with` block."""
 
     def __init__(
         self,
@@ -558,7 +583,7 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # it has no types
         autocommit: bool = True,
         **kwargs: Any,
     ) -> None:
-        self._lock = threading.Lock()  # fsspec's caches may read ahead in a thread
+        self._lock = threading.Lock()  # fsspec's caches may read ahead in another thread.
         if fs._closed:
             raise Closed("the file system is closed")
         files = fs._store.begin().files
@@ -569,7 +594,7 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # it has no types
             if self._reader is not None:
                 kwargs["size"] = self._reader.size
                 self._details = _file(self._reader.info)
-            writes = "wb" if mode == "xb" else mode  # older ones of fsspec know no "xb"
+            writes = "wb" if mode == "xb" else mode  # Older fsspec versions do not support "xb".
             super().__init__(fs, path, writes, block_size, autocommit, **kwargs)
         except BaseException:
             self.discard()
@@ -606,10 +631,10 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # it has no types
             self._appear()
 
     def commit(self) -> None:
-        """A transaction of fsspec calls this at its end, or `discard`."""
+        """Publish the file. An fsspec transaction calls this or `discard` when it ends."""
         if self._is_cut_off:
             self.discard()
-        self.close()  # some wrappers do not
+        self.close()  # Some wrappers do not close the underlying file.
         if not self._is_given_up:
             self._appear()
 
@@ -620,7 +645,7 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # it has no types
             self._leave()
 
     def discard(self) -> None:
-        """Give it up: nothing of it is ever seen."""
+        """Abandon the file without publishing any of its content."""
         self._is_given_up = self.closed = True
         self._leave()
 
@@ -645,30 +670,34 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # it has no types
             self.discard()
 
     def __del__(self) -> None:
-        """Some wrappers leave it to the garbage collector to close the file that they write to."""
+        """Close the file, because some wrappers leave that to the garbage collector."""
         if self._uses is None:
             return
         end = self.discard if self.closed or self._is_cut_off else self.close
-        if isinstance(threading.current_thread(), LoopThread):  # which must not wait for itself
+        # The loop's thread must not wait for itself.
+        if isinstance(threading.current_thread(), LoopThread):
             threading.Thread(target=end).start()
         else:
             end()
 
     def _leave(self) -> None:
-        """Let go of the store."""
+        """Release the shared store."""
         if self._uses is None:
             return
         uses, self._uses = self._uses, None
         if self._reader is not None:
             self._reader.close()
         if self._writer is not None:
-            self._writer.discard()  # nothing, if it is closed
+            self._writer.discard()  # This has no effect if the writer is closed.
         uses.end()
 
 
 def _appending(files: Any, key: bytes, timeout: float | None) -> Any:
-    """A writer that has written the old content anew. If somebody else writes the file meanwhile,
-    closing it fails: what he wrote would be lost."""
+    """Return a writer that already contains a copy of the file's current content.
+
+    Closing it fails if another client writes the file in the meantime, because that write would be
+    lost.
+    """
     try:
         old = files.open(key, timeout=timeout)
     except NoSuchFile:
@@ -685,8 +714,7 @@ def _appending(files: Any, key: bytes, timeout: float | None) -> Any:
 
 
 class _Packed(io.BufferedIOBase):
-    """What is written goes through a compressor, and closing this closes the file behind it, too:
-    most compressors do not."""
+    """A compressing writer that also closes the underlying file, which most compressors do not."""
 
     def __init__(self, packed: Any, file: File) -> None:
         super().__init__()
@@ -720,11 +748,11 @@ class _Packed(io.BufferedIOBase):
 def _apart(
     paths: Sequence[str], targets: list[str], is_directory: Callable[[str], bool]
 ) -> list[str]:
-    """The targets, if no two files go to the same one: one of them would be lost.
+    """Return `targets` after checking that no two files have the same destination.
 
     Raises:
-        FileExistsError: They do.
-        ValueError: There are not as many targets as files.
+        FileExistsError: Two files have the same destination, so one would be lost.
+        ValueError: The numbers of files and destinations differ.
     """
     if len(paths) != len(targets):
         raise ValueError(f"cannot copy {len(paths)} files to {len(targets)} destinations")
@@ -739,7 +767,7 @@ def _apart(
 
 @contextmanager
 def _told() -> Iterator[None]:
-    """A value is no file: whoever asks for one by its name hears what Python says then."""
+    """Convert `NotAFile` into an error that is also a `FileNotFoundError`."""
     try:
         yield
     except NotAFile as error:

@@ -1,7 +1,8 @@
-"""Every bound of the store, named once: the client checks them, the server checks them again.
+"""The store's limits. The client checks them, and the server checks them again.
 
-Each error that a limit causes names the limit. Sizes are bytes, times seconds. Raft's bounds are in
-`raft/core/config.py` and `raft/host/host.py`, those of connections in `labrpc/limits.py`.
+An error caused by a limit states that limit. Sizes are in bytes and times in seconds. Raft's limits
+are in `raft/core/config.py` and `raft/host/host.py`, and connection limits are in
+`labrpc/limits.py`.
 """
 
 from typing import Final
@@ -13,101 +14,120 @@ MIB: Final = 1024 * KIB
 KEY_BYTES_MIN: Final = 1
 KEY_BYTES_MAX: Final = 4 * KIB
 GARBAGE_BYTES_MAX: Final = 4 * MIB
-"""Of rows that nobody needs, deleted in one turn of the loop."""
+"""Maximum size of the obsolete rows that are deleted in one event loop iteration."""
 VALUE_BYTES_MAX: Final = 1 * MIB
-"""Of a value put, and of what an append leaves behind."""
+"""Maximum size of a value, including the result of an append."""
 INTEGER_MAX: Final = 2**63 - 1
-"""Of versions, sequences, session and configuration numbers: what other languages can hold."""
+"""Maximum version, sequence, session or configuration number, so that each fits in an int64."""
 
-# Frames and batches of clients
+# Client frames and batches
 FRAME_BYTES_MAX: Final = 2 * MIB
 FRAME_OPERATIONS_MAX: Final = 1024
-"""A frame closes at whichever bound comes first, but always carries at least one operation."""
+"""A frame is closed at whichever limit it reaches first, but always holds at least 1 operation."""
 BATCH_OPERATIONS_MAX: Final = 128
-"""Of one atomic batch, and so of the versions that its answer holds."""
+"""Maximum number of operations in an atomic batch, and therefore of versions in its response."""
 BATCH_BYTES_MAX: Final = 1 * MIB
-"""Of all keys and values of one atomic batch together: it is one command of one log entry."""
+"""Maximum total size of the keys and values of a batch, which is one command in one log entry."""
 TRANSACTION_OPERATIONS_MAX: Final = 512
-"""Checks and writes of one transaction."""
+"""Maximum number of checks and writes in a transaction."""
 TRANSACTION_BYTES_MAX: Final = 960 * KIB
-"""Of all keys and values of one transaction together."""
+"""Maximum total size of the keys and values of a transaction."""
 PARTS_MAX: Final = 1024
-"""Parts that a shard keeps for transactions of other homes at a time; more are refused."""
+"""Maximum number of transactions that a shard holds prepared as a participant.
+
+Further prepares are rejected.
+"""
 OUTCOMES_MAX: Final = 1024
-"""Transactions that a home remembers until their last part is finished; more are refused."""
+"""Maximum number of outcomes that a home shard (coordinator) retains.
+
+An outcome is retained until the last participant has finished. Further commits are rejected.
+"""
 SNAPSHOT_BYTES_MAX: Final = 16 * MIB
-"""Of all values of one snapshot together: they are held in memory."""
+"""Maximum total size of the values that one `snapshot` call returns, which are held in memory."""
 FACTS_MAX: Final = 3 * TRANSACTION_OPERATIONS_MAX
-"""Whole numbers of one answer: an addition has three."""
+"""Maximum number of integers in one response. An addition needs 3."""
 PAGE_ROWS_MAX: Final = 1000
 PAGE_BYTES_MAX: Final = 1 * MIB
 
-# In flight; past these a request is refused with a hint when to retry
+# Backpressure: a request beyond these limits is rejected with a retry delay
 NODE_OPERATIONS_MAX: Final = 8192
 RETRY_SECONDS: Final = 0.1
-"""The hint: how long a client that was refused for want of room waits before it asks again."""
+"""The delay that a client is told to wait before retrying a request rejected for overload."""
 LATE_SECONDS: Final = 1.0
-"""A group takes no commands while one has waited this long to be applied. A clerk waits about as
-long for the answer to a frame, and then asks again: the first answer would be for nobody."""
+"""A group rejects new commands while any command has waited this long to be applied.
 
-# Sessions: what a shard remembers to answer each request exactly once
+A client retries a frame after about the same time, so a later response would be wasted.
+"""
+
+# Sessions: the deduplication state with which a shard applies each request exactly once
 SESSION_WINDOW: Final = 64
-"""Sequences from the floor on that a session may have in use; the clerk opens more sessions."""
-SESSIONS_MAX: Final = 4096
-"""Open sessions of one shard; past it none is opened until some have expired."""
-ANSWER_BYTES_MAX: Final = 64
-"""A recorded answer: a code and small numbers, never a value."""
-EXPIRE_SESSIONS_MAX: Final = 1024
-"""Sessions that one expiry command may name."""
+"""Number of sequence numbers that a session may have in use, counted from its floor.
 
-# Keys that end by themselves
+A client opens more sessions to exceed this.
+"""
+SESSIONS_MAX: Final = 4096
+"""Maximum number of open sessions per shard. No more are opened until some expire."""
+ANSWER_BYTES_MAX: Final = 64
+"""Maximum size of a recorded response, which holds a code and small integers but no value."""
+EXPIRE_SESSIONS_MAX: Final = 1024
+"""Maximum number of sessions in one expiry command."""
+
+# Key expiration (TTL)
 TTL_SECONDS_MIN: Final = 0.001
 TTL_SECONDS_MAX: Final = 3650 * 24 * 3600.0
 LEASE_SECONDS: Final = 30.0
-"""The ttl of a lease's keys where its caller names none."""
+"""The default TTL of a lease's keys."""
 EXPIRE_KEYS_MAX: Final = 256
-"""Keys that one command looks at when they are due: some milliseconds in which nobody is answered.
-"""
+"""Maximum number of keys in one expiry command, which blocks requests for a few milliseconds."""
 PROLONG_KEYS_MAX: Final = 128
-"""Keys that one command renews."""
+"""Maximum number of keys in one renewal command."""
 
 # Placement
 SHARDS_DEFAULT: Final = 64
 SLOTS: Final = 16384
-"""Hash slots, as in Redis Cluster; a shard has one at least."""
+"""Number of hash slots, as in Redis Cluster. Every shard has at least one."""
 SHARDS_MAX: Final = 1024
-"""Of a cluster, and of an embedded store."""
+"""Maximum number of shards in a cluster or an embedded store."""
 
-# Copies of shards
+# Shard transfers
 CHUNK_BYTES_MAX: Final = 256 * KIB
-"""Rows of one chunk; a single larger row is a chunk of its own."""
+"""Maximum size of the rows in one chunk. A larger row is sent in a chunk of its own."""
 CHUNK_ROW_OVERHEAD_BYTES: Final = 16
-"""What a row costs in a chunk besides its key and value, rounded up."""
+"""Size of a row in a chunk in addition to its key and value, rounded up."""
 COPIES_MAX: Final = 4
-"""Shards that one group pulls at a time, one chunk in flight each."""
+"""Maximum number of shards that a group pulls concurrently, each with one chunk in flight."""
 COPY_BYTES_PER_SECOND: Final = 64 * MIB
-"""Of all copies that arrive at one node."""
+"""Rate limit for all incoming shard transfers of one node."""
 CHUNK_CHANGES_MAX: Final = 4_096
-"""Change rows that one chunk covers: many may name one row. To look at so many takes a few
-milliseconds, in which nobody is answered."""
+"""Maximum number of change log rows that one chunk covers. Many may refer to the same key.
+
+Scanning this many blocks requests for a few milliseconds.
+"""
 FREEZE_BYTES: Final = 64 * KIB
-"""With less than this left to copy the source freezes the shard."""
+"""The source freezes the shard when less than this remains to be transferred."""
 CHANGE_ROWS_MAX: Final = 4_000_000
-"""Of one copy, some 60 bytes each; past it the copy begins again. So many are written in a quarter
-of an hour by 2,000 writes a second, while some gigabytes are copied."""
+"""Maximum size of a transfer's change log, in rows of about 60 bytes, before it restarts.
+
+This leaves room for 2,000 writes per second during the 15 minutes that it takes to transfer several
+gigabytes.
+"""
 RESTARTS_MAX: Final = 3
-"""Times that a copy begins again; past them the shard is frozen, however much is left, if its next
-owner is there."""
+"""Maximum number of times that a transfer restarts.
+
+After that, the shard is frozen however much remains, provided that its next owner is available.
+"""
 ROUNDS_UNTIL_SLOWER: Final = 3
-"""Pulls of change rows in a row during which more than half as many were written as copied; then
-writers are slowed."""
+"""Number of consecutive slow catch-up rounds after which writers are throttled.
+
+A round is slow if more than half as many change log rows were written as were transferred.
+"""
 ROUNDS_IN_VAIN_MAX: Final = 24
-"""After this many such pulls, since what is left last halved, the shard is frozen all the same."""
+"""Number of slow rounds since the backlog last halved after which the shard is frozen anyway."""
 SLOWED_BYTES_PER_SECOND: Final = 4 * MIB
-"""What a shard's writers may write when they are slowed for the first time; then half of it."""
+"""The initial write rate limit of a throttled shard. Each further step halves it."""
 WRITE_OVERHEAD_BYTES: Final = 256
-"""What a write costs besides its command: its session's row is copied again, too."""
+"""Cost of a write in addition to its command, because its session row is transferred again."""
 HOLD_SECONDS: Final = 0.2
-"""From the freeze to the install a shard's requests are held so long before they are refused."""
+"""How long requests are held between a shard's freeze and install before they are rejected."""
 COPIES: Final = 3
-"""Voters with which a group loses nothing, and keeps serving, when one disk is lost."""
+"""The replication factor at which a group survives the loss of one disk and keeps serving."""

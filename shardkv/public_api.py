@@ -54,7 +54,7 @@ MEMBERS: Final[Mapping[str, tuple[str, ...]]] = {
     "shardkv.IdempotencyKey": (),
     "shardkv.TlsFiles": ("ca", "certificate", "key"),
 }
-"""The public methods and attributes of each class that also has internal ones, or could get some.
+"""The public methods and attributes of each class that also has internal ones, or may gain some.
 
 Special methods, such as `__enter__`, are public too. Constructors are not, except for that of
 `TlsFiles`: programs get the other objects from a client. In the exported classes that are not

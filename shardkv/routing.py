@@ -1,10 +1,11 @@
-"""Key to shard: hash slots as in Redis Cluster, in contiguous ranges (pure).
+"""Key-to-shard routing with Redis Cluster hash slots, assigned in contiguous ranges.
 
-A key's slot is `crc16(tag or key) % 16384`; shard `i` of `n` owns the slots
-`[ceil(i * 16384 / n), ceil((i + 1) * 16384 / n))`. Keys with one `{tag}` share a shard.
-Source: Redis Cluster specification, "Key distribution model" and "Hash tags".
+A key's slot is `crc16(tag or key) % 16384`. Shard `i` of `n` owns the slots `[ceil(i * 16384 / n),
+ceil((i + 1) * 16384 / n))`. Keys with the same `{tag}` share a shard. See "Key distribution model"
+and "Hash tags" in the Redis Cluster specification.
 
-The store takes any `Routing`; the labs plug in their own. All parts of one cluster must agree.
+The store accepts any `Routing`, and the labs supply their own. All nodes and clients of a cluster
+must use the same one.
 """
 
 from binascii import crc_hqx
@@ -15,17 +16,17 @@ from typing import Final
 from shardctrler.types import ShardId
 from shardkv.limits import SLOTS
 
-_OPENING: Final = ord("{")  # looked for as a number: in bytes that takes 25 ns, and b"{" 230
+_OPENING: Final = ord("{")  # Searching bytes for an int takes 25 ns, and for b"{" 230 ns.
 
 Routing = Callable[[bytes], ShardId]
-"""Gives the shard that a key belongs to. Pure, and the same on every node for ever."""
+"""A function that returns a key's shard. It must be pure, permanent and the same on every node."""
 
 
 def hash_tag(key: bytes) -> bytes:
-    """The part of `key` that is hashed: the bytes between the first `{` and the next `}`, else all
-    of it.
+    """Return the part of `key` that is hashed.
 
-    An empty tag (`{}`) does not count, as in Redis: the whole key is hashed.
+    This is the part between the first `{` and the next `}`. As in Redis, the whole key is hashed if
+    it has no such tag or the tag is empty (`{}`).
     """
     start = key.find(b"{")
     if start < 0:
@@ -35,17 +36,15 @@ def hash_tag(key: bytes) -> bytes:
 
 
 def slot_of(key: bytes) -> int:
-    """The key's hash slot, in [0, 16384)."""
-    return crc_hqx(hash_tag(key), 0) % SLOTS  # crc_hqx is CRC16/XMODEM, Redis's polynomial
+    """Return the key's hash slot, in [0, 16384)."""
+    return crc_hqx(hash_tag(key), 0) % SLOTS  # crc_hqx is CRC16/XMODEM, as in Redis.
 
 
 class SlotRouting:
-    """The store's own routing, for a number of shards fixed when the cluster is created."""
+    """The default routing, for a number of shards that is fixed when the cluster is created."""
 
     def __init__(self, nshards: int) -> None:
-        """Args:
-        nshards: In [1, 16384]; ValueError otherwise.
-        """
+        """Raise `ValueError` unless `nshards` is in [1, 16384]."""
         if not 1 <= nshards <= SLOTS:
             raise ValueError(f"shards must be 1 to {SLOTS}, not {nshards}")
         self.nshards = nshards
@@ -57,12 +56,12 @@ class SlotRouting:
         return self._shards[crc_hqx(key, 0) % SLOTS]
 
     def slots(self, shard: ShardId) -> range:
-        """The slots that `shard` owns, `[lo, hi)`."""
+        """Return the range of slots that `shard` owns."""
         if not 0 <= shard < self.nshards:
             raise ValueError(f"shard must be 0 to {self.nshards - 1}, not {shard}")
         return range(-(-shard * SLOTS // self.nshards), -(-(shard + 1) * SLOTS // self.nshards))
 
 
-@lru_cache(maxsize=8)  # a simulated cluster has dozens of routings, all alike
+@lru_cache(maxsize=8)  # A simulated cluster has dozens of identical routings.
 def _shards_of_slots(nshards: int) -> tuple[ShardId, ...]:
     return tuple(ShardId(slot * nshards // SLOTS) for slot in range(SLOTS))

@@ -1,4 +1,4 @@
-"""Hands on what `docs/security.md` names: the certificates of a client."""
+"""Re-exports `TlsFiles`, a client's TLS certificates (see `docs/security.md`)."""
 
 from shardkv.settings.tls import TlsFiles
 

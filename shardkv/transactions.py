@@ -1,7 +1,7 @@
-"""The nouns of transactions: what a transaction checks, what it adds, and what came of it.
+"""Transaction types: checks, the `Add` operation and the result.
 
-Its other writes are the `Put`, `Append` and `Delete` of `shardkv/types.py`. `docs/transactions.md`
-says how they are used.
+The other writes are `Put`, `Append` and `Delete` from `shardkv/types.py`. See
+`docs/transactions.md` for usage.
 """
 
 from typing import NamedTuple, TypeAlias
@@ -10,28 +10,51 @@ from shardkv.types import BatchOperation, Keep
 
 
 class Version(NamedTuple):
-    """The key has this version. 0: it is absent; None: it is there, at whatever version."""
+    """A transaction check that the key has the given version.
+
+    Attributes:
+        key: The key to check.
+        version: The required version. Use 0 to require that the key does not exist, or None to
+            require that it exists with any version.
+    """
 
     key: bytes | str
     version: int | None = None
 
 
 class Value(NamedTuple):
-    """The key has this value."""
+    """A transaction check that the key has the given value.
+
+    Attributes:
+        key: The key to check.
+        value: The required value.
+    """
 
     key: bytes | str
     value: bytes | str
 
 
 class AtLeast(NamedTuple):
-    """The key's value is a whole number, and not below this one. An absent key counts as 0."""
+    """A transaction check that the key's value is an integer of at least `number`.
+
+    Attributes:
+        key: The key to check. A missing key counts as 0.
+        number: The minimum value.
+    """
 
     key: bytes | str
     number: int
 
 
 class Add(NamedTuple):
-    """Add to the whole number that the key's value is, as text. An absent key counts as 0."""
+    """A transaction write that adds to an integer stored as decimal text.
+
+    Attributes:
+        key: The key to change. A missing key counts as 0.
+        number: The amount to add, which may be negative.
+        if_version: Fail unless the key has this version. 0 means that it must not exist.
+        ttl: The key's new TTL in seconds. None removes the TTL, and `KEEP` leaves it unchanged.
+    """
 
     key: bytes | str
     number: int = 1
@@ -44,9 +67,9 @@ Written: TypeAlias = BatchOperation | Add
 
 
 class Done(NamedTuple):
-    """What came of a transaction: for each of its writes, in their order, ..."""
+    """The result of a transaction, with one element per write in the order of the writes."""
 
     versions: tuple[int, ...]
-    """... the new version of its key; 0 for a `Delete`."""
+    """The new version of each written key, or 0 for a `Delete`."""
     numbers: tuple[int | None, ...]
-    """... the sum, for an `Add`; None for any other."""
+    """The resulting sum for each `Add`, or None for any other write."""

@@ -1,6 +1,6 @@
-"""The nouns of the store: keys and rows, and what a group answers.
+"""Core data types: versions, rows, write operations and response codes.
 
-A configuration's nouns (`ShardId`, `ConfigNumber`, `ShardConfig`) are the controller's.
+The configuration types (`ShardId`, `ConfigNumber`, `ShardConfig`) are defined by the controller.
 """
 
 from enum import Enum, IntEnum
@@ -9,23 +9,36 @@ from typing import Final, NamedTuple, NewType, TypeAlias
 import msgpack
 
 Version = NewType("Version", int)
-"""A key's version: 0 while it is absent, and higher after each write. No version of a key is ever
-given to another of its values; `statemachine/shard.py` says how far it rises, and why."""
+"""The version of a key: 0 while the key does not exist, and higher after each write.
+
+Versions may skip numbers. A key never has the same version for two different writes.
+"""
 SessionId = NewType("SessionId", int)
-"""A number from a counter kept in the shard, from 1; given by `OpenSession`, never twice."""
+"""The ID of a deduplication session, which `OpenSession` takes from a counter in the shard.
+
+IDs start at 1 and are never reused.
+"""
 Generation = NewType("Generation", int)
-"""The index of the entry that began a copy of a shard here: never the same for two copies."""
+"""The log index at which a shard's transfer into this group started. Unique to that transfer."""
 CopyId = NewType("CopyId", int)
-"""Which copy of a shard a source gives out: the index of the source's entry that began it, or after
-a recovery a number above all indexes (`statemachine/epochs.py`). Every change of the shard since
-that entry has a change row. A copy that begins again gets a new id."""
+"""The ID of an outgoing shard transfer.
+
+It is the index of the source's log entry that started the transfer or, after a recovery, a number
+above all indexes (`statemachine/epochs.py`). Every change to the shard since that entry has a
+change log row. A restarted transfer gets a new ID.
+"""
 
 NO_GENERATION: Final = Generation(0)
 NO_COPY: Final = CopyId(0)
 
 
 class Row(NamedTuple):
-    """A key's value and version; `ABSENT` (None at version 0) where there is none."""
+    """The value and version of a key.
+
+    Attributes:
+        value: The value, or None if the key does not exist.
+        version: The version, or 0 if the key does not exist.
+    """
 
     value: bytes | None
     version: Version
@@ -35,66 +48,76 @@ ABSENT: Final = Row(None, Version(0))
 
 
 class Code(IntEnum):
-    """What kind of answer. Recorded in sessions and sent to clients: a number keeps its meaning.
+    """A response code. Codes are stored in sessions and sent to clients, so they never change.
 
-    What an answer's `facts` hold stands beside each code.
+    The comment on each code lists the contents of `Answer.facts`.
     """
 
-    OK = 0  # (the key's version) | (one version an operation of a batch; 0 of a delete)
-    #         | (the session opened) | (): done, now or before
+    OK = 0  # (key's version) | (one version per batch operation; 0 for a delete)
+    #         | (ID of the opened session) | (): applied, now or earlier
     #         | (0, horizon): a hinted write's delete, or any single delete of a tracked key
-    #         Of a transaction an addition has three: version, size of the sum, 1 if it is negative.
-    # Refusals that are final, and recorded in the session like any other answer.
-    # Of a batch or a transaction the first two have a second fact: which operation it was, from 0.
-    VERSION_MISMATCH = 1  # (current version): `if_version` asked for another one
-    VALUE_TOO_LONG = 2  # (bytes it would have): the append was not done
-    NAME_REUSED = 3  # (): another request had the name that the client gave this one
-    CHECK_FAILED = 4  # (which check of a transaction, from 0; its key's version)
-    NOT_A_NUMBER = 5  # (which operation): no number to add to, or the sum is too large
-    TAKEN = 6  # (): another transaction has locked a key, or the shard has its fill of parts
-    SETTLED = 7  # (): somebody asked what became of it before it came, and was told: nothing
-    SUPERSEDED = 8  # (): the writer of this hinted write has written the key since
-    # Refused by the session table. Never recorded.
-    SESSION_EXPIRED = 10  # (): the shard forgot the session, for ever
-    SEQUENCE_STALE = 11  # (): acknowledged by the client before; its answer is gone
-    SEQUENCE_OVER_WINDOW = 12  # (window): too many requests in flight in one session; see `LOCKED`
-    SEQUENCE_REUSED = 13  # (): another command had this sequence
-    SESSIONS_FULL = 14  # (limit): no session is opened until some expire
-    NAMES_FULL = 15  # (limit): the shard remembers no more request names; not done
-    # Not here. Nothing was touched: the same request may go to another group, or come again.
-    WRONG_GROUP = 20  # (config number[, the owner by it]): the shard is not served here
-    NOT_READY = 21  # (config number, source group): it is on its way from there
+    #         An addition in a transaction has three: version, magnitude of the sum, 1 if negative.
+    #
+    # Final rejections, which are recorded in the session like any other response. For a batch or
+    # transaction, the first two also include the zero-based index of the operation.
+    VERSION_MISMATCH = 1  # (current version): it differs from `if_version`
+    VALUE_TOO_LONG = 2  # (resulting size in bytes): the append was not applied
+    NAME_REUSED = 3  # (): the idempotency key belongs to a different request
+    CHECK_FAILED = 4  # (zero-based index of the check, version of its key)
+    NOT_A_NUMBER = 5  # (operation index): the value is not an integer, or the sum overflows
+    TAKEN = 6  # (): another transaction has locked a key, or the shard has too many in progress
+    SETTLED = 7  # (): an outcome query arrived before the commit and aborted the transaction
+    SUPERSEDED = 8  # (): the client of this hinted write has since written the key again
+    # Rejections by the session table, which are never recorded.
+    SESSION_EXPIRED = 10  # (): the shard has permanently dropped the session
+    SEQUENCE_STALE = 11  # (): the client already acknowledged it, so its result is gone
+    SEQUENCE_OVER_WINDOW = 12  # (window): the session has too many requests in flight; see `LOCKED`
+    SEQUENCE_REUSED = 13  # (): the sequence number belongs to a different command
+    SESSIONS_FULL = 14  # (limit): no session can be opened until some expire
+    NAMES_FULL = 15  # (limit): the shard is at its limit of idempotency keys; not applied
+    # Routing errors. Nothing changed, so the request may be retried here or at another group.
+    WRONG_GROUP = 20  # (config number[, owner in that config]): the shard is not served here
+    NOT_READY = 21  # (config number, source group): the shard is still migrating from the source
     ELSEWHERE = 23  # (shard): another shard of the transaction is not served here
-    GONE = 24  # (): the home knows nothing of the transaction, and can never do it any more
-    TOO_EARLY = 25  # (the group's level): some node may not know the command yet
-    # Steps of configurations and copies.
-    OLD = 30  # (config number): a later configuration has decided about the shard
-    NOT_NEXT = 31  # (config number): configurations are taken one by one
-    UNSETTLED = 32  # (config number): shards are still on their way here, or away
-    OUT_OF_STEP = 33  # (): another copy, cursor or phase than the staged one
-    BAD_COMMAND = 40  # (): not a command that a leader should have let in
+    GONE = 24  # (): the home shard has no record of the transaction and can never commit it
+    TOO_EARLY = 25  # (group's feature level): some node may not support the command yet
+    # Rejections of configuration and migration steps.
+    OLD = 30  # (config number): a later configuration has already decided about the shard
+    NOT_NEXT = 31  # (config number): configurations must be applied in sequence
+    UNSETTLED = 32  # (config number): incoming or outgoing migrations are still in progress
+    OUT_OF_STEP = 33  # (): the transfer, cursor or phase differs from the staged one
+    BAD_COMMAND = 40  # (): the command is invalid, and the leader should have rejected it
 
 
 class Answer(NamedTuple):
-    """What a group says to one command: a code and a few whole numbers, small enough to record."""
+    """A group's response to one command: a code and a few integers, small enough to record."""
 
     code: Code
     facts: tuple[int, ...] = ()
 
     def encode(self) -> bytes:
-        """A msgpack array `[code, fact, ...]`; `command_codec.decode_answer` reads it."""
+        """Encode as the msgpack array `[code, fact, ...]`. See `command_codec.decode_answer`."""
         data: bytes = msgpack.packb((self.code, *self.facts))
         return data
 
 
 DONE: Final = Answer(Code.OK)
 LOCKED: Final = Answer(Code.SEQUENCE_OVER_WINDOW, (0,))
-"""A transaction has locked the key for some milliseconds: nothing was done, ask again. Clients of
-all versions know this code, and put off what gets it. The window of 0 tells it from a full one."""
+"""The response when a transaction has briefly locked the key. The request had no effect.
+
+It reuses a code that clients of all versions retry after a delay. The window of 0 distinguishes it
+from a full window.
+"""
 
 
 class Living(NamedTuple):
-    """A row, and how many seconds its key still lives; None: it stays."""
+    """The value, version and remaining TTL of a key.
+
+    Attributes:
+        value: The value, or None if the key does not exist.
+        version: The version, or 0 if the key does not exist.
+        remaining: The remaining TTL in seconds, or None if the key has no TTL or does not exist.
+    """
 
     value: bytes | None
     version: Version
@@ -102,40 +125,54 @@ class Living(NamedTuple):
 
 
 class Keep(Enum):
-    """What may stand where a number of seconds does."""
+    """The type of `KEEP`, which can be passed as `ttl` instead of a number of seconds."""
 
     KEEP = "keep"
 
 
 KEEP: Final = Keep.KEEP
-"""As `ttl` of a write: the key ends when it would have ended without it, or stays if it would have
-stayed."""
+"""Pass as the `ttl` of a write to leave the key's expiration time, if any, unchanged."""
 
 
 class Put(NamedTuple):
-    """Write the key."""
+    """A batch or transaction operation that sets the value of a key.
+
+    Attributes:
+        key: The key to write.
+        value: The new value.
+        if_version: Fail unless the key has this version. 0 means that it must not exist.
+        ttl: The key's new TTL in seconds. None removes the TTL, and `KEEP` leaves it unchanged.
+    """
 
     key: bytes | str
     value: bytes | str
     if_version: int | None = None
     ttl: float | Keep | None = None
-    """Seconds after which the key ends by itself; None: it stays; `KEEP`: its end stays as it is.
-    """
 
 
 class Append(NamedTuple):
-    """Add to the end of the key's value; absent counts as empty."""
+    """A batch or transaction operation that appends to the value of a key.
+
+    Attributes:
+        key: The key to write. A missing key counts as empty.
+        value: The data to append.
+        if_version: Fail unless the key has this version. 0 means that it must not exist.
+        ttl: The key's new TTL in seconds. None removes the TTL, and `KEEP` leaves it unchanged.
+    """
 
     key: bytes | str
     value: bytes | str
     if_version: int | None = None
     ttl: float | Keep | None = None
-    """Seconds after which the key ends by itself; None: it stays; `KEEP`: its end stays as it is.
-    """
 
 
 class Delete(NamedTuple):
-    """Make the key absent; done too if it is absent already."""
+    """A batch or transaction operation that deletes a key.
+
+    Attributes:
+        key: The key to delete. It is not an error if the key does not exist.
+        if_version: Fail unless the key has this version.
+    """
 
     key: bytes | str
     if_version: int | None = None

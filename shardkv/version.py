@@ -1,4 +1,4 @@
-"""The version of what is installed."""
+"""The package version."""
 
 from typing import Final
 

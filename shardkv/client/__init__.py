@@ -1,13 +1,11 @@
-"""The clerk: finds the group of a key, gathers operations into frames, repeats them until they are
-answered.
+"""The client (called the clerk, as in the MIT labs): routing, batching and retries.
 
-- The calls that a program sees: `clerk.py`. Programs without asyncio have the same by
-  `blocking.py`.
-- One operation, from the call to its answer, and every retry: `operations.py`. It travels by
-  `leader_link.py`, or by `replica_link.py` where any replica may answer.
-- Transactions: `transactions.py`; over several groups `coordinator.py`, which is pure.
-- Lists: `listing.py`. Watches: `watch_state.py`, which is pure, and `watches.py`. Whom both ask:
-  `group_calls.py`.
-- Keys that end by themselves: `ttl_client.py` and `leases.py`. Locks and elections made of them:
-  `lock_queue.py`, which is pure, and `locks.py`. Files of any size: `files.py`.
+- `clerk.py` has the public methods, and `blocking.py` wraps them for programs without asyncio.
+- `engine/operations.py` carries an operation from the call to its response, including all retries.
+  It sends through `engine/leader_link.py`, or `engine/replica_link.py` if any replica may respond.
+- `txn/transactions.py` runs transactions, and `txn/coordinator.py` is the I/O-free two-phase commit
+  coordinator for those that span groups. `txn/ttl_client.py` handles keys with a TTL.
+- `listing.py` implements prefix scans. `watches.py` and its I/O-free `watch_state.py` implement
+  watches. Both features select nodes with `engine/group_calls.py`.
+- `recipes/` builds leases, locks and leader election, caches and large files on top of these.
 """

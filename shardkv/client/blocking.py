@@ -1,13 +1,13 @@
-"""The calls of asyncio's objects, for programs without asyncio.
+"""Blocking wrappers for the methods of asyncio objects.
 
-An object for threads stands for one of asyncio, and has a loop's thread do what it is asked for.
-So a call is written once, on the object of asyncio; its signature and its docstring hold for both,
-and type checkers, editors and `help` show them for both:
+A blocking object wraps an asyncio object and runs its methods on an event loop thread. Each method
+is therefore written once, on the asyncio object. The wrapper copies its signature and docstring for
+type checkers, editors and `help`:
 
     class Store:
         put = blocking(Clerk.put)
 
-A transaction's function runs in the caller's thread: only what it reads and writes is the loop's.
+A transaction function runs in the caller's thread. Only its reads and its commit run on the loop.
 """
 
 import inspect
@@ -48,12 +48,12 @@ Own = TypeVar("Own")
 Own_co = TypeVar("Own_co", covariant=True)
 
 ROWS_AT_ONCE: Final = 256
-"""How many rows are fetched each time that the loop's thread is asked."""
+"""Number of rows that a blocking iterator fetches per round trip to the loop's thread."""
 _MADE: Final = (tuple, list, dict, str, bytes, bytearray, memoryview)
 
 
 class LoopCaller(Protocol):
-    """Has a coroutine function called in the loop's thread; returns, or raises, what came of it."""
+    """A callable that runs a coroutine function on the loop's thread and waits for its result."""
 
     def __call__(
         self, work: Callable[P, Awaitable[T]], /, *arguments: P.args, **named: P.kwargs
@@ -61,11 +61,11 @@ class LoopCaller(Protocol):
 
 
 class BlockingWrapper(Protocol[Own_co]):
-    """An object for threads."""
+    """A blocking wrapper around an asyncio object."""
 
     @property
     def _own(self) -> Own_co:
-        """That of asyncio."""
+        """The wrapped asyncio object."""
         ...
 
     @property
@@ -75,7 +75,7 @@ class BlockingWrapper(Protocol[Own_co]):
 def blocking(
     call: Callable[Concatenate[Own, P], Awaitable[T]],
 ) -> Callable[Concatenate[BlockingWrapper[Own], P], T]:
-    """The same call, which returns when it is done."""
+    """Return a blocking version of a coroutine method."""
     name = call.__name__
 
     @wraps(call)
@@ -89,8 +89,11 @@ def blocking(
 def blocking_on_several(
     call: Callable[Concatenate[Own, P], Awaitable[T]],
 ) -> Callable[Concatenate[BlockingWrapper[Own], P], T]:
-    """The same for a call that is given several keys or writes. What makes them may ask the store
-    itself, which the loop's thread cannot wait for. So they are made before it is asked."""
+    """Return a blocking version of a method that takes iterables of keys or writes.
+
+    The iterables are consumed in the caller's thread. A generator might call the store itself,
+    which would deadlock on the loop's thread.
+    """
     asking: Callable[..., T] = blocking(call)
 
     @wraps(call)
@@ -110,7 +113,7 @@ def _made(argument: object) -> object:
 def iterating(
     call: Callable[Concatenate[Own, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[BlockingWrapper[Own], P], Iterator[T]]:
-    """The same iterator, for `for`."""
+    """Return a blocking version of a method that returns an asynchronous iterator."""
     name = call.__name__
 
     @wraps(call)
@@ -123,14 +126,14 @@ def iterating(
 
     with suppress(ValueError):
         signature = inspect.signature(call)
-        if rows := get_args(signature.return_annotation):  # a compiled function does not tell
+        if rows := get_args(signature.return_annotation):  # Compiled functions have no annotations.
             shown = signature.replace(return_annotation=GenericAlias(Iterator, rows[:1]))
             iterate.__signature__ = shown  # type: ignore[attr-defined]  # for `help`
     return iterate
 
 
 async def _some(rows: AsyncIterator[T]) -> Sequence[T]:
-    """The next few; none at the end."""
+    """Return up to `ROWS_AT_ONCE` rows, or an empty list at the end."""
     some: list[Any] = []
     async for row in rows:
         some.append(row)
@@ -140,9 +143,11 @@ async def _some(rows: AsyncIterator[T]) -> Sequence[T]:
 
 
 class Transaction:
-    """What a function reads and writes by.
+    """The argument of a `Store.transact` function, through which it reads and writes keys.
 
-    `t[key]` is the key's value, None if it is absent. `t[key] = value` and `del t[key]` write.
+    `t[key]` returns the key's value, or None if the key does not exist, and `key in t` tests for
+    existence. `t[key] = value` and `del t[key]` buffer a write until the commit. The object is
+    valid only inside the function and in its thread.
     """
 
     __iter__ = None
@@ -153,7 +158,10 @@ class Transaction:
         self.notes = ReadWriteSet()
 
     def get(self, key: bytes | str, default: Any = None) -> Any:
-        """The key's value, after what the function wrote itself; `default` where it is absent."""
+        """Return the value of a key, or `default` if it does not exist.
+
+        The result reflects the transaction's own earlier writes.
+        """
         notes = self._open()
         name = key_of(key)
         own = notes.written(name)
@@ -178,7 +186,13 @@ class Transaction:
         self._open().delete(key)
 
     def put(self, key: bytes | str, value: bytes | str, *, ttl: float | Keep | None = None) -> None:
-        """As `t[key] = value`; the key ends by itself after `ttl` seconds."""
+        """Set the value of a key when the transaction commits, like `t[key] = value`.
+
+        Args:
+            key: The key to write.
+            value: The new value.
+            ttl: The key's new TTL in seconds. None removes the TTL, and `KEEP` leaves it unchanged.
+        """
         self._open().put(key, value, ttl)
 
     def _open(self) -> ReadWriteSet:
@@ -193,7 +207,7 @@ class Transaction:
 def transact(
     ask: LoopCaller, clerk: "Clerk", function: Callable[[Transaction], T], timeout: float | None
 ) -> T:
-    """`optimistic.transact` for a function that runs in this thread."""
+    """Run a transaction function in this thread. See `optimistic.transact`."""
     trials = clerk.trials(timeout)
     has_waited = False
     try:
@@ -202,7 +216,7 @@ def transact(
             notes, failure = transaction.notes, None
             try:
                 result = function(transaction)
-                if isinstance(result, Coroutine):  # nothing of it was done, nor would be
+                if isinstance(result, Coroutine):  # Its body has not run and never would.
                     result.close()
                     raise InvalidArgument(
                         "the function must not be async with a blocking client, where "
@@ -210,7 +224,7 @@ def transact(
                         "functions"
                     )
             except ShardKVError:
-                raise  # the store's own word: it was not about what the rows say
+                raise  # Store errors are not caused by inconsistent reads, so do not validate them.
             except Exception as error:
                 failure = error
             finally:
@@ -228,12 +242,15 @@ def transact(
 
 
 def _leave_turn(ask: LoopCaller, clerk: "Clerk", trials: RetryPolicy) -> None:
-    """Let others have their turn. Whatever strikes here, what was done stays done: a store that
-    another thread has just closed is no reason to say otherwise."""
+    """Release the transaction's place in the key queues.
+
+    `Closed` is suppressed, because another thread closing the store must not make a committed
+    transaction look as if it failed.
+    """
     try:
         with suppress(Closed):
             ask(leave_turn, clerk, trials)
-    except BaseException:  # Ctrl-C, perhaps before the loop had begun: then the turn is still taken
+    except BaseException:  # Ctrl-C may have come before the loop released the keys, so try again.
         with suppress(Closed):
             ask(leave_turn, clerk, trials)
         raise

@@ -59,10 +59,13 @@ if TYPE_CHECKING:
     from labrpc.grpc.blocking_pool import BlockingPool
 
 THREADS_MAX: Final = 8
-"""While more threads than this are in a call, all of them use the engine. It sends their operations
-in shared frames, which then costs both the client and the leader less than a frame for each."""
+"""While more threads than this are in a call, all of them use the engine.
 
-_LINEARIZABLE: Final = Consistency.LINEARIZABLE  # enum lookups are slow
+The engine batches their operations into shared frames, which then costs both the client and the
+leader less than one frame per call.
+"""
+
+_LINEARIZABLE: Final = Consistency.LINEARIZABLE  # Enum lookups are slow.
 _PUT: Final = Op.PUT
 _DELETE: Final = Op.DELETE
 _OK: Final = Code.OK
@@ -80,9 +83,9 @@ class _Unfinished(NamedTuple):
 
 
 class CallingThread:
-    """The single-key calls of one clerk, for any number of threads. `Clerk` documents them.
+    """The single-key calls of one client, for any number of threads. `Clerk` documents them.
 
-    Create it on the clerk's event loop.
+    Create it on the client's event loop.
 
     Args:
         ask: Runs a coroutine function on that loop, and waits for it.
@@ -95,10 +98,10 @@ class CallingThread:
         self._seconds = clerk.engine.seconds(None)
         self._transaction_engines: dict[tuple[bool, bool], Operations] = {}
         self._tracer, self._contexts = clerk.engine.shared.tracer, clerk.engine.shared.contexts
-        self._threads: set[int] = set()  # those that are in a call
+        self._threads: set[int] = set()  # Threads that are currently in a call.
         self._inbox = Inbox()
         self._loop = asyncio.get_running_loop()
-        self._loop_ahead = self._loop.time() - monotonic()  # sessions keep the loop's time
+        self._loop_ahead = self._loop.time() - monotonic()  # Sessions use the loop's clock.
         # An operation gets a future of its own only if it reaches the engine.
         self._unsent: asyncio.Future[Any] = self._loop.create_future()
         self._unsent.cancel()
@@ -218,7 +221,7 @@ class CallingThread:
             one = written(0, Add(key, number, ttl=ttl))
             return self._transact(one, session, None, timeout).numbers[0]
         except ShardKVError as error:
-            error.operation = None  # there is only one
+            error.operation = None  # A single write needs no index.
             raise
 
     def _write(
@@ -242,7 +245,7 @@ class CallingThread:
         try:
             version = Version(self._transact(one, session, token, timeout).versions[0])
         except ShardKVError as error:
-            error.operation = None  # there is only one
+            error.operation = None  # A single write needs no index.
             raise
         self._clerk.remember(one.key, version, False)
         return version
@@ -260,7 +263,7 @@ class CallingThread:
         done: Done = self._run(engine, pending, timeout)
         return done
 
-    # One operation
+    # Running an operation
 
     def _run(self, engine: Operations, pending: Pending, timeout: float | None) -> Any:
         """Return or raise the result of an operation, as `Operations.run` does."""
@@ -283,7 +286,7 @@ class CallingThread:
             self._threads.discard(thread)
 
     def _attempt(self, engine: Operations, pending: Pending, timeout: float | None) -> Any:
-        """Send the operation once. Returns its result, `_NOT_SENT` or `_Unfinished`."""
+        """Send the operation once, and return its result, `_NOT_SENT` or `_Unfinished`."""
         seconds = self._seconds if timeout is None else engine.seconds(timeout)
         begun, batch = monotonic(), (pending,)
         if not seconds > 0 or (route := engine.borrow_route(pending)) is None:
@@ -302,14 +305,15 @@ class CallingThread:
             wait = min(link.reply_timeout(batch, len(frame)), max(seconds, TICK_SECONDS))
             reply = link.decode(batch, connection.call(link.method, frame, wait))
         except (RpcError, BadFrame) as failure:
-            reply = failure.with_traceback(None)  # its frames would keep the connection open
+            reply = failure.with_traceback(None)  # Its stack frames would keep the connection open.
             reply.__context__ = None
-        except BaseException:  # from a signal handler: the write is given up, as by a cancellation
+        # Raised by a signal handler. Abandon the write, as a cancellation would.
+        except BaseException:
             engine.return_session(pending)
             raise
         finally:
             self._pool.give_back(connection)
-            del connection  # the caller may keep an exception, and with it this frame
+            del connection  # The caller may keep an exception, and with it this stack frame.
         if isinstance(reply, Reply) and reply.results:
             result = reply.results[0]
             if isinstance(result, Row):

@@ -1,16 +1,16 @@
-"""Questions for news of one clerk's watches: those that are alike travel as one.
+"""Change feed requests for a client's watches, with identical long polls coalesced into one.
 
-Watches of the same keys soon stand at the same place, since they hear the same answers. So a
-hundred of them in one program, or a hundred browsers at one node, cost the leader what one costs.
-`server/change_feed.py` says why the answer is right for all of them.
+Watches of the same keys soon reach the same position, because they receive the same responses. A
+hundred watches in one program, or a hundred browsers connected to one node, therefore cost the
+leader as much as one. `server/change_feed.py` explains why the response is correct for all of them.
 
-They also go on together, as a convoy: the first asks in its own task, and hands each answer, read
-once, to all others. These do nothing but take it. Only when an answer asks for more than that does
-a watch leave the convoy, with the answer. When the first leaves, the others ask anew, and one of
-them is the next.
+Such watches also advance together, as a convoy. The first one polls in its own task, decodes each
+response once and passes it to the others, which only deliver its events. A watch leaves the convoy,
+taking the response with it, when that response needs further work. When the first watch leaves, the
+others poll again and one of them takes its place.
 
-The next question is asked when all programs had their turn with the last answer. What changes
-meanwhile comes together: the more there is to do, the more comes at once.
+The next poll is sent after all consumers have had a chance to process the last response. Changes in
+the meantime arrive together, so batches grow with the load.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ _Known: TypeAlias = tuple[ShardId, bytes, Version]
 
 
 class FeedResponse:
-    """An answer, and its rows as a program is told them: made once for all that asked."""
+    """A change feed response and its events, decoded once for all watches that share it."""
 
     __slots__ = ("_versions", "changes", "place", "reply", "unread")
 
@@ -53,14 +53,17 @@ class FeedResponse:
         self.unread: Final = [
             (key, version) for key, version, value in reply.rows if value is None and version
         ]
-        """Keys whose values had no room in the answer."""
+        """The keys whose values did not fit in the response."""
         self.place: Final = None if self.unread else _place_behind(reply)
-        """Behind what to ask next if the answer has all that changed up to there, with its values,
-        in shards that all go on alike. None: there is more to do."""
+        """The position for the next poll, or None if the response needs further work.
+
+        It is set only if the response contains every change up to that position, with values, and
+        all shards advance together.
+        """
         self._versions: Sequence[_Known] | None = None
 
     def versions(self, shard_of: Callable[[bytes], ShardId]) -> Sequence[_Known]:
-        """What there is to remember. All watches of a clerk have the same `shard_of`."""
+        """Return the versions to record, cached because a client's watches share `shard_of`."""
         if self._versions is None:
             self._versions = [(shard_of(key), key, version) for key, _, version in self.changes]
         return self._versions
@@ -78,12 +81,14 @@ def _place_behind(reply: ChangeFeedReply) -> WatchPosition | None:
 
 
 Take = Callable[[FeedResponse], bool]
-"""Takes an answer, at once and without an error, if there is nothing to do but tell it. False: it
-was not touched."""
+"""A synchronous callback that delivers a response if it needs no further work. It must not raise.
+
+It returns False if it left the response unprocessed.
+"""
 
 
 class _PiggybackedWatch:
-    """A watch whose questions another one asks."""
+    """A watch that receives the responses to another watch's polls."""
 
     __slots__ = ("end", "take")
 
@@ -93,7 +98,7 @@ class _PiggybackedWatch:
 
     def goes_on(self, heard: FeedResponse) -> bool:
         if self.end.done():
-            return False  # it was cancelled
+            return False  # The watch was cancelled.
         if self.take(heard):
             return True
         self.end.set_result(heard)
@@ -101,13 +106,13 @@ class _PiggybackedWatch:
 
 
 class ChangeFeedPoller:
-    """Asks what the watches of one clerk want to know."""
+    """Sends the change feed requests of one client's watches."""
 
     def __init__(self, transport: Transport) -> None:
         self._monitor = LeaderMonitor(transport)
         self._loop = asyncio.get_running_loop()
         self._convoys: dict[tuple[Address, bytes], list[_PiggybackedWatch]] = {}
-        """Of each question that waits for news: for whom, beside the one who asks it."""
+        """For each long poll in flight, the other watches that share it."""
 
     async def close(self) -> None:
         await asyncio.gather(*self._monitor.close(), return_exceptions=True)
@@ -115,13 +120,16 @@ class ChangeFeedPoller:
     async def ask(
         self, to: Address, question: NewsQuestion, timeout: float, members: Sequence[Address] = ()
     ) -> FeedResponse:
-        """Ask by itself: the answer holds what was acknowledged before, if it does not wait.
+        """Send a request without coalescing it.
+
+        If the request does not wait, its response includes every previously acknowledged write.
 
         Args:
             members: The group's members, which are asked for the new leader if `to` hangs.
 
         Raises:
-            RpcError, BadFrame: There is no answer.
+            RpcError: The call failed.
+            BadFrame: The response is malformed.
         """
         return await self._ask(
             to, encode_feed_request(question), timeout, _target(question, members)
@@ -140,11 +148,15 @@ class ChangeFeedPoller:
         take: Take,
         members: Sequence[Address] = (),
     ) -> FeedResponse | None:
-        """Ask for news on and on, behind each answer that is taken. Returns the first that is not;
-        None: who asked has left, and it is to be asked anew, behind what was taken.
+        """Keep polling for as long as `take` accepts the responses.
+
+        Returns:
+            The first response that `take` did not accept, or None if the polling watch has left the
+            convoy. The caller must then poll again from its current position.
 
         Raises:
-            RpcError, BadFrame: There is no answer.
+            RpcError: The call failed.
+            BadFrame: A response is malformed.
         """
         key = to, encode_feed_request(question)
         target = _target(question, members)
@@ -153,7 +165,7 @@ class ChangeFeedPoller:
             while (convoy := self._convoys.get(key)) is None:
                 self._convoys[key] = others
                 try:
-                    await asyncio.sleep(0)  # the programs have their turn with the last answer
+                    await asyncio.sleep(0)  # Let the consumers process the last response.
                     heard = await self._ask(*key, timeout, target)
                 finally:
                     del self._convoys[key]

@@ -1,14 +1,14 @@
-"""The clerk: a client of the whole store, on the running loop.
+"""The clerk: the asyncio client for the whole store.
 
-Here is every call that a program makes, and nothing else: the arguments are checked, and handed on.
-What carries them out:
+This module contains the public methods, which only validate their arguments and delegate:
 
-- reads and writes of a key: `Operations` (`operations.py`), which says how each may end;
-- transactions, and keys that end by themselves: `Transactions` and `TtlClient`, each of them such
-  an `Operations` with links of its own;
-- lists, watches, caches, leases, locks and files: a module each.
+- `Operations` (`engine/operations.py`) runs single-key reads and writes and documents their
+  possible outcomes.
+- `Transactions` and `TtlClient` run transactions and TTL operations. Each is a subclass of
+  `Operations` with its own links.
+- Listings, watches, caches, leases, locks and files each have their own module.
 
-`shardkv/consistency.py` says which kinds of read there are.
+`shardkv/consistency.py` describes the consistency levels of reads.
 """
 
 import asyncio
@@ -119,41 +119,42 @@ Default = TypeVar("Default")
 T = TypeVar("T")
 
 MANY: Final = 1_024
-"""How many operations `get_many` and `put_many` have in flight."""
+"""Maximum number of operations that `get_many` and `put_many` have in flight."""
 PARTS_AT_ONCE: Final = 64
-"""Of keys that are renewed or given a life: with long keys each has half a MiB, and a clerk has a
-bound on what is in flight (`OPERATIONS_BYTES_MAX`)."""
+"""Maximum number of concurrent commands that renew or set TTLs.
+
+With long keys each is about 512 KiB, and a client limits its bytes in flight
+(`OPERATIONS_BYTES_MAX`).
+"""
 ACKNOWLEDGED_MAX: Final = 4_096
-"""How many of its latest ordinary writes a later hinted write of this clerk can supersede."""
+"""Number of recent ordinary writes that a later hinted write of this client can supersede."""
 LOCK_SECONDS: Final = 15.0
 CACHE_MIB: Final = 16.0
 CACHE_SECONDS: Final = 10.0
 _ANY_AGE: Final = reading(Consistency.STALE, STALE_SECONDS_MAX)
 _LINEARIZABLE: Final = Consistency.LINEARIZABLE
-_PUT: Final = Op.PUT  # to look it up in the enum takes 60 ns
+_PUT: Final = Op.PUT  # An enum lookup takes 60 ns.
 
 OneNode = Callable[[HintedOp, bytes, bytes | None, float], Awaitable[HintedReply | None]]
-"""As `HintNodes.ask`."""
+"""The signature of `HintNodes.ask`."""
 
 
 class Clerk:
-    """A client of the store, on the running loop. Safe for any number of concurrent operations.
+    """An asyncio client for an embedded store or a cluster.
 
-    Programs know this class as `shardkv.aio.Store`. `shardkv/public_api.py` lists its public
-    methods; the others serve the gateways and recipes.
+    `shardkv.aio.open` and `shardkv.aio.connect` return this class, which is exported as
+    `shardkv.aio.Store`. It supports concurrent operations from any number of tasks, but only on the
+    event loop on which it was opened.
 
-    Args:
-        transport: Carries the frames; stays its owner's to close.
-        controller: Where configurations come from.
-        rng: Chance for jitter.
-        routing: Key to shard; None: the store's own, for as many shards as the configuration has.
-        timeout: Seconds that an operation may take where its caller names none.
-        cluster: The cluster's id; it goes into the tokens of sessions.
-        nodes: See `Operations`.
-        questions: Makes a transport for the questions of watches, which wait long: a connection has
-            room for so many calls. None: they share `transport`.
-        clock: Seconds that pass while the machine sleeps, too; None: the loop's.
-        tracer: Records a span for each operation; None: nothing is traced.
+    Keys and values are bytes, and strings are encoded as UTF-8. A key has 1 to 4,096 bytes and a
+    value at most 1 MiB; use `files` for larger data. Timeouts are in seconds and default to the
+    `timeout` passed to `open` or `connect`.
+
+    ```python
+    async with shardkv.aio.connect("host:7400") as kv:
+        await kv.put("greeting", "hello")
+        assert await kv.get("greeting") == b"hello"
+    ```
     """
 
     def __init__(
@@ -170,6 +171,22 @@ class Clerk:
         clock: Callable[[], float] | None = None,
         tracer: Tracer | None = None,
     ) -> None:
+        """Create a client on the running loop. Programs use `open` or `connect` instead.
+
+        Args:
+            transport: Sends the frames. The caller remains responsible for closing it.
+            controller: The source of configurations.
+            rng: The RNG for jitter and random IDs.
+            routing: Maps keys to shards. If None, the default routing is used with the
+                configuration's number of shards.
+            timeout: The default timeout for operations, in seconds.
+            cluster: The cluster ID, which is included in session tokens.
+            nodes: Returns the known node addresses (see `Operations`).
+            questions: Creates a transport for the long polls of watches, because a connection
+                allows only a limited number of concurrent calls. If None, they share `transport`.
+            clock: Returns seconds that include time in suspend. If None, the loop's clock is used.
+            tracer: Records a span for each operation, or None to disable tracing.
+        """
         self._loop = asyncio.get_running_loop()
         self._operations = Operations(
             transport,
@@ -189,8 +206,8 @@ class Clerk:
         self.clock = clock or self._loop.time
         self.rng = rng
         self.turns = KeyQueues()
-        """Where functions of this client wait for keys that several want."""
-        # Each of these is there from the first call on that needs it.
+        """Queues in which this client's transaction functions wait for contended keys."""
+        # Each of these is created on first use.
         self._transactions: Transactions | None = None
         self._ttl: TtlClient | None = None
         self._fine_ttl: FineTtlClient | None = None
@@ -201,18 +218,18 @@ class Clerk:
         self._whole: Callable[[], Awaitable[object]] | None = None
 
     def closes_with(self, whole: Callable[[], Awaitable[object]]) -> None:
-        """What `aclose` has to close besides this clerk."""
+        """Register a callback that `aclose` runs to close the resources that own this client."""
         self._whole = whole
 
     async def aclose(self) -> None:
-        """Give up what is pending, and close the store. To call it again does nothing."""
+        """Cancel pending operations and close the store. Further calls have no effect."""
         whole, self._whole = self._whole, None
         if whole is not None:
             await whole()
         await self.close()
 
     async def close(self) -> None:
-        """Give up what is pending (each ends as if its time were over) and stop."""
+        """Fail pending operations as if they had timed out, and stop the client's tasks."""
         for client in (self._ttl, self._fine_ttl, self._transactions):
             if client is not None:
                 await client.close()
@@ -225,7 +242,7 @@ class Clerk:
 
     @property
     def config(self) -> ShardConfig | None:
-        """The configuration that this clerk routes by; None before its first operation."""
+        """The configuration used for routing, or None before the first operation."""
         return self._operations.config
 
     # Reads and writes
@@ -262,23 +279,27 @@ class Clerk:
         session: ReadSession | None = None,
         timeout: float | None = None,
     ) -> object:
-        """The key's value; `default` where it is absent.
+        """Return the value of a key, or `default` if the key does not exist.
 
         Args:
-            consistency: "linearizable": everything acknowledged before the call is in the answer.
-                "spread": the same, from any replica. "stale": from any replica, and perhaps older.
-                "one": like "stale". For a key under `hinted_handoff_prefixes`, and without
-                `max_age` and `session`, it returns what one node has, however old. A hinted write
-                has version 0.
-            max_age: Of a stale read: everything acknowledged so many seconds before the call is in
-                the answer; 10 where not given.
-            session: The answer shows at least what this session has seen, and adds to it.
-            timeout: Seconds that this call may take.
+            key: The key to read.
+            default: The value to return if the key does not exist.
+            consistency: `"linearizable"` reflects every write acknowledged before the call.
+                `"spread"` gives the same guarantee from any replica. `"stale"` reads from any
+                replica and may be up to `max_age` seconds old. `"one"` is like `"stale"`, except
+                for a key under `hinted_handoff_prefixes` when neither `max_age` nor `session` is
+                given: it then returns what one node has, however old. A hinted write has version 0.
+            max_age: For a stale read, the maximum staleness in seconds. The result reflects every
+                write acknowledged at least this long before the call. Defaults to 10.
+            session: A session from `session()`. The result is at least as new as everything that
+                the session has seen, and the session is updated with it.
+            timeout: The timeout in seconds.
 
         Raises:
-            InvalidArgument: The key breaks a limit, or there is no such consistency.
-            TooStale: No replica is known to be as new as a stale read asks for.
-            Unavailable: No answer in time.
+            InvalidArgument: The key is empty or too long, or the consistency level is unknown.
+            IsAFile: The key holds a file.
+            TooStale: No replica is known to be fresh enough for a stale read.
+            Unavailable: No response arrived in time.
         """
         row = await self.get_row(
             key, consistency=consistency, max_age=max_age, session=session, timeout=timeout
@@ -294,8 +315,11 @@ class Clerk:
         session: ReadSession | None = None,
         timeout: float | None = None,
     ) -> Row:
-        """The key's value and version; (None, 0) when it is absent. Arguments and errors are those
-        of `get`."""
+        """Return the value and version of a key, or `Row(None, 0)` if the key does not exist.
+
+        Pass the version to `put` as `if_version` to compare and swap. The arguments and errors are
+        the same as for `get`.
+        """
         how = reading(consistency, max_age)
         future = self._loop.create_future()
         if how.consistency is _LINEARIZABLE:
@@ -330,30 +354,37 @@ class Clerk:
         consistency: Consistency | str | None = None,
         timeout: float | None = None,
     ) -> Version:
-        """Write the key, and return its new version. The same version means that nobody has written
-        the key since; versions rise, and may jump.
+        """Set the value of a key.
 
         Args:
-            ttl: Seconds after which the key ends by itself, 0.001 to 10 years; None: it stays;
-                `KEEP`: its end stays as it is. Each write says it anew.
-            if_version: Write only if this is the key's version; 0: only if it is absent.
-            session: Later reads of this session show the write.
-            idempotency_key: 1 to 255 bytes that identify this write. For 24 hours, the shard
-                answers a retry with the same key and idempotency key with the original result.
-                Any process can therefore retry a write whose outcome is unknown.
+            key: The key to write, 1 to 4,096 bytes.
+            value: The new value, at most 1 MiB.
+            ttl: The number of seconds after which the key expires, from 0.001 to 10 years. Every
+                write replaces the TTL: None removes it, and `KEEP` leaves it unchanged.
+            if_version: Write only if the key has this version (compare-and-swap). Use 0 to write
+                only if the key does not exist.
+            session: A session from `session()`. Later reads in the session reflect this write.
+            idempotency_key: 1 to 255 bytes that identify this write. For 24 hours, a retry with the
+                same key and idempotency key returns the original result without being applied
+                again. Any process can therefore retry a write whose outcome is unknown.
             once: The older name of `idempotency_key`. Passing both is an error.
-            consistency: "one": if a majority is away one node keeps the write on its disk, and
-                hands it over later. The version is 0 then. This is so for keys that the setting
-                `hinted_handoff_prefixes` names, and for plain writes: without `ttl`, `if_version`,
-                `session` and `idempotency_key`. All other writes need a quorum.
-            timeout: Seconds that this call may take.
+            consistency: With `"one"`, a single node stores the write on its disk if the quorum is
+                unavailable, and delivers it later (hinted handoff). This applies only to keys under
+                the `hinted_handoff_prefixes` setting, and only to writes without `ttl`,
+                `if_version`, `session` and `idempotency_key`. All other writes need a quorum.
+            timeout: The timeout in seconds.
+
+        Returns:
+            The key's new version, or 0 for a hinted write. Versions increase with every write and
+            may skip numbers, so an unchanged version means that the key has not been written since.
 
         Raises:
-            InvalidArgument: The key, value or version breaks a limit; nothing was done.
-            VersionMismatch: The key has another version; nothing was done.
-            Unavailable: Nobody took the write in time; it was not done.
-            IdempotencyKeyReused: A different request has used the idempotency key.
-            OutcomeUnknown: It was sent and no answer came in time.
+            InvalidArgument: The key, value, TTL or version is out of range. Nothing was written.
+            VersionMismatch: The key's version differs from `if_version`. Nothing was written.
+            IdempotencyKeyReused: The idempotency key was used for a different request.
+            Unavailable: No node accepted the write in time. It was not applied.
+            OutcomeUnknown: The write was sent, but no response arrived in time. It may have been
+                applied.
         """
         if idempotency_key is not None:
             once = idempotency_key_of(idempotency_key, once)
@@ -382,12 +413,13 @@ class Clerk:
         once: IdempotencyKey | str | bytes | None = None,
         timeout: float | None = None,
     ) -> Version:
-        """Add to the end of the key's value (absent counts as empty); returns the new version. The
-        key then stays, unless there is a new `ttl`, or that is `KEEP`.
+        """Append to the value of a key, and return the key's new version.
+
+        A missing key counts as empty. As with `put`, any existing TTL is removed unless `ttl` is a
+        new TTL or `KEEP`. The other arguments and errors are also the same as for `put`.
 
         Raises:
-            ValueTooLong: The value would grow past its limit; the old one is kept.
-            And what `put` raises.
+            ValueTooLong: The value would exceed 1 MiB. The old value is kept.
         """
         if idempotency_key is not None:
             once = idempotency_key_of(idempotency_key, once)
@@ -412,8 +444,11 @@ class Clerk:
         consistency: Consistency | str | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Make the key absent; done too if it is absent already, unless `if_version` is given.
-        Arguments and errors are those of `put`."""
+        """Delete a key.
+
+        Deleting a key that does not exist succeeds, unless `if_version` requires it to exist. The
+        arguments and errors are the same as for `put`.
+        """
         if idempotency_key is not None:
             once = idempotency_key_of(idempotency_key, once)
         if consistency is not None and allows_hinted_write(consistency, if_version, session, once):
@@ -433,15 +468,20 @@ class Clerk:
         session: ReadSession | None = None,
         timeout: float | None = None,
     ) -> dict[Key, bytes | None]:
-        """The values of many keys, None where one is absent; far quicker than one after the other.
+        """Read many keys concurrently, which is much faster than reading them one at a time.
 
-        Each value is as of its own moment, not all of one.
+        The reads are independent; use `snapshot` to read all keys at a single point in time. If any
+        read fails, the error of the first such key is raised, as by `get`.
 
         Args:
-            timeout: Seconds that each of them may take. The rest is as in `get`.
+            keys: The keys to read.
+            consistency: The consistency level, as for `get`.
+            max_age: The maximum staleness of a stale read, as for `get`.
+            session: A session, as for `get`.
+            timeout: The timeout for each key, in seconds.
 
-        Raises:
-            What `get` raises, of the first key that could not be read.
+        Returns:
+            A dictionary that maps each key to its value, or to None if the key does not exist.
         """
 
         async def one(key: Key) -> bytes | None:
@@ -461,14 +501,18 @@ class Clerk:
         session: ReadSession | None = None,
         timeout: float | None = None,
     ) -> dict[Key, Version]:
-        """Write many keys, each by itself; returns their new versions.
+        """Write many keys concurrently. The writes are not atomic; use `batch` for that.
+
+        If any write fails, the error of the first such key is raised, as by `put`. The other keys
+        are still written, and a note on the exception says how many succeeded.
 
         Args:
-            timeout: Seconds that each of them may take.
+            values: A mapping from keys to their new values.
+            session: A session, as for `put`.
+            timeout: The timeout for each key, in seconds.
 
-        Raises:
-            What `put` raises, of the first key that was not written. The others were written all
-            the same, and a note in the error says how many.
+        Returns:
+            A dictionary that maps each key to its new version.
         """
 
         asked = mapping(values, "values", "{key: value}")
@@ -491,24 +535,31 @@ class Clerk:
         once: IdempotencyKey | str | bytes | None = None,
         timeout: float | None = None,
     ) -> Sequence[Version]:
-        """Do all of the operations, or none: 1 to 128 of them, 1 MiB of keys and values together.
+        """Apply several writes atomically.
 
-        The operations are done in their order, each sees those before it, and nobody ever sees some
-        of them without the others. It costs least where all keys have the same `{tag}`.
+        The operations are applied in order, each sees the effects of those before it, and no reader
+        sees a partial batch. A batch is cheapest if all of its keys have the same `{tag}`. It can
+        raise the same errors as `put`.
 
         Args:
-            operations: `Put`, `Append` and `Delete`; each may have its `ttl`.
-            session, idempotency_key, once, timeout: As in `put`. With an idempotency key, all keys
-                must be in one shard, and the idempotency key is scoped to that shard.
+            operations: 1 to 128 `Put`, `Append` and `Delete` operations, with at most 1 MiB of keys
+                and values in total. Each write may have its own `ttl`.
+            session: A session, as for `put`.
+            idempotency_key: As for `put`, but scoped to the shard. All keys must then be in one
+                shard.
+            once: The older name of `idempotency_key`.
+            timeout: The timeout in seconds.
 
         Returns:
-            The new version of each operation's key, in order; 0 for a delete.
+            The new version of each operation's key, in order, with 0 for a delete.
 
         Raises:
-            NotOneShard: The keys lie in several shards, and it has a name; an `InvalidArgument`.
-            VersionMismatch, ValueTooLong: So is one operation refused; `error.operation` says
-                which, from 0. Nothing of the batch was done.
-            And what `put` raises.
+            NotOneShard: The batch has an idempotency key and spans several shards. This is a
+                subclass of `InvalidArgument`.
+            VersionMismatch: An `if_version` did not match. `error.operation` is the zero-based
+                index of the operation. Nothing was written.
+            ValueTooLong: A value would exceed 1 MiB. `error.operation` is set, and nothing was
+                written.
         """
         if idempotency_key is not None:
             once = idempotency_key_of(idempotency_key, once)
@@ -522,7 +573,7 @@ class Clerk:
         begun = self._loop.time()
         try:
             versions: Sequence[Version] = await self._operations.run(pending, timeout)
-        except NotOneShard:  # nothing was sent
+        except NotOneShard:  # Nothing was sent.
             if once is not None:
                 raise
         else:
@@ -531,16 +582,14 @@ class Clerk:
         done = await self._transact((), writes, session, left)
         return self._note(writes, done.versions)
 
-    # Writes while a majority is away
+    # Hinted handoff and siblings
 
     async def copies(self, key: bytes | str, *, timeout: float | None = None) -> Sequence[Listed]:
-        """Return the key's siblings: hinted writes that conflicted with another write.
+        """Return the siblings of a key: hinted writes that conflicted with another write.
 
-        Each sibling is a key of its own, and stays until `merge` resolves it. A sibling whose
-        `is_deletion` is true stands for a delete, and has an empty value.
-
-        Raises:
-            What `list` raises.
+        Each sibling is stored under its own key until `merge` resolves it. A sibling whose
+        `is_deletion` is true represents a delete and has an empty value. The errors are the same as
+        for `list`.
         """
         name = key_of(key)
         place = sibling_prefix(name)
@@ -552,12 +601,14 @@ class Clerk:
     async def with_copies(
         self, prefix: bytes | str = b"", *, timeout: float | None = None
     ) -> Sequence[bytes]:
-        """The keys that begin with `prefix` and have copies, in order. It looks at all keys with
-        this prefix, and at those that begin with a brace and this prefix, where their copies lie.
+        """Return the keys that start with `prefix` and have siblings, in sorted order.
+
+        This scans all keys that start with `prefix` or with `{` followed by `prefix`, which is
+        where siblings are stored. It can raise the same errors as `list`.
 
         Raises:
-            NotAllowed: This user may not list the latter. Over HTTP the right to `prefix` will do.
-            And what `list` raises.
+            PermissionDenied: The user may not list the second prefix. The HTTP API requires
+                permission only for `prefix`.
         """
         return await with_copies(self, octets(prefix, "prefix"), self._operations.seconds(timeout))
 
@@ -570,25 +621,34 @@ class Clerk:
         if_version: int | None = None,
         timeout: float | None = None,
     ) -> Version:
-        """Write what was made of a key and its copies, and delete these, in one step; returns the
-        key's new version. The key keeps its TTL.
+        """Resolve a conflict by atomically writing a merged value and deleting the key's siblings.
+
+        The key keeps its TTL. This can raise the same errors as `txn`.
 
         Args:
-            value: None: the key stays as it is, at version 0 in the answer, and the copies go.
-            copies: What `copies` returned; 255 at most.
-            if_version: The version of the key that `value` was made from.
+            key: The key that has siblings.
+            value: The merged value, or None to leave the key unchanged and only delete the
+                siblings.
+            copies: The siblings that `copies` returned, at most 255.
+            if_version: The version of the key from which `value` was computed.
+            timeout: The timeout in seconds.
+
+        Returns:
+            The key's new version, or 0 if `value` is None.
 
         Raises:
-            CheckFailed: Somebody has changed or merged a copy since; nothing was done.
-            VersionMismatch: The key has another version; nothing was done.
-            And what `txn` raises.
+            CheckFailed: Another client has changed or merged a sibling. Nothing was written.
+            VersionMismatch: The key's version differs from `if_version`. Nothing was written.
         """
         return await merge(self.txn, self.life, key_of(key), value, copies, if_version, timeout)
 
     async def write_or_keep(
         self, key: bytes | str, value: bytes | str | None, *, timeout: float | None = None
     ) -> HintedWriteResult:
-        """As `put` with `consistency="one"`, or `delete` for None; it tells who keeps the write."""
+        """Put a key, or delete it if `value` is None, with `consistency="one"`.
+
+        The result names the node that stores the write if it was hinted.
+        """
         op, act = (Op.DELETE, HintedOp.DELETE) if value is None else (_PUT, HintedOp.PUT)
         future = self._loop.create_future()
         pending = write(future, op, key, b"" if value is None else value, None, None, None)
@@ -602,18 +662,22 @@ class Clerk:
         return HintedWriteResult(told.version, told.node if told.end is HintedStatus.KEPT else "")
 
     def keeps_by(self, node: OneNode) -> None:
-        """Let this node keep writes, and look for no other."""
+        """Send all `consistency="one"` requests to this node instead of searching for one."""
         self._one_node = node
 
     async def at_one_node(
         self, act: HintedOp, key: bytes, value: bytes | None, timeout: float | None
     ) -> HintedReply | None:
-        """What one node says to a write or read that needs no majority; None: no node keeps
-        anything of this key, and its group is to be asked."""
+        """Send a read or write that needs no quorum to a single node.
+
+        Returns:
+            The node's response, or None if no node accepts hinted writes for this key, in which
+            case the caller must use the key's group.
+        """
         self._operations.expect_open()
         seconds = self._operations.seconds(timeout)
         if self._one_node is None and self._nodes is not None:
-            from shardkv.client.hint_nodes import HintNodes  # few need it
+            from shardkv.client.hint_nodes import HintNodes  # Imported on first use.
             from shardkv.client.own_writes import OwnWrites
 
             own = OwnWrites(self._acknowledged, self.rng)
@@ -633,27 +697,32 @@ class Clerk:
         session: ReadSession | None = None,
         timeout: float | None = None,
     ) -> Done:
-        """If all checks are true do all writes, else nothing: one step, which nobody sees half of.
+        """Apply the writes atomically if all checks hold, and otherwise write nothing.
 
-        At most 512 checks and writes, 960 KiB of keys and values. It costs least where one group
-        has all the keys, as it always does where they have the same `{tag}`.
+        A transaction may have up to 512 checks and writes, with 960 KiB of keys and values in
+        total. It is cheapest if one group serves all keys, which is always the case for keys with
+        the same `{tag}`. It can raise the same errors as `put`.
 
         Args:
-            checks: `Version`, `Value` and `AtLeast`: what must be true before the transaction.
-            writes: `Put`, `Append`, `Delete` and `Add`, each of which sees those before it; none:
-                the checks alone.
-            session, timeout: As in `put`.
+            checks: `Version`, `Value` and `AtLeast` conditions on the state before the transaction.
+            writes: `Put`, `Append`, `Delete` and `Add` operations, each of which sees the effects
+                of those before it. If empty, only the checks are evaluated.
+            session: A session, as for `put`.
+            timeout: The timeout in seconds.
 
         Returns:
-            `versions` and `numbers`: for each write its key's new version, and the sum of an `Add`.
+            The new version of each written key in `versions`, and the sum of each `Add` in
+            `numbers`.
 
         Raises:
-            CheckFailed: A check is not true; `error.check` says which, from 0.
-            VersionMismatch, ValueTooLong, NotANumber: So is one write refused; `error.operation`
-                says which, from 0. After all of these nothing of the transaction was done.
-            NotOneShard: Several groups serve the keys, and a node runs a version that cannot do
-                that; an `InvalidArgument`.
-            And what `put` raises.
+            CheckFailed: A check failed. `error.check` is its zero-based index. Nothing was written.
+            VersionMismatch: An `if_version` did not match. `error.operation` is the zero-based
+                index of the write. Nothing was written.
+            ValueTooLong: A value would exceed 1 MiB. `error.operation` is set, and nothing was
+                written.
+            NotANumber: An `Add` failed. `error.operation` is set, and nothing was written.
+            NotOneShard: The keys span several groups, and a node runs a version that does not
+                support this. This is a subclass of `InvalidArgument`.
         """
         conditions = [checked(at, check) for at, check in enumerate(listed(checks, "checks"))]
         changes = [written(at, write) for at, write in enumerate(listed(writes, "writes"))]
@@ -670,18 +739,20 @@ class Clerk:
         session: ReadSession | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Add to the whole number that the key's value is, as text; returns the sum. An absent key
-        counts as 0. The key then stays, unless there is a new `ttl`, or that is `KEEP`.
+        """Atomically add `number` to an integer stored as decimal text, and return the sum.
+
+        A missing key counts as 0. As with `put`, any existing TTL is removed unless `ttl` is a new
+        TTL or `KEEP`. This can raise the same errors as `txn`.
 
         Raises:
-            NotANumber: The value is none, or the sum would be beyond 63 bits; nothing was done.
-            And what `txn` raises.
+            NotANumber: The value is not an integer, or the magnitude of the sum would exceed 2^63 -
+                1. Nothing was written.
         """
         try:
             one = written(0, Add(key, number, ttl=ttl))
             done = await self._transact((), (one,), session, timeout)
         except ShardKVError as error:
-            error.operation = None  # there is but one
+            error.operation = None  # A single write needs no index.
             raise
         (total,) = done.numbers
         assert total is not None, "the result of an addition includes the sum"
@@ -690,24 +761,33 @@ class Clerk:
     async def transact(
         self, function: Callable[[Transaction], Awaitable[T]], *, timeout: float | None = None
     ) -> T:
-        """Run a function that reads and writes any keys by its argument `t`, as if it were alone.
+        """Run a coroutine function as a serializable transaction, retrying it on conflict.
 
-            async def move(t):
-                t["a"], t["b"] = str(int(await t["a"] or 0) - 5), str(int(await t["b"] or 0) + 5)
+        The function reads and writes any keys through its `Transaction` argument. Its writes are
+        buffered and then committed atomically, provided that nothing it read has changed. Otherwise
+        the function runs again, so it must have no other side effects. If it raises an exception,
+        nothing is written and the exception propagates.
 
-        What it wrote is done in the end, all or nothing, if all that it read is still so. Else it
-        runs again: so it must change nothing but by `t`.
+        ```python
+        async def move(t):
+            t["a"] = str(int(await t["a"] or 0) - 5)
+            t["b"] = str(int(await t["b"] or 0) + 5)
+
+        await kv.transact(move)
+        ```
 
         Args:
-            timeout: Seconds for all runs together; a last one that has begun may end.
+            function: The transaction function.
+            timeout: The total time for all attempts, in seconds. An attempt that has already
+                started may finish after it.
 
         Returns:
-            What the function returned.
+            The function's return value.
 
         Raises:
-            Whatever the function raises; then nothing was done.
-            Unavailable: Others changed its keys each time, or nobody answered; nothing was done.
-            OutcomeUnknown: It was sent and no answer came in time.
+            Unavailable: Every attempt conflicted with another write, or the cluster did not
+                respond. Nothing was written.
+            OutcomeUnknown: The commit was sent, but no response arrived in time.
         """
         self._operations.expect_open()
         return await transact(self, function, timeout)
@@ -715,13 +795,18 @@ class Clerk:
     async def snapshot(
         self, keys: Iterable[Key], *, timeout: float | None = None
     ) -> dict[Key, Row]:
-        """The values and versions of up to 512 keys, all of one instant; value None at version 0
-        where there is none. It costs least where one group has all the keys.
+        """Read up to 512 keys at a single point in time.
+
+        This is cheapest if one group serves all keys.
+
+        Returns:
+            A dictionary that maps each key to its value and version, or to `Row(None, 0)` if the
+            key does not exist.
 
         Raises:
-            InvalidArgument: A key breaks a limit, there are too many, or their values have more
-                than 16 MiB together.
-            Unavailable: No answer in time, or the keys were changed all the time.
+            InvalidArgument: A key is invalid, there are too many keys, or their values total more
+                than 16 MiB.
+            Unavailable: No response arrived in time, or the keys kept changing.
         """
         asked = dict.fromkeys(collection_items(keys))
         names = {key: key_of(key) for key in asked}
@@ -732,7 +817,7 @@ class Clerk:
         rows = await snapshot(self, self._operations, transactions, [*names.values()], timeout)
         return dict(zip(names, rows, strict=True))
 
-    # Lists
+    # Listings
 
     async def list_page(
         self,
@@ -747,14 +832,25 @@ class Clerk:
         session: ReadSession | None = None,
         timeout: float | None = None,
     ) -> ListPage:
-        """Keys that begin with `prefix`, at most 1,000 of them or about 1 MiB, in order.
+        """Return one page of the keys that start with `prefix`, in byte order.
+
+        A page holds at most 1,000 keys or about 1 MiB. The guarantees and errors are the same as
+        for `list`.
 
         Args:
-            token: Of the page before; it must be of the same prefix and `values`.
-            limit: How many keys at most, from 1; above 1,000 it counts as 1,000.
+            prefix: The prefix of the keys to list.
+            after: Start after this key. Cannot be combined with `token`.
+            token: The token of the previous page, which must have had the same `prefix` and
+                `values`.
+            limit: The maximum number of keys, at least 1. Values above 1,000 are treated as 1,000.
+            values: Whether to include the values.
+            consistency: The consistency level, as for `get`.
+            max_age: The maximum staleness of a stale read, as for `get`.
+            session: A session, as for `get`.
+            timeout: The timeout in seconds.
 
         Raises:
-            InvalidArgument: The token was cut or edited, or is of another list. And as `list`.
+            InvalidArgument: The token was truncated or modified, or belongs to a different listing.
         """
         return await self._lists.page(
             octets(prefix, "prefix"),
@@ -780,23 +876,29 @@ class Clerk:
         session: ReadSession | None = None,
         timeout: float | None = None,
     ) -> AsyncIterator[Listed]:
-        """Keys that begin with `prefix`, in the order of their bytes over all shards.
+        """Iterate over the keys that start with `prefix`, in byte order across all shards.
 
-        It is for a loop: `for row in kv.list("user/")`, with asyncio `async for`.
+        Use it as in `for row in kv.list("user/")`, or with `async for` on an asyncio client. Keys
+        are fetched in pages, so memory use is bounded.
 
-        What is held at once is bounded, however many there are. A key that is present throughout is
-        in it, none comes twice; but the whole is no snapshot: each part shows the moment at which
-        it was read.
+        Every key that exists throughout the listing is returned, and no key is returned twice. The
+        listing is not a snapshot, however: each page reflects the time at which it was read.
 
         Args:
-            after: Only keys above this one: where an earlier list stopped.
-            limit: So many keys at most; None: all.
-            values: With their values; else `value` is None.
-            timeout: Seconds that each page may take.
+            prefix: The prefix of the keys to list. By default, all keys are listed.
+            after: Start after this key, for example to resume an earlier listing.
+            limit: The maximum number of keys, or None for all.
+            values: Whether to include the values. If false, each entry's `value` is None.
+            consistency: The consistency level, as for `get`.
+            max_age: The maximum staleness of a stale read, as for `get`.
+            session: A session, as for `get`.
+            timeout: The timeout for each page, in seconds.
 
         Raises:
-            InvalidArgument: A limit is broken, or there is no such consistency.
-            TooStale, Unavailable: The next page did not come; go on after the last key.
+            InvalidArgument: An argument is out of range, or the consistency level is unknown.
+            TooStale: No replica is known to be fresh enough for the next page.
+            Unavailable: The next page did not arrive in time. After this error or `TooStale`, you
+                can resume by passing the last key as `after`.
         """
         return self._lists.rows(
             octets(prefix, "prefix"),
@@ -812,36 +914,36 @@ class Clerk:
     async def shards_of(
         self, keys: Iterable[bytes | str], *, timeout: float | None = None
     ) -> Sequence[ShardId]:
-        """The shard of each key, for ever; keys of one shard are the cheapest to write together.
+        """Return the shard of each key.
+
+        A key's shard never changes. Keys in the same shard are the cheapest to write together.
 
         Raises:
-            InvalidArgument: A key breaks a limit.
-            Unavailable: No configuration in time, which says how many shards there are.
+            InvalidArgument: A key is empty or too long.
+            Unavailable: The cluster configuration, which contains the number of shards, did not
+                arrive in time.
         """
         wanted = [key_of(key) for key in collection_items(keys)]
         routing = await self._operations.routing(timeout)
         return [routing(key) for key in wanted]
 
-    # Keys that end by themselves
+    # Key expiration (TTL)
 
     async def remaining(self, key: bytes | str, *, timeout: float | None = None) -> float | None:
-        """How many seconds the key still lives; None if it stays, or is absent.
+        """Return the remaining TTL of a key in seconds, or None if it has no TTL or does not exist.
 
-        Whoever asks this never sees a key past its end: one whose time is over is ended first. (For
-        some seconds after an election, or a move of its shard, such a key has 0.0 seconds left.)
-
-        Raises:
-            What `get` raises.
+        A key whose TTL has elapsed is removed first, so this method never reports an expired key.
+        However, for a few seconds after a leader election or shard migration, such a key is
+        reported with 0.0 seconds left. The errors are the same as for `get`.
         """
         life = await self.life(key, timeout=timeout)
         return None if life.left_ms is None else life.left_ms / 1000
 
     async def get_with_ttl(self, key: bytes | str, *, timeout: float | None = None) -> Living:
-        """The key's value and version, and how many seconds it still lives, of one moment; (None,
-        0, None) when it is absent. As `remaining`, this never shows a key past its end.
+        """Atomically read the value, version and remaining TTL of a key.
 
-        Raises:
-            What `get` raises.
+        The result is `(None, 0, None)` if the key does not exist. Like `remaining`, this never
+        returns an expired key. The errors are the same as for `get`.
         """
         name = key_of(key)
         row = await self._fine_ttl_client().get_with_ttl(name, timeout)
@@ -853,28 +955,41 @@ class Clerk:
     get_living = get_with_ttl  # The older name.
 
     async def expire(self, key: bytes | str, ttl: float, *, timeout: float | None = None) -> bool:
-        """Let a key that is there end after `ttl` seconds, 0.001 to 10 years, whatever life it had.
-        Its value and version stay as they are. Returns whether it is there.
+        """Set the TTL of an existing key, replacing any previous TTL.
 
-        Raises:
-            What `put` raises.
+        The value and version do not change. The errors are the same as for `put`.
+
+        Args:
+            key: The key to change.
+            ttl: The number of seconds after which the key expires, from 0.001 to 10 years.
+            timeout: The timeout in seconds.
+
+        Returns:
+            True if the key exists, and False otherwise.
         """
         return await self._live(key_of(key), new_ttl_ms(ttl), timeout)
 
     async def persist(self, key: bytes | str, *, timeout: float | None = None) -> bool:
-        """Let a key that is there stay for good. As `expire`."""
+        """Remove the TTL of a key, and return whether the key exists.
+
+        The value and version do not change. The errors are the same as for `put`.
+        """
         return await self._live(key_of(key), 0, timeout)
 
     async def renew(
         self, keys: Mapping[Key, Version], *, timeout: float | None = None
     ) -> Sequence[Key]:
-        """Let keys live for their whole ttl again, each if it still has this version.
+        """Restart the TTL of each key at its full duration, if the key still has the given version.
+
+        If a shard does not respond, the first such error is raised, as by `get`.
+
+        Args:
+            keys: A mapping from keys to their expected versions.
+            timeout: The timeout in seconds.
 
         Returns:
-            Those that have not: they are gone, were written since, or never had a ttl.
-
-        Raises:
-            What `get` raises, of the first shard that did not answer.
+            The keys that were not renewed because they no longer exist, were overwritten or have no
+            TTL.
         """
         asked = mapping(keys, "keys", "{key: version}")
         given = {key_of(key): key for key in asked}
@@ -884,7 +999,7 @@ class Clerk:
         )
         return [given[name] for name in gone]
 
-    # What programs agree by, and files
+    # Watches, caches, leases, locks and files
 
     def watch(
         self,
@@ -894,25 +1009,36 @@ class Clerk:
         existing: bool = False,
         timeout: float | None = None,
     ) -> "Watch":
-        """Changes of the keys that begin with `prefix`, or of one key, as they happen.
+        """Watch a prefix or a single key for changes.
 
-        `async for change in kv.watch("config/"): ...` tells the newest state of each key that
-        changed: `change.key`, `.value` (None: it is gone) and `.version`. States in between may be
-        skipped. No key is missed, whatever fails and wherever shards move.
+        The watch yields a `Change` with the latest state of each key that changed. Intermediate
+        states may be skipped, but no key is missed, even across failovers and shard migrations.
+
+        ```python
+        async for change in kv.watch("config/"):
+            print(change.key, change.value)  # value is None if the key was deleted
+        ```
+
+        The watch is established when it is first awaited, entered or iterated. Invalid arguments
+        are reported immediately, and all other errors at that point.
 
         Args:
-            existing: Begin with the keys that are there.
-            timeout: Seconds within which it has to begin; then it lasts until it is left.
+            prefix: Watch all keys that start with this prefix.
+            key: Watch only this key, instead of a prefix.
+            existing: Report the keys that already exist first.
+            timeout: The time allowed for establishing the watch, in seconds. The watch then runs
+                until it is closed.
 
-        Raises (what is not about the arguments, once it is awaited):
-            InvalidArgument: A limit is broken, or there are more than a million keys.
-            Unavailable: It did not begin in time.
-            Closed: The store was closed.
-            NotAllowed, IncompatibleCluster: These also end a running watch.
+        Raises:
+            InvalidArgument: An argument is invalid, or more than 1,000,000 keys match.
+            Unavailable: The watch could not be established in time.
+            Closed: The store is closed.
+            PermissionDenied: The user may not watch these keys. This also ends a running watch.
+            IncompatibleCluster: The cluster was replaced. This also ends a running watch.
         """
         self._operations.expect_open()
         if self._watches is None:
-            from shardkv.client.watches import WatchContext, Watches  # few need it
+            from shardkv.client.watches import WatchContext, Watches  # Imported on first use.
 
             means = WatchContext(self._operations.network, self.row_of, self._routing, self.rng)
             self._watches = Watches(means, self._operations.seconds(None), self._questions)
@@ -921,33 +1047,41 @@ class Clerk:
     def cache(
         self, prefix: bytes | str, *, mib: float = CACHE_MIB, max_age: float = CACHE_SECONDS
     ) -> "Cache":
-        """The keys that begin with `prefix`, read from this program's memory where they were read
-        before. A watch drops what changes, as a rule within milliseconds.
+        """Create a client-side read cache for the keys that start with `prefix`.
 
-            async with kv.cache("config/") as config:
-                colour = await config.get("config/colour")
+        A watch invalidates changed keys, usually within milliseconds. Starting the cache raises the
+        same errors as `watch`.
+
+        ```python
+        async with kv.cache("config/") as config:
+            color = await config.get("config/color")
+        ```
 
         Args:
-            mib: How much memory the values may take.
-            max_age: Seconds after which a value is read again: none is older, whatever fails.
-
-        Raises:
-            What `watch` raises.
+            prefix: The prefix of the keys to cache.
+            mib: The memory limit in MiB.
+            max_age: The number of seconds after which a cached value is read again. No value is
+                older than this, even if the watch fails.
         """
-        from shardkv.client.recipes.cache import Cache  # few need it
+        from shardkv.client.recipes.cache import Cache  # Imported on first use.
 
         return Cache(self, prefix, mib, max_age)
 
     def lease(self, ttl: float = LEASE_SECONDS) -> "Lease":
-        """Keys that live as long as this process does.
+        """Create a lease for ephemeral keys, which exist only while this process is alive.
 
-            async with kv.lease() as here:
-                await here.put("service/web/7", "10.0.0.7:80")
+        The client renews the keys in the background and deletes them at the end of the `async with`
+        block.
 
-        The library renews them, and deletes them at the end of the block. If the process dies they
-        end after `ttl` seconds: 5 seconds to a day.
+        ```python
+        async with kv.lease() as lease:
+            await lease.put("service/web/7", "10.0.0.7:80")
+        ```
+
+        Args:
+            ttl: The time after which the keys expire if the process dies, from 5 seconds to 1 day.
         """
-        from shardkv.client.recipes.leases import Lease, lease_seconds  # few need it
+        from shardkv.client.recipes.leases import Lease, lease_seconds  # Imported on first use.
 
         return Lease(self, lease_seconds(ttl))
 
@@ -959,46 +1093,62 @@ class Clerk:
         ttl: float = LOCK_SECONDS,
         value: bytes | str = b"",
     ) -> "Lock":
-        """A lock that one client of the store holds at a time, in the order in which they came.
+        """Create a distributed lock, which is acquired by entering an `async with` block.
 
-            async with kv.lock("stock", wait=30) as held:
-                await held.put("stock/7", "4")  # LockLost if somebody else holds it by now
+        One client holds the lock at a time, and waiting clients acquire it in FIFO order. Writes
+        through the `HeldLock` are fenced: they raise `LockLost` if the lock has been lost.
+
+        ```python
+        async with kv.lock("stock", wait=30) as held:
+            await held.put("stock/7", "4")
+        ```
 
         Args:
-            wait: Seconds to wait for it, then `LockTimeout`; 0: try once; None: for ever.
-            ttl: Seconds that it stays locked if this process dies: 5 to a day.
-            value: What `holder` tells others of whoever holds it.
+            name: The name of the lock, 1 to 1,024 bytes.
+            wait: The number of seconds to wait before raising `LockTimeout`. Use 0 to try once, or
+                None to wait forever.
+            ttl: The time after which the lock is released if the process dies, from 5 seconds to 1
+                day.
+            value: Up to 4,096 bytes that identify the holder. Other clients read them with
+                `holder`.
         """
-        from shardkv.client.recipes.locks import Lock  # few need it
+        from shardkv.client.recipes.locks import Lock  # Imported on first use.
 
         return Lock(self, name, wait, ttl, value)
 
     async def holder(self, name: bytes | str, *, timeout: float | None = None) -> Holder | None:
-        """Who holds a lock: its value and token; None: nobody. Raises what `list` raises."""
+        """Return the value and fencing token of a lock's holder, or None if the lock is free.
+
+        The errors are the same as for `list`.
+        """
         from shardkv.client.recipes.locks import holder
 
         return await holder(self, name, timeout)
 
     @property
     def files(self) -> "Files":
-        """Files of any size: `async with kv.files.open("video/a.mp4", "wb") as f: ...`."""
-        from shardkv.client.recipes.files import Files  # few need it
+        """The interface for files of any size, as in `kv.files.open("video/a.mp4", "wb")`."""
+        from shardkv.client.recipes.files import Files  # Imported on first use.
         from shardkv.client.wall_clock import wall_ms
 
         return Files(self, wall_ms, self.rng)
 
     def session(self, token: str | None = None) -> ReadSession:
-        """A session whose reads, on whatever replica, show what its calls have seen before them.
+        """Create a session for read-your-writes and monotonic reads.
+
+        A read that is passed the session, on any replica, reflects everything that earlier calls
+        with the same session have read or written.
 
         Args:
-            token: `str(session)` of an earlier one, to go on from; None: from nothing.
+            token: The token (`str(session)`) of an earlier session to resume, or None to start a
+                new session.
 
         Raises:
-            InvalidArgument: The token was cut or edited, or is another cluster's.
+            InvalidArgument: The token was truncated or modified, or belongs to another cluster.
         """
         return ReadSession(self._cluster, token)
 
-    # What leases, locks and files ask besides
+    # Internal methods for the gateways and recipes. `shardkv/public_api.py` lists the public ones.
 
     async def check_cluster(self) -> None:
         """Ask the controller whether this client's cluster still runs at its addresses.
@@ -1010,35 +1160,38 @@ class Clerk:
             await self._operations.network.view(True, False)
 
     async def row_of(self, key: bytes, timeout: float | None = None) -> Row:
-        """As `get_row`, also where the key is a file: then the value is the file's head."""
+        """Read a key as `get_row` does, but return a file's head instead of raising `IsAFile`."""
         pending = Pending(self._loop.create_future(), key_of(key))
         row: Row = await self._operations.run(pending, timeout)
         return row
 
     async def near_row_of(self, key: bytes, timeout: float | None = None) -> Row:
-        """As `row_of`, by any replica, which may be behind: for keys that are written once."""
+        """Read a key as `row_of` does, but from any replica however stale. For write-once keys."""
         pending = ReadPending(self._loop.create_future(), key_of(key), _ANY_AGE, None)
         row: Row = await self._operations.run(pending, timeout)
         return row
 
     def asked(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
-        """As `get_with_ttl`, also where the key is a file, for gateways: they have many questions
-        at once, and no task for each. The future must not be cancelled."""
+        """Start a `get_with_ttl` that also accepts files, and return its future.
+
+        Gateways use this to run many requests without a task for each. The future must not be
+        cancelled.
+        """
         return self._fine_ttl_client().submit_get_with_ttl(key_of(key))
 
     def asked_life(self, key: bytes) -> "asyncio.Future[TtlResult]":
-        """The same for `life`."""
+        """Start a `life` request and return its future, as `asked` does."""
         return self._ttl_client().submit_get_ttl(key_of(key))
 
     def asked_put(self, key: bytes, value: bytes) -> "asyncio.Future[Version]":
-        """The same for `put`."""
+        """Start a `put` and return its future, as `asked` does."""
         pending = write(self._loop.create_future(), _PUT, key, value, None, None, None)
         return self._operations.ask(pending, None)
 
     async def put_newly(
         self, key: bytes, value: bytes, if_version: Version | None, timeout: float | None
     ) -> Version:
-        """A put by the newest commands: nobody has taken it who runs an older program."""
+        """Put a key using the TTL command format, which nodes of older versions do not accept."""
         write = BatchWrite(Op.PUT, key, value, if_version)
         (given,) = await self._write_ending((write,), None, None, timeout)
         return given
@@ -1050,7 +1203,7 @@ class Clerk:
         writes: Sequence[Written],
         timeout: float | None,
     ) -> Done:
-        """As `txn`, decided in the shard of the key `home`, which is one of its keys."""
+        """Run a transaction as `txn` does, with the shard of its key `home` as the coordinator."""
         asked = tuple([checked(at, each) for at, each in enumerate(listed(checks, "checks"))])
         wanted = tuple([written(at, each) for at, each in enumerate(listed(writes, "writes"))])
         check_transaction([Part(ShardId(0), asked, wanted)])
@@ -1059,25 +1212,31 @@ class Clerk:
         return await client.transact(pending, timeout)
 
     async def standing(self, prefix: bytes, key: bytes, seconds: float) -> "QueueStatus":
-        """Where a key stands in its queue (`protocol/queues.py`); waits until it is the first."""
+        """Wait up to `seconds` for a key to reach the head of its queue, and return its status.
+
+        See `protocol/locks.py`.
+        """
         from shardkv.protocol.locks import QueueStatus
 
         return await self._ttl.standing(prefix, key, seconds) if self._ttl else QueueStatus.UNKNOWN
 
     def shard_of(self, key: bytes) -> ShardId:
-        """Of a key with a ttl that was written by this clerk."""
+        """Return the shard of a key that this client has written with a TTL."""
         assert self._ttl is not None, "a key with a TTL must have been written first"
         return self._ttl.shard_of(key)
 
     async def life(self, key: bytes | str, *, timeout: float | None = None) -> TtlResult:
-        """The key's version, 0 if it is absent, and how many milliseconds it still lives."""
+        """Return the key's version, or 0 if it does not exist, and its remaining TTL in ms."""
         return await self._ttl_client().get_ttl(key_of(key), timeout)
 
     async def prolong(
         self, keys: Mapping[bytes, Version], timeout: float | None = None
     ) -> Sequence[bytes]:
-        """Let keys of one shard live for their whole ttl again, each if it still has this version.
-        Returns those that have not: they are gone, or were written since."""
+        """Restart the TTLs of keys in one shard, each only if it still has the given version.
+
+        Returns:
+            The keys that were not renewed because they no longer exist or were overwritten.
+        """
         return await self._ttl_client().prolong(keys, timeout)
 
     async def give_life(
@@ -1088,17 +1247,18 @@ class Clerk:
         at_once: int = PROLONG_KEYS_MAX,
         timeout: float | None = None,
     ) -> Sequence[bytes]:
-        """Let keys end after so many milliseconds, each if it still has this version; 0: they stay.
-        Returns those that have not: they are gone, or were written since.
+        """Set the TTL of each key, if it still has the given version.
+
+        If a shard fails, its error is raised as by `put`, and other shards may have been updated.
 
         Args:
-            keys: With version 0 a key may have any.
-            ms: None: the whole ttl again, of those that have one.
-            at_once: So many keys a command. If their versions are not given their rows are read, in
-                one step of the group's nodes.
+            keys: The expected version of each key. 0 matches any version.
+            ms: The new TTL in milliseconds. 0 removes the TTL, and None restarts an existing TTL.
+            at_once: The number of keys per command. For keys without an expected version, the
+                replicas read all of a command's rows in one step.
 
-        Raises:
-            What `put` raises, of the first shard that did not do it. Others may have.
+        Returns:
+            The keys that were not updated because they no longer exist or were overwritten.
         """
         is_fine = ms is not None and 0 < ms < WHOLE_SECOND_MS
         client = self._fine_ttl_client() if is_fine else self._ttl_client()
@@ -1107,13 +1267,13 @@ class Clerk:
         )
 
     def trials(self, timeout: float | None) -> RetryPolicy:
-        """For a function that may run several times; it may be asked by any thread."""
+        """Return the retry policy for an operation with this timeout. Thread-safe."""
         seconds = self._operations.seconds(timeout)
         if not seconds > 0:
             raise invalid_timeout_error(seconds)
         return RetryPolicy(self._loop.time, self._loop.time() + seconds, self.rng)
 
-    # For blocking calls (`calling_thread.py`); any thread may use these
+    # Thread-safe methods for blocking calls (`calling_thread.py`)
 
     @property
     def engine(self) -> Operations:
@@ -1126,11 +1286,11 @@ class Clerk:
         return self._keepers is not None
 
     def remember(self, key: bytes | None, version: Version, is_delete: bool) -> None:
-        """Record an acknowledged write for `OwnWrites`. A delete without a tombstone has none."""
+        """Record an acknowledged write for `OwnWrites`, except a delete that left no tombstone."""
         if version:
             self._acknowledged.append((key, version, is_delete))
 
-    # How they are carried out
+    # Implementation
 
     def _transact(
         self,
@@ -1154,16 +1314,16 @@ class Clerk:
         return self._transactions
 
     def _ttl_client(self) -> "TtlClient":
-        """What does all that has to do with keys that end."""
+        """Return the engine for TTL operations."""
         self._operations.expect_open()
         if self._ttl is None:
-            from shardkv.client.txn.ttl_client import TtlClient  # few need it
+            from shardkv.client.txn.ttl_client import TtlClient  # Imported on first use.
 
             self._ttl = self._operations.sibling_engine(TtlClient)
         return self._ttl
 
     def _fine_ttl_client(self) -> "FineTtlClient":
-        """The same for what only the newest nodes know."""
+        """Return the engine for the TTL operations that need feature level 4."""
         self._operations.expect_open()
         if self._fine_ttl is None:
             from shardkv.client.txn.ttl_client import FineTtlClient
@@ -1183,12 +1343,12 @@ class Clerk:
         once: IdempotencyKey | str | bytes | None,
         timeout: float | None,
     ) -> Version:
-        """A write whose key ends."""
+        """Write a single key with a TTL."""
         write, token = write_with_ttl(op, key, value, ttl, if_version, once)
         try:
             (given,) = await self._write_ending((write,), session, token, timeout)
         except ShardKVError as error:
-            error.operation = None  # there is but one
+            error.operation = None  # A single write needs no index.
             raise
         return given
 
@@ -1199,7 +1359,7 @@ class Clerk:
         once: IdempotencyKey | str | bytes | None,
         timeout: float | None,
     ) -> Sequence[Version]:
-        """Writes of which some give their key a ttl, all or none."""
+        """Atomically apply writes, some of which set a TTL."""
         check_transaction([Part(ShardId(0), (), writes)])
         client = self._fine_ttl_client() if needs_fine_grained_ttl(writes) else self._ttl_client()
         marks = check_session(session, self._cluster)
@@ -1233,11 +1393,13 @@ class Clerk:
         timeout: float | None,
         ask: Callable[[Mapping[bytes, Version], float], Awaitable[Sequence[bytes]]],
     ) -> Sequence[bytes]:
-        """Ask about so many keys of one shard at once; returns what all of them said. If one
-        failed no more are asked, and its error is raised when those under way have ended.
+        """Call `ask` for chunks of `at_once` keys per shard, and concatenate the results.
+
+        After a failure, no more chunks are sent, and the error is raised when the calls in flight
+        have finished.
 
         Args:
-            ask: Told the seconds that are left, too.
+            ask: Called with a chunk and the remaining seconds.
         """
         trials = self.trials(timeout)
         routing = await self._operations.routing(timeout)
@@ -1263,7 +1425,7 @@ class Clerk:
 async def for_each_key(
     act: Callable[[Key], Awaitable[T]], keys: Sequence[Key]
 ) -> tuple[dict[Key, T], BaseException | None]:
-    """Do it for each key, many at once; returns what came of them, and the first error."""
+    """Call `act` concurrently for each key, and return the results and the first error."""
     done: dict[Key, T] = {}
     failure: BaseException | None = None
     for begin in range(0, len(keys), MANY):
@@ -1285,7 +1447,7 @@ def reject_file_head(key: bytes | str, row: Row) -> Row:
 
 
 def _batch_write(at: int, operation: BatchOperation) -> BatchWrite:
-    """Operation `at` of a batch, its key and value as bytes."""
+    """Validate the batch operation at index `at`, and convert its key and value to bytes."""
     try:
         match operation:
             case Put(key, value, if_version, ttl):
@@ -1314,5 +1476,5 @@ def _batch_write(at: int, operation: BatchOperation) -> BatchWrite:
 
 
 def _present(key: bytes) -> Check:
-    """For its size: what a snapshot may be made of is what a transaction may check."""
+    """Return an existence check, so that a snapshot is subject to a transaction's size limits."""
     return Check(CheckKind.VERSION, key, None)

@@ -1,11 +1,12 @@
-"""What a client shows to say who it is: a token, or a password, which it makes a token of.
+"""Client credentials: a token, or a password from which the client derives a token.
 
-They come as arguments, before the endpoints as in URLs (`web:SECRET@host:7400`), or from the
-environment. Commands also take the login that `shardkv login` keeps.
+Credentials come from arguments, from a URL-style prefix of the endpoints (`web:SECRET@host:7400`),
+or from the environment. CLI commands also use the login that `shardkv login` saves.
 
-*Nothing shows a secret.* It goes to this machine or over TLS, unless somebody says that it may go
-in the clear. What has it prints as `***` and cannot be pickled. Functions that are given one forget
-it before they raise: whoever formats a traceback may print all variables.
+*Secrets are never exposed.* They are sent only to the local machine or over TLS, unless the user
+allows cleartext. Objects that contain a secret print it as `***` and cannot be pickled. Functions
+clear their references to a secret before they raise, because a traceback formatter may print local
+variables.
 """
 
 import asyncio
@@ -51,7 +52,7 @@ STORED_WITH_BOM: Final = (
     "mark, so it does not work when typed; set it again with `shardkv user password {name}`"
 )
 _VERSION: Final = 2
-"""Of the protocol: the first in which clients show who they are."""
+"""The first protocol version in which clients send credentials."""
 _IN_THE_CLEAR: Final = (
     "refusing to send credentials over an unencrypted connection; use TLS, or allow it with "
     f"`clear_login=True` or {CLEAR}=true"
@@ -60,18 +61,17 @@ _IN_THE_CLEAR: Final = (
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Login:
-    """Who a client is. One of `token`, `file`, and `password` proves it, or what is kept for the
-    cluster."""
+    """A client's credentials: one of `token`, `file`, `password` or a saved login (`kept`)."""
 
     token: Credential | None = None
     file: Path | None = None
-    """Has a token. It is read for each connection, so a new one is used without a restart."""
+    """A token file. It is read for each connection, so a token can be rotated without a restart."""
     name: str = ""
     password: str = ""
     may_be_seen: bool = False
-    """Whether it may go in the clear to other machines."""
+    """Whether the credentials may be sent to other machines without TLS."""
     kept: Callable[[bytes], Path] | None = None
-    """Finds the file for a cluster, by its id. If there is none, nothing is shown."""
+    """Returns the saved login file for a cluster ID. If it is missing, no credential is sent."""
 
     def __repr__(self) -> str:
         file = None if self.file is None else secret_files.name_of(self.file)
@@ -82,7 +82,7 @@ class Login:
         raise TypeError(f"{self!r} cannot be pickled because it contains a secret")
 
     def check(self, addresses: Iterable[str], tls: Tls | None) -> None:
-        """Raises ConfigError: it would go in the clear to one of them."""
+        """Raise `ConfigError` if the credentials would be sent in cleartext to any address."""
         exposed = (to for to in addresses if not self._may_go(to, tls))
         if self.kept is None and (to := next(exposed, None)) is not None:
             raise ConfigError(f"{to}: {_IN_THE_CLEAR}")
@@ -92,7 +92,11 @@ class Login:
         return near or tls is not None or self.may_be_seen
 
     async def shown(self, found: ClusterInfo, tls: Tls | None) -> Callable[[str], bytes]:
-        """What to show to the nodes of a cluster, by their addresses. Raises ConfigError."""
+        """Return a function that gives the credential to send to each node address.
+
+        Raises:
+            ConfigError: The token file is unreadable or invalid.
+        """
         file = self.kept(found.cluster) if self.kept is not None else self.file
         if self.kept is not None and file is not None and not file.exists():
             return lambda _: b""
@@ -108,7 +112,8 @@ class Login:
             if not self._may_go(to, tls):
                 raise to_rpc_refusal(NotLoggedIn(f"{to}: {_IN_THE_CLEAR}"), _VERSION)
             if file is not None:
-                with suppress(ConfigError):  # it is being exchanged: the former one may still hold
+                # The file is being replaced, and the old token may still be valid.
+                with suppress(ConfigError):
                     credential = read_file(file)
             return b"" if credential is None else credential.shown
 
@@ -117,7 +122,7 @@ class Login:
 
 @lru_cache(maxsize=16)
 def _made(login: Login, salt: bytes) -> Credential:
-    """Once a process: it takes a fifth of a second."""
+    """Derive the credential from a password. Cached, because it takes about 0.2 seconds."""
     return derive_credential(login.name, login.password, salt)
 
 
@@ -131,7 +136,7 @@ async def with_stored_spelling(
     clean, *others = (replace(login, password=one) for one in password_spellings(login.password))
     if not others or not found.salt:
         return clean
-    from labrpc.grpc.transport import GrpcTransport  # slow to import
+    from labrpc.grpc.transport import GrpcTransport  # Slow to import.
 
     for one in (clean, *others):
         shown = await one.shown(found, tls)
@@ -144,7 +149,8 @@ async def with_stored_spelling(
             continue
         finally:
             await transport.close()
-        if who is not None and who.name == login.name:  # an open cluster ignores a wrong password
+        # A cluster without authentication ignores a wrong password.
+        if who is not None and who.name == login.name:
             if one is not clean:
                 log.warning("%s", STORED_WITH_BOM.format(name=login.name))
             return one
@@ -154,11 +160,11 @@ async def with_stored_spelling(
 async def credential_for(
     login: Login | None, found: ClusterInfo, tls: Tls | None
 ) -> Callable[[str], bytes] | None:
-    """What a client shows to the nodes of a cluster; None: nothing.
+    """Return a function that gives the credential for each node, or None without a login.
 
     Raises:
-        NotLoggedIn: the cluster answers nobody who shows nothing.
-        ConfigError: a file has no token.
+        NotLoggedIn: The cluster requires authentication, and the client has no credentials.
+        ConfigError: The token file does not contain a valid token.
     """
     show = await login.shown(found, tls) if login is not None else None
     is_certified = tls is not None and bool(tls.current().certificate)
@@ -170,10 +176,10 @@ async def credential_for(
 async def fetch_identity(
     transport: Transport, addresses: Iterable[str], seconds: float
 ) -> Identity | None:
-    """Whom the nodes take this client for; None: none of them says.
+    """Return the identity as which the nodes authenticate this client, or None if none responds.
 
     Raises:
-        NotLoggedIn: nobody has this name and secret.
+        NotLoggedIn: The credentials are invalid.
     """
     with fork_safe():  # Only a client with a login needs it.
         from shardkv.protocol.admin import BadAdmin
@@ -184,14 +190,14 @@ async def fetch_identity(
         except Refused as said:
             if error := from_rpc_refusal(said):
                 raise error from None
-            return None  # it is starting, or of an older version
+            return None  # The node is starting or runs an older version.
         except (RpcError, BadAdmin):
             continue
     return None
 
 
 def has_credential(show: Callable[[str], bytes]) -> bool:
-    """Whether `show` presents anything. It does not if no login is stored for the cluster."""
+    """Return whether `show` presents a credential. It does not if no login is saved."""
     try:
         return bool(show("localhost:0"))
     except Refused:
@@ -219,9 +225,10 @@ def login_from_arguments(
     *,
     clear_login: bool,
 ) -> tuple[Login | None, E]:
-    """The login that arguments say, None if none; and the endpoints without it.
+    """Return the login given in the arguments, or None, and the endpoints without credentials.
 
-    Raises InvalidArgument.
+    Raises:
+        InvalidArgument: The credentials are malformed or conflict with each other.
     """
     try:
         before, rest = split_login(endpoints, clear_login=clear_login)
@@ -242,7 +249,7 @@ def given(
     *,
     clear_login: bool,
 ) -> Login | None:
-    """See `login_from_arguments`."""
+    """Return the login for a token or a user and password, or None if none is given."""
     try:
         if token is not None:
             if user is not None or password is not None:
@@ -276,15 +283,15 @@ def given(
 
 
 def _is_text(password: object) -> bool:
-    """Python keeps undecodable bytes of the environment as lone surrogates."""
+    """Return whether this is valid text. Undecodable environment bytes become lone surrogates."""
     return isinstance(password, str) and not any("\ud800" <= one <= "\udfff" for one in password)
 
 
 def split_login(endpoints: E, *, clear_login: bool = False) -> tuple[Login | None, E]:
-    """The login that stands before endpoints, as in `web:SECRET@host:7400,host:7410`; None: none.
-    And the endpoints without it.
+    """Split `web:SECRET@host:7400,host:7410` into its login, or None, and its endpoints.
 
-    Raises InvalidArgument.
+    Raises:
+        InvalidArgument: The credentials are malformed or conflict with each other.
     """
     texts: Iterable[Any] = endpoints if isinstance(endpoints, list | tuple) else (endpoints,)
     logins = {each.rpartition("@")[0] for each in texts if isinstance(each, str) and "@" in each}
@@ -316,7 +323,7 @@ def split_login(endpoints: E, *, clear_login: bool = False) -> tuple[Login | Non
 
 
 def login_from_environment(environment: Mapping[str, str]) -> Login | None:
-    """The login that the environment says; None: none. Raises ConfigError."""
+    """Return the login from the environment, or None. Raise `ConfigError` if it is invalid."""
     clear = allows_cleartext_login(environment)
     if file := environment.get(TOKEN_FILE):
         return Login(file=Path(file).absolute(), may_be_seen=clear)
@@ -333,25 +340,25 @@ def login_from_environment(environment: Mapping[str, str]) -> Login | None:
 
 
 def without_logins(environment: Mapping[str, str]) -> dict[str, str]:
-    """The environment for a process that is to be nobody's client, such as a node."""
+    """Return the environment without client settings, for a child process such as a node."""
     own = (TOKEN_FILE, TOKEN, USER, PASSWORD, "SHARDKV_ENDPOINTS")
     return {name: text for name, text in environment.items() if name not in own}
 
 
 def allows_cleartext_login(environment: Mapping[str, str]) -> bool:
-    """Whether the environment lets a login go in the clear."""
+    """Return whether the environment allows sending credentials without TLS."""
     return boolean(environment.get(CLEAR, "")) is True
 
 
 def saved_login(environment: Mapping[str, str]) -> Login:
-    """The login that commands keep for a cluster; if there is one, it is used."""
+    """Return a login that uses the token saved by `shardkv login`, if the cluster has one."""
     return Login(
         kept=partial(saved_login_path, environment), may_be_seen=allows_cleartext_login(environment)
     )
 
 
 def saved_login_path(environment: Mapping[str, str], cluster: bytes) -> Path:
-    """Where commands keep the login for a cluster, by its id: a line with a token."""
+    """Return the path of the one-line token file that the CLI saves for a cluster ID."""
     base = environment.get("XDG_CONFIG_HOME")
     home = Path(base) if base else Path.home() / ".config"
     return home / "shardkv" / cluster.hex()

@@ -1,4 +1,4 @@
-"""Which cluster do these addresses belong to? Asked once, before anything else is."""
+"""Cluster discovery: find out which cluster the endpoints belong to, before any other request."""
 
 import asyncio
 from collections.abc import Sequence
@@ -12,35 +12,38 @@ from raft.host.background import cancel_and_wait
 from shardkv.errors import ShardKVError, no_node_reachable_error
 
 GRACE_SECONDS: Final = 0.5
-"""How long the others may take to contradict the first answer. Only nodes that neither answer nor
-refuse cost so much time. A busy node must not go unheard, or chance would choose the cluster."""
+"""How long to wait after the first response for other endpoints to contradict it.
+
+Only nodes that neither respond nor refuse the connection cause this delay. A busy node must not be
+ignored, or the choice of cluster would depend on timing.
+"""
 FIRST_SECONDS: Final = 0.1
 PAUSE_SECONDS_MIN: Final = 0.01
 PAUSE_SECONDS_MAX: Final = 1.0
-"""The first pause before an address is asked again, which doubles, and its bounds."""
+"""The initial delay and the bounds of the exponential backoff between attempts."""
 LAST_SECONDS: Final = 0.1
-"""What is left of the time for the last question."""
+"""Time reserved for the last attempt before the deadline."""
 CLUSTER_BYTES: Final = 16
 _LATER: Final = frozenset({"RESOURCE_EXHAUSTED", "ABORTED", "INTERNAL", "UNKNOWN", "CANCELLED"})
-"""Refusals that say nothing of the next time. All others are about what was asked, and where."""
+"""Transient status codes. Any other rejection is permanent for this request and address."""
 
 
 class ClusterMismatch(ShardKVError):
-    """The addresses given belong to different clusters."""
+    """The given endpoints belong to different clusters."""
 
 
 async def find_cluster(
     addresses: Sequence[str], *, timeout: float, tls: Tls | None = None, again: bool = True
 ) -> ClusterInfo:
-    """The cluster that all addresses that answer belong to; dead ones are skipped.
+    """Return the cluster to which all responding addresses belong, ignoring unreachable ones.
 
     Args:
-        again: Whether an address where nobody answers is asked until the time is over: a program
-            may start before the store does. False: each is asked once.
+        again: Whether to retry an unreachable address until the timeout, because a program may
+            start before the store does. If false, each address is tried once.
 
     Raises:
-        Unavailable: none answered in time; the text has each one's reason.
-        ClusterMismatch: two that answered belong to different clusters.
+        Unavailable: No address responded in time. The message gives the reason for each.
+        ClusterMismatch: Two addresses belong to different clusters.
     """
     loop = asyncio.get_running_loop()
     until = loop.time() + timeout
@@ -75,14 +78,14 @@ async def find_cluster(
         while waiting and not found:
             done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
-                task.result()  # a mistake of ours is raised
+                task.result()  # Propagate unexpected exceptions.
         unheard = [asks[address] for address in asks if address not in {*found, *troubles}]
         if found and unheard:
             await asyncio.wait(unheard, timeout=GRACE_SECONDS)
     finally:
         await cancel_and_wait(*asks.values())
     if not found:
-        # In the order given: whoever tries again shall see whether anything has changed.
+        # Keep the given order, so that a caller who retries can see whether anything changed.
         raise no_node_reachable_error({address: troubles[address] for address in asks})
     first, answer = next(iter(found.items()))
     for address, (other, *_) in found.items():

@@ -1,8 +1,8 @@
-"""Chooses the node that serves a client's reads and writes with `consistency="one"`.
+"""Node selection for a client's reads and writes with `consistency="one"` (hinted handoff).
 
-The client stays with one node for as long as it responds, because only that node shows the writes
-hinted on it. A node that has not been heard from lately is probed first. A write is therefore
-rarely sent to a node that cannot respond, which would leave its outcome unknown.
+The client stays with one node for as long as it responds, because only that node can return the
+writes hinted on it. A node that has not responded recently is probed first. A write is therefore
+rarely sent to an unresponsive node, which would leave its outcome unknown.
 """
 
 import asyncio
@@ -36,25 +36,25 @@ from shardkv.protocol.hinted_handoff import (
 from shardkv.protocol.kv import BadFrame
 
 LOOK_SECONDS: Final = 0.5
-"""How long a node has to say whether it is there, if it was lately or another one is."""
+"""Probe timeout for the current node, and for other nodes once any node has responded."""
 FIND_SECONDS: Final = 3.0
-"""How long any node has: the first call to it makes the connection, too."""
+"""Probe timeout during a search, which includes the time to connect."""
 SURE_SECONDS: Final = 5.0
-"""For so long after its last answer a node is taken to be there."""
+"""How long after its last response a node is assumed to be available."""
 ANSWER_SECONDS: Final = 6.0
-"""How long a node may take: it waits some seconds for the key's group, and then for its disk."""
+"""Request timeout. A node waits a few seconds for the key's group, and then for its disk."""
 PAUSE_SECONDS: Final = 0.02
 NO_HINT_NODE: Final = HintQueueStatus("")
-"""What is known of the nodes where none keeps anything, or none answers."""
+"""The status used when no node accepts hinted writes, or none responds."""
 _NOT_TAKEN: Final = frozenset({"UNAVAILABLE", "RESOURCE_EXHAUSTED", "UNIMPLEMENTED"})
-"""Refusals of a node that another may not give."""
+"""Status codes after which another node may accept the request."""
 
 
 class HintNodes:
-    """Asks one node after the other.
+    """Sends `consistency="one"` requests to one node, and fails over to the next.
 
     Args:
-        nodes: Who may be asked, the first one first.
+        nodes: Returns the candidate nodes in order of preference.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class HintNodes:
     ) -> None:
         self.own = own
         self._transport, self._nodes = transport, nodes
-        self._old_until = -inf  # until when the home node is taken to lack `KEEP_2`
+        self._old_until = -inf  # Until this time, the current node is assumed to lack `KEEP_2`.
         self._loop = asyncio.get_running_loop()
         self._home: Address | None = None
         self._about = NO_HINT_NODE
@@ -72,13 +72,13 @@ class HintNodes:
     async def ask(
         self, act: HintedOp, key: bytes, value: bytes | None, seconds: float
     ) -> HintedReply | None:
-        """Have a node write or read a key; None: none keeps anything of this key.
+        """Read or write a key through one node. Return None if no node accepts hints for it.
 
         Raises:
-            Unavailable: the write was not done, and is not kept.
-            OutcomeUnknown: no answer came, or the node cannot say.
-            InvalidArgument: the node would not read it.
-            NotAllowed: to this user.
+            Unavailable: The write was neither applied nor stored as a hint.
+            OutcomeUnknown: No response arrived, or the node does not know the outcome.
+            InvalidArgument: The node rejected the request as invalid.
+            NotAllowed: The user lacks permission.
         """
         until = self._loop.time() + seconds
         while True:
@@ -115,7 +115,7 @@ class HintNodes:
                 return self.own.read(key, own, told)
             if (
                 told.end is not HintedStatus.SUPERSEDED
-            ):  # if a concurrent call overtook it, stamp it again
+            ):  # If a concurrent call overtook the write, stamp it again.
                 assert own is not None, "a write has a stamp"
                 self.own.acknowledged(key, own.stamp, value, told)
                 return (
@@ -162,14 +162,18 @@ class HintNodes:
     async def _lose(self, node: Address) -> None:
         if self._home == node:
             self._home, self._heard_at, self._old_until = None, -inf, -inf
-        await asyncio.sleep(PAUSE_SECONDS)  # it may be found again at once, and refuse again
+        # The same node may be selected again and reject the retry.
+        await asyncio.sleep(PAUSE_SECONDS)
 
     async def close(self) -> None:
         await cancel_and_wait(self._looking)
 
     async def _look(self, seconds: float) -> None:
-        """Find a node that is there: the same one, if it still is. One search at a time, however
-        many wait for it. Where nothing was kept the last time nobody waits."""
+        """Find an available node, preferring the current one.
+
+        Concurrent callers share one search. They do not wait for it if no node accepted hinted
+        writes the last time.
+        """
         if self._looking is None or self._looking.done():
             self._looking = start_background_task(
                 self._find(), "failed to find a node that accepts hinted writes"
@@ -189,7 +193,7 @@ class HintNodes:
             self._heard_at = self._loop.time() if answers else -inf
 
     def _stay(self, answers: Mapping[Address, HintQueueStatus]) -> bool:
-        """Stay with the first node that keeps something. False: none does."""
+        """Select the first node that accepts hinted writes. Return False if there is none."""
         for node, about in answers.items():
             if about.prefixes:
                 self._home, self._about, self._heard_at = node, about, self._loop.time()
@@ -199,10 +203,11 @@ class HintNodes:
     async def _answers(
         self, nodes: Sequence[Address], seconds: float
     ) -> Mapping[Address, HintQueueStatus]:
-        """What those say that are there, in their order, up to the first that keeps something.
+        """Probe the nodes, and return the responses in node order.
 
-        The order makes commands that follow each other come to the same node. Once anybody has
-        answered, those before it have `LOOK_SECONDS` more.
+        Probing stops once the first node that accepts hinted writes is known. The fixed order makes
+        consecutive CLI commands choose the same node. After the first response, earlier nodes get
+        another `LOOK_SECONDS`.
         """
         said: dict[Address, HintQueueStatus | None] = {}
         news = asyncio.Event()
@@ -212,7 +217,7 @@ class HintNodes:
             news.set()
 
         def is_open() -> bool:
-            """Whether a node is still asked that comes before all that keep something."""
+            """Return whether a pending node precedes all that are known to accept hints."""
             heard = (said.get(node) or NO_HINT_NODE for node in takewhile(said.__contains__, nodes))
             return any(node not in said for node in nodes) and not any(a.prefixes for a in heard)
 
@@ -239,13 +244,13 @@ class HintNodes:
         try:
             return await answer_of(self._transport, node, ABOUT, HintQueueStatus, seconds=seconds)
         except Refused as refusal:
-            return NO_HINT_NODE if refusal.code == "UNIMPLEMENTED" else None  # an older version
+            return NO_HINT_NODE if refusal.code == "UNIMPLEMENTED" else None  # An older version.
         except (RpcError, BadAdmin):
             return None
 
 
 def _checked(told: HintedReply) -> HintedReply | None:
-    """What a node said, if it is no error."""
+    """Return the node's response, or None if it does not handle the key. Raise its errors."""
     match told.end:
         case HintedStatus.NOT_HERE:
             return None

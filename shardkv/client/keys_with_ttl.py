@@ -1,4 +1,4 @@
-"""Which of many keys end by themselves: for exports, which leave them out."""
+"""Bulk lookup of which keys have a TTL, for exports, which omit such keys."""
 
 from collections.abc import Sequence
 
@@ -8,10 +8,11 @@ from shardkv.protocol.kv import TtlResult
 
 
 async def keys_with_ttl(clerk: Clerk, keys: Sequence[bytes]) -> frozenset[bytes]:
-    """Those of these keys that have a ttl. Raises what `get` raises.
+    """Return the keys that have a TTL. The errors are the same as for `Clerk.get`.
 
-    First one key of each shard is asked about: in most shards no key ends, and that is said, too. A
-    group of which a node is too old to know such keys has none.
+    One key per shard is queried first, because the response also says whether the shard has any
+    keys with a TTL, and most have none. A group with a node that is too old to support TTLs has
+    none either.
     """
     if not keys:
         return frozenset()

@@ -1,19 +1,17 @@
-"""Lists over all shards: their pages, merged in the order of the keys.
+"""Prefix scans across all shards, merged in key order.
 
-Keys are hashed to shards, so the next key of a list may lie in any of them. Each group is asked
-once for the least keys of all its shards together, and the list gives out the least of what the
-groups gave. So a list costs a message for each group, each confirmed by one round of that group's
-leader, and not one for each shard. A prefix that holds a whole `{tag}` pins one shard, and then
-only that one is asked.
+Keys are hashed to shards, so the next key of a listing may be in any shard. Each group returns the
+smallest keys of all of its shards in one response, and the client merges the responses. A listing
+therefore costs one request and one leader confirmation round per group, not per shard. A prefix
+that contains a complete `{tag}` maps to one shard, and only that shard is queried.
 
-What a list promises. Keys come in order, none twice. A key that is present from the beginning of
-the list to its end is in it: the key lies in exactly one of the ranges that the pages cover of its
-shard, and each page shows its range as it stood at one moment (`protocol/lists.py`). A key that
-comes or goes meanwhile may be there or not, so the whole is *not one snapshot* of the store. The
-place where a list stands is nothing but a key for each shard, so the list goes on wherever the
-shards move.
+Guarantees: keys are returned in order, and none is returned twice. A key that exists throughout the
+listing is returned, because it falls in exactly one of the ranges that its shard's pages cover, and
+each page reflects its range at a single point in time (`protocol/lists.py`). A key that is created
+or deleted meanwhile may or may not be returned, so a listing is *not a snapshot*. The cursor is
+just one key per shard, so a listing continues across shard migrations.
 
-A list holds about 4 MiB of rows in memory, or one page of each group if that is more.
+A listing buffers about 4 MiB of rows, or one page per group if that is more.
 """
 
 import asyncio
@@ -62,28 +60,28 @@ from shardkv.routing import Routing, SlotRouting
 from shardkv.util.backoff import Backoff
 
 HELD_BYTES_MAX: Final = 4 * MIB
-"""For the rows that one list holds; but each group may give `FRAME_BYTES_MIN`."""
+"""Limit on the rows that a listing buffers, except that each group may return `FRAME_BYTES_MIN`."""
 FRAME_BYTES_MIN: Final = 16 * KIB
-"""A page is never asked to be smaller, however many groups there are."""
+"""Minimum page size to request, however many groups there are."""
 CALL_SECONDS: Final = 2.0
 
 
 class ListOptions(NamedTuple):
-    """How the pages of one list are read."""
+    """The parameters of one listing."""
 
     prefix: bytes
     values: bool
     reading: Reading
     session: ReadSession | None
     timeout: float
-    """Seconds that a round of pages may take."""
+    """Timeout in seconds for one round of page requests."""
 
 
 def pinned_shard(routing: Routing, prefix: bytes) -> ShardId | None:
-    """The one shard in which all keys with this prefix lie; None if they may lie in several.
+    """Return the shard of all keys with this prefix, or None if they may be in several shards.
 
-    The tag of a key is what stands between its first `{` and the next `}`, unless that is empty. If
-    the prefix has a whole tag, nothing that follows the prefix changes it.
+    A key's tag is the non-empty text between its first `{` and the next `}`. If the prefix contains
+    a complete tag, no suffix can change it.
     """
     if not isinstance(routing, SlotRouting):
         return None
@@ -93,7 +91,7 @@ def pinned_shard(routing: Routing, prefix: bytes) -> ShardId | None:
 
 
 class PageFetcher:
-    """Asks groups for pages of their shards until all have come, or the time is over."""
+    """Fetches pages from the groups, retrying until all have arrived or the timeout expires."""
 
     def __init__(self, network: Network, way: ListOptions) -> None:
         self._network = network
@@ -102,15 +100,15 @@ class PageFetcher:
         self._backoff = Backoff(network.rng)
         self._spreads = way.reading.consistency is not Consistency.LINEARIZABLE
         self._route = Route(network, asks_leaders=not self._spreads)
-        self._room = PAGE_BYTES_MAX  # for a page, in bytes; halved after a silence
-        self._silent: dict[GroupId, int] = {}  # how many members in a row gave no answer
-        self._age_ms: int | None = None  # of the youngest replica that was too old
+        self._room = PAGE_BYTES_MAX  # Page size in bytes, halved after a timeout.
+        self._silent: dict[GroupId, int] = {}  # Consecutive unresponsive members per group.
+        self._age_ms: int | None = None  # Age of the freshest replica that was too stale.
 
     async def shards(self) -> int:
-        """How many shards there are.
+        """Return the number of shards.
 
         Raises:
-            Unavailable: no configuration in time.
+            Unavailable: The configuration did not arrive in time.
         """
         until = self._loop.time() + self._way.timeout
         while (view := await self._view(refresh=False, until=until)) is None:
@@ -120,14 +118,16 @@ class PageFetcher:
     async def fetch(
         self, cursors: dict[ShardId, bytes | None], rows_max: int | None, of: int
     ) -> list["SortedRun"]:
-        """The next rows of these shards, each after its cursor.
+        """Fetch the rows after each shard's cursor.
 
         Args:
-            rows_max: How many rows are wanted over all shards of the list; None: all.
-            of: How many shards of the list may still hold some.
+            rows_max: The number of rows still needed from all shards of the listing, or None for
+                all.
+            of: The number of shards of the listing that may have more rows.
 
         Raises:
-            TooStale, Unavailable: not all of them came in time; the text has the last trouble.
+            TooStale: No replica was fresh enough.
+            Unavailable: Some pages did not arrive in time. The message includes the last failure.
         """
         runs: list[SortedRun] = []
         self._age_ms = None
@@ -170,7 +170,8 @@ class PageFetcher:
             raise self._out_of_time() from None
 
     async def _pause(self, until: float) -> None:
-        self._network.outage()  # so that it is known by the end
+        # Start the diagnosis now, so that it is ready for the error message.
+        self._network.outage()
         pause = self._backoff.next()
         if self._loop.time() + pause > until:
             raise self._out_of_time()
@@ -200,14 +201,14 @@ class PageFetcher:
         groups: int,
         until: float,
     ) -> tuple["SortedRun", RetryAction]:
-        """Ask one replica once. Returns the rows that it gave; if none, what to do next."""
+        """Query one replica once. Return its rows, and the retry action in case there are none."""
         members = self._route.members(view, gid, tuple(cursors))
         if not members:
             return NO_RUN, RetryAction.REFRESH
         to = self._route.member(gid, members)
         bytes_max = min(self._room, max(FRAME_BYTES_MIN, HELD_BYTES_MAX // groups))
         frame = self._frame(view, gid, cursors, rows_max, bytes_max)
-        left = until - self._loop.time()  # half of it is kept for another member
+        left = until - self._loop.time()  # Half of this is reserved for another member.
         try:
             body = await self._network.transport.call(
                 to, LIST, encode_list(frame), timeout=min(CALL_SECONDS, left / 2)
@@ -242,7 +243,7 @@ class PageFetcher:
     ) -> ListFrame:
         session = self._way.session
         if session is None:
-            new = tuple.__new__  # there is one for each shard, and `From(...)` takes thrice as long
+            new = tuple.__new__  # One is made per shard, and the constructor is 3 times slower.
             starts = [new(ShardCursor, (shard, after, NOTHING)) for shard, after in cursors.items()]
         else:
             starts = [
@@ -257,7 +258,7 @@ class PageFetcher:
     def _read(
         self, view: View, gid: GroupId, cursors: dict[ShardId, bytes | None], reply: ListReply
     ) -> tuple["SortedRun", RetryAction]:
-        """What a replica has said of these shards, in their order."""
+        """Process a replica's response, whose parts are in the order of `cursors`."""
         session = self._way.session
         found: list[ShardId] = []
         open_: dict[ShardId, bytes] = {}
@@ -267,7 +268,7 @@ class PageFetcher:
         for shard, part in zip(cursors, reply.parts, strict=True):
             if isinstance(part, ShardPage):
                 found.append(shard)
-                if part.more:  # it may have been read further than the other shards
+                if part.more:  # This shard's cursor may already be beyond the other shards'.
                     open_[shard] = max(through, cursors[shard] or b"")
                 self._route.redirects.answered(shard)
                 if session is not None:
@@ -279,7 +280,7 @@ class PageFetcher:
                     self._age_ms = min(known, part.age_ms)
             else:
                 steps.append(self._route.elsewhere(view, gid, shard, part))
-        if in_vain or self._spreads:  # on to the next replica
+        if in_vain or self._spreads:  # Use the next replica.
             self._route.turn(gid)
         step = next(
             (one for one in (RetryAction.REFRESH, RetryAction.GO) if one in steps),
@@ -290,7 +291,7 @@ class PageFetcher:
     def _in_vain(
         self, gid: GroupId, to: Address, trouble: str, members: Sequence[Address]
     ) -> tuple["SortedRun", RetryAction]:
-        """This member could not answer: the next question goes to another one."""
+        """Record a member's failure, so that the next request goes to another member."""
         self._route.trouble = f"{to}: {trouble}"
         return NO_RUN, RetryAction.REFRESH if self._route.in_vain(
             gid, to, members
@@ -298,14 +299,13 @@ class PageFetcher:
 
 
 class SortedRun:
-    """Rows of some shards of a group, in order: all that these shards hold up to the last of the
-    rows.
+    """Sorted rows from some shards of one group, complete up to the last row.
 
     Attributes:
-        rows: Those that are not given out yet.
-        shards: The shards whose rows they are.
-        open: Which of these may hold more, and after which key.
-        low: When so few rows are left, the next ones are fetched along with those of other runs.
+        rows: The rows that have not been returned yet.
+        shards: The shards that the rows come from.
+        open: The shards that may have more rows, each with the key to continue after.
+        low: The low watermark at which the next rows are fetched along with those of other runs.
     """
 
     __slots__ = ("low", "open", "rows", "shards")
@@ -321,9 +321,11 @@ NO_RUN: Final = SortedRun(deque(), (), {})
 
 
 def rows_wanted(rows_max: int | None, shards: int, of: int) -> int:
-    """How many rows to ask a group for that has `shards` of the `of` shards of a list: its
-    share, and three times the deviation that hashing gives it. If it turns out to have more of
-    them, it is asked again."""
+    """Return how many rows to request from a group that has `shards` of the listing's `of` shards.
+
+    This is the group's expected share plus 3 standard deviations. If it has more matching rows, it
+    is queried again.
+    """
     if rows_max is None:
         return PAGE_ROWS_MAX
     share = rows_max * shards / of
@@ -331,11 +333,11 @@ def rows_wanted(rows_max: int | None, shards: int, of: int) -> int:
 
 
 class Scan:
-    """One list, from its beginning to its end.
+    """One listing, implemented as a k-way merge of the groups' pages.
 
     Args:
-        after: The list begins behind this key; None: at the first one.
-        limit: How many rows are wanted at most; None: all.
+        after: The key to start after, or None to start at the first key.
+        limit: The maximum number of rows, or None for all.
     """
 
     def __init__(
@@ -345,14 +347,15 @@ class Scan:
         self._limit = limit
         self._wanted: dict[ShardId, bytes | None] = dict.fromkeys(shards, after)
         self._runs: dict[int, SortedRun] = {}
-        self._number = 0  # of the last run
-        self._heads: list[tuple[bytes, int]] = []  # the next row of each run
+        self._number = 0  # ID of the latest run.
+        self._heads: list[tuple[bytes, int]] = []  # Heap of each run's next key.
 
     async def chunks(self) -> AsyncIterator[list[Listed]]:
-        """Rows in the order of their keys, at a time as many as are certain without asking again.
+        """Yield rows in key order, in chunks of as many as are known without another request.
 
         Raises:
-            TooStale, Unavailable: the next ones did not come in time.
+            TooStale: No replica was fresh enough.
+            Unavailable: The next rows did not arrive in time.
         """
         given = 0
         while self._limit is None or given < self._limit:
@@ -362,7 +365,7 @@ class Scan:
                 return
             chunk: list[Listed] = []
             while self._heads and not self._wanted:
-                if len(self._heads) == 1:  # nothing to merge with: all that it has
+                if len(self._heads) == 1:  # There is nothing to merge with, so take the whole run.
                     number = self._heads.pop()[1]
                     chunk += self._runs[number].rows
                     self._end(number)
@@ -380,13 +383,16 @@ class Scan:
             yield chunk
 
     def _end(self, number: int) -> None:
-        """All rows of a run were given out. What its shards hold next may be the least of all, so
-        it is fetched before anything else is given out."""
+        """Retire an exhausted run.
+
+        The next row of its shards may be the smallest overall, so it must be fetched before any
+        other row is returned.
+        """
         run = self._runs.pop(number)
         self._wanted |= run.open
 
     async def _fetch(self, rows_max: int | None) -> None:
-        """Fetch the next rows of the shards that have run out, and of those that soon will."""
+        """Fetch more rows for the shards that are exhausted or nearly exhausted."""
         open_ = len(self._wanted) + sum(len(run.open) for run in self._runs.values())
         for run in self._runs.values():
             if len(run.rows) <= run.low:
@@ -407,8 +413,10 @@ async def visible(
     after: bytes | None = None,
     limit: int | None = None,
 ) -> AsyncIterator[Sequence[Listed]]:
-    """The rows of a `Scan`. Where chunks of files begin it goes on behind them, so that only the
-    first few are read. Who asks for these very keys gets them."""
+    """Yield the rows of a `Scan`, skipping the hidden key range that holds file chunks.
+
+    Only the first few hidden keys are read. They are returned if `prefix` selects them explicitly.
+    """
     given = 0
     if HIDDEN.startswith(prefix) and prefix != HIDDEN:
         async for rows in Scan(pages, shards, after, limit).chunks():
@@ -432,19 +440,24 @@ _FORMAT: Final = 1
 
 
 class ListPage(NamedTuple):
-    """Rows in the order of their keys. `token` asks for what follows; None: nothing follows."""
+    """One page of a listing, returned by `Store.list_page`.
+
+    Attributes:
+        rows: The entries, in key order.
+        token: The token to pass to `list_page` for the next page, or None if this is the last page.
+    """
 
     rows: tuple[Listed, ...]
     token: str | None
 
 
 class Lists:
-    """Lists over all shards. `listing.py` says what they promise.
+    """The listing methods of a client. The module docstring describes their guarantees.
 
     Args:
-        network: How groups are asked.
-        routing: Key to shard; None: the store's own.
-        timeout: Seconds that a page may take if its caller names none.
+        network: The client's transport and view of the cluster.
+        routing: Maps keys to shards, or None for the default routing.
+        timeout: The default timeout for a page, in seconds.
     """
 
     def __init__(self, network: Network, routing: Routing | None, timeout: float) -> None:
@@ -507,7 +520,7 @@ class Lists:
         found = self.rows(
             prefix,
             after=after,
-            limit=most + 1,  # one more: whether anything follows
+            limit=most + 1,  # The extra row shows whether another page follows.
             values=values,
             consistency=consistency,
             max_age=max_age,
@@ -540,7 +553,7 @@ def _token(prefix: bytes, values: bool, after: bytes) -> str:
 
 
 def _after(token: str, prefix: bytes, values: bool) -> bytes:
-    """The key after which a token goes on; InvalidArgument if it is of another list."""
+    """Return the cursor in a page token. Raise `InvalidArgument` if it is for another listing."""
     fields = unseal(token, "page token")
     if len(fields) != 4 or fields[0] != _FORMAT or type(fields[3]) is not bytes:
         raise InvalidArgument("this page token has an unsupported format version")

@@ -1,7 +1,8 @@
-"""Stores that are used without asyncio: the thread of their event loop, and what runs there.
+"""The background event loop thread behind the blocking client.
 
-All clients of a process share one loop, which stays. gRPC keeps each loop that it was ever used on
-for as long as any client is open, and may still call it when the client is closed.
+All cluster clients of a process share one loop, which is never closed. gRPC keeps a reference to
+every loop that it was used on while any client is open, and may still call into a loop after its
+client is closed.
 """
 
 import asyncio
@@ -27,25 +28,25 @@ T = TypeVar("T")
 Own = TypeVar("Own")
 
 CLOSE_SECONDS: Final = 10.0
-"""How long `close` waits for the loop's thread to end."""
+"""How long `close` waits for the loop's thread to exit."""
 
 Tasks = WeakSet["asyncio.Task[Any]"]
 _whose: ContextVar[Tasks | None] = ContextVar("shardkv_tasks", default=None)
-"""Where the tasks are noted that come from a store's calls, and from those tasks."""
+"""The set that tracks the tasks created by a store's calls, and their descendants."""
 
 
 class LoopResult(Generic[T]):
-    """The result of work that was given to the loop, for the thread that waits for it.
+    """A future-like result of work submitted to the loop, for the thread that waits for it.
 
-    A signal's handler runs in the middle of that wait, and may itself ask the loop for something.
-    So the waiting thread must never hold a lock that the loop's thread wants. The task is therefore
-    the loop's alone until it is done.
+    A signal handler may run during the wait and submit more work, so the waiting thread must never
+    hold a lock that the loop's thread needs. Only the loop therefore accesses the task until it is
+    done.
     """
 
     def __init__(
         self, work: Callable[[], Awaitable[T]], loop: asyncio.AbstractEventLoop, tasks: Tasks
     ) -> None:
-        """Raises RuntimeError where the loop is closed."""
+        """Submit the work. Raise `RuntimeError` if the loop is closed."""
         self._loop = loop
         self._work = work
         self._tasks = tasks
@@ -55,26 +56,33 @@ class LoopResult(Generic[T]):
         loop.call_soon_threadsafe(self._begin)
 
     def _begin(self) -> None:
-        """The loop's thread makes the coroutine too. One that its caller makes is left over, never
-        awaited, if Ctrl-C comes before it is handed over."""
+        """Create the coroutine and its task on the loop's thread.
+
+        A coroutine created by the caller would never be awaited if Ctrl-C arrived before it was
+        submitted.
+        """
         _whose.set(self._tasks)
         self._task = self._loop.create_task(_awaiting(self._work))
         self._task.add_done_callback(self._tell)
 
     def _tell(self, task: "asyncio.Task[T]") -> None:
         if not task.cancelled():
-            task.exception()  # or asyncio complains if nobody waits for it any more
+            task.exception()  # Otherwise asyncio logs a warning if the caller has left.
         self._is_there = True
         self._awaited.release()
 
     def wait(self, seconds: float = -1) -> None:
-        """Return when the result is there, or after so many seconds."""
+        """Wait for the result, for at most `seconds` unless that is negative."""
         if not self._is_there:
             self._awaited.acquire(timeout=seconds)
 
     def result(self, seconds: float = -1) -> T:
-        """The result. Raises what the work raised, Closed if it was given up, and TimeoutError
-        after so many seconds."""
+        """Return the work's result, or raise its exception.
+
+        Raises:
+            Closed: The work was cancelled.
+            TimeoutError: The work did not finish within `seconds`.
+        """
         self.wait(seconds)
         if not self._is_there:
             raise TimeoutError
@@ -84,7 +92,7 @@ class LoopResult(Generic[T]):
         return self._task.result()
 
     def cancel(self) -> None:
-        with contextlib.suppress(RuntimeError):  # closed: nothing runs there any more
+        with contextlib.suppress(RuntimeError):  # The loop is closed, so nothing is running.
             self._loop.call_soon_threadsafe(self._cancel)
 
     def _cancel(self) -> None:
@@ -105,7 +113,7 @@ class _Job:
 
     def wake(self, future: "asyncio.Future[Any]") -> None:
         if not future.cancelled():
-            future.exception()  # or asyncio complains if the caller has left
+            future.exception()  # Otherwise asyncio logs a warning if the caller has left.
         self.waiter.release()
 
 
@@ -114,11 +122,11 @@ class _WakeUp:
 
 
 class Inbox:
-    """Hands operations to the clients' loop without a task for each. Create it on that loop.
+    """Submits operations to the clients' loop without a task for each. Create it on that loop.
 
     Threads that arrive together share one wake-up of the loop. Invariant: while `_wake_up` is not
-    over, a drain is scheduled and has not begun. A wake-up is therefore published only after it was
-    scheduled, so that a signal handler that raises or calls `run` can never strand a job.
+    over, a drain is scheduled and has not started. A wake-up is therefore published only after it
+    was scheduled, so that a signal handler that raises or calls `run` can never strand a job.
     """
 
     def __init__(self) -> None:
@@ -162,7 +170,7 @@ class Inbox:
             job = self._jobs.popleft()
             try:
                 job.future = job.begin()
-            except Exception as error:  # its caller raises it
+            except Exception as error:  # Raised in the calling thread.
                 job.error = error
                 job.waiter.release()
             else:
@@ -174,24 +182,25 @@ class Inbox:
 
 
 class LoopThread(threading.Thread):
-    """Makes an event loop, runs it, and closes it.
+    """A thread that creates, runs and closes an event loop.
 
-    Ctrl-C strikes the main thread alone, between any two of its steps. A loop that the main thread
-    made could be left half made, or made and never run.
+    Ctrl-C can interrupt the main thread at any point, but no other thread. A loop created by the
+    main thread could be left half initialized, or never be run.
     """
 
     loop: asyncio.AbstractEventLoop
 
     def __init__(self) -> None:
         super().__init__(name="shardkv", daemon=True)
-        self._birth = threading.Lock()  # held for a look at the next two, and what follows from it
+        # Guards the next two fields and the decisions based on them.
+        self._birth = threading.Lock()
         self._is_wanted = True
         self._has_loop = False
-        self._told = _taken()  # until there is a loop, or the reason why there is none
+        self._told = _taken()  # Released when the loop exists or its creation has failed.
         self._failure: Exception | None = None
 
     def begin(self) -> None:
-        """Start the thread; returns once there is its loop, or raises why there is none."""
+        """Start the thread and wait for its loop. Raise the error if it cannot be created."""
         if green_threads.is_monkey_patched():
             green_threads.start_thread(self.run)
         else:
@@ -207,7 +216,7 @@ class LoopThread(threading.Thread):
                 if green_threads.is_monkey_patched()
                 else asyncio.new_event_loop()
             )
-        except Exception as error:  # such as no more files
+        except Exception as error:  # For example, the process is out of file descriptors.
             self._failure = error
             self._told.release()
             return
@@ -223,20 +232,20 @@ class LoopThread(threading.Thread):
             loop.close()
 
     def forgo(self) -> bool:
-        """Whether there is a loop, to be ended. If not there will be none."""
+        """Return whether a loop exists and must be stopped. If not, none will be started."""
         with self._birth:
             self._is_wanted = False
             return self._has_loop
 
     def end(self, seconds: float) -> None:
-        """Stop the loop, and wait so long for the thread to close it."""
+        """Stop the loop, and wait up to `seconds` for the thread to close it."""
         self.loop.call_soon_threadsafe(self.loop.stop)
         if self.ident is not None:
             self.join(seconds)
 
 
 def _taken() -> "threading.Lock | green_threads.OneShotEvent":
-    """A lock that the loop's thread will release."""
+    """Return an acquired lock, for the loop's thread to release."""
     if green_threads.is_monkey_patched():
         return green_threads.OneShotEvent()
     lock = threading.Lock()
@@ -249,13 +258,16 @@ _births: dict[int, threading.RLock] = {}
 
 
 def process_init_lock() -> threading.RLock:
-    """A lock for what each process has once. It is the process's own: one that was taken in another
-    thread when this process was forked would stay taken."""
+    """Return the lock that guards per-process initialization.
+
+    Each process has its own, because a lock that another thread held during a fork would never be
+    released in the child.
+    """
     return _births.setdefault(os.getpid(), threading.RLock())
 
 
 def shared() -> LoopThread:
-    """The thread of all clients of this process."""
+    """Return the loop thread that all cluster clients of this process share."""
     with process_init_lock():
         if (thread := _shared.get(os.getpid())) is None:
             thread = LoopThread()
@@ -271,7 +283,7 @@ def shared() -> LoopThread:
 
 
 def _noting(loop: asyncio.AbstractEventLoop, work: Any, **named: Any) -> "asyncio.Task[Any]":
-    """Make a task, and note whose it is."""
+    """Create a task, and record which store it belongs to."""
     task = asyncio.Task(work, loop=loop, **named)
     if (tasks := _whose.get()) is not None:
         tasks.add(task)
@@ -279,23 +291,25 @@ def _noting(loop: asyncio.AbstractEventLoop, work: Any, **named: Any) -> "asynci
 
 
 class RunningStore(Generic[Own]):
-    """A store that is open in one process, on a loop's thread."""
+    """A store that is open in one process and runs on a loop thread."""
 
     own: Own
-    """The object of asyncio."""
+    """The asyncio client."""
 
     def __init__(
         self, opening: Callable[[], AbstractAsyncContextManager[Own]], *, is_client: bool
     ) -> None:
-        """Open it; raises what opening raises.
+        """Open the store, and propagate any error.
 
         Args:
-            is_client: Whether it shares the loop with the clients of this process.
+            opening: Returns the context manager of the asyncio client.
+            is_client: Whether this is a cluster client, which uses the process's shared loop.
         """
         self.process = os.getpid()
-        self._lock = threading.RLock()  # a signal's handler may ask, or close, in between
+        # Reentrant because a signal handler may call or close the store.
+        self._lock = threading.RLock()
         self.is_closed = False
-        self._whole: list[asyncio.Task[Any]] = []  # those that open or close the store
+        self._whole: list[asyncio.Task[Any]] = []  # The tasks that open or close the store.
         self._entered = False
         self._tasks: Tasks = WeakSet()
         self._is_client = is_client
@@ -315,9 +329,14 @@ class RunningStore(Generic[Own]):
             raise
 
     def ask(self, work: Callable[P, Awaitable[T]], /, *arguments: P.args, **named: P.kwargs) -> T:
-        """See `blocking.Ask`. Raises Closed, or Forked in another process."""
-        # Work that is handed to a closed loop is never done, and its caller would wait for ever. So
-        # one lock is held while it is checked whether the store is closed, and for handing over.
+        """Run `work` on the loop and wait for it (see `blocking.LoopCaller`).
+
+        Raises:
+            Closed: The store is closed.
+            Forked: The store was opened by another process.
+        """
+        # Work submitted to a closed loop never runs, and its caller would wait forever. The check
+        # for a closed store and the submission therefore happen under one lock.
         if os.getpid() != self.process:
             raise Closed() if self.is_closed else Forked(forks.STAYS)
         if sys.is_finalizing():
@@ -327,16 +346,18 @@ class RunningStore(Generic[Own]):
                 raise Closed()
             try:
                 answer = self._hand_over(work, *arguments, **named)
-            except RuntimeError:  # a signal's handler has just closed the loop
+            except RuntimeError:  # A signal handler has just closed the loop.
                 raise Closed() from None
         return self._result(answer)
 
     def close(self) -> None:
-        """Give up what is pending and close the store. To call it again does nothing, nor does it
-        while the interpreter ends: Python has ended all threads but the main one then, and still
-        deletes objects and closes generators. What a parent has open stays open."""
+        """Cancel pending operations and close the store. Further calls have no effect.
+
+        This also does nothing during interpreter shutdown, when only the main thread is left but
+        finalizers and generators still run. In a forked process, the parent's store stays open.
+        """
         if os.getpid() != self.process:
-            self.is_closed = True  # here
+            self.is_closed = True  # Only in this process.
             return
         if sys.is_finalizing():
             return
@@ -348,7 +369,7 @@ class RunningStore(Generic[Own]):
             closing = self._hand_over(self._leave)
             try:
                 closing.result()
-            except KeyboardInterrupt:  # half closed, it could not be opened again
+            except KeyboardInterrupt:  # A half-closed store could not be reopened.
                 closing.wait(CLOSE_SECONDS)
                 raise
         finally:
@@ -357,12 +378,13 @@ class RunningStore(Generic[Own]):
     def _hand_over(
         self, work: Callable[P, Awaitable[T]], *arguments: P.args, **named: P.kwargs
     ) -> LoopResult[T]:
-        """Raises RuntimeError where the loop is closed."""
+        """Submit work to the loop. Raise `RuntimeError` if the loop is closed."""
         assert threading.current_thread() is not self._thread, "the loop must not wait for itself"
         return LoopResult(partial(work, *arguments, **named), self._thread.loop, self._tasks)
 
-    # A store that is half open or half closed could not be opened again while the process lives. So
-    # if these two are given up they are cancelled once, and `_end_loop` waits until they are done.
+    # A half-open or half-closed store could not be reopened until the process exits. If the next
+    # two methods are interrupted, they are therefore cancelled only once, and `_end_loop` waits for
+    # them to finish.
 
     async def _enter(self) -> Own:
         self._note_task()
@@ -385,16 +407,16 @@ class RunningStore(Generic[Own]):
         try:
             return answer.result()
         except BaseException:
-            answer.cancel()  # such as Ctrl-C: the loop gives the operation up, too
+            answer.cancel()  # For example after Ctrl-C. Cancel the operation on the loop too.
             raise
 
     def _end_loop(self) -> None:
-        """Cancel what is left of the store. Let the loop's thread end, unless others use it."""
+        """Cancel the store's remaining tasks, and stop the loop's thread unless it is shared."""
 
         async def cancel_the_rest() -> None:
             if whole := [task for task in self._whole if not task.done()]:
                 await asyncio.wait(whole, timeout=CLOSE_SECONDS)
-            await self._leave()  # the store may have opened just when its caller gave up
+            await self._leave()  # The store may have opened just as its caller gave up.
             tasks = self._tasks if self._is_client else asyncio.all_tasks()
             await cancel_and_wait(*(task for task in tasks if task is not asyncio.current_task()))
 

@@ -1,15 +1,16 @@
-"""What a client remembers of its own writes, so that a hinted write supersedes them (pure).
+"""Tracks a client's own writes, so that a later hinted write supersedes them.
 
-After a failover the client's new node may not know the client's last write: its replica may lag, or
-the write may be hinted on the old node. The client therefore sends two things with each write: the
-state in which its last write left the key, and a stamp that orders its writes to that key.
+After a failover, the client's new node may not know the client's last write: its replica may lag,
+or the write may be hinted on the old node. The client therefore sends two things with each write:
+the state in which its last write left the key, and a stamp that orders its writes to that key.
 
-A write must not supersede a value that its program has failed to see, or a read-modify-write would
-lose an update. So a read with `consistency="one"` returns the client's own last write while the
+A write must not supersede a value that the program failed to see, or a read-modify-write would lose
+an update. A read with `consistency="one"` therefore returns the client's own last write while the
 node is behind it. If any `get` returns something else, the client forgets its write, and the next
 write starts with a new writer ID.
 
-Memory is bounded. Forgetting a write is always safe: at worst it leaves a sibling.
+Memory is bounded. Forgetting a write is always safe: at worst it leaves a sibling. This module
+performs no I/O.
 """
 
 from collections import deque
@@ -27,32 +28,34 @@ KEY_OVERHEAD_BYTES: Final = 400
 WRITER_BITS: Final = 62
 
 Acknowledged = deque[tuple[bytes | None, Version, bool]]
-"""A clerk's latest ordinary writes: the key, the new version, and whether it was a delete."""
+"""A client's latest ordinary writes: the key, the new version, and whether it was a delete."""
 
 
 class OwnWrite(NamedTuple):
     """A client's last write to one key."""
 
     base: Base = NO_BASE
-    """The state in which it left the key; for a hinted write, the state that it is based on."""
+    """The state in which the write left the key or, for a hinted write, the state it is based
+    on.
+    """
     stamp: Stamp = NO_STAMP
     row: Row | None = None
-    """What a read of it returns; None for an ordinary write, whose value is not remembered."""
+    """What a read of the write returns. None for an ordinary write, whose value is not stored."""
     is_hinted: bool = False
     row_stamp: Stamp = NO_STAMP
-    """The stamp of the write in `row`. `stamp` is later if a write has begun or failed since."""
+    """The stamp of the write in `row`. `stamp` is later if a write has started or failed since."""
 
 
 class OwnWrites:
     """One client's last write to each of the keys that it has written most recently.
 
     Args:
-        acknowledged: The clerk appends to it, which costs an ordinary write almost nothing.
+        acknowledged: The queue to which the client appends ordinary writes, at almost no cost.
     """
 
     def __init__(self, acknowledged: Acknowledged, rng: Random) -> None:
         self._acknowledged, self._rng = acknowledged, rng
-        self._writes: dict[bytes, OwnWrite] = {}  # oldest first
+        self._writes: dict[bytes, OwnWrite] = {}  # Oldest first.
         self._bytes = 0
 
     def last(self, key: bytes) -> OwnWrite | None:
@@ -75,7 +78,7 @@ class OwnWrites:
     def acknowledged(
         self, key: bytes, stamp: Stamp, value: bytes | None, told: HintedReply
     ) -> None:
-        """Record that a node applied or hinted a write, unless a later one has begun."""
+        """Record that a node applied or hinted a write, unless a later write has started."""
         last = self.last(key)
         if last is None or last.stamp == stamp:
             row = Row(value, told.version)
@@ -98,7 +101,7 @@ class OwnWrites:
         return told._replace(end=HintedStatus.DONE)
 
     async def watch(self, key: bytes, reading: Awaitable[Row]) -> Row:
-        """Return the result of a read that goes to the key's group, and take note of it."""
+        """Return and record the result of a read that goes to the key's group."""
         before = self.last(key)
         row = await reading
         self._saw(key, before, row)
@@ -126,7 +129,7 @@ class OwnWrites:
 
 
 def _is_behind(told: HintedReply, own: OwnWrite) -> bool:
-    """Whether the state that a node shows precedes the client's own write."""
+    """Return whether the state that a node reports precedes the client's own write."""
     if told.end is HintedStatus.SUPERSEDED:
         return True
     if told.changed_at is None:

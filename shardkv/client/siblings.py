@@ -1,8 +1,7 @@
-"""Copies of a key: values that one node kept while others wrote the key, too
-(`shardkv/hinted_handoff/`).
+"""Siblings: hinted writes that conflicted with another write (`shardkv/hinted_handoff/`).
 
-A merge deletes copies, so it has to name what its caller has seen. A program names the copies
-themselves. Who asks by HTTP, gRPC or a shell is given one word for all of it, `Siblings.seen`.
+A merge deletes siblings, so it must identify those that its caller has seen. A Python program
+passes the siblings themselves. HTTP, gRPC and CLI callers pass a digest of them, `Siblings.seen`.
 """
 
 import asyncio
@@ -26,11 +25,11 @@ if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
 
 COPIES_MAX: Final = (TRANSACTION_OPERATIONS_MAX - 1) // 2
-"""So many are merged in one step: each is checked and deleted."""
+"""Maximum number of siblings per merge transaction. Each needs a check and a delete."""
 
 
 class SiblingStore(Protocol):
-    """A clerk, or what stands for one."""
+    """The client methods that are needed to read and merge siblings."""
 
     async def get_row(self, key: bytes, /, *, timeout: float | None) -> Row: ...
 
@@ -49,14 +48,14 @@ class SiblingStore(Protocol):
 
 
 class Siblings(NamedTuple):
-    """A key's own value, and its copies."""
+    """A key's own value and its siblings."""
 
     row: Row
     copies: Sequence[Listed]
 
     @property
     def seen(self) -> str:
-        """A word that is another one as soon as any of them is written, comes or goes."""
+        """A digest that changes whenever the key or a sibling is written, created or deleted."""
         digest = blake2b(b"%d" % self.row.version, digest_size=8)
         for copy in self.copies:
             digest.update(b" %b %d" % (copy.key, copy.version))
@@ -64,14 +63,14 @@ class Siblings(NamedTuple):
 
 
 class NotAllSeen(VersionMismatch):
-    """A key or its copies are no longer what a merge was made from."""
+    """The key or its siblings changed after the caller of a merge read them."""
 
     def __str__(self) -> str:
         return "the key or its siblings have changed since they were read: nothing was merged"
 
 
 async def siblings(store: SiblingStore, key: bytes, timeout: float | None = None) -> Siblings:
-    """What there is of a key now."""
+    """Read a key and its siblings."""
     copies = await store.copies(key, timeout=timeout)
     return Siblings(await store.get_row(key, timeout=timeout), copies)
 
@@ -83,19 +82,20 @@ async def merge_seen(
     seen: str | None,
     timeout: float | None = None,
 ) -> tuple[Version, int]:
-    """Merge a key and its copies. Returns its version, and how many copies went.
+    """Merge a key with its siblings, and return its version and the number of siblings deleted.
 
-    What one step cannot delete goes in further ones. There a copy that has changed stays, and so do
-    those behind it.
+    Siblings that do not fit in the first transaction are deleted in further ones. If one of those
+    has changed, it and the remaining siblings are kept.
 
     Args:
-        value: None: the key stays as it is.
-        seen: What `Siblings.seen` was for the caller; None: whatever is there now.
+        value: The merged value, or None to leave the key unchanged.
+        seen: The `Siblings.seen` digest that the caller read, or None to merge the current state.
 
     Raises:
-        NotAllSeen: it is another word by now; nothing was done.
+        NotAllSeen: The digest has changed. Nothing was written.
     """
-    await store.merge(key, None, (), if_version=None, timeout=timeout)  # only asks for the right
+    # Only checks the permission.
+    await store.merge(key, None, (), if_version=None, timeout=timeout)
     found = await siblings(store, key, timeout)
     row = found.row
     if seen is not None and seen != found.seen:
@@ -122,10 +122,11 @@ async def merge(
     if_version: int | None,
     timeout: float | None,
 ) -> Version:
-    """See `Clerk.merge`.
+    """Implement `Clerk.merge`.
 
     Raises:
-        InvalidArgument: one of them is no copy of this key. So a right to the key is enough.
+        InvalidArgument: An item of `copies` is not a sibling of this key. Because of this check,
+            permission for the key is sufficient.
     """
     checks: list[Checked] = []
     writes: list[Written] = [] if value is None else [Put(key, value, if_version)]
@@ -155,12 +156,13 @@ async def merge(
 
 
 async def with_copies(clerk: "Clerk", prefix: bytes, seconds: float) -> list[bytes]:
-    """The keys with this prefix that have copies, in order.
+    """Return the sorted keys with this prefix that have siblings.
 
-    Copies of a key with a tag begin as it does, and those of any other with a brace.
+    Siblings of a key with a hash tag start with that key, and those of any other key start with
+    `{`.
 
     Raises:
-        Unavailable: not all were looked at in time.
+        Unavailable: The scan did not finish in time.
     """
     found: dict[bytes, None] = {}
     try:

@@ -1,8 +1,8 @@
-"""The wall clock of a client: only for `modified` of files, which nothing depends on."""
+"""The client's wall clock. It only sets the modification time of files, which nothing relies on."""
 
 import time
 
 
 def wall_ms() -> int:
-    """Milliseconds since 1970."""
+    """Return the Unix time in milliseconds."""
     return time.time_ns() // 1_000_000

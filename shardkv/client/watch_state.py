@@ -1,27 +1,24 @@
-"""What a watch knows of the keys that it follows, and what it tells its program (pure).
+"""The state machine of a watch: the known key versions, and which changes to report.
 
-`watches.py` asks and waits; here it is decided what is to be done with each shard, and which answer
-is news. One thing at a time is done for a shard:
+`watches.py` performs the I/O. This module decides what to do next for each shard and which
+responses contain new changes. Each shard is in one stage at a time:
 
-=======  ===========================================================================
-stage    what is due
-=======  ===========================================================================
-LOST     ask its leader *from now on*: from that answer on the leader remembers
-LIST     list its keys
-CHECK    ask for what changed behind the first answer, with everything acknowledged
-FOLLOW   ask for what changed behind the last answer, and wait for it
-=======  ===========================================================================
+- LOST: Ask the leader for its current position. The leader retains changes from then on.
+- LIST: List the shard's keys.
+- CHECK: Request the changes since that position, including all acknowledged writes.
+- FOLLOW: Long-poll for the changes since the last response.
 
-**Nothing is missed.** The leader remembers from before the list on. What changes later is in its
-memory, or it says FORGOTTEN: then the shard is LOST, and the next list finds every difference to
-what was told.
+**No change is missed.** The leader starts retaining changes before the listing starts. Any later
+change is either in its history, or the leader responds with `HistoryLost`. In that case the shard
+returns to LOST, and the next listing finds every difference from the reported state.
 
-**No key goes back.** Each answer shows a state that is not before the one that was shown last:
-a list and a read are linearizable, the answer to a CHECK holds all that was acknowledged, and each
-further one is behind the last. So whatever the program has been told of a key, what it hears next
-is newer. Only where acknowledged writes were lost (`ctl recover`) may it hear an older value again.
+**Each key's events are monotonic.** No response reflects an earlier state than the previous one:
+listings and reads are linearizable, a CHECK response includes all acknowledged writes, and each
+later response continues from the last. The next event for a key is therefore always newer than the
+previous one. An older value can reappear only if acknowledged writes were lost (`ctl recover`).
 
-States in between may be skipped: a watch tells the newest state of each key that changed.
+Intermediate states may be skipped, because a watch reports only the latest state of each changed
+key.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -45,12 +42,12 @@ from shardkv.protocol.lists import Listed
 from shardkv.types import Version
 
 KEYS_MAX: Final = 1_000_000
-"""Keys that one watch remembers, at some 100 bytes and the key itself."""
+"""Maximum number of keys that a watch tracks. Each takes about 100 bytes plus the key itself."""
 GONE: Final = Version(0)
 
 
 class Stage(Enum):
-    """What is due for a shard."""
+    """The next step for a shard. See the module docstring."""
 
     LOST = auto()
     LIST = auto()
@@ -59,8 +56,11 @@ class Stage(Enum):
 
 
 class _Position:
-    """Where some shards stand, all alike. Most follow one leader, and go on together: so an answer
-    about all of them changes one of these, and not each shard."""
+    """The stage and position that a set of shards have in common.
+
+    Most shards follow the same leader and advance together, so a response updates one object
+    instead of each shard.
+    """
 
     __slots__ = ("mark", "shards", "stage")
 
@@ -75,9 +75,9 @@ class _Shard:
 
     def __init__(self, place: _Position) -> None:
         self.place = place
-        self.known: dict[bytes, Version] = {}  # as the program was told, or found by itself
-        self.listed = False  # once at least
-        self.new: dict[bytes, Version] = {}  # what the present list has shown
+        self.known: dict[bytes, Version] = {}  # Versions that were reported or found initially.
+        self.listed = False  # Whether the shard has been listed at least once.
+        self.new: dict[bytes, Version] = {}  # Versions found by the current listing.
 
 
 def too_many(most: int) -> InvalidArgument:
@@ -85,12 +85,12 @@ def too_many(most: int) -> InvalidArgument:
 
 
 class WatchState:
-    """The shards of one watch.
+    """The state of all shards of one watch.
 
     Args:
-        shards: Those that may hold its keys.
-        shard_of: Key to shard.
-        existing: Whether the keys that are there at the beginning are told, too.
+        shards: The shards that may contain watched keys.
+        shard_of: Maps a key to its shard.
+        existing: Whether to report the keys that exist when the watch starts.
     """
 
     def __init__(
@@ -112,8 +112,11 @@ class WatchState:
 
     @property
     def has_begun(self) -> bool:
-        """Whether every later change will be told. With `existing` it is so as soon as the leaders
-        remember: the list that follows is told, too."""
+        """Whether every later change is guaranteed to be reported.
+
+        With `existing`, this holds as soon as the leaders retain changes, because the initial
+        listing is reported too.
+        """
         return all(
             shard.listed or (self._existing and shard.place.mark is not None)
             for shard in self._shards.values()
@@ -121,21 +124,21 @@ class WatchState:
 
     @property
     def has_listed(self) -> bool:
-        """Whether all keys that were there have been found."""
+        """Whether the initial listing of every shard is complete."""
         return all(shard.listed for shard in self._shards.values())
 
     def stage(self, shard: ShardId) -> Stage:
         return self._shards[shard].place.stage
 
     def are_all(self, shards: Shards, stage: Stage) -> bool:
-        """Whether the same is due for all of these."""
+        """Return whether all of these shards are in the given stage."""
         place = self._shards[shards[0]].place
         if place.shards == shards:
             return place.stage is stage
         return all(self._shards[shard].place.stage is stage for shard in shards)
 
     def places(self, shards: Shards) -> tuple[WatchPosition, ...]:
-        """Behind what to ask for news."""
+        """Return the positions from which to request changes for these shards."""
         place = self._shards[shards[0]].place
         if place.shards == shards:
             return (WatchPosition(shards, place.mark),)
@@ -145,31 +148,37 @@ class WatchState:
         return tuple([WatchPosition(tuple(sorted(some)), mark) for mark, some in alike.items()])
 
     def tells(self, shards: Iterable[ShardId]) -> bool:
-        """Whether a list of these shards is told as it is, and so needs the values."""
+        """Return whether a listing of these shards is reported directly, and so needs values."""
         return self._existing and not any(self._shards[shard].listed for shard in shards)
 
-    # What the leader answers
+    # Responses from the leader
 
     def heard(self, part: ShardChanges, applied: int, rows: int) -> None:
-        """The leader's answer for some shards, which has so many rows in all. An answer that is
-        full ends before the state that its rows show: so the next must hold what these have."""
+        """Advance some shards according to a response that has `rows` rows in total.
+
+        A full response ends at an earlier position than the state that its rows reflect. The next
+        request must then be a CHECK, so that its response is at least as new as those rows.
+        """
         shards, said = part
         if isinstance(said, HistoryLost):
             self._stand(shards, Stage.LOST, None)
         elif isinstance(said, CaughtUp):
             following = Stage.FOLLOW if rows < ROWS else Stage.CHECK
-            first = self._shards[shards[0]].place  # all that were asked are at its stage
+            first = self._shards[shards[0]].place  # All shards of a request are in the same stage.
             is_lost = first.stage is Stage.LOST
             self._stand(shards, Stage.LIST if is_lost else following, Mark(said.epoch, applied))
 
     def goes_on(self, shards: Shards, behind: WatchPosition, changes: int) -> bool:
-        """Whether these shards go on behind an answer with so many changes, as if it was `heard`:
-        all of them alike, as before, and nothing but its changes is to be learnt."""
+        """Advance the shards on the fast path, and return whether that was possible.
+
+        This is equivalent to `heard` if all shards keep following together and the response
+        contains only changes.
+        """
         place = self._shards[shards[0]].place
         if place.stage is not Stage.FOLLOW or not place.shards == shards == behind.shards:
             return False
         if changes > self._keys_left:
-            return False  # they may be too many
+            return False  # The changes may exceed the key limit.
         place.mark = behind.mark
         return True
 
@@ -181,14 +190,18 @@ class WatchState:
         self._move(_Position(shards, stage, mark))
 
     def _move(self, place: _Position) -> None:
-        """Let shards stand there. Where they stood before, those that stay are no whole place."""
+        """Move shards to a new position, and invalidate the shard set of their old positions."""
         for shard in place.shards:
             held = self._shards[shard]
             held.place.shards = ()
             held.place = place
 
     def changed(self, row: Listed) -> Change | None:
-        """A key as its leader, a read or the first list shows it; None: that is known."""
+        """Record a key's state from the leader, a read or the first listing.
+
+        Returns:
+            The change to report, or None if this version is already known.
+        """
         key, version, value = row
         held = self._shards[self._shard_of(key)]
         if held.known.get(key, GONE) == version:
@@ -197,8 +210,11 @@ class WatchState:
         return Change(key, value, version)
 
     def learn_all(self, heard: FeedResponse) -> Sequence[Change]:
-        """These keys have changed; returns what is news, and remembers it. As `changed`, for a
-        hundred watches that hear the same: next to nothing is done for each of them."""
+        """Record the changes in a response, and return those that are new.
+
+        This is a bulk version of `changed`. It does minimal work per watch, because a hundred
+        watches may share one response.
+        """
         shards, known_already = self._shards, set()
         for shard, key, version in heard.versions(self._shard_of):
             held = shards[shard]
@@ -215,34 +231,39 @@ class WatchState:
         return [change for change in heard.changes if change.key not in known_already]
 
     def is_change(self, key: bytes, version: Version) -> bool:
-        """Whether that differs from what is known. Where it came without the key's value that is to
-        be read, and `changed` told; then the next question is a CHECK (`read`)."""
+        """Return whether this version differs from the known one.
+
+        If the response omitted the value, the caller must read it and pass it to `changed`. The
+        next request is then a CHECK (see `read`).
+        """
         return self._shards[self._shard_of(key)].known.get(key, GONE) != version
 
     def read(self, key: bytes) -> None:
-        """A key was read, perhaps as of a later state than that of the last answer."""
+        """Record that a key was read, possibly at a later state than the last response."""
         place = self._shards[self._shard_of(key)].place
         if place.stage is Stage.FOLLOW:
             place.stage = Stage.CHECK
 
-    # Lists
+    # Listings
 
     def begin_list(self, shards: Iterable[ShardId]) -> None:
-        """One list is made at a time."""
+        """Start a listing of these shards. Only one listing runs at a time."""
         self._list_left = self._keys_max
         for shard in shards:
             self._shards[shard].new = {}
 
     def listed(self, row: Listed) -> None:
-        """A row of the list. Whether it is news is seen at the end, or at once if it is told."""
+        """Record a listed row. `end_list` detects changes, unless rows are reported directly."""
         self._list_left -= 1
         if self._list_left < 0:
             raise too_many(self._keys_max)
         self._shards[self._shard_of(row.key)].new[row.key] = row.version
 
     def end_list(self, shards: Iterable[ShardId]) -> tuple[list[Change], list[bytes]]:
-        """The list has come to its end. Returns what is gone, and the keys that are to be read:
-        what a watch finds at its beginning is no news."""
+        """Finish a listing, and return the deletions and the keys that must be read.
+
+        Without `existing`, the keys found by the initial listing are not changes.
+        """
         gone: list[Change] = []
         differ: list[bytes] = []
         for shard in shards:

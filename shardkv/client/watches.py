@@ -1,14 +1,15 @@
-"""A watch on the running loop: it asks leaders for news, lists, reads, and hands on what changed.
+"""Watches: long-poll the leaders for change events and deliver them to the program.
 
-What is due for a shard, and why nothing is missed, is in `watch_state.py`. Here it is done: a
-question to each group that has shards of the watch, a list where the leader has forgotten them. A
-watch retries transient errors indefinitely, and `leader_monitor.py` moves it off a hung leader. It
-ends when it or its clerk is closed, or with a permanent error: the user lacks the permission, the
-request is invalid, or another cluster has replaced this one.
+`watch_state.py` decides what to do for each shard and explains why no change is missed. This module
+performs the I/O: it sends one request to each group that has watched shards, and lists the shards
+whose history the leader has lost. A watch retries transient errors indefinitely, and
+`engine/leader_monitor.py` moves it off a hung leader. It ends when it or its client is closed, or
+with a permanent error: the user lacks permission, the request is invalid, or the cluster was
+replaced.
 
-What its program has not taken yet waits here, the newest state of each key alone. While that is
-much, nothing more is asked. So a slow program costs no memory, here or on a server: it skips states
-that nobody needs any more.
+Events that the program has not consumed are buffered and coalesced to the latest state of each key.
+While the buffer is full, the watch stops polling (backpressure). A slow consumer therefore uses
+bounded memory on the client and none on the server, and skips superseded states.
 """
 
 import asyncio
@@ -61,22 +62,24 @@ from shardkv.types import Answer, Row, Version
 from shardkv.util.backoff import Backoff
 
 WAIT_SECONDS: Final = 15.0
-"""How long a leader keeps a question when there is nothing to tell."""
+"""How long a leader holds a long poll when there are no changes."""
 CALL_SECONDS: Final = 2.0
-"""What an answer may take besides."""
+"""Time allowed for a response in addition to the long poll's wait."""
 AGAIN_SECONDS: Final = 0.5
-"""A leader that was elected just now has forgotten all watches: they list again within this time,
-and not all at once."""
+"""Maximum jitter before listing again.
+
+A newly elected leader has no history for any watch, and they must not all list at once.
+"""
 HELD_BYTES_MAX: Final = 4 * MIB
 HELD_CHANGES_MAX: Final = 10_000
-"""While its program has not taken so much, a watch asks for nothing more."""
+"""Limits on buffered events, at which a watch stops polling."""
 READS_MAX: Final = 64
-"""Values that one watch reads at a time."""
+"""Maximum number of values that a watch reads concurrently."""
 PAGE_SECONDS: Final = 10.0
 
 
 class WatchTarget(NamedTuple):
-    """What a watch follows: the keys that begin with `key`, or, if `whole`, that very key."""
+    """The watched keys: those that start with `key`, or exactly that key if `whole` is true."""
 
     key: bytes
     whole: bool
@@ -84,7 +87,7 @@ class WatchTarget(NamedTuple):
 
 
 class WatchContext(NamedTuple):
-    """How a watch asks: all of it is the clerk's."""
+    """The parts of the client that a watch uses."""
 
     network: Network
     read: Callable[[bytes], Awaitable[Row]]
@@ -93,7 +96,10 @@ class WatchContext(NamedTuple):
 
 
 class Feed:
-    """What one watch does, until `aclose`. Its tasks know this object; a program has a `Watch`."""
+    """The background tasks and event buffer of one watch, which run until `aclose`.
+
+    The tasks reference only this object, while the program holds a `Watch`.
+    """
 
     def __init__(
         self, means: WatchContext, questions: ChangeFeedPoller, wanted: WatchTarget
@@ -102,14 +108,17 @@ class Feed:
         self._questions = questions
         self._wanted = wanted
         self._loop = asyncio.get_running_loop()
-        self._following: WatchState | None = None  # None: it is not known how many shards there are
+        self._following: WatchState | None = None  # None until the number of shards is known.
         self._route = Route(means.network, asks_leaders=True)
         self._backoffs: dict[GroupId, Backoff] = {}
-        self._idle: dict[ShardId, None] = {}  # nothing is being done about these
+        self._idle: dict[ShardId, None] = {}  # Shards that no task is working on.
         self._listing = False
         self._waits: dict[GroupId, tuple[asyncio.Task[None], Sequence[ShardId]]] = {}
-        """Who waits for each group's news, and for which shards. It may be cancelled at any
-        time, so nobody is here who has heard some and has not told it yet."""
+        """The task that long-polls each group, and its shards.
+
+        Such a task may be cancelled at any time, so it is removed from here while it holds
+        undelivered events.
+        """
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._look = asyncio.Event()
         self._begun = asyncio.Event()
@@ -117,21 +126,21 @@ class Feed:
         self._room = asyncio.Event()
         self._room.set()
         self._fresh: Sequence[Change] = ()
-        """What the last answer told, all of it, if nothing else waits. Others may share it."""
-        self._taken = 0  # so many of these the program has taken
+        """The events of the last response, if no others are buffered. May be shared by watches."""
+        self._taken = 0  # Number of `_fresh` events that the program has consumed.
         self._held: OrderedDict[bytes, Change] = OrderedDict()
         self._held_bytes = 0
         self.failure: ShardKVError | None = None
         self._closed = False
         self._start(self._run(), ())
 
-    # For the program
+    # Consumer interface
 
     async def begin(self, seconds: float) -> None:
-        """Return when every later change will be told.
+        """Wait until every later change is guaranteed to be reported.
 
         Raises:
-            Unavailable: That is not so in time.
+            Unavailable: The watch was not established in time.
         """
         try:
             async with asyncio.timeout(seconds):
@@ -148,10 +157,10 @@ class Feed:
             raise Closed()
 
     async def wait(self, until_listed: bool) -> None:
-        """Return when there are changes to take, or it has ended; raises why it failed.
+        """Wait until events are available or the watch is closed. Raise its error if it failed.
 
         Args:
-            until_listed: Return, too, when all keys that were there have been taken.
+            until_listed: Also return once the initial listing is complete.
         """
         while not self.has_changes and not self._closed and not (until_listed and self._has_listed):
             if self.failure is not None:
@@ -164,7 +173,7 @@ class Feed:
         return self._following is not None and self._following.has_listed
 
     def take(self, most: int) -> Sequence[Change]:
-        """Changes that were not taken yet."""
+        """Remove and return up to `most` buffered events."""
         if self._taken < len(self._fresh):
             fresh = self._fresh[self._taken : self._taken + most]
             self._taken += len(fresh)
@@ -175,7 +184,7 @@ class Feed:
         return taken
 
     def take_one(self) -> Change | None:
-        """The first change that was not taken yet."""
+        """Remove and return the oldest buffered event, or None if there is none."""
         at = self._taken
         if at < len(self._fresh):
             self._taken = at + 1
@@ -190,18 +199,18 @@ class Feed:
         return change
 
     def knows(self, key: bytes, version: Version) -> bool:
-        """Whether that is the key's last state that was told or found: any other will be told."""
+        """Return whether this is the key's last known version, so that any other is reported."""
         is_going = self.failure is None and not self._closed
         following = self._following
         return is_going and following is not None and not following.is_change(key, version)
 
     @property
     def has_changes(self) -> bool:
-        """Whether there are changes to take."""
+        """Whether any events are buffered."""
         return self._taken < len(self._fresh) or bool(self._held)
 
     def stop(self) -> None:
-        """Ask nothing more. Who waits for a change hears that there will be none."""
+        """Stop polling, and wake consumers so that they see the end of the watch."""
         self._closed = True
         self._fresh = ()
         self._held.clear()
@@ -215,11 +224,11 @@ class Feed:
         await self.finished()
 
     async def finished(self) -> None:
-        """Return when none of its tasks runs any more."""
+        """Wait until all tasks have finished."""
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def fail(self, error: ShardKVError) -> None:
-        """End it with an error for who waits."""
+        """End the watch with an error, which is raised to consumers."""
         if self.failure is None:
             self.failure = error
         self._begun.set()
@@ -231,10 +240,10 @@ class Feed:
     def ended(self) -> bool:
         return self._closed
 
-    # What is told
+    # Event delivery
 
     def _tell_at_once(self, changes: Sequence[Change]) -> None:
-        """Hand these to the program, as they are if it has taken all that was told before."""
+        """Deliver events, without copying them if the buffer is empty."""
         if self.has_changes:
             self._tell(changes)
         elif changes:
@@ -242,7 +251,7 @@ class Feed:
             self._news.set()
 
     def _tell(self, changes: Iterable[Change | None]) -> None:
-        """Hand these to the program; None is no news."""
+        """Add events to the buffer, coalescing them by key and skipping None."""
         held, size = self._held, self._held_bytes
         fresh, self._fresh = self._fresh[self._taken :], ()
         self._taken = 0
@@ -252,7 +261,7 @@ class Feed:
             key, value, _ = change
             before = held.get(key)
             size += len(key) + len(value or b"") - (0 if before is None else _size(before))
-            held[key] = change  # in its old place: a key that always changes has its turn
+            held[key] = change  # A key keeps its position, so a hot key is not starved.
         self._held_bytes = size
         if held:
             self._news.set()
@@ -263,10 +272,10 @@ class Feed:
     def _has_room(self) -> bool:
         return len(self._held) < HELD_CHANGES_MAX and self._held_bytes < HELD_BYTES_MAX
 
-    # What is due
+    # Scheduling
 
     async def _run(self) -> None:
-        """Begin what is due for each shard about which nothing is being done."""
+        """Start the next step for each idle shard, for as long as the watch runs."""
         network, backoff = self._means.network, Backoff(self._means.rng)
         while True:
             view = await network.view(False, False)
@@ -301,14 +310,14 @@ class Feed:
                 gid = self._route.redirects.group(view.config, shard)
                 asks.setdefault((gid, stage), []).append(shard)
         if lists and self._listing:
-            self._idle = dict.fromkeys(lists)  # behind the list that is being made
+            self._idle = dict.fromkeys(lists)  # They wait for the listing in progress.
         elif lists:
             self._listing = True
             self._start(self._list(lists), lists)
         for (gid, stage), shards in asks.items():
             if stage is Stage.FOLLOW and gid in self._waits:
                 task, others = self._waits.pop(gid)
-                if task in self._tasks:  # one question for all of the group's shards
+                if task in self._tasks:  # Merge into one long poll for all of the group's shards.
                     del self._tasks[task]
                     task.cancel()
                     shards += others
@@ -327,7 +336,7 @@ class Feed:
 
     def _done(self, shards: Sequence[ShardId], task: "asyncio.Task[None]") -> None:
         if task not in self._tasks:
-            return  # another one took its place
+            return  # Another task has replaced it.
         del self._tasks[task]
         if task.cancelled():
             return
@@ -336,14 +345,14 @@ class Feed:
             self.fail(error)
         elif error is not None:
             self.fail(Closed(f"the watch failed: {error!r}"))
-            raise error  # a mistake of ours: let the loop's handler report it
+            raise error  # This is a bug, so let the loop's exception handler report it.
         self._idle |= dict.fromkeys(shards)
         self._look.set()
 
-    # Questions for news
+    # Change feed requests
 
     async def _ask(self, view: View, gid: GroupId, shards: Shards, stage: Stage) -> None:
-        """Ask a group's leader about these shards, as long as the same is due for all of them."""
+        """Poll a group's leader for these shards for as long as they all stay in `stage`."""
         following = self._following
         assert following is not None, "the watch state must be initialized"
         members = self._route.members(view, gid, shards)
@@ -352,7 +361,8 @@ class Feed:
             await self._means.network.view(True, False)
             return
         while following.are_all(shards, stage):
-            if stage is not Stage.LOST:  # its answer tells nothing, and the program may wait for it
+            # A LOST response has no events, and the program may be waiting for the watch to start.
+            if stage is not Stage.LOST:
                 await self._room.wait()
             if stage is Stage.FOLLOW and not self._waits_alone(gid, shards):
                 return
@@ -361,7 +371,8 @@ class Feed:
                 return
             reply = heard.reply
             if stage is Stage.FOLLOW:
-                del self._waits[gid]  # what it has heard is told, whatever comes meanwhile
+                # The task must not be cancelled until it has delivered the events.
+                del self._waits[gid]
             turns = []
             for part in reply.parts:
                 if isinstance(part.said, Answer):
@@ -386,7 +397,7 @@ class Feed:
     def _takes(
         self, following: WatchState, gid: GroupId, to: Address, shards: Shards, heard: FeedResponse
     ) -> bool:
-        """Take an answer about what these shards' watches follow, if it is no more than news."""
+        """Deliver a response on the fast path. Return False if it needs more than delivery."""
         place = heard.place
         if place is None or self._route.redirects or not self._begun.is_set() or not self._has_room:
             return False
@@ -398,8 +409,10 @@ class Feed:
         return True
 
     def _waits_alone(self, gid: GroupId, shards: Shards) -> bool:
-        """Whether this task is to wait for the group's news. Else another one does, which takes
-        these shards over once this one has ended."""
+        """Register this task as the group's long poller. Return False if another task already is.
+
+        The other task takes over these shards after this one has finished.
+        """
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"
         known = self._waits.get(gid)
@@ -409,7 +422,7 @@ class Feed:
         return True
 
     async def _hear(self, following: WatchState, heard: FeedResponse) -> None:
-        """Tell what is news; what came without its value is read first."""
+        """Deliver the new changes in a response, reading any values that it omitted."""
         self._tell_at_once(following.learn_all(heard))
         if heard.unread:
             is_change = following.is_change
@@ -426,7 +439,7 @@ class Feed:
                 self._tell([following.changed(Listed(key, row.version, row.value))])
 
     async def _row(self, key: bytes) -> Row:
-        """A key as it is now, however long that takes."""
+        """Read a key, retrying transient errors indefinitely."""
         backoff = Backoff(self._means.rng)
         while True:
             try:
@@ -440,7 +453,7 @@ class Feed:
     async def _question(
         self, view: View, gid: GroupId, members: Sequence[Address], shards: Shards, stage: Stage
     ) -> FeedResponse | None:
-        """One question to one member; None if it brought nothing, after a pause."""
+        """Send one request to one member. Return None, after any backoff, if it must be retried."""
         following = self._following
         assert following is not None, "the watch state must be initialized"
         to = self._route.member(gid, members)
@@ -498,8 +511,10 @@ class Feed:
     async def _in_vain(
         self, view: View, gid: GroupId, shards: Shards, to: Address, members: Sequence[Address]
     ) -> None:
-        """This member could not answer. If none of them does, the shards may be with whom the group
-        was to get them from."""
+        """Move on to the next member after a failure, and back off.
+
+        If no member responds, the shards may still be at their previous owner.
+        """
         if self._route.in_vain(gid, to, members):
             self._route.unheard(view, gid, shards)
             self._means.network.outage()
@@ -514,10 +529,10 @@ class Feed:
     async def _pause(self, gid: GroupId) -> None:
         await asyncio.sleep(self._backoff(gid).next())
 
-    # Lists
+    # Listings
 
     async def _list(self, shards: Sequence[ShardId]) -> None:
-        """List the keys of these shards, and tell what differs from what is known."""
+        """List these shards, and report the differences from the known state."""
         following = self._following
         assert following is not None, "the watch state must be initialized"
         told = following.tells(shards)
@@ -542,7 +557,7 @@ class Feed:
         if following.has_begun:
             self._begun.set()
         await self._read(following, differ)
-        self._news.set()  # whoever waits for the end of the list
+        self._news.set()  # Wake consumers that wait for the end of the listing.
 
     async def _rows(
         self, shards: Sequence[ShardId], values: bool
@@ -559,7 +574,7 @@ class Feed:
 
 
 def _names(reply: ChangeFeedReply, shards: Sequence[ShardId]) -> bool:
-    """Whether the answer says something of each of these shards, and of no other."""
+    """Return whether the response covers exactly these shards."""
     if len(reply.parts) == 1:
         return len(reply.parts[0].shards) == len(shards)
     named = [shard for part in reply.parts for shard in part.shards]
@@ -571,7 +586,7 @@ def _size(change: Change) -> int:
 
 
 def split_changes(changes: Sequence[Change], bytes_max: int) -> Iterator[Sequence[Change]]:
-    """The same changes in parts of at most `bytes_max`; a longer one is a part of its own."""
+    """Split changes into chunks of at most `bytes_max`. A larger change gets its own chunk."""
     begin = size = 0
     for at, change in enumerate(changes):
         size += _size(change)
@@ -582,10 +597,14 @@ def split_changes(changes: Sequence[Change], bytes_max: int) -> Iterator[Sequenc
 
 
 class Watch:
-    """Changes of keys, newest states, without a gap: `async for change in kv.watch("config/")`.
+    """An asynchronous iterator of `Change` events, returned by `Store.watch`.
 
-    `watch = await kv.watch("config/")` returns when it has begun: every later change will be told.
-    It ends with `async with`, with `aclose`, and when nobody refers to it any more.
+    Iterate over it with `async for`. It yields the latest state of each changed key and never
+    misses a key. Awaiting the watch, or entering it with `async with`, waits until it is
+    established; every later change is then reported.
+
+    The watch is closed at the end of an `async with` block, by `aclose`, or when it is
+    garbage-collected.
     """
 
     def __init__(self, begin: Callable[[], Feed], seconds: float) -> None:
@@ -604,7 +623,7 @@ class Watch:
             try:
                 await feed.begin(self._seconds)
             except BaseException:
-                self._feed = None  # the next call begins anew
+                self._feed = None  # The next call starts over.
                 feed.stop()
                 raise
         return self
@@ -625,12 +644,16 @@ class Watch:
         return change
 
     async def next(self, timeout: float | None = None) -> Change | None:
-        """The next change; None if there is none within `timeout` seconds. 0: do not wait. Nothing
-        is lost by that: the next call has what comes later.
+        """Return the next change, or None if there is none within `timeout` seconds.
+
+        A timeout loses no events. If the watch is not established yet, this can raise the same
+        errors as `Store.watch`.
+
+        Args:
+            timeout: The number of seconds to wait. Use 0 to poll, or None to wait indefinitely.
 
         Raises:
-            Closed: The watch has ended.
-            What `watch` raises, if it had not begun.
+            Closed: The watch is closed.
         """
         seconds = None if timeout is None else seconds_of(timeout)
         await self._begun()
@@ -648,7 +671,7 @@ class Watch:
         return change
 
     def ready(self, most: int) -> Sequence[Change]:
-        """Changes that need not be waited for."""
+        """Return up to `most` buffered changes without waiting."""
         return () if self._feed is None else self._feed.take(most)
 
     def knows(self, key: bytes, version: Version) -> bool:
@@ -657,14 +680,14 @@ class Watch:
 
     @property
     def failure(self) -> ShardKVError | None:
-        """Why it ended, if not by being closed."""
+        """The error that ended the watch, or None if it is running or was closed."""
         return None if self._feed is None else self._feed.failure
 
     async def some(self, most: int, *, until_listed: bool = False) -> Sequence[Change]:
-        """The next changes, at least one; none after `aclose`.
+        """Wait for changes and return up to `most` of them. The result is empty after `aclose`.
 
         Args:
-            until_listed: None, too, when all keys that were there have been told.
+            until_listed: Also return an empty result once all existing keys have been reported.
         """
         await self._begun()
         feed = self._feed
@@ -680,25 +703,25 @@ class Watch:
         await self.aclose()
 
     async def aclose(self) -> None:
-        """End it. To call it again does nothing."""
+        """Close the watch. Further calls have no effect."""
         self._ended = True
         if self._feed is not None:
             await self._feed.aclose()
 
     def __del__(self) -> None:
         if self._feed is not None and not self._ended:
-            with contextlib.suppress(RuntimeError):  # the loop is closed: nothing runs there
+            with contextlib.suppress(RuntimeError):  # The loop is closed, so nothing is running.
                 self._loop.call_soon_threadsafe(self._feed.stop)
 
 
 class Watches:
-    """The watches of one clerk.
+    """All watches of one client.
 
     Args:
-        means: How they ask.
-        seconds: How long one may take to begin if its caller names no time.
-        questions: Makes a connection of their own for questions that wait, at the first watch: one
-            has room for so many calls. None: they share the clerk's.
+        means: The parts of the client that watches use.
+        seconds: The default timeout for establishing a watch.
+        questions: Creates a separate transport for long polls, because a connection allows only a
+            limited number of concurrent calls. If None, watches share the client's transport.
     """
 
     def __init__(
@@ -735,7 +758,7 @@ class Watches:
         return feed
 
     async def close(self) -> None:
-        """End all watches: whoever waits for a change hears that there will be none."""
+        """Close all watches, and wake their consumers."""
         self._closed = True
         for feed in self._feeds:
             feed.stop()
@@ -746,7 +769,7 @@ class Watches:
 
 
 CHANGES_AT_ONCE: Final = 256
-"""How many changes are fetched each time that the loop's thread is asked."""
+"""Maximum number of changes fetched per round trip to the loop's thread."""
 
 
 class _Batch(NamedTuple):
@@ -755,39 +778,41 @@ class _Batch(NamedTuple):
 
 
 class Changes(Iterator[Change]):
-    """Changes of keys, newest states, without a gap: `for change in kv.watch("config/"): ...`.
+    """An iterator of `Change` events, returned by `Store.watch`.
 
-    It ends with `with`, with `close`, and when nobody refers to it any more. If the wait for the
-    next change is broken off, as by Ctrl-C, no change is lost: the next call has it.
+    It yields the latest state of each changed key and never misses a key. If a wait is interrupted,
+    for example by Ctrl-C, no event is lost: the next call returns it.
 
-    Args:
-        watch: It has begun.
+    The watch is closed at the end of a `with` block, by `close`, or when it is garbage-collected.
     """
 
     def __init__(self, ask: LoopCaller, watch: Watch) -> None:
         self._ask = ask
         self._watch = watch
         self._batch = _Batch(0, iter(()))
-        self._fetched: tuple[int, Sequence[Change]] = (0, ())  # the loop's thread alone has it
+        self._fetched: tuple[int, Sequence[Change]] = (0, ())  # Accessed only by the loop's thread.
 
     def __next__(self) -> Change:
-        """The next change, as soon as there is one. The loop ends when this is closed, or the store
-        is, be it by another thread."""
+        """Wait for the next change. Iteration stops when any thread closes the watch or store."""
         try:
             change = self.next()
         except Closed as error:
             if self._watch.failure is not None or type(error) is not Closed:
-                raise  # it failed, or this process is a fork
+                raise  # The watch failed, or this is a forked process.
             raise StopIteration from None
         assert change is not None, "a wait without a timeout always returns a change"
         return change
 
     def next(self, timeout: float | None = None) -> Change | None:
-        """The next change; None if there is none within `timeout` seconds. 0: do not wait. Nothing
-        is lost by that: the next call has what comes later.
+        """Return the next change, or None if there is none within `timeout` seconds.
+
+        A timeout loses no events.
+
+        Args:
+            timeout: The number of seconds to wait. Use 0 to poll, or None to wait indefinitely.
 
         Raises:
-            Closed: The watch has ended, or the store was closed.
+            Closed: The watch or its store is closed.
         """
         while True:
             for change in self._batch.changes:
@@ -798,8 +823,11 @@ class Changes(Iterator[Change]):
             self._batch = _Batch(number, iter(changes))
 
     async def _fetch(self, after: int, timeout: float | None) -> tuple[int, Sequence[Change]]:
-        """The batch behind number `after`: again, if its caller was interrupted and has not got it.
-        Nothing is awaited between taking it and keeping it. Without changes: the time is over."""
+        """Return the batch after number `after`, or an empty batch on timeout.
+
+        If the caller was interrupted before it received a batch, the same batch is returned again.
+        There is no await between taking a batch and saving it.
+        """
         if self._fetched[0] == after:
             first = await self._watch.next(timeout)
             if first is None:
@@ -808,8 +836,8 @@ class Changes(Iterator[Change]):
         return self._fetched
 
     def close(self) -> None:
-        """End it. To call it again does nothing."""
-        with suppress(Closed):  # the store has ended it
+        """Close the watch. Further calls have no effect."""
+        with suppress(Closed):  # Closing the store has already closed the watch.
             self._ask(self._watch.aclose)
 
     def __enter__(self) -> "Changes":

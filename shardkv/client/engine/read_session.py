@@ -1,5 +1,7 @@
-"""What one client has seen, to be handed on as text; `shardkv/protocol/causal_tokens.py` says what
-it promises."""
+"""Read sessions: the causal tokens that a client has seen, serializable as text.
+
+`shardkv/protocol/causal_tokens.py` describes the guarantees.
+"""
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from binascii import Error as NotBase64
@@ -15,42 +17,53 @@ from shardkv.limits import INTEGER_MAX, SLOTS
 from shardkv.protocol.causal_tokens import NOTHING, Mark
 
 TOKEN_CHARACTERS_MAX: Final = 1024 * 1024
-"""Enough for a mark of every shard that a cluster may have."""
+"""Large enough for a causal token for every shard that a cluster can have."""
 
 _FORMAT: Final = 1
 _DIGEST_BYTES: Final = 8
 
 
 class ReadSession:
-    """Hand it to each call that belongs together: `kv.put(..., session=s)`, `kv.get(...)` too.
+    """A session that provides read-your-writes and monotonic reads across replicas.
 
-    `str(session)` is a token that another process, or a later one, goes on from:
-    `kv.session(token)`. Calls of one session that are under way at once have no order.
+    Create one with `Store.session`, and pass it as `session=` to related calls. Calls that run
+    concurrently in the same session are not ordered.
 
-    Args:
-        cluster: The id of the cluster that the session belongs to; b"" where there is none.
-        token: Where to go on; None: the session has seen nothing.
+    ```python
+    session = kv.session()
+    kv.put("name", "Ada", session=session)
+    kv.get("name", consistency="stale", session=session)  # reflects the put
+    ```
 
-    Raises:
-        InvalidArgument: the token is of another cluster, or was never given out.
+    `str(session)` returns its token, from which `kv.session(token)` resumes the session in another
+    process.
     """
 
     __slots__ = ("_marks", "cluster")
 
     def __init__(self, cluster: bytes = b"", token: str | None = None) -> None:
+        """Create a session, or resume the one that `token` describes.
+
+        Args:
+            cluster: The ID of the session's cluster, or `b""` if there is none.
+            token: The token of an earlier session, or None to start a new one.
+
+        Raises:
+            InvalidArgument: The token is invalid or belongs to another cluster.
+        """
         self.cluster = cluster
         marks = {} if token is None else _decode(token, cluster)
-        # A shard's mark is the last of a sorted list. Threads insert into it in one step, so the
-        # mark never goes back, and no lock is needed that a signal handler could deadlock on.
+        # A shard's mark is the last element of a sorted list. Threads insert into it atomically, so
+        # the mark never decreases, and no lock is needed on which a signal handler could deadlock.
         self._marks: dict[ShardId, list[Mark]] = {shard: [mark] for shard, mark in marks.items()}
 
     def mark(self, shard: ShardId) -> Mark:
-        """What the session has seen of this shard."""
+        """Return the latest state of this shard that the session has seen."""
         marks = self._marks.get(shard)
         return NOTHING if marks is None else marks[-1]
 
     def note(self, shard: ShardId, epoch: int, index: int) -> None:
-        """The session was shown this state of the shard, or made it. Its mark never goes back."""
+        """Record that the session read or wrote this state of a shard. Marks never decrease."""
         mark = Mark(epoch, index)
         if mark > self.mark(shard):
             marks = self._marks.setdefault(shard, [mark])
@@ -59,7 +72,7 @@ class ReadSession:
 
     @property
     def token(self) -> str:
-        """What was seen so far, as text of letters, digits, `-` and `_`."""
+        """The session's state as a string of letters, digits, `-` and `_`."""
         marks = [(shard, self.mark(shard)) for shard in sorted(self._marks)]
         body = msgpack.packb((_FORMAT, self.cluster, [(s, *mark) for s, mark in marks]))
         return seal(body)
@@ -91,19 +104,19 @@ def _is_mark(row: Any) -> bool:
     )
 
 
-# Opaque texts
+# Opaque tokens
 
 
 def seal(body: bytes) -> str:
-    """Bytes as a text that `unseal` knows again."""
+    """Encode bytes as URL-safe text with a checksum, which `unseal` verifies."""
     return urlsafe_b64encode(_digest(body) + body).rstrip(b"=").decode("ascii")
 
 
 def unseal(text: object, what: str) -> list[Any]:
-    """The fields of a sealed msgpack array.
+    """Return the fields of a sealed msgpack array.
 
     Raises:
-        InvalidArgument: it was cut, edited, or never sealed; the message names `what`.
+        InvalidArgument: The text was truncated, modified or never sealed. The message names `what`.
     """
     if type(text) is not str or not text.isascii() or len(text) > TOKEN_CHARACTERS_MAX:
         raise InvalidArgument(f"{what} must be a string issued by this store")

@@ -1,7 +1,7 @@
-"""Files of any size for programs without asyncio: they are file objects as any other.
+"""Blocking access to files of any size, through standard Python file objects.
 
-What they promise, and how, is in `files.py`. Here reads and writes are gathered, so that few of
-them ask the loop's thread.
+`files.py` describes the guarantees and the protocol. This module buffers reads and writes to reduce
+round trips to the loop's thread.
 """
 
 import dis
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 GATHERED_BYTES: Final = CHUNK_BYTES
 LEAVING: Final = dis.opmap["WITH_EXCEPT_START"]
-"""The instruction that calls `__exit__` where an error leaves a `with` block."""
+"""The bytecode instruction that calls `__exit__` when an exception leaves a `with` block."""
 
 
 class HasFiles(Protocol):
@@ -30,7 +30,10 @@ class HasFiles(Protocol):
 
 
 class Files:
-    """The files of a store, or those that are written through a lock."""
+    """The interface for files of any size, available as `Store.files` and `HeldLock.files`.
+
+    Files share the key space with plain values, and each file is written and replaced atomically.
+    """
 
     def __init__(self, whose: BlockingWrapper[HasFiles]) -> None:
         self._whose = whose
@@ -64,16 +67,32 @@ class Files:
         if_version: int | None = None,
         timeout: float | None = None,
     ) -> Any:
-        """Open a file: `with kv.files.open("video/a.mp4", "wb") as f: f.write(data)`.
+        """Open a file for reading or writing.
+
+        A written file becomes visible atomically when it is closed. If the `with` block raises an
+        exception, the file is discarded. Opening can raise the same errors as `Store.get`.
+
+        ```python
+        with kv.files.open("video/a.mp4", "wb") as f:
+            f.write(data)
+        ```
 
         Args:
-            mode: "rb" reads, "wb" writes, "xb" writes only if nothing is there. What is written is
-                seen when the file is closed, whole; or not at all, if the `with` block raises.
-            if_version: Write only if this is the key's version when the file is closed.
-            timeout: Seconds that each step may take, such as half a MiB; 60 where not given.
+            key: The key of the file.
+            mode: `"rb"` to read, `"wb"` to create or replace, or `"xb"` to create the file only if
+                the key does not exist.
+            if_version: Write the file only if the key has this version when the file is closed.
+            timeout: The timeout in seconds for each step, such as one 512 KiB chunk. Defaults to
+                60.
+
+        Returns:
+            A `FileReader` or a `FileWriter`, depending on `mode`.
 
         Raises:
-            NoSuchFile, NotAFile, InvalidArgument, and what `get` raises.
+            NoSuchFile: The file to read does not exist.
+            NotAFile: The key to read holds a plain value.
+            FileExists: The mode is `"xb"` and the key exists.
+            InvalidArgument: The key or the mode is invalid.
         """
         if if_version is None:
             opening: Any = self._own.open(key, mode, timeout=timeout)
@@ -95,7 +114,17 @@ class Files:
 
 
 class Reader(io.BufferedReader):
-    """An open file: what was there when it was opened, whoever writes it meanwhile."""
+    """A seekable binary file opened for reading, returned by `Files.open`.
+
+    It is an `io.BufferedReader`, with the usual `read`, `seek`, `tell` and `close` methods. It
+    returns the content that the file had when it was opened, even if the file is replaced or
+    deleted later. Reading raises `FileDamaged` if a chunk is missing or corrupt, and `FileReplaced`
+    if the old content expired while the reader was idle for many minutes.
+
+    Attributes:
+        info: The file's metadata when it was opened.
+        size: The file's size in bytes.
+    """
 
     def __init__(self, file: FileReader, ask: LoopCaller) -> None:
         super().__init__(_Source(file, ask), GATHERED_BYTES)
@@ -104,7 +133,7 @@ class Reader(io.BufferedReader):
 
 
 class _Source(io.RawIOBase):
-    """What the buffer of an open file is filled from."""
+    """The raw stream that fills a `Reader`'s buffer."""
 
     def __init__(self, file: FileReader, ask: LoopCaller) -> None:
         super().__init__()
@@ -140,7 +169,11 @@ class _Source(io.RawIOBase):
 
 
 class Writer(io.BufferedIOBase):
-    """A file that is being written. It is seen when it is closed, whole; or not at all."""
+    """A binary file opened for writing, returned by `Files.open`.
+
+    The content becomes visible atomically when the file is closed. Until then, readers see the
+    previous content of the key.
+    """
 
     def __init__(self, file: FileWriter, ask: LoopCaller) -> None:
         super().__init__()
@@ -150,16 +183,20 @@ class Writer(io.BufferedIOBase):
         self._size = 0
         self._known = sys.exception()
         self.version = 0
-        """Of the key, once the file is closed."""
+        """The new version of the key after the file is closed, and 0 before that."""
 
     def writable(self) -> bool:
         return True
 
     def tell(self) -> int:
+        """Return the number of bytes written so far."""
         return self._size
 
     def write(self, data: "ReadableBuffer") -> int:
-        """Add to the end; returns how many bytes. Raises what `put` raises."""
+        """Append data to the file, and return the number of bytes written.
+
+        The errors are the same as for `Store.put`.
+        """
         if self.closed:
             raise ValueError("write to a closed file")
         part = memoryview(data).cast("B")
@@ -173,18 +210,19 @@ class Writer(io.BufferedIOBase):
         try:
             gathered, self._gathered = self._gathered, bytearray()
             self._ask(self._file.write, gathered)
-        except BaseException:  # Ctrl-C, perhaps before the loop had begun: some may be missing
+        # For example Ctrl-C before the loop got the data, so bytes may be missing.
+        except BaseException:
             self._file.cut_off()
             raise
 
     def flush(self) -> None:
-        """Nothing: what is written is seen when the file is closed."""
+        """Do nothing. The content becomes visible only when the file is closed."""
 
     def is_left_by_error(self) -> bool:
-        """Whether an error is leaving a `with` block just now, and came after the file was opened.
+        """Return whether an exception raised since the file was opened is leaving a `with` block.
 
-        Others' wrappers, such as `io.TextIOWrapper`, then close what they write to as if it was
-        whole. They say nothing, but Python knows what it is doing.
+        In that case, wrappers such as `io.TextIOWrapper` close the underlying file as if it were
+        complete. They do not pass the exception on, so this method inspects the call stack.
         """
         error = sys.exception()
         if error is None or error is self._known:
@@ -197,9 +235,18 @@ class Writer(io.BufferedIOBase):
         return False
 
     def close(self) -> None:
-        """Let the file be seen. Raises what `FileWriter.close` raises.
+        """Publish the file atomically, and set `version`.
 
-        If a wrapper closes it since an error leaves its `with` block, it is discarded.
+        If a wrapper such as `io.TextIOWrapper` closes the file because an exception is leaving its
+        `with` block, the file is discarded instead. Closing can raise the same errors as
+        `Store.put`.
+
+        Raises:
+            FileExists: The mode is `"xb"` and the key exists.
+            VersionMismatch: The key's version differs from `if_version`.
+            FileNotWritten: The upload stalled for so long that it was abandoned, or a write was
+                interrupted.
+            OutcomeUnknown: The file may or may not have been published.
         """
         if self.closed:
             return
@@ -217,7 +264,7 @@ class Writer(io.BufferedIOBase):
             super().close()
 
     def discard(self) -> None:
-        """Give it up: nothing of it is ever seen."""
+        """Close the file without publishing any of its content."""
         if not self.closed:
             self._gathered.clear()
             super().close()
@@ -235,7 +282,7 @@ class Writer(io.BufferedIOBase):
             self.discard()
 
     def __del__(self) -> None:
-        """One that nobody closed is not whole."""
+        """Discard a file that was never closed, because it may be incomplete."""
         if not self.closed:
             warnings.warn(
                 "a file opened for writing was never closed, so its content was discarded; "

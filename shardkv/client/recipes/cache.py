@@ -1,16 +1,18 @@
-"""Values kept in the program's memory, and dropped as a watch tells that they changed.
+"""A client-side read cache that is invalidated by a watch.
 
-What holds, and why:
+Guarantees, and why they hold:
 
-- **No value is older than `max_age`.** Each was read linearizably, and counts its age from when
-  that read began. This rests on the clock alone: a watch that is cut off cannot break it.
-- **A change is heard of.** A watch skips states: of a key that came and went it may tell nothing.
-  So a value is kept only if the watch knows the key at that very version. Whatever becomes of the
-  key then differs from what the watch knows, and is told.
-- **No key goes back.** A key has one read at a time, and what a watch tells only drops a value.
-- **Its own writes are seen.** A write drops the value, and spoils the read that is under way.
-- **An error is not remembered.** When the watch fails, the cache drops all values. The next read
-  starts a new watch, and raises the error only if it still applies.
+- **No value is older than `max_age`.** Each value was read linearizably, and its age counts from
+  the start of that read. This depends only on the clock, so a disconnected watch cannot violate it.
+- **Every change invalidates the entry.** A watch skips intermediate states, and may report nothing
+  about a key that was created and deleted again. A value is therefore cached only if the watch
+  knows the key at exactly that version. Any later state differs from the known one and is reported.
+- **Reads of a key are monotonic.** Each key has at most one read in flight, and watch events only
+  remove values.
+- **The cache reads its own writes.** A write removes the cached value and invalidates any read in
+  flight.
+- **Errors are not cached.** When the watch fails, the cache drops all values. The next read starts
+  a new watch, and raises the error only if it still applies.
 """
 
 import asyncio
@@ -37,7 +39,7 @@ log = logging.getLogger("shardkv.cache")
 Default = TypeVar("Default")
 
 ENTRY_BYTES: Final = 300
-"""What Python takes for a kept value, besides its bytes and those of its key."""
+"""Python's memory overhead per cached entry, in addition to the bytes of its key and value."""
 
 
 @dataclass(slots=True)
@@ -50,7 +52,7 @@ class _Entry:
 
 @dataclass(slots=True)
 class _Read:
-    """It is under way. Once it is spoiled its answer is not kept, and no further caller gets it."""
+    """A read in flight. Once it is spoiled, its result is neither cached nor shared further."""
 
     until: float
     ended: asyncio.Event
@@ -59,13 +61,14 @@ class _Read:
 
 
 class Cache:
-    """The keys of a prefix, read from memory where they were read before.
+    """A client-side read cache for the keys under a prefix, returned by `Store.cache`.
 
-    `await kv.cache("config/")` returns when it has begun. It ends with `async with`, with `aclose`,
-    and with its store.
+    Start it with `async with` or by awaiting it. It is closed at the end of the block, by `aclose`,
+    or when its store is closed.
 
     Attributes:
-        hits, misses: How many reads were answered from memory, and how many were not.
+        hits: The number of reads that were served from memory.
+        misses: The number of reads that were not served from memory.
     """
 
     def __init__(self, clerk: "Clerk", prefix: bytes | str, mib: float, max_age: float) -> None:
@@ -89,18 +92,20 @@ class Cache:
     async def get(
         self,
         key: bytes | str,
-        default: Default = None,  # type: ignore[assignment]  # None where none is given
+        default: Default = None,  # type: ignore[assignment]  # defaults to None
         *,
         timeout: float | None = None,
     ) -> bytes | Default:
-        """The key's value; `default` where it is absent. Everything that was acknowledged `max_age`
-        seconds before the call is in the answer; as a rule, all but the last milliseconds.
+        """Return the value of a key, or `default` if the key does not exist.
+
+        The result reflects every write acknowledged at least `max_age` seconds before the call, and
+        usually all but the last few milliseconds. A cache miss can raise the same errors as
+        `Store.get`.
 
         Raises:
-            InvalidArgument: The key does not begin with the prefix.
-            Closed: The cache has ended.
-            NotAllowed: The user may not watch the prefix at the moment.
-            And what `kv.get` raises.
+            InvalidArgument: The key does not start with the cache's prefix.
+            Closed: The cache is closed.
+            PermissionDenied: The user may not currently watch the prefix.
         """
         name = self.name_of(key)
         value = (self.kept(name) or await self.read(name, timeout)).value
@@ -114,7 +119,7 @@ class Cache:
         ttl: float | Keep | None = None,
         timeout: float | None = None,
     ) -> Version:
-        """As `kv.put`; the next `get` of this cache shows it."""
+        """Write a key as `Store.put` does. The next `get` on this cache reflects the write."""
         name = self.name_of(key)
         try:
             return await self._clerk.put(name, value, ttl=ttl, timeout=timeout)
@@ -122,7 +127,7 @@ class Cache:
             self._written(name)
 
     async def delete(self, key: bytes | str, *, timeout: float | None = None) -> None:
-        """As `kv.delete`; the next `get` of this cache shows it."""
+        """Delete a key as `Store.delete` does. The next `get` on this cache reflects the delete."""
         name = self.name_of(key)
         try:
             await self._clerk.delete(name, timeout=timeout)
@@ -153,13 +158,13 @@ class Cache:
         await self.aclose()
 
     async def aclose(self) -> None:
-        """End it. To call it again does nothing."""
+        """Stop the watch and drop all cached values. Further calls have no effect."""
         self._is_closed = True
         await self._watch.aclose()
         if self._following is not None:
             await self._following
 
-    # What `BlockingCache` asks besides
+    # Internal methods for `BlockingCache`
 
     def name_of(self, key: bytes | str) -> bytes:
         name = key_of(key)
@@ -170,7 +175,7 @@ class Cache:
         return name
 
     def kept(self, name: bytes) -> Row | None:
-        """What is in memory and young enough. Any thread may ask: it changes no table."""
+        """Return the cached row unless it has expired. Thread-safe, because it modifies no dict."""
         entry = self._entries.get(name)
         if entry is None or entry.until < self._clerk.clock():
             return None
@@ -179,7 +184,7 @@ class Cache:
         return entry.row
 
     async def read(self, name: bytes, timeout: float | None) -> Row:
-        """From the store. Callers that want one key at once share a read."""
+        """Read a key from the store. Concurrent callers for the same key share one read."""
         self.misses += 1
         trials, called = self._clerk.trials(timeout), self._clerk.clock()
         while trials.left > 0:
@@ -196,7 +201,7 @@ class Cache:
             with suppress(TimeoutError):
                 async with asyncio.timeout(trials.left):
                     await read.ended.wait()
-            if is_good and read.row is not None:  # else it failed, and this caller reads by itself
+            if is_good and read.row is not None:  # Otherwise this caller does its own read.
                 return read.row
         raise Unavailable("request timed out")
 
@@ -214,10 +219,10 @@ class Cache:
         return row
 
     def _keep(self, name: bytes, entry: _Entry) -> None:
-        """Room is made by the oldest; one that was used since its last turn gets another."""
+        """Cache an entry, evicting others with the second-chance algorithm if necessary."""
         self._entries[name] = entry
         self._room -= entry.size
-        chances = len(self._entries)  # other threads go on using them meanwhile
+        chances = len(self._entries)  # Bounded, because other threads keep marking entries as used.
         while self._room < 0 and self._entries:
             key, oldest = next(iter(self._entries.items()))
             if oldest.is_used and chances:
@@ -259,21 +264,25 @@ class Cache:
 
 
 class BlockingCache:
-    """The keys of a prefix, read from memory where they were read before. Any number of threads may
-    share it, and a forked process begins its own. It ends with `with`, `close`, and its store."""
+    """A client-side read cache for the keys under a prefix, returned by `Store.cache`.
+
+    It can be shared between threads, and a forked process starts its own copy. It is closed at the
+    end of a `with` block, by `close`, or when its store is closed.
+    """
 
     def __init__(
         self, store: "BlockingWrapper[Clerk]", prefix: bytes | str, mib: float, max_age: float
     ) -> None:
         self._store = store
         self._arguments = prefix, mib, max_age
-        self._caches: dict[Clerk, Cache] = {}  # a parent's is never ended here: it has no loop
+        # A parent process's cache is never closed here, because its event loop is gone.
+        self._caches: dict[Clerk, Cache] = {}
         self._ask(self._own.__aenter__)
 
     def get(
         self,
         key: bytes | str,
-        default: Default = None,  # type: ignore[assignment]  # None where none is given
+        default: Default = None,  # type: ignore[assignment]  # defaults to None
         *,
         timeout: float | None = None,
     ) -> bytes | Default:
@@ -288,17 +297,17 @@ class BlockingCache:
 
     @property
     def hits(self) -> int:
-        """How many reads were answered from memory."""
+        """The number of reads that were served from memory."""
         return self._own.hits
 
     @property
     def misses(self) -> int:
-        """How many were not."""
+        """The number of reads that were not served from memory."""
         return self._own.misses
 
     def close(self) -> None:
-        """End it. To call it again does nothing."""
-        with suppress(Closed):  # the store has ended it
+        """Stop the watch and drop all cached values. Further calls have no effect."""
+        with suppress(Closed):  # Closing the store has already closed the cache.
             self._ask(self._own.aclose)
 
     def __enter__(self) -> "BlockingCache":
@@ -317,6 +326,6 @@ class BlockingCache:
         return self._caches.get(clerk) or self._ask(self._make, clerk)
 
     async def _make(self, clerk: "Clerk") -> Cache:
-        if clerk not in self._caches:  # two threads may have asked for it
+        if clerk not in self._caches:  # Two threads may have requested it.
             self._caches[clerk] = Cache(clerk, *self._arguments)
         return self._caches[clerk]

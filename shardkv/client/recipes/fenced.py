@@ -1,7 +1,8 @@
-"""Writes that are done only if a lock is still held.
+"""Fenced writes, which are applied only while a lock is held.
 
-Each is a transaction that checks, in the very entry that decides, that the holder's claim is there
-at its version. So a holder that slept, and whose lock has passed on, changes nothing any more.
+Each write is a transaction whose commit entry checks that the holder's claim still exists at its
+version (the fencing token). A holder that was paused while the lock passed to another client
+therefore cannot change anything.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -22,10 +23,11 @@ T = TypeVar("T")
 
 
 class Fenced:
-    """What is written through it is done only if the claim of a lock is still there.
+    """Write methods that take effect only if a lock's claim still exists.
 
     Attributes:
-        token: The claim's version: higher than that of everybody who held the lock before.
+        token: The fencing token. It is the claim's version, and is higher than that of every
+            previous holder.
     """
 
     def __init__(self, clerk: "Clerk", claim: bytes, token: int) -> None:
@@ -34,10 +36,10 @@ class Fenced:
         self._clerk = clerk
 
     def check(self) -> None:
-        """Raises LockLost if the lock is known to be lost. It asks nobody."""
+        """Raise `LockLost` if the lock is known to be lost, without contacting the cluster."""
 
     def lose(self) -> None:
-        """It is known to be gone."""
+        """Record that the lock is lost."""
 
     async def txn(
         self,
@@ -46,10 +48,10 @@ class Fenced:
         *,
         timeout: float | None = None,
     ) -> Done:
-        """As `txn` of the store, of any keys, and only if the lock is still held at that instant.
+        """Run `Store.txn` on any keys, provided that the lock is still held when it commits.
 
         Raises:
-            LockLost: It is not; nothing was done.
+            LockLost: The lock is no longer held. Nothing was written.
         """
         self.check()
         asked = (Version(self.claim, self.token), *listed(checks, "checks"))
@@ -70,7 +72,7 @@ class Fenced:
         ttl: float | Keep | None = None,
         timeout: float | None = None,
     ) -> Token:
-        """As `put` of the store, only if the lock is still held. Raises LockLost."""
+        """Write a key as `Store.put` does, or raise `LockLost` if the lock is no longer held."""
         return await self._one(Put(key, value, if_version, ttl), timeout)
 
     async def append(
@@ -81,13 +83,15 @@ class Fenced:
         ttl: float | Keep | None = None,
         timeout: float | None = None,
     ) -> Token:
-        """As `append` of the store, only if the lock is still held. Raises LockLost."""
+        """Append as `Store.append` does, or raise `LockLost` if the lock is no longer held."""
         return await self._one(Append(key, value, None, ttl), timeout)
 
     async def delete(
         self, key: bytes | str, *, if_version: int | None = None, timeout: float | None = None
     ) -> None:
-        """As `delete` of the store, only if the lock is still held. Raises LockLost."""
+        """Delete a key as `Store.delete` does, or raise `LockLost` if the lock is no longer
+        held.
+        """
         await self._one(Delete(key, if_version), timeout)
 
     async def add(
@@ -98,7 +102,7 @@ class Fenced:
         ttl: float | Keep | None = None,
         timeout: float | None = None,
     ) -> int:
-        """As `add` of the store, only if the lock is still held. Raises LockLost."""
+        """Add to a key as `Store.add` does, or raise `LockLost` if the lock is no longer held."""
         (total,) = (await self._single(Add(key, number, None, ttl), timeout)).numbers
         assert total is not None, "the result of an addition includes the sum"
         return total
@@ -106,27 +110,36 @@ class Fenced:
     async def batch(
         self, operations: Iterable[BatchOperation], *, timeout: float | None = None
     ) -> Sequence[Token]:
-        """As `batch` of the store, only if the lock is still held. Raises LockLost."""
+        """Apply a batch as `Store.batch` does, or raise `LockLost` if the lock is no longer
+        held.
+        """
         done = await self.txn((), operations, timeout=timeout)
         return [Token(version) for version in done.versions]
 
     async def transact(
         self, function: Callable[[Transaction], Awaitable[T]], *, timeout: float | None = None
     ) -> T:
-        """As `transact` of the store; what it writes is done only if the lock is still held."""
+        """Run a function as `Store.transact` does, committing only if the lock is still held.
+
+        Raises:
+            LockLost: The lock is no longer held. Nothing was written.
+        """
         return await transact(self.fenced, function, timeout)
 
     @property
     def files(self) -> Files:
-        """As `files` of the store. A file is written, and seen, only if the lock is still held when
-        it is closed. Else that raises LockLost."""
+        """A fenced version of `Store.files`.
+
+        A file is published only if the lock is still held when it is closed. Otherwise closing it
+        raises `LockLost`.
+        """
         from shardkv.client.wall_clock import wall_ms
 
         return Files(self.fenced, wall_ms, self._clerk.rng)
 
     @property
     def fenced(self) -> "Clerk":
-        """The clerk, but that what it writes for transactions and files names the lock."""
+        """A view of the client whose transaction and file writes are fenced by this lock."""
         return cast("Clerk", _FencedClerk(self._clerk, self))
 
     async def _one(self, write: Written, timeout: float | None) -> Token:
@@ -137,17 +150,17 @@ class Fenced:
         try:
             return await self.txn((), (write,), timeout=timeout)
         except ShardKVError as error:
-            error.operation = None  # there is but one
+            error.operation = None  # A single write needs no index.
             raise
 
 
 class _FencedClerk:
-    """A clerk for who holds a lock. All that is not here is the clerk's own.
+    """A client proxy that fences writes with a lock and delegates everything else.
 
-    The chunks of a file are nothing that anybody sees, so they are put as ever. What lets the file
-    be seen, w4 of `shardkv/client/recipes/files.py`, names the lock: so do a file that is short,
-    and a deletion. A holder that slept, and whose lock has passed on, changes no file any more.
-    What it had put is a cleaner's.
+    File chunks are invisible, so they are written without fencing. The step that publishes a file
+    (w4 in `shardkv/client/recipes/files.py`) is fenced, as are inline files and deletes. A paused
+    holder that has lost the lock therefore cannot change any file, and its chunks are
+    garbage-collected.
     """
 
     def __init__(self, clerk: "Clerk", held: Fenced) -> None:

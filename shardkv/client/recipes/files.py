@@ -1,53 +1,46 @@
-"""Files of any size: chunks under ordinary keys, and one small key that makes them appear at once.
+"""Large files, stored as chunks under ordinary keys and published atomically by a small head key.
 
-`protocol/files.py` says which keys a file is made of. A file up to 16 KiB lies in its head, and one
-write does all. For any other this is the order, and whoever dies in it may do so between any two
-steps:
+`protocol/files.py` describes the key layout. A file of up to 16 KiB is stored inline in its head
+with a single write. Larger files use the steps below. The writer (w) or the garbage collector (c,
+in `node/file_gc.py`) may crash between any two steps.
 
-=====  =============================================================================================
-w1     The writer puts the chunks, each with a ttl, which it renews for as long as it writes.
-w2     It puts the file's *record*, which stays.
-w3     It lets the chunks stay. Their bytes are not written again.
-w4     One transaction: if the record has not been touched since w2, put the head. The file is seen.
-c1     A cleaner (`file_gc.py`) comes by a record, and its file's head does not name it, nor
-       does it a minute later, and nobody has touched the record.
-c2     It touches the record: from here on w4 fails.
-c3     It looks at the head again. If that still does not name the record it never will: no head
-       comes back, since each write of a file has an id of its own.
-c4     It gives the chunks a ttl of a quarter of an hour.
-c5     When all are gone it deletes the record.
-=====  =============================================================================================
+- w1: The writer puts the chunks with a TTL, which it renews for as long as it writes.
+- w2: It puts the file's *record*, which has no TTL.
+- w3: It removes the TTL of the chunks, without rewriting their data.
+- w4: In one transaction, it checks that no one else has touched the record since w2 and puts the
+  head. The file is now visible.
+- c1: The collector finds a record that its file's head does not reference. A minute later the
+  record is still unreferenced and has not been touched.
+- c2: It touches the record, which makes any later w4 fail.
+- c3: It reads the head again. If the head still does not reference the record, it never will,
+  because every write of a file has its own ID.
+- c4: It gives the chunks a TTL of 15 minutes.
+- c5: When all chunks have expired, it deletes the record.
 
-What must hold: *a chunk that stays has a record* (R), and *what a head names stays* (H).
+Invariants: *every permanent chunk has a record* (R), and *every chunk that a head references is
+permanent* (H). They hold in each of these cases:
 
-=============================================  =====================================================
-what happens                                   what follows
-=============================================  =====================================================
-the writer dies before w2                      nobody sees anything; the chunks end by themselves
-... between w2 and w4                          nobody sees anything; some chunks stay, and the
-                                               record leads a cleaner to them
-... after w4                                   the file is there, whole
-w4's answer is lost                            the writer touches the record itself, so that w4 is
-                                               done by now or never, and then looks at the head
-the writer stands still for minutes, goes on   its chunks may be gone: w3 says so. Its record may
-                                               be touched: w4 fails. What w3 still made stay is
-                                               found at c5, and c4 comes again: (R)
-two writers of one name                        each has an id of its own. Whoever does w4 last has
-                                               written the file; the other's record is a cleaner's
-a file is replaced, or deleted                 its key changes in one step. Its record is no longer
-                                               named: c1
-the deleter dies                               there is only one step
-a plain put, delete or a ttl over its name     the same: the record is no longer named
-an old reader                                  has the old head. The old chunks are there for at
-                                               least a quarter of an hour; it looks now and then
-                                               whether its file was replaced, and renews them
-a cleaner dies, or there are two               each step may be done again
-a backup is taken in the middle                w4 goes over every group that has chunks, and no such
-                                               transaction runs while the states of a backup are
-                                               held. So a backup that has the head has all chunks as
-                                               they were after w3. c4 comes a minute after the head
-                                               has gone: long after those states
-=============================================  =====================================================
+- The writer crashes before w2. Nothing is visible, and the chunks expire.
+- The writer crashes between w2 and w4. Nothing is visible. Some chunks are permanent, and the
+  collector finds them through the record.
+- The writer crashes after w4. The file is complete.
+- The response to w4 is lost. The writer touches the record itself, so that w4 has either committed
+  or never will, and then reads the head.
+- The writer stalls for minutes and then continues. If its chunks have expired, w3 reports that. If
+  its record was touched, w4 fails. Any chunk that w3 still made permanent is found at c5, and c4 is
+  repeated, which preserves (R).
+- Two clients write the same key. Each has its own ID. The last w4 wins, and the other record is
+  collected.
+- A file is replaced or deleted. Its key changes in a single step, so a crash cannot interrupt this.
+  Its record is no longer referenced, which leads to c1.
+- A plain put, a delete or a TTL removes the head. Again, the record is no longer referenced.
+- A reader still has the old head. The old chunks remain for at least 15 minutes. The reader
+  periodically checks whether its file was replaced, and renews them if so.
+- A collector crashes, or two run at once. Every step is idempotent.
+- A backup runs concurrently. w4 involves every group that has chunks, and no cross-group
+  transaction runs while a backup pins its snapshots. A backup that contains the head therefore
+  contains all chunks as they were after w3. c4 runs a minute after the head is gone, long after
+  those snapshots were taken.
 """
 
 import asyncio
@@ -116,54 +109,66 @@ if TYPE_CHECKING:
 log = logging.getLogger("shardkv.files")
 
 STEP_SECONDS: Final = 60.0
-"""How long one chunk may take, where the caller names no timeout: a group may elect a leader."""
+"""The default timeout for one chunk, long enough for a group to elect a leader."""
 WRITING_SECONDS: Final = 600.0
-"""The first ttl of chunks. It doubles as the writing goes on: so each is renewed a few times only,
-and those of a dead writer are there for about as long again as it wrote."""
+"""The initial TTL of chunks.
+
+It doubles as the upload continues. Each chunk is therefore renewed only a few times, and the chunks
+of a crashed writer remain for about as long as it had been writing.
+"""
 TOUCH_SECONDS: Final = 15.0
-"""A writer touches its record so often while it lets chunks stay; a cleaner waits for a minute."""
+"""Interval at which a writer touches its record during w3. The collector waits for a minute."""
 LOOK_SECONDS: Final = 240.0
-"""A reader looks so often whether its file was replaced."""
+"""Interval at which a reader checks whether its file was replaced."""
 IN_FLIGHT_MIN: Final = 2
 IN_FLIGHT_MAX: Final = 12
-"""Chunks of one writer, or read ahead by one reader."""
+"""Bounds on the number of chunks that a writer has in flight or a reader reads ahead."""
 ROUND: Final = 8
-"""Chunks by which a writer judges how fast it is."""
+"""Number of chunks over which a writer measures its throughput."""
 WORTH: Final = 0.5
-"""The part of what one chunk more on its way could add to the rate that it must add."""
+"""Fraction of the ideal throughput gain that one more chunk in flight must achieve."""
 STAY: Final = 8
-"""Rounds until a writer tries one more again, after it was not worth it."""
+"""Number of rounds before a writer tries a larger window again after an unsuccessful increase."""
 STAY_AT_ONCE: Final = 2_048
 NOTE_SECONDS: Final = 24 * 3600.0
 
 
 class PutHead(Put):
-    """Lets a file be seen. Callers' own `Put` of such a value is refused
-    (`arguments.file_head_error`)."""
+    """A `Put` that publishes a file's head.
+
+    An ordinary `Put` of such a value is rejected (`arguments.file_head_error`).
+    """
 
 
 class FileInfo(NamedTuple):
-    """What is known of a file without reading it."""
+    """The metadata of a file, returned by `Files.stat` and `Files.list`."""
 
     key: bytes
+    """The key of the file."""
     size: int
+    """The size in bytes."""
     modified: float
-    """When it was written, in seconds since 1970, by the clock of whoever wrote it."""
+    """The time of the write as a Unix timestamp, according to the writer's clock."""
     etag: str
-    """The same for the same content."""
+    """A hash of the content. Files with the same content have the same ETag."""
     version: int
-    """Of the key, as of any key."""
+    """The version of the file's key, for use as `if_version`."""
 
 
 class Files:
-    """The files of a store.
+    """The interface for files of any size, available as `Store.files` and `HeldLock.files`.
 
-    Args:
-        wall_ms: The wall clock, for `modified`.
-        rng: Chance for the ids of what is written.
+    Files share the key space with plain values, and each file is written and replaced atomically.
     """
 
     def __init__(self, store: "Clerk", wall_ms: Callable[[], int], rng: Random) -> None:
+        """Create the interface.
+
+        Args:
+            store: The client that stores the files.
+            wall_ms: The wall clock, for modification times.
+            rng: The RNG for file IDs.
+        """
         self._store = store
         self._wall_ms = wall_ms
         self._rng = rng
@@ -189,12 +194,30 @@ class Files:
         if_version: int | None = None,
         timeout: float | None = None,
     ) -> "Opening[Any]":
-        """Open a file: `async with kv.files.open("video/a.mp4", "wb") as f: await f.write(data)`.
+        """Open a file for reading or writing.
+
+        Use the result in `async with`, or await it and close the file yourself. A written file
+        becomes visible atomically when it is closed. If the block raises an exception, the file is
+        discarded. Opening can raise the same errors as `Store.get`.
+
+        ```python
+        async with kv.files.open("video/a.mp4", "wb") as f:
+            await f.write(data)
+        ```
 
         Args:
-            mode: "rb" reads, "wb" writes, "xb" writes only if nothing is there.
-            if_version: Write only if this is the key's version when the file is closed.
-            timeout: Seconds that each step may take, such as one chunk; 60 where not given.
+            key: The key of the file.
+            mode: `"rb"` to read, `"wb"` to create or replace, or `"xb"` to create the file only if
+                the key does not exist.
+            if_version: Write the file only if the key has this version when the file is closed.
+            timeout: The timeout in seconds for each step, such as one 512 KiB chunk. Defaults to
+                60.
+
+        Raises:
+            NoSuchFile: The file to read does not exist.
+            NotAFile: The key to read holds a plain value.
+            FileExists: The mode is `"xb"` and the key exists.
+            InvalidArgument: The key or the mode is invalid.
         """
         name, seconds = key_of(key), STEP_SECONDS if timeout is None else timeout
         match mode.replace("b", "", 1) if isinstance(mode, str) else mode:
@@ -214,11 +237,16 @@ class Files:
 
     async def _writer(self, key: bytes, wanted: RowVersion | None, seconds: float) -> "FileWriter":
         if wanted == 0 and (await self._store.row_of(key, seconds)).version:
-            raise FileIsThere(key)  # now rather than when all is written
+            raise FileIsThere(key)  # Fail now rather than after the whole upload.
         return FileWriter(self, key, wanted, seconds)
 
     async def stat(self, key: bytes | str, *, timeout: float | None = None) -> FileInfo:
-        """How long a file is, and when it was written. Raises NoSuchFile, NotAFile."""
+        """Return the size, modification time, ETag and version of a file.
+
+        Raises:
+            NoSuchFile: The key does not exist.
+            NotAFile: The key holds a plain value.
+        """
         return (await self._look(key_of(key), timeout))[0]
 
     async def list(
@@ -229,8 +257,11 @@ class Files:
         limit: int | None = None,
         timeout: float | None = None,
     ) -> AsyncIterator[FileInfo]:
-        """The files whose keys begin with `prefix`, in the order of their bytes; as `kv.list`, and
-        without the keys that hold values."""
+        """Iterate over the files whose keys start with `prefix`, in byte order.
+
+        Keys that hold plain values are skipped. The arguments, guarantees and errors are the same
+        as for `Store.list`.
+        """
         count = 0
         rows = self._store.list(prefix, after=after, values=True, timeout=timeout)
         async for row in rows:
@@ -241,25 +272,34 @@ class Files:
                     return
 
     async def delete(self, key: bytes | str, *, timeout: float | None = None) -> None:
-        """Delete a file. Who reads it may go on. Raises NoSuchFile, NotAFile."""
+        """Delete a file. Readers that already have it open can continue to read it.
+
+        Raises:
+            NoSuchFile: The key does not exist.
+            NotAFile: The key holds a plain value.
+        """
         name = key_of(key)
         while True:
             info, _ = await self._look(name, timeout)
             try:
                 await self._store.delete(name, if_version=RowVersion(info.version), timeout=timeout)
             except VersionMismatch:
-                continue  # it was written meanwhile: look again what it is
+                continue  # The key was rewritten meanwhile, so check that it is still a file.
             return
 
     async def noted(
         self, key: bytes, once: IdempotencyKey, timeout: float | None = None
     ) -> IdempotencyRecord | None:
-        """What a request of this name has written to `key`; None: there was none, or it was more
-        than a day ago. (`FileWriter.named` leaves the note.)"""
+        """Return what the request with this idempotency key wrote to `key`.
+
+        Returns:
+            The record that `FileWriter.named` requested, or None if there was no such request in
+            the last 24 hours.
+        """
         row = await self._store.row_of(_note_key(key, once), timeout)
         return None if row.value is None else decode_note(row.value)
 
-    # For readers, writers and cleaners
+    # Internal methods for readers, writers and the garbage collector
 
     async def _look(self, key: bytes, seconds: float | None) -> tuple[FileInfo, Head]:
         row = await self._store.row_of(key, seconds)
@@ -271,7 +311,7 @@ class Files:
         return _info(key, head, row.version), head
 
     async def names(self, key: bytes, file: str, seconds: float | None) -> bool:
-        """Whether the head at `key` names this id."""
+        """Return whether the head at `key` references this file ID."""
         return names(await self._store.row_of(key, seconds), file)
 
 
@@ -280,7 +320,7 @@ def _note_key(key: bytes, once: IdempotencyKey) -> bytes:
 
 
 def names(row: Row, file: str) -> bool:
-    """Whether a row is the head that names this id."""
+    """Return whether a row is a head that references this file ID."""
     return row.value is not None and is_head(row.value) and decode_head(row.value).id == file
 
 
@@ -292,7 +332,10 @@ File = TypeVar("File", bound="FileReader | FileWriter")
 
 
 class Opening(Generic[File]):
-    """A file that is about to be opened: `async with` it, or await it and close it yourself."""
+    """The return value of `Files.open`: a file that is not open yet.
+
+    Use it in `async with`, or await it and close the file yourself.
+    """
 
     def __init__(self, begin: Callable[[], Any]) -> None:
         self._begin = begin
@@ -320,32 +363,32 @@ class Opening(Generic[File]):
 
 
 class UploadWindow:
-    """How many chunks a writer has on their way (pure).
+    """Adaptive limit on the number of chunks that a writer has in flight.
 
-    A chunk is half a MiB in a log that others write to as well, and they wait behind it. So one
-    more is on its way only where the file is written clearly faster by it: if n are, each bringing
-    its share, the n-th adds 1/(n - 1) to the rate. If it adds less than half of that, most of it
-    waits, and so do others.
+    Each chunk occupies 512 KiB of a Raft log that other clients share, and their writes queue
+    behind it. The window therefore grows only if that makes the upload clearly faster. Ideally, the
+    n-th chunk in flight raises the throughput by 1/(n - 1). If it adds less than half of that, it
+    mostly waits in a queue and delays other clients.
     """
 
     def __init__(self, most: int) -> None:
         self.most = most
         self._room = IN_FLIGHT_MIN
-        self._times: list[float] = []  # of this round
-        self._rates: dict[int, float] = {}  # chunks a second with so many on their way
-        self._rounds = 0  # until one more is tried again
+        self._times: list[float] = []  # Chunk latencies in the current round.
+        self._rates: dict[int, float] = {}  # Chunks per second for each window size.
+        self._rounds = 0  # Rounds left until a larger window is tried again.
 
     @property
     def room(self) -> int:
         return min(self._room, self.most)
 
     def took(self, seconds: float) -> None:
-        """A chunk was acknowledged after so long."""
+        """Record the latency of an acknowledged chunk, and adjust the window after each round."""
         self._times.append(seconds)
         room = self.room
         if len(self._times) < ROUND + room:
             return
-        took = median(self._times[room:])  # the first ones were sent before this round
+        took = median(self._times[room:])  # The first ones were sent before this round.
         self._times.clear()
         rate = self._rates[room] = room / max(took, 1e-6)
         fewer = self._rates.get(room - 1)
@@ -358,18 +401,27 @@ class UploadWindow:
 
 
 class FileWriter:
-    """A file that is being written. It is seen when it is closed, whole; or not at all."""
+    """A file opened for writing, returned by `Files.open`.
+
+    The content becomes visible atomically when the file is closed. Until then, readers see the
+    previous content of the key.
+
+    Attributes:
+        key: The key of the file.
+    """
 
     def __init__(self, files: Files, key: bytes, wanted: RowVersion | None, seconds: float) -> None:
         self.key = key
         self.size = 0
-        """Bytes written so far."""
+        """The number of bytes written so far."""
         self.pace = UploadWindow(IN_FLIGHT_MAX)
         self.otherwise: Callable[[], Awaitable[RowVersion]] | None = None
-        """Asked if the key has another version at the end than was wanted: says at which to write
-        after all, or raises. None: the file is not written."""
+        """Called if the key does not have the expected version when the file is closed.
+
+        It returns the version to expect instead, or raises. If None, the file is not written.
+        """
         self.expect: Callable[[], Awaitable[None]] | None = None
-        """Asked right before the file is seen. It raises if that must not be."""
+        """Called just before the file is published. It raises to prevent publication."""
         self._note: bytes | None = None
         self._files = files
         self._store = files._store
@@ -379,24 +431,27 @@ class FileWriter:
         self._id = f"{files._rng.getrandbits(128):032x}"
         self._buffer = bytearray()
         self._digest = Digest()
-        self._versions = array("Q")  # of the chunks, 0: not there yet
+        self._versions = array("Q")  # Version of each chunk, or 0 if it is not written yet.
         self._under_way: dict[int, asyncio.Task[None]] = {}
         self._failure: BaseException | None = None
         self._ttl = WRITING_SECONDS
         self._renewing: asyncio.Task[None] | None = None
-        self._living = asyncio.Lock()  # while chunks are given another life
+        self._living = asyncio.Lock()  # Held while the TTLs of the chunks are being changed.
         self._closed = False
 
     def named(self, once: IdempotencyKey) -> None:
-        """Give the request a name: if one of this name has written the key within a day, the file
-        is not written."""
+        """Set an idempotency key for the upload.
+
+        The file is not written if a request with that idempotency key has written the same key in
+        the last 24 hours.
+        """
         self._note = _note_key(self.key, once)
 
     async def write(self, data: bytes | bytearray | memoryview | str) -> int:
-        """Add to the end; returns how many bytes. It waits while much is on its way.
+        """Append data to the file, and return the number of bytes written.
 
-        Raises:
-            What `put` raises; then nothing of the file will be seen.
+        This waits while too many chunks are in flight. The errors are the same as for `Store.put`;
+        after an error, the file will not be published.
         """
         self._expect_open()
         part = memoryview(octets(data, "data"))
@@ -405,7 +460,7 @@ class FileWriter:
             room = CHUNK_BYTES - len(self._buffer)
             piece, part = part[:room], part[room:]
             self.size += len(piece)
-            whole = len(piece) == CHUNK_BYTES  # then it need not be copied
+            whole = len(piece) == CHUNK_BYTES  # A whole chunk is sent without copying.
             if not whole:
                 self._buffer += piece
             if whole or len(self._buffer) == CHUNK_BYTES:
@@ -417,7 +472,7 @@ class FileWriter:
         return length
 
     def cut_off(self) -> None:
-        """A write was given up, and some of its bytes may be taken: the file can never be whole."""
+        """Mark the file as failed, because an interrupted write may have been partly accepted."""
         if self._failure is None:
             self._failure = FileNotWritten(
                 "the file was not written: a write was cancelled after part of its data had "
@@ -425,13 +480,19 @@ class FileWriter:
             )
 
     async def close(self) -> int:
-        """Let the file be seen; returns its key's version. To call it again does nothing.
+        """Publish the file atomically. Further calls have no effect and return 0.
+
+        This can also raise the errors of `Store.put`, in which case the file was not published.
+
+        Returns:
+            The new version of the file's key.
 
         Raises:
-            FileIsThere, VersionMismatch: The key is not as it was to be.
-            FileNotWritten: It took so long that its chunks are gone, or it was discarded.
-            OutcomeUnknown: Whether it is seen could not be heard in time.
-            And what `put` raises; then nothing is seen of it.
+            FileExists: The mode is `"xb"` and the key exists.
+            VersionMismatch: The key's version differs from `if_version`.
+            FileNotWritten: The upload stalled for so long that it was abandoned, or a write was
+                cancelled.
+            OutcomeUnknown: The file may or may not have been published.
         """
         if self._closed:
             return 0
@@ -450,7 +511,7 @@ class FileWriter:
             await self.discard()
 
     async def discard(self) -> None:
-        """Give it up, if it is not closed. What was sent ends by itself."""
+        """Abandon the file unless it is already closed. Chunks that were uploaded expire."""
         self._closed = True
         self._buffer.clear()
         tasks = [*self._under_way.values()]
@@ -461,8 +522,8 @@ class FileWriter:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def drop(self) -> None:
-        """As `discard`, from any thread, and without waiting."""
-        with contextlib.suppress(RuntimeError):  # the loop is closed, and nothing goes on there
+        """Discard the file from any thread, without waiting."""
+        with contextlib.suppress(RuntimeError):  # The loop is closed, so nothing is running.
             self._loop.call_soon_threadsafe(self._drop)
 
     def _drop(self) -> None:
@@ -473,7 +534,7 @@ class FileWriter:
 
     @property
     def etag(self) -> str:
-        """Of what was written, once it is closed."""
+        """A hash of the content, which is valid after the file is closed."""
         return self._digest.value.hex()
 
     def _expect_open(self) -> None:
@@ -486,10 +547,10 @@ class FileWriter:
         wall = self._files._wall_ms()
         return Head(self._id, self.size, CHUNK_BYTES, self._digest.value, wall, inline)
 
-    # w1
+    # Step w1
 
     async def _send(self, data: memoryview | None = None) -> None:
-        """Put the next chunk: this, or what is gathered."""
+        """Upload `data`, or the buffer if it is None, as the next chunk."""
         while len(self._under_way) >= self.pace.room:
             await self._one_done()
         self._expect_open()
@@ -509,7 +570,7 @@ class FileWriter:
             )
 
     async def _one_done(self) -> None:
-        """Wait for the oldest chunk. Raises why it was not written."""
+        """Wait for the oldest chunk in flight, and raise its error if it failed."""
         number = next(iter(self._under_way))
         task = self._under_way[number]
         try:
@@ -533,27 +594,28 @@ class FileWriter:
     async def _put_again(self, key: bytes, value: bytes) -> int:
         try:
             return await self._put_once(key, value)
-        except VersionMismatch as error:  # the first put was done: nobody else knows the id
+        # The first put succeeded, because no other client knows the ID.
+        except VersionMismatch as error:
             return error.version
 
     async def _put_once(self, key: bytes, value: bytes) -> int:
-        """A chunk is put only where none is: so a limited user changes no other's."""
+        """Create a chunk only if it is absent, so that a restricted user cannot overwrite one."""
         return await self._store.put(
             key, value, if_version=RowVersion(0), ttl=self._ttl, timeout=self._seconds
         )
 
     async def _renew(self) -> None:
-        doubles = True  # a limited user gives no chunk another end, and renews them as they are
+        doubles = True  # A restricted user cannot change a chunk's TTL, and can only renew it.
         while True:
             await asyncio.sleep(self._ttl / 4)
             async with self._living:
-                with contextlib.suppress(ShardKVError):  # w3 finds out what is gone
+                with contextlib.suppress(ShardKVError):  # Step w3 detects expired chunks.
                     doubles = doubles and await self._live_longer()
                     if not doubles:
                         await self._live(None)
 
     async def _live_longer(self) -> bool:
-        """Double the ttl of all chunks; returns whether this user may."""
+        """Double the TTL of all chunks, and return whether the user was permitted to."""
         self._ttl *= 2
         try:
             await self._live(int(self._ttl * 1000))
@@ -563,8 +625,7 @@ class FileWriter:
         return True
 
     async def _live(self, ms: int | None) -> int:
-        """Give all chunks that are there another life, as `give_life`; returns how many are
-        gone."""
+        """Set the TTL of all uploaded chunks (see `give_life`), and return how many are gone."""
         gone = 0
         for begin in range(0, len(self._versions), STAY_AT_ONCE):
             some = self._versions[begin : begin + STAY_AT_ONCE]
@@ -579,12 +640,13 @@ class FileWriter:
                 await self._touch()
         return gone
 
-    # w2 to w4
+    # Steps w2 to w4
 
-    _record: "tuple[RowVersion, float] | None" = None  # its version, and when it was touched
+    # The record's version, and when it was last touched.
+    _record: "tuple[RowVersion, float] | None" = None
 
     async def _touch(self, now: bool = False) -> None:
-        """Show cleaners that this writer lives."""
+        """Rewrite the record to show the garbage collector that this writer is alive."""
         loop, before = self._loop, self._record
         if before is not None and not now and loop.time() - before[1] < TOUCH_SECONDS:
             return
@@ -604,8 +666,8 @@ class FileWriter:
 
     async def _appear(self) -> int:
         if self._renewing is not None:
-            # From here on chunks only become such as stay. A renewal that is on its way is waited
-            # for: if it came behind w3 they would end after all.
+            # From here on, chunks must only become permanent. Wait for any renewal in flight,
+            # because one that is applied after w3 would give them a TTL again.
             async with self._living:
                 self._renewing.cancel()
             await asyncio.gather(self._renewing, return_exceptions=True)
@@ -632,12 +694,12 @@ class FileWriter:
                 return await self._settle()
 
     async def _put_head(self, head: Head, checks: Sequence[Version]) -> int:
-        """Let the file be seen, if all is as it should be.
+        """Publish the file by writing its head, if all conditions hold.
 
         Raises:
-            RequestNameReused: The note is there.
-            VersionMismatch: The key has another version than is wanted.
-            CheckFailed: One of `checks` is not true.
+            RequestNameReused: The idempotency record already exists.
+            VersionMismatch: The key does not have the expected version.
+            CheckFailed: One of `checks` failed.
         """
         if self.expect is not None:
             await self.expect()
@@ -661,7 +723,7 @@ class FileWriter:
         return done.versions[0]
 
     async def _one_a_group(self) -> list[bytes]:
-        """A chunk in each group that has some: the docstring says why, under backups."""
+        """Return one chunk key per group that has chunks. See backups in the module docstring."""
         keys = [chunk_key(self._id, number) for number in range(min(len(self._versions), 1_024))]
         config = self._store.config
         assert config is not None, "writing chunks requires a configuration"
@@ -671,12 +733,16 @@ class FileWriter:
         ]
 
     async def _settle(self) -> int:
-        """Whether the transaction was done: after the record is touched it never will be."""
+        """Resolve an unknown outcome of w4. After the record is touched, w4 can no longer
+        commit.
+        """
         try:
-            with contextlib.suppress(FileNotWritten):  # a cleaner has touched it: as good
+            # The collector touched it, which has the same effect.
+            with contextlib.suppress(FileNotWritten):
                 await self._touch(now=True)
             row = await self._store.row_of(self.key, self._seconds)
-        except ShardKVError as error:  # it speaks of this question, and not of the file
+        # This error describes the lookup, not the outcome of the upload.
+        except ShardKVError as error:
             raise OutcomeUnknown(
                 f"could not determine whether the file was written: {error}"
             ) from None
@@ -685,7 +751,7 @@ class FileWriter:
         raise OutcomeUnknown("the file was either not written, or written and immediately replaced")
 
     async def _want_instead(self, version: RowVersion) -> RowVersion:
-        """The key has this version, and not the one that was wanted."""
+        """Handle a version conflict: return the version to expect instead, or raise."""
         if self.otherwise is not None:
             return await self.otherwise()
         raise (FileIsThere(self.key) if self._wanted == 0 else VersionMismatch(version)) from None
@@ -704,7 +770,15 @@ class FileWriter:
 
 
 class FileReader:
-    """An open file: what was there when it was opened, whoever writes it meanwhile."""
+    """A seekable file opened for reading, returned by `Files.open`.
+
+    It returns the content that the file had when it was opened, even if the file is replaced or
+    deleted later.
+
+    Attributes:
+        info: The file's metadata when it was opened.
+        size: The file's size in bytes.
+    """
 
     def __init__(self, files: Files, info: FileInfo, head: Head, seconds: float) -> None:
         self.info = info
@@ -715,26 +789,34 @@ class FileReader:
         self._head = head
         self._seconds = seconds
         self._place = 0
-        self._chunks: dict[int, asyncio.Task[bytes]] = {}  # read, or being read
-        self._next = 0  # the chunk that follows the one that was asked for last
-        self._ahead = 0  # how many are read ahead: more while they are wanted in their order
+        self._chunks: dict[int, asyncio.Task[bytes]] = {}  # Fetched or in flight.
+        self._next = 0  # The chunk after the one requested last.
+        self._ahead = 0  # Read-ahead window, which grows while reads are sequential.
         self._looked = self._loop.time()
         self._renewing: asyncio.Task[None] | None = None
         self._closed = False
 
     async def written_as(self) -> bytes | None:
-        """The key for which these bytes were written; None: no record says it. It is the file's
-        own, unless somebody has made up a head."""
+        """Return the key for which this content was written, or None if it has no record.
+
+        This is the file's own key unless the head was forged.
+        """
         if self._head.inline is not None:
             return self.info.key
         row = await self._files._store.row_of(record_key(self._head.id), self._seconds)
         return None if row.value is None else decode_record(row.value).key
 
     def tell(self) -> int:
+        """Return the current read position in bytes."""
         return self._place
 
     def seek(self, offset: int, whence: int = 0) -> int:
-        """Go to a place, as in any file; returns it."""
+        """Change the read position, and return the new absolute position.
+
+        Args:
+            offset: The offset in bytes.
+            whence: 0 to count from the start, 1 from the current position, or 2 from the end.
+        """
         base = {0: 0, 1: self._place, 2: self.size}.get(whence)
         if base is None:
             raise InvalidArgument(f"whence must be 0, 1 or 2, not {whence!r:.20}")
@@ -744,12 +826,15 @@ class FileReader:
         return self._place
 
     async def read(self, size: int = -1) -> bytes:
-        """The next `size` bytes, fewer only at the end; all that are left where it is negative.
+        """Read up to `size` bytes, or the rest of the file if `size` is negative.
+
+        Fewer bytes are returned only at the end of the file. This can raise the same errors as
+        `Store.get`.
 
         Raises:
-            FileDamaged: What is there is not what was written.
-            FileReplaced: The old content is gone; only if nothing was read for many minutes.
-            And what `get` raises.
+            FileDamaged: A chunk is missing or corrupt.
+            FileReplaced: The file was replaced or deleted, and its old content has expired. This
+                happens only if the reader was idle for many minutes.
         """
         end = self.size if size < 0 else min(self.size, self._place + size)
         parts: list[bytes | memoryview] = []
@@ -761,10 +846,10 @@ class FileReader:
         return b"".join(parts)
 
     async def read_some(self, size: int, whole: bool = False) -> bytes | memoryview:
-        """From 1 to `size` bytes, as many as one chunk has; none at the end.
+        """Read up to `size` bytes from a single chunk. The result is empty only at the end.
 
         Args:
-            whole: The rest will be asked for, too.
+            whole: Whether the caller will read all `size` bytes, so that they can be prefetched.
         """
         if self._closed:
             raise InvalidArgument("the file is closed")
@@ -781,6 +866,7 @@ class FileReader:
         return data if len(part) == len(data) else part
 
     async def close(self) -> None:
+        """Close the file and cancel any read-ahead."""
         self._closed = True
         tasks: list[asyncio.Task[Any]] = [*self._chunks.values()]
         if self._renewing is not None:
@@ -793,8 +879,8 @@ class FileReader:
     discard = close
 
     def drop(self) -> None:
-        """As `close`, from any thread, and without waiting."""
-        with contextlib.suppress(RuntimeError):  # the loop is closed, and nothing goes on there
+        """Close the file from any thread, without waiting."""
+        with contextlib.suppress(RuntimeError):  # The loop is closed, so nothing is running.
             self._loop.call_soon_threadsafe(self._drop)
 
     def _drop(self) -> None:
@@ -805,7 +891,9 @@ class FileReader:
         self._chunks.clear()
 
     async def _chunk(self, number: int, wanted: int) -> bytes:
-        """Chunk `number`; those up to `wanted` are sure to be asked for, too."""
+        """Return chunk `number`, and prefetch the following ones, which are needed up to
+        `wanted`.
+        """
         if number == self._next:
             self._ahead = min(2 * self._ahead + 1, self.ahead_max)
         elif number != self._next - 1:
@@ -830,13 +918,13 @@ class FileReader:
         try:
             return await asyncio.shield(self._chunks[number])
         except ShardKVError:
-            self._chunks.pop(number, None)  # it may go better next time
+            self._chunks.pop(number, None)  # Do not cache the failure.
             raise
 
     async def _fetch(self, number: int) -> bytes:
         key, store = chunk_key(self._head.id, number), self._files._store
-        # A chunk never changes, so any replica may give it: leaders have others to answer. One that
-        # has not heard of it yet is no reason to miss it, nor is one that cannot say how old it is.
+        # Chunks are immutable, so any replica may serve them, which offloads the leader. Fall back
+        # to the leader if the replica does not have the chunk yet or does not know its own age.
         value = None
         with contextlib.suppress(TooStale):
             value = (await store.near_row_of(key, self._seconds)).value
@@ -849,8 +937,7 @@ class FileReader:
         raise FileReplaced(self.info.key)
 
     async def _renew(self) -> None:
-        """Keep the old content while it is read, if the file was replaced. A chunk that stays is
-        left as it is."""
+        """Renew the old chunks if the open file was replaced. Permanent chunks are not affected."""
         store = self._files._store
         try:
             if await self._files.names(self.info.key, self._head.id, self._seconds):
@@ -864,6 +951,6 @@ class FileReader:
 
 
 def _look_at(task: "asyncio.Task[bytes]") -> None:
-    """Nobody may come for what was read ahead."""
+    """Retrieve a prefetch task's exception, because the task may never be awaited."""
     if not task.cancelled():
         task.exception()

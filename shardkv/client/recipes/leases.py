@@ -1,11 +1,11 @@
-"""Leases: keys that live as long as the program that wrote them.
+"""Leases: ephemeral keys that exist only while the program that wrote them is alive.
 
-A lease is a list of keys and versions in the client; on servers there is nothing but keys with a
-ttl. Four times in a ttl the library renews them all, a shard's together, and asks until it is
-answered. If the program dies they end by themselves, one by one, within a second or two.
+A lease is a client-side list of keys and versions. The servers see only keys with a TTL. The client
+renews all keys four times per TTL, batched by shard, and retries until it gets a response. If the
+program dies, the keys expire individually, within 1 or 2 seconds of each other.
 
-A key is *lost* if it is gone, or has another version than the one that this lease wrote: somebody
-deleted it or wrote it, or no renewal came through for a whole ttl.
+A key is *lost* if it no longer exists or has a different version than the lease wrote. This happens
+if another client deletes or overwrites it, or if no renewal succeeds for a whole TTL.
 """
 
 import asyncio
@@ -40,15 +40,15 @@ log = logging.getLogger("shardkv.leases")
 LEASE_SECONDS_MIN: Final = 5.0
 LEASE_SECONDS_MAX: Final = 24 * 3600.0
 RENEWALS: Final = 4
-"""In one ttl."""
+"""Number of renewals per TTL."""
 LEAVE_SECONDS: Final = 15.0
-"""How long the end of a block may take when nobody answers, however long the ttl is."""
+"""Maximum time to wait for a delete on release if the cluster is unresponsive, whatever the TTL."""
 LEAVING_MAX: Final = 256
-"""Keys that are deleted at a time, however many there are: a clerk takes so many operations."""
+"""Maximum number of concurrent deletes, because a client limits its operations in flight."""
 
 
 def lease_seconds(ttl: object) -> float:
-    """The ttl of a lock or a lease. Raises InvalidArgument."""
+    """Validate the TTL of a lock or lease and return it in seconds, or raise `InvalidArgument`."""
     seconds = (ttl_ms(ttl) or 0) / 1000
     if not LEASE_SECONDS_MIN <= seconds <= LEASE_SECONDS_MAX:
         raise InvalidArgument(
@@ -59,14 +59,14 @@ def lease_seconds(ttl: object) -> float:
 
 
 class HeldKeys:
-    """Which keys a lease has, and which of them it has lost (pure)."""
+    """The keys of a lease and their versions. This class performs no I/O."""
 
     def __init__(self) -> None:
         self.versions: dict[bytes, Version] = {}
-        self._writing: dict[bytes, int] = {}  # calls under way that change the key
+        self._writing: dict[bytes, int] = {}  # Number of writes in flight for each key.
 
     def begin(self, key: bytes) -> None:
-        """The lease itself is about to write or delete the key."""
+        """Record that the lease is about to write or delete the key."""
         self._writing[key] = self._writing.get(key, 0) + 1
 
     def end(self, key: bytes) -> None:
@@ -75,12 +75,15 @@ class HeldKeys:
             del self._writing[key]
 
     def wrote(self, key: bytes, version: Version) -> None:
-        """Two calls may write one key at once: the higher version came later."""
+        """Record a write. Of two concurrent writes, the one with the higher version came later."""
         self.versions[key] = max(version, self.versions.get(key, version))
 
     def lost(self, asked: Mapping[bytes, Version], gone: Iterable[bytes]) -> list[bytes]:
-        """Which keys are lost, of those that a renewal did not find as they were `asked` for. One
-        that the lease itself has written since, or is writing, is not."""
+        """Remove and return the lost keys among those that a renewal reported as `gone`.
+
+        A key is not lost if the lease itself is writing it, or has written it since the renewal was
+        sent with the versions in `asked`.
+        """
         found = [
             key for key in gone if self.versions.get(key) == asked[key] and key not in self._writing
         ]
@@ -91,7 +94,7 @@ class HeldKeys:
     def renewals(
         self, shard_of: Callable[[bytes], ShardId]
     ) -> dict[tuple[ShardId, int], dict[bytes, Version]]:
-        """What to renew together: by shard, and by how many keys one command may name."""
+        """Group the keys by shard into renewal commands of at most `PROLONG_KEYS_MAX` keys."""
         found: dict[tuple[ShardId, int], dict[bytes, Version]] = {}
         counts: dict[ShardId, int] = {}
         for key, version in self.versions.items():
@@ -102,11 +105,15 @@ class HeldKeys:
 
 
 class Lease:
-    """Keys that live as long as this process does. Made by `lease()`; use it in `async with`.
+    """A set of ephemeral keys that exist only while this process is alive.
+
+    Create it with `Store.lease` and use it in `async with`. The keys are renewed in the background
+    and deleted at the end of the block.
 
     Attributes:
-        lost: Set when one of the keys was deleted, or written by another client, if the user may
-            no longer renew it, or if another cluster has replaced this one.
+        lost: An `asyncio.Event` that is set if one of the keys has expired or was deleted or
+            overwritten by another client, if the user may no longer renew it, or if the cluster was
+            replaced.
     """
 
     def __init__(self, clerk: "Clerk", ttl: float) -> None:
@@ -137,7 +144,10 @@ class Lease:
     async def put(
         self, key: bytes | str, value: bytes | str, *, timeout: float | None = None
     ) -> Version:
-        """Write a key that ends with the lease. Raises what `put` of the store raises."""
+        """Write a key that is bound to this lease, and return its new version.
+
+        The errors are the same as for `Store.put`.
+        """
         self._check()
         name = key.encode() if isinstance(key, str) else bytes(key)
         self._held.begin(name)
@@ -149,7 +159,7 @@ class Lease:
         return version
 
     async def delete(self, key: bytes | str, *, timeout: float | None = None) -> None:
-        """Delete a key before the lease ends. Raises what `delete` of the store raises."""
+        """Delete a key before the lease ends. The errors are the same as for `Store.delete`."""
         self._check()
         name = key.encode() if isinstance(key, str) else bytes(key)
         self._held.begin(name)
@@ -164,8 +174,7 @@ class Lease:
             raise Closed("a lease can be used only inside its `with` block")
 
     async def close(self) -> None:
-        """Renew no more, and delete what is left of the keys. Those that cannot be deleted now end
-        by themselves."""
+        """Stop renewing and delete the remaining keys. Keys that cannot be deleted now expire."""
         if self._closed:
             return
         self._closed = True
@@ -177,17 +186,17 @@ class Lease:
             for key, version in left:
                 shard = self._clerk.shard_of(key)
                 if shard not in silent and not await self._end(key, version):
-                    silent.add(shard)  # its other keys would take as long, one after the other
+                    silent.add(shard)  # Skip its other keys, which would each time out too.
 
         await asyncio.gather(*[leave() for _ in range(min(LEAVING_MAX, len(self._held.versions)))])
 
     async def _end(self, key: bytes, version: Version) -> bool:
-        """Delete a key; returns whether somebody answered."""
+        """Delete a key, and return whether the cluster responded."""
         try:
             seconds = min(self._ttl, LEAVE_SECONDS)
             await self._clerk.delete(key, if_version=version, timeout=seconds)
         except VersionMismatch:
-            pass  # it ended, or is somebody else's by now
+            pass  # The key has expired or was overwritten by another client.
         except ShardKVError as error:
             log.debug("failed to delete key %r, leaving it to expire: %s", key, error)
             return False
@@ -198,7 +207,7 @@ class Lease:
             await asyncio.sleep(self._ttl / RENEWALS)
             for place, keys in self._held.renewals(self._clerk.shard_of).items():
                 under_way = self._under_way.get(place)
-                if under_way is None or under_way.done():  # one shard holds up no other
+                if under_way is None or under_way.done():  # A slow shard does not delay the others.
                     work = start_background_task(
                         self._prolong(keys),
                         "lease renewal failed; some keys of the lease may expire",
@@ -221,10 +230,15 @@ class Lease:
 
 
 class BlockingLease:
-    """The same for programs without asyncio. Use it in a `with` statement.
+    """A set of ephemeral keys that exist only while this process is alive.
+
+    Create it with `Store.lease` and use it in a `with` statement. The keys are renewed in the
+    background and deleted at the end of the block.
 
     Attributes:
-        lost: As a `Lease`'s, for threads.
+        lost: A `threading.Event` that is set if one of the keys has expired or was deleted or
+            overwritten by another client, if the user may no longer renew it, or if the cluster was
+            replaced.
     """
 
     def __init__(self, make: Callable[[], Lease], asking: Callable[[], LoopCaller]) -> None:
@@ -238,7 +252,7 @@ class BlockingLease:
     def __enter__(self) -> "BlockingLease":
         if self._lease is not None:
             raise InvalidArgument("a lease can be entered only once; create a new one with lease()")
-        self._ask = self._asking()  # another one, if this process was forked since
+        self._ask = self._asking()  # This differs if the process has forked since.
         self._ask(self._begin)
         return self
 
@@ -251,10 +265,10 @@ class BlockingLease:
         try:
             self._ask(self._end)
         except Forked:
-            return  # its parent goes on keeping it
+            return  # The parent process still holds the lease.
         except BaseException:
             with suppress(Closed):
-                self._ask(self._end)  # a signal may have struck before the loop had begun
+                self._ask(self._end)  # A signal may have arrived before the loop started the call.
             raise
 
     put = blocking(Lease.put)
@@ -274,7 +288,8 @@ class BlockingLease:
         )
 
     async def _tell(self, lease: Lease) -> None:
-        while True:  # whoever clears it, and writes its key again, hears of the next time, too
+        # A program may clear the event and rewrite its key, so report later losses too.
+        while True:
             await lease.lost.wait()
             lease.lost.clear()
             self.lost.set()

@@ -1,19 +1,22 @@
-"""Who holds a lock, and how long its holder may be sure of that (pure).
+"""The lock queue: which client holds a lock, and for how long it can rely on that.
 
-A lock is a queue of *claims*: keys below `{name}/lock/`, one for each client that wants it. Each
-has a ttl, and its client renews it. In one shard each new put gets a higher version. So the claim
-with the lowest version is the first: it *holds* the lock, and nobody overtakes it. If a client dies
-its claim ends, and the next one is the first.
+A lock is a queue of *claims*: keys under `{name}/lock/`, one for each client that wants the lock.
+Each claim has a TTL and is renewed by its client. Within a shard, every new put gets a higher
+version, so the versions define a FIFO order and the claim with the lowest version *holds* the lock.
+If a client dies, its claim expires and the next claim becomes the first.
 
-**One holder at a time.** A claim holds once it was first. All claims with lower versions stood in
-the log before it, and the list that follows shows those that are left. Later ones have higher
-versions. So two claims cannot both have been first while both exist.
+**Mutual exclusion.** A claim holds the lock once it has been seen to be first. All claims with
+lower versions precede it in the log, so a listing after the put shows those that still exist. Later
+claims have higher versions. Two claims therefore cannot both have been first while both exist.
 
-**How long a holder is sure.** It counts from when it *sent* the last renewal that was answered, by
-a clock that runs while the machine sleeps. The claim is there for a whole ttl after that, by the
-shard's clock, which never ends a key early. So for 3/4 of the ttl it is sure. After 9/10 the lock
-is lost for good, and its holder is told: the rest is for two clocks that run differently, and for
-the holder to stop, before the next one can have it.
+**Validity.** The holder measures time from when it *sent* the last acknowledged renewal, using a
+clock that also runs while the machine is suspended. The claim exists for a full TTL after that by
+the shard's clock, which never expires a key early. The holder is *sure* of the lock for 3/4 of the
+TTL. After 9/10 of the TTL, the lock counts as permanently lost and the holder is notified. The
+remainder allows for clock drift, and for the holder to stop before the next client can acquire the
+lock.
+
+This module performs no I/O.
 """
 
 from collections.abc import Iterable
@@ -28,14 +31,14 @@ NAME_BYTES_MAX: Final = 1_024
 VALUE_BYTES_MAX: Final = 4_096
 _SURE: Final = 3 / 4
 _LOST: Final = 9 / 10
-"""Of a ttl, since the last renewal that was answered was sent."""
+"""Fractions of the TTL, measured from when the last acknowledged renewal was sent."""
 
 
 def claim_prefix(name: bytes) -> bytes:
-    """What the keys of a lock's claims begin with: they share a shard, by their `{tag}`.
+    """Return the key prefix of a lock's claims. Its `{tag}` puts them all in one shard.
 
     Raises:
-        InvalidArgument: The name is empty, too long, or begins with `}`.
+        InvalidArgument: The name is empty, is too long or starts with `}`.
     """
     if not 1 <= len(name) <= NAME_BYTES_MAX:
         raise InvalidArgument(f"lock name must be 1 to {NAME_BYTES_MAX} bytes, not {len(name)}")
@@ -47,7 +50,7 @@ def claim_prefix(name: bytes) -> bytes:
 
 
 def queue(claims: Iterable[Listed]) -> list[Listed]:
-    """The claims in their order: the first one holds the lock."""
+    """Return the claims in queue order. The first one holds the lock."""
     return sorted(claims, key=_version)
 
 
@@ -56,14 +59,14 @@ def _version(claim: Listed) -> Version:
 
 
 class ClaimValidity:
-    """For how long a claim is there, as its owner knows.
+    """The owner's view of how long its claim remains valid.
 
     Args:
-        ttl: Seconds.
-        sent: When the put was sent that made it.
+        ttl: The claim's TTL in seconds.
+        sent: When the put that created the claim was sent.
 
     Attributes:
-        sent: When the last renewal was sent that was answered.
+        sent: When the last acknowledged renewal was sent.
     """
 
     def __init__(self, ttl: float, sent: float) -> None:
@@ -72,28 +75,28 @@ class ClaimValidity:
 
     @property
     def sure_until(self) -> float:
-        """Nobody else can hold the lock before."""
+        """The time until which no other client can hold the lock."""
         return self.sent + _SURE * self._ttl
 
     def is_sure(self, now: float) -> bool:
-        """Whether nobody else can hold the lock yet."""
+        """Return whether it is still certain that no other client can hold the lock."""
         return now <= self.sure_until
 
     def is_lost(self, now: float) -> bool:
-        """Whether it counts as lost: it stays so."""
+        """Return whether the claim counts as lost. Once lost, it stays lost."""
         if self.left(now) <= 0:
             self.sent = -inf
         return self.sent == -inf
 
     def left(self, now: float) -> float:
-        """Seconds until it counts as lost, if no renewal is answered."""
+        """Return the seconds until the claim counts as lost unless a renewal is acknowledged."""
         return self.sent + _LOST * self._ttl - now
 
     def renewed(self, sent: float, now: float) -> None:
-        """A renewal that was sent then has been answered: the claim is there."""
+        """Record the acknowledgment of a renewal that was sent at time `sent`."""
         if not self.is_lost(now):
             self.sent = max(self.sent, sent)
 
     def lose(self) -> None:
-        """It is known to be gone."""
+        """Mark the claim as lost."""
         self.sent = -inf

@@ -1,17 +1,19 @@
-"""Locks and elections for asyncio, made of keys that end and of watches (`lock_queue.py`).
+"""Distributed locks and leader election, built on TTLs and watches (see `lock_queue.py`).
 
-Who wants a lock has a claim in the queue. Beside the put that makes it a question goes to the
-leader, which answers when the claim is the first (`server/queues.py`). So a lock that is free costs
-what the put costs, and who waits hears of its turn from the very entry that ended the claim before.
+A client that wants a lock puts a claim in the lock's queue. In parallel, it sends a long poll that
+the leader answers when the claim becomes first (`server/locks.py`). An uncontended lock therefore
+costs only the put, and a waiter is notified by the same log entry that removes the preceding claim.
 
-Where that brings no answer (an election, a move, an older node) the client looks for itself. When
-the claim just before its own is gone, it lists the queue again: that one may have given up, and
-others may still be before it. Nobody else is woken.
+If the long poll fails (because of an election, a shard migration or an older node), the client
+falls back to watching the claim just before its own, so a release wakes no other waiter. When that
+claim is gone, the client lists the queue again, because its predecessor may have given up while
+earlier claims remain.
 
-**A former holder spoils nothing.** What is written through `Held` is a transaction that checks, in
-the very entry that decides, that the claim is still there at its version. The next holder got the
-lock after that claim was gone, so after all writes that were done under it. The claim's shard is
-the home of such a transaction: so the claim is never locked for a group that may not answer.
+**Fencing: a former holder cannot write.** Every write through `Held` is a transaction whose commit
+entry checks that the claim still exists at its version. The next holder acquires the lock only
+after that claim is gone, and therefore after all writes made under it. The claim's shard is the
+home shard (coordinator) of the transaction, so the claim is never locked while waiting for another
+group that may be unavailable.
 """
 
 import asyncio
@@ -58,41 +60,45 @@ if TYPE_CHECKING:
 log = logging.getLogger("shardkv.locks")
 
 RENEWALS: Final = 4
-"""In one ttl, at least."""
+"""Minimum number of renewals per TTL."""
 TRIES: Final = 3
-"""While a renewal is not answered others follow, so many in the time between two: the first one
-that is sent after an outage counts."""
+"""Number of attempts per renewal period while renewals go unanswered.
+
+Validity counts from when a renewal was sent, so a fresh one must follow soon after an outage.
+"""
 RENEW_SECONDS_MAX: Final = 60.0
-"""By a renewal a holder hears that its lock was taken away, and a leader that was started anew
-hears of the lock (`server/locks_held.py`)."""
+"""Maximum interval between renewals.
+
+A renewal tells the holder if its lock was taken away, and tells a restarted leader that the lock
+exists (`server/locks.py`).
+"""
 LOOK_SECONDS: Final = 5.0
-"""How long one question about the queue may take, before it is asked again."""
+"""Timeout for one query of the queue, after which it is retried."""
 
 LOST_SECONDS: Final = 1.0
-"""How often a holder looks at the clock."""
+"""Interval at which a holder checks the clock."""
 AGAIN_SECONDS: Final = 0.05
 WITHDRAW_SECONDS: Final = 1.0
-"""Who gives up waits so long at most until its claim is gone."""
+"""Maximum time that a client which gives up waits for its claim to be deleted."""
 _UNKNOWN: Final = (OutcomeUnknown, SessionError)
-"""After these a claim may be there."""
+"""Errors after which the claim may have been written."""
 
 
 async def holder(clerk: "Clerk", name: object, timeout: float | None) -> Holder | None:
-    """Who holds a lock; None: nobody."""
+    """Return the holder of a lock, or None if it is free."""
     rows = clerk.list(claim_prefix(octets(name, "name")), values=True, timeout=timeout)
     claims = queue([row async for row in rows])
     return Holder(claims[0].value or b"", claims[0].version) if claims else None
 
 
 class Lock:
-    """A lock of this name. `async with kv.lock("stock") as held: ...`
+    """A distributed lock, returned by `Store.lock`.
 
-    It may be made in any thread, and is used on the clerk's loop.
+    Acquire it with `async with kv.lock("stock") as held:`, which provides a `HeldLock` and releases
+    it at the end of the block. If the lock is lost, the body of the block is cancelled and
+    `LockLost` is raised.
 
-    Args:
-        wait: Seconds to wait for it; 0: try once; None: for as long as it takes.
-        ttl: How long it stays locked when this process dies.
-        value: What `holder` tells others.
+    A lock may be created in any thread, but must be used on its store's event loop.
     """
 
     def __init__(
@@ -131,17 +137,17 @@ class Lock:
             raise LockLost from error
 
     def own(self, block: Block) -> Block | None:
-        """See `Block.own`: in the thread that waits."""
+        """Return `Block.own` for this lock. Must be called in the waiting thread."""
         return block.own(self._clerk, self._place) if self._wait > 0 and not self._busy else None
 
     async def acquire_in(self, block: Block, own: Block | None) -> "Held":
-        """As `acquire`, for a `with` block.
+        """Acquire the lock for a `with` block.
 
         Args:
-            own: Another one, by which the same task or thread took this lock.
+            own: Another block in which the same task or thread holds this lock, if any.
 
         Raises:
-            LockTimeout: That one has not been left for some seconds, too.
+            LockTimeout: As for `acquire`, or `own` was not left within a few seconds.
         """
         if own is None:
             held = await self.acquire()
@@ -153,11 +159,11 @@ class Lock:
         return held
 
     async def acquire(self) -> "Held":
-        """Wait for the lock.
+        """Wait for the lock without an `async with` block. Call `release` on the result later.
 
         Raises:
-            LockTimeout: Somebody else had it for all that time.
-            InvalidArgument: This very object has the lock, or waits for it.
+            LockTimeout: The lock could not be acquired within `wait` seconds.
+            InvalidArgument: This `Lock` object is already held or being acquired.
         """
         if self._busy:
             raise InvalidArgument(
@@ -172,10 +178,11 @@ class Lock:
         return self._held
 
     async def end(self, *, is_failing: bool) -> None:
-        """Leave the lock to others.
+        """Release the lock at the end of a block.
 
         Raises:
-            LockLost: It was lost before; not if something else `is_failing` already.
+            LockLost: The lock had been lost. Not raised if the block `is_failing` with another
+                exception.
         """
         held, self._held, self._busy = self._held, None, False
         block, self._block = self._block, None
@@ -199,7 +206,8 @@ class Lock:
                 if not error.retriable and not isinstance(error, _UNKNOWN):
                     raise
                 failure = error
-            if failure is not None:  # what became of one claim is not what its caller asked
+            # The caller asked for the lock, not for the outcome of one claim.
+            if failure is not None:
                 if self._loop.time() >= until:
                     why = failure if isinstance(failure, Unavailable) else "request timed out"
                     raise LockTimeout(f"could not determine the lock's holder: {why}")
@@ -216,12 +224,13 @@ class Lock:
             await claim.give_up()
             if isinstance(found, BaseException):
                 raise found
-            # The claim ended: this process slept, or nobody answered for a whole ttl.
+            # The claim expired because this process was suspended or the cluster was unavailable
+            # for a whole TTL. Queue again.
 
     async def _waited(
         self, claim: "Claim", standing: Awaitable[QueueStatus], until: float
     ) -> bool | BaseException:
-        """Whether the claim was the first one at last, False if it is gone; or what came up."""
+        """Return True when the claim is first, False if it is gone, or the exception raised."""
         try:
             async with asyncio.timeout(None) as patience:
                 claim.ends_with(patience)
@@ -236,15 +245,18 @@ class Lock:
     async def _wait_until_first(
         self, claim: "Claim", standing: Awaitable[QueueStatus], until: float
     ) -> bool:
-        """Wait until the leader says that the claim is the first; False if it will not, or the time
-        is over."""
+        """Long-poll the leader until the claim is first.
+
+        Returns:
+            False if the leader cannot confirm this, or if the time is up.
+        """
         is_first_question = True
         while True:
             found = await standing
             if found is QueueStatus.FIRST:
                 return await claim.is_surely_there()
             if found is not QueueStatus.BEHIND and is_first_question:
-                pass  # it left before the leader was known, or long before the claim was there
+                pass  # The poll was sent before the leader was known, or long before the put.
             elif (
                 found is not QueueStatus.BEHIND or claim.lost.is_set() or self._loop.time() >= until
             ):
@@ -253,14 +265,15 @@ class Lock:
             standing = self._clerk.standing(self._place, claim.key, until - self._loop.time())
 
     async def _claim(self, until: float) -> tuple["Claim", Awaitable[QueueStatus]]:
-        """A place in the queue, and what the leader says of it: both are asked for at once."""
+        """Put a claim, and query its position in the queue in parallel."""
         key = self._place + self._clerk.rng.randbytes(16).hex().encode()
         sent = self._clerk.clock()
         seconds = min(self._ttl, max(until - self._loop.time(), LOOK_SECONDS))
         putting = asyncio.ensure_future(
             self._clerk.put(key, self._value, ttl=self._ttl, timeout=seconds)
         )
-        # It does not wait for others: if the leader is silent the put finds the next one soon.
+        # This query does not wait for other claims, because if the leader is unresponsive, the put
+        # will soon find the next one.
         standing = asyncio.ensure_future(self._clerk.standing(self._place, key, 0.0))
         failure: ShardKVError | asyncio.CancelledError
         token: Token | None = None
@@ -277,14 +290,14 @@ class Lock:
         raise failure
 
     async def _withdraw(self, putting: "asyncio.Future[Token]", key: bytes) -> None:
-        """Delete a claim that nobody waits for any more: behind its put, and not before it."""
+        """Delete an abandoned claim, but only after its put has finished."""
         (found,) = await asyncio.gather(putting, return_exceptions=True)
         if isinstance(found, Unavailable):
-            return  # it was certainly not put
+            return  # The put was definitely not applied.
         await _delete(self._clerk, key, None, self._ttl)
 
     async def _comes_first(self, claim: "Claim", until: float) -> bool:
-        """Wait until the claim is the first; False if it is gone."""
+        """List and watch the queue until the claim is first. Return False if it is gone."""
         backoff = Backoff(self._clerk.rng)
         while True:
             if claim.lost.is_set():
@@ -298,7 +311,7 @@ class Lock:
                     return await claim.is_surely_there()
                 if not await self._has_gone(claims[at - 1], until):
                     raise await self._late(claims[0])
-            except ShardKVError as error:  # the claim lives on, or is lost
+            except ShardKVError as error:  # The claim is still being renewed, or is marked as lost.
                 if not error.retriable:
                     raise
                 if self._loop.time() >= until:
@@ -306,7 +319,7 @@ class Lock:
                 await asyncio.sleep(backoff.next())
 
     async def _has_gone(self, claim: Listed, until: float) -> bool:
-        """Wait until the claim before ours is gone; False: the time is over."""
+        """Wait until the preceding claim is gone. Return False on timeout."""
         try:
             async with asyncio.timeout_at(None if until == inf else until):
                 watching = self._clerk.watch(key=claim.key, existing=True, timeout=LOOK_SECONDS)
@@ -339,10 +352,10 @@ def _taken(key: bytes, value: bytes | None) -> LockTimeout:
 
 
 class Claim:
-    """A client's place in the queue, which it renews.
+    """A client's entry in a lock's queue, which is renewed in the background.
 
     Attributes:
-        lost: Set when the claim is gone, or counts as gone.
+        lost: Set when the claim is gone or must be assumed to be gone.
     """
 
     def __init__(self, clerk: "Clerk", key: bytes, token: Token, ttl: float, sent: float) -> None:
@@ -367,14 +380,14 @@ class Claim:
         return self._tenure.sure_until
 
     def check(self) -> None:
-        """Raises LockLost."""
+        """Raise `LockLost` if the claim is lost."""
         if self._tenure.is_lost(self._clerk.clock()):
             self.lose()
         if self.lost.is_set():
             raise LockLost
 
     def lose(self) -> None:
-        """It is gone."""
+        """Mark the claim as lost, and interrupt the wait for the lock."""
         self._tenure.lose()
         self.lost.set()
         if self._patience is not None:
@@ -382,27 +395,33 @@ class Claim:
             self._patience = None
 
     def ends_with(self, patience: asyncio.Timeout | None) -> None:
-        """Let this time be over when the claim is gone: nobody waits for a turn that never comes,
-        while others take their places."""
+        """Expire this timeout when the claim is lost.
+
+        Otherwise the client would keep waiting for a turn that never comes, while other clients
+        queue ahead of it.
+        """
         self._patience = patience
 
     async def is_surely_there(self) -> bool:
-        """Renew it if that was long ago: a lock begins only when its holder is sure."""
+        """Renew the claim until it is certainly valid, and return False if it is lost.
+
+        A lock is handed to the caller only when its holder is sure of it.
+        """
         while not self.is_sure and not self.lost.is_set():
             await self._prolong(self._ttl / RENEWALS)
             if not self.is_sure:
-                await asyncio.sleep(AGAIN_SECONDS)  # it may have been refused at once
+                # The renewal may have been rejected immediately.
+                await asyncio.sleep(AGAIN_SECONDS)
         return not self.lost.is_set()
 
     async def _renew(self) -> None:
-        """Begin each renewal on time, whatever has become of the ones before, and say that the
-        claim is lost as soon as it counts so."""
+        """Start each renewal on schedule, even if earlier ones are pending, and detect loss."""
         clock, period = self._clerk.clock, min(self._ttl / RENEWALS, RENEW_SECONDS_MAX)
         asked = self._tenure.sent
         while not self.lost.is_set():
             is_answered = self._tenure.sent >= asked
             due = asked + (period if is_answered else period / TRIES)
-            # It looks once a second: timers stand still while the machine sleeps.
+            # Wake up every second, because timers stop while the machine is suspended.
             pause = min(due - clock(), self._tenure.left(clock()), LOST_SECONDS)
             if pause > 0:
                 await asyncio.sleep(pause)
@@ -415,7 +434,7 @@ class Claim:
                 asking.add_done_callback(self._asking.discard)
 
     async def _prolong(self, seconds: float) -> None:
-        """Renew it, and ask for so long until that is answered."""
+        """Renew the claim, retrying for up to `seconds`."""
         clock, sent = self._clerk.clock, self._clerk.clock()
         try:
             gone = await self._clerk.prolong({self.key: self.token}, seconds)
@@ -432,28 +451,30 @@ class Claim:
             self._tenure.renewed(sent, clock())
 
     async def give_up(self) -> None:
-        """Leave the queue. If even that fails the claim ends by itself."""
+        """Leave the queue. If the delete fails, the claim expires."""
         self._renew_no_more()
         await _begun(_delete(self._clerk, self.key, self.token, self._ttl))
 
     async def release(self) -> bool:
-        """Leave the queue; returns whether the claim was still there."""
+        """Leave the queue, and return whether the claim still existed."""
         self._renew_no_more()
         leaving = asyncio.ensure_future(_deleted(self._clerk, self.key, self.token, self._ttl))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LEAVE_SECONDS):
                 return await asyncio.shield(leaving)
-        return True  # as far as is known; it goes on while the store is open
+        return True  # As far as is known. The delete continues while the store is open.
 
     def _renew_no_more(self) -> None:
-        """One that is still asked would find the claim gone, and take it for lost."""
+        """Cancel renewals, which would otherwise find the claim deleted and report it as lost."""
         for task in (self._renewing, *self._asking):
             task.cancel()
 
 
 async def _begun(work: Work) -> None:
-    """Do it, beside what follows if it takes long. Not at once: who gives up often closes the store
-    next, and nothing more would be sent."""
+    """Run `work` in the background, but wait up to `WITHDRAW_SECONDS` for it first.
+
+    A caller that gives up often closes the store next, after which nothing could be sent.
+    """
     task = start_background_task(work, "failed to delete a lock claim, leaving it to expire")
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(WITHDRAW_SECONDS):
@@ -465,7 +486,7 @@ async def _delete(clerk: "Clerk", key: bytes, token: Token | None, seconds: floa
 
 
 async def _deleted(clerk: "Clerk", key: bytes, token: Token | None, seconds: float) -> bool:
-    """Delete a claim; returns whether it was there, as far as is known."""
+    """Delete a claim. Return False only if it is known to have been gone already."""
     try:
         await clerk.delete(key, if_version=token, timeout=seconds)
     except VersionMismatch:
@@ -476,11 +497,16 @@ async def _deleted(clerk: "Clerk", key: bytes, token: Token | None, seconds: flo
 
 
 class Held(Fenced):
-    """A lock that this process holds. What is written through it is done only if it still does.
+    """A lock that this process holds.
+
+    Its write methods are fenced: the store applies them only if the lock is still held, and they
+    raise `LockLost` otherwise.
 
     Attributes:
-        token: Higher than that of everybody who held the lock before.
-        lost: Set when the lock is lost. The body of `async with` is then cancelled.
+        token: The fencing token, which is higher than that of every previous holder. Pass it to
+            external systems so that they can reject a former holder.
+        lost: An `asyncio.Event` that is set when the lock is lost. The body of the `async with`
+            block is then cancelled.
     """
 
     _inside: "_GuardedTask | None" = None
@@ -493,40 +519,47 @@ class Held(Fenced):
 
     @property
     def sure(self) -> bool:
-        """Whether nobody else can hold the lock yet, by this process's clock."""
+        """Whether, by this process's clock, it is certain that no other client holds the lock."""
         return not self._released and not self.lost.is_set() and self._claim.is_sure
 
     @property
     def sure_until(self) -> float:
-        """Until when it is, by the clerk's clock, if nobody answers any more; -inf: it is lost."""
+        """The client clock time at which `sure` ends without further renewals, or -inf if lost."""
         return self._claim.sure_until
 
     def lose(self) -> None:
-        """It is known to be gone."""
+        """Mark the lock as lost."""
         self._claim.lose()
 
     def interrupts(self, task: "asyncio.Task[Any] | None") -> None:
-        """Cancel this task when the lock is lost, instead of the one that entered the block: for
-        blocks that one task enters and others work in. None: nobody is cancelled."""
+        """Choose the task to cancel when the lock is lost.
+
+        By default this is the task that entered the `async with` block. Use this method if one task
+        enters the block and another does the work.
+
+        Args:
+            task: The task to cancel, or None to cancel no task.
+        """
         if self._inside is not None:
             self._inside.leave()
         self._inside = None if task is None else _GuardedTask(self, task)
 
     def ends(self, kind: type[BaseException] | None) -> bool:
-        """The block is over; returns whether it ended since the lock is lost."""
+        """End the block, and return whether it was cancelled because the lock was lost."""
         inside, self._inside = self._inside, None
         return inside is not None and inside.end(kind)
 
     def check(self) -> None:
-        """Raises LockLost if the lock is known to be lost. It asks nobody."""
+        """Raise `LockLost` if the lock is known to be lost, without contacting the cluster."""
         if self._released:
             raise LockLost
         self._claim.check()
-        if self._inside is not None and self._inside.is_over:  # as that of a fixture's first half
+        # For example, the task that ran the setup half of a fixture.
+        if self._inside is not None and self._inside.is_over:
             self.interrupts(asyncio.current_task())
 
     async def release(self) -> bool:
-        """Leave the lock to others now; returns False if it was lost before."""
+        """Release the lock now. Return False if it had already been lost, and True otherwise."""
         if self._released:
             return True
         self._released = True
@@ -534,7 +567,7 @@ class Held(Fenced):
 
 
 class _GuardedTask:
-    """The task that works under a lock: cancelled when that is lost, as by `asyncio.timeout`."""
+    """The task that runs under a lock. Losing the lock cancels it, as `asyncio.timeout` would."""
 
     def __init__(self, held: Held, task: "asyncio.Task[Any]") -> None:
         self._task = task
@@ -553,11 +586,11 @@ class _GuardedTask:
         return self._task.done()
 
     def leave(self) -> None:
-        """The task has gone on to other things."""
+        """Stop guarding the task."""
         self._waiting.cancel()
 
     def end(self, kind: type[BaseException] | None) -> bool:
-        """The running task ends the block; returns whether it was this that made it."""
+        """End the block in the current task, and return whether this guard cancelled it."""
         self._waiting.cancel()
         if not self._struck or self._task is not asyncio.current_task():
             return False
@@ -568,12 +601,16 @@ T = TypeVar("T")
 
 
 class BlockingHeld:
-    """A lock that this process holds. What is written through it is done only if it still does.
+    """A lock that this process holds.
+
+    Its write methods are fenced: the store applies them only if the lock is still held, and they
+    raise `LockLost` otherwise.
 
     Attributes:
-        token: Higher than that of everybody who held the lock before.
-        lost: Set when the lock is lost. A thread hears of that at its next call here, too, and at
-            the end of its `with` block.
+        token: The fencing token, which is higher than that of every previous holder. Pass it to
+            external systems so that they can reject a former holder.
+        lost: A `threading.Event` that is set when the lock is lost. The next write or `check`, and
+            the end of the `with` block, then raise `LockLost`.
     """
 
     def __init__(self, held: Held, ask: LoopCaller) -> None:
@@ -584,11 +621,11 @@ class BlockingHeld:
 
     @property
     def sure(self) -> bool:
-        """Whether nobody else can hold the lock yet, by this process's clock."""
+        """Whether, by this process's clock, it is certain that no other client holds the lock."""
         return self._own.sure
 
     def check(self) -> None:
-        """Raises LockLost if the lock is known to be lost. It asks nobody."""
+        """Raise `LockLost` if the lock is known to be lost, without contacting the cluster."""
         self._ask(self._check)
 
     async def _check(self) -> None:
@@ -603,25 +640,39 @@ class BlockingHeld:
     batch = blocking_on_several(Held.batch)
 
     def transact(self, function: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
-        """As `transact` of the store; what it writes is done only if the lock is still held."""
+        """Run a function as `Store.transact` does, committing only if the lock is still held.
+
+        Raises:
+            LockLost: The lock is no longer held. Nothing was written.
+        """
         return transact(self._ask, self._own.fenced, function, timeout)
 
     @property
     def files(self) -> "Files":
-        """As `files` of the store. A file is written, and seen, only if the lock is still held when
-        it is closed. Else that raises LockLost."""
-        from shardkv.client.recipes.blocking_files import Files  # few need it
+        """A fenced version of `Store.files`.
+
+        A file is published only if the lock is still held when it is closed. Otherwise closing it
+        raises `LockLost`.
+        """
+        from shardkv.client.recipes.blocking_files import Files  # Imported on first use.
 
         return Files(self)
 
 
 class BlockingLock:
-    """A lock for a `with` statement; see `Store.lock`."""
+    """A distributed lock, returned by `Store.lock`.
+
+    Acquire it with `with kv.lock("stock") as held:`, which provides a `HeldLock` and releases it at
+    the end of the block. Entering the block raises `LockTimeout` if the wait times out, and leaving
+    it raises `LockLost` if the lock was lost.
+    """
 
     def __init__(self, make: Callable[[], Lock], asking: Callable[[], LoopCaller]) -> None:
-        """
+        """Create the lock without acquiring it.
+
         Args:
-            asking: Gives the store's `LoopCaller`: another one in a forked process.
+            make: Creates the asyncio lock.
+            asking: Returns the store's `LoopCaller`, which changes after a fork.
         """
         self._make, self._asking = make, asking
         self._ask = self._asked = asking()
@@ -630,7 +681,7 @@ class BlockingLock:
 
     def __enter__(self) -> BlockingHeld:
         found: list[BlockingHeld] = []
-        if (ask := self._asking()) != self._asked:  # this process was forked since
+        if (ask := self._asking()) != self._asked:  # The process has forked since.
             self._ask = self._asked = ask
             self._lock = self._make()
         block = Block(threading.current_thread(), sys._getframe(1))
@@ -645,9 +696,10 @@ class BlockingLock:
 
         try:
             self._ask(acquire)
-        except BaseException:  # Ctrl-C, or what a signal's handler raises, such as a timeout
+        except BaseException:  # Ctrl-C, or an exception from a signal handler, such as a timeout.
             with suppress(Closed):
-                self._ask(leave)  # it may have come at that very moment, and be renewed for ever
+                # The lock may just have been acquired, and would be renewed forever.
+                self._ask(leave)
             raise
         return found[0]
 
@@ -660,13 +712,14 @@ class BlockingLock:
         try:
             self._ask(self._end, kind is not None)
         except Forked:
-            return  # its parent goes on holding it
+            return  # The parent process still holds the lock.
         except BaseException:
             with suppress(Closed):
-                self._ask(self._end, True)  # a signal may have struck before the loop had begun
+                # A signal may have arrived before the loop started the call.
+                self._ask(self._end, True)
             raise
 
-    if not TYPE_CHECKING:  # type checkers know what is missing
+    if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
 
         def __getattr__(self, name: str) -> NoReturn:
             raise AttributeError(

@@ -1,15 +1,16 @@
-"""Who waits for a lock that it holds itself: that may be for ever.
+"""Self-deadlock detection for a thread or task that waits for a lock it already holds.
 
-A lock is held in a `with` block. While whoever stands in the block waits it cannot come to the
-block's end, and nobody else ends the block for it. So it is refused at once, where that is certain:
-the very call that entered the block is still under way here.
+A lock is held in a `with` block. A caller that waits inside the block can never reach its end, and
+nothing else will release the lock. If the call that entered the block is still on the stack, the
+deadlock is certain and the attempt is rejected immediately.
 
-Elsewhere one thread enters a block and others work in it and leave it: a framework calls the halves
-of a generator from whatever thread is free. Such a thread holds nothing up, and waits like any
-other. Only if the lock that it took has not been left after some seconds it is told so, and after
-some more it is refused: else a generator that a program calls itself would wait for ever.
+In other cases, one thread enters a block and other threads work in it and leave it. For example, a
+framework may run the two halves of a generator on any free thread. The entering thread then blocks
+nothing and may wait like any other. If its earlier block is still open after `WARN_SECONDS`, a
+warning is logged, and after `REFUSE_SECONDS` the attempt is rejected. Otherwise a program that
+drives such a generator itself would wait forever.
 
-A lock that was released early, or may be lost, counts no more: then waiting does end.
+A lock that was released early or may have been lost is ignored, because the wait will then end.
 """
 
 import asyncio
@@ -30,7 +31,7 @@ REFUSE_SECONDS: Final = 10.0
 
 
 class HeldLockLike(Protocol):
-    """A lock that is held."""
+    """The part of a held lock that this module needs."""
 
     claim: bytes
 
@@ -39,11 +40,11 @@ class HeldLockLike(Protocol):
 
 
 class Block:
-    """A `with` block that is about to take a lock.
+    """A `with` block that is about to acquire a lock.
 
     Args:
-        who: The task or the thread that enters it.
-        frame: The call that has the `with` statement.
+        who: The task or thread that enters the block.
+        frame: The stack frame that contains the `with` statement.
     """
 
     def __init__(self, who: object, frame: FrameType | None) -> None:
@@ -53,24 +54,24 @@ class Block:
         self.held: HeldLockLike | None = None
 
     def keep(self, clerk: object, held: HeldLockLike) -> None:
-        """The lock is held from now on."""
+        """Record that the block now holds the lock."""
         self._clerk, self.held = clerk, held
         _kept.setdefault(self._who, []).append(self)
 
     def leave(self) -> None:
-        """Whoever left it: its calls are kept alive no longer."""
+        """Forget the block, whichever thread leaves it, so that its frames can be freed."""
         if self.held is not None:
             self.held = self._frame = None
             _kept[self._who].remove(self)
 
     def own(self, clerk: object, place: bytes) -> "Block | None":
-        """The block by which `who` took the same lock before.
+        """Return the block in which the same task or thread already holds this lock, if any.
 
         Args:
-            place: What the keys of the lock's claims begin with.
+            place: The key prefix of the lock's claims.
 
         Raises:
-            LockTimeout: It still stands in there.
+            LockTimeout: The caller is still inside that block.
         """
         for block in tuple(_kept.get(self._who, ())):
             if block._is_held and block._holds(clerk, place):
@@ -90,10 +91,10 @@ class Block:
 
     @asynccontextmanager
     async def is_waited_for(self) -> AsyncIterator[None]:
-        """Wait for the lock within this.
+        """Guard a wait for the lock that this block holds.
 
         Raises:
-            LockTimeout: This block was not left for some seconds.
+            LockTimeout: This block was not left within `REFUSE_SECONDS`.
         """
         try:
             async with asyncio.timeout(None) as patience:
@@ -134,4 +135,4 @@ def _refusal(block: Block, would: str) -> LockTimeout:
 
 
 _kept: Final[WeakKeyDictionary[object, list[Block]]] = WeakKeyDictionary()
-"""By which blocks each task or thread has taken locks."""
+"""The blocks in which each task or thread holds locks."""
