@@ -52,7 +52,7 @@ def test_all_parts_are_played_and_each_is_in_a_shift(tmp_path: Path) -> None:
     assert status == 0
     assert len(everything) > 12
     assert everything.keys() == {part for shift in shifts for part in shift}
-    always = {"test", "slow-tests", "mypy", "scorecard", "chart"}
+    always = {"test", "slow-tests", "mypy", "scorecard", "chart", "docs"}
     assert all(always <= shift.keys() for shift in shifts)
 
 
@@ -81,7 +81,7 @@ def test_what_passes_alone_counts_and_is_told(tmp_path: Path) -> None:
     """A busy machine makes tests of real processes late."""
     status, played = play(tmp_path, "all", fails="test")
 
-    assert (status, played["test"]) == (0, "ok, the second time")
+    assert (status, played["test"]) == (0, "ok after a retry")
 
 
 FAILS_ONCE = """

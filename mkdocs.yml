@@ -1,0 +1,83 @@
+# The documentation site, which `make docs` builds with Zensical. docs/site_source.py assembles its input.
+site_name: shardkv
+site_description: A sharded, Raft-replicated key/value store in Python
+site_dir: build/docs
+docs_dir: build/docs-source
+use_directory_urls: false
+
+theme:
+  font: false  # The site loads nothing from other hosts.
+  icon:
+    logo: lucide/database
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.sections
+    - search.highlight
+    - toc.follow
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+
+plugins:
+  - search
+
+markdown_extensions:
+  - tables
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - mdx_truly_sane_lists  # Nested lists are indented by two spaces, as on GitHub.
+  - toc:
+      permalink: true
+      toc_depth: 3
+      # Anchors are the same as on GitHub, so one link works in both places.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}
+
+nav:
+  - Overview: index.md
+  - Getting started: first-steps.md
+  - Comparison: comparison.md
+  - Developer guide:
+      - python.md
+      - data-model.md
+      - transactions.md
+      - ttl.md
+      - watches.md
+      - locks.md
+      - files.md
+      - kept-writes.md
+      - http.md
+      - redis.md
+  - Operations:
+      - cli.md
+      - deployment.md
+      - operations.md
+      - monitoring.md
+      - security.md
+      - disaster.md
+      - performance.md
+  - Python API reference:
+      - api/blocking.md
+      - api/asyncio.md
+      - api/types.md
+      - api/errors.md
+  - Internals:
+      - architecture.md
+      - design/raft.md
+      - design/storage.md
+      - design/commands.md
+      - design/migration.md
+      - design/membership.md
+      - design/recovery.md
+      - design/edges.md
+      - speed.md
+      - testing.md
+  - MIT 6.5840 labs:
+      - labs.md
+      - labs-interface.md
+  - Project:
+      - contributing.md
+      - security-policy.md
+      - changelog.md
