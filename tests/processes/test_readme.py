@@ -122,7 +122,7 @@ def newcomer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Newcomer]:
 
 
 def test_make_has_the_two_commands() -> None:
-    words = [command.split() for command, _ in commands(section("Test it"))]
+    words = [command.split() for command, _ in commands(section("Run the tests"))]
 
     assert words == [["make", "test"], ["make", "demo"]]
     lines = (ROOT / "Makefile").read_text().splitlines()
@@ -135,7 +135,7 @@ def test_make_has_the_two_commands() -> None:
 
 @pytest.mark.smoke
 def test_the_start(newcomer: Newcomer) -> None:
-    lines = list(commands(section("Start")))
+    lines = list(commands(section("Quick start")))
     assert [line for line, _ in lines[:2]] == ["make", ".venv/bin/shardkv up"]
 
     for line, remark in lines[2:]:
@@ -145,7 +145,7 @@ def test_the_start(newcomer: Newcomer) -> None:
 
 
 def test_the_python(newcomer: Newcomer) -> None:
-    text = section("In your programs")
+    text = section("Example")
     installed = next(commands(text))[0]
     assert installed == 'pip install "git+file://$PWD"', "`.ci/pythons` installs a clone"
     (program,) = re.findall(r"(?ms)^```python\n(.*?)^```", text)
@@ -164,7 +164,7 @@ def test_the_python(newcomer: Newcomer) -> None:
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="no curl here")
 def test_http(newcomer: Newcomer) -> None:
-    lines = [line for line, _ in commands(section("In your programs")) if "curl" in line]
+    lines = [line for line, _ in commands(section("Example")) if "curl" in line]
 
     for line in lines:
         newcomer.types(line.replace("curl ", "curl -sS ", 1), HTTP[line])
