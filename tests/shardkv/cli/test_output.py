@@ -81,7 +81,7 @@ def test_an_error_that_cannot_be_told_keeps_its_status() -> None:
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1", "utf-8"])
 def test_no_character_is_an_error(tmp_path: Path, encoding: str) -> None:
     """What the output lacks is escaped as `shardkv list` escapes what cannot be shown."""
-    tell = "from shardkv.cli import output; output.take_over(); print('é я \\udcff')"
+    tell = "from shardkv.cli.output import *; wrap_standard_streams(); print('é я \\udcff')"
     out = tmp_path / "out"
 
     assert ended(tell, to=str(out), PYTHONIOENCODING=encoding) == (0, "")
