@@ -1,7 +1,8 @@
-"""The MIT 6.5840 labs on the parts of this project.
+"""The MIT 6.5840 labs, implemented with this project's components.
 
-Course work has files named `raft.py` and the like, and `python -m labs` looks in their directory
-first. So when this package is run as a program, it sees to it that `raft` and the others are ours.
+Students' files have names such as `raft.py`, and `python -m labs` searches the current directory
+first. When this package is run as a program, it therefore makes sure that `raft` and the other
+top-level names import the project's packages.
 """
 
 import sys
@@ -14,7 +15,7 @@ OURS: Final = ("raft", "labrpc", "shardctrler", "shardkv")
 
 
 def _is_the_program() -> bool:
-    """Also in a process that `multiprocessing` started for it."""
+    """Return whether this package is the main program, including in `multiprocessing` workers."""
     begun = Path(sys.argv[0]) if sys.argv else Path()
     return sys.orig_argv[1:3] == ["-m", "labs"] or begun.parts[-2:] == ("labs", "__main__.py")
 

@@ -1,4 +1,4 @@
-"""The labs from the command line: `python -m labs list|run|table|simulate`."""
+"""Run the MIT 6.5840 lab tests and the simulator: `python -m labs list|run|table|simulate`."""
 
 import argparse
 import importlib
@@ -31,8 +31,7 @@ make && .venv/bin/python -m labs list
 
 
 def _verb(name: str) -> Command:
-    """A verb that needs the labs' tests, and with them pytest. Its module is imported when it is
-    called."""
+    """Return a command that needs the lab tests and pytest, and imports them only when called."""
 
     def call(arguments: argparse.Namespace) -> int:
         if not (_ROOT / "tests" / "labs").is_dir():

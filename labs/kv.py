@@ -1,21 +1,21 @@
-"""What the key/value labs share: the words of a versioned store's answers."""
+"""Result types shared by the versioned key/value labs."""
 
 from enum import Enum
 from typing import NamedTuple
 
 
 class Err(Enum):
-    """What a call of the versioned edition says."""
+    """The status of a call in the versioned edition."""
 
     OK = "OK"
     NO_KEY = "ErrNoKey"
     VERSION = "ErrVersion"
     MAYBE = "ErrMaybe"
-    """A put whose outcome the clerk cannot know. No server says it."""
+    """The clerk cannot know whether the put was applied. Servers never return this."""
 
 
 class Read(NamedTuple):
-    """What a versioned get brings; ("", 0, NO_KEY) for a key that is absent."""
+    """The result of a versioned get, which is ("", 0, NO_KEY) if the key does not exist."""
 
     value: str
     version: int

@@ -1,13 +1,13 @@
-"""Lab 4, key/value: the store's own group server and clerk, with the labs' faces on them.
+"""Lab 4, the key/value service: the production group server and clerk behind the lab's API.
 
-A server is one replica of a group that owns the store's only shard: consensus, replicated state
-machine, sessions and the server of clients' frames are production's. What is the labs' own is the
-configuration, which never changes, and `maxraftstate`. A clerk is the production clerk; it asks
-for ever, as the labs' do.
+A server is one replica of a group that owns the store's only shard. Raft, the replicated state
+machine, sessions and request handling are all production code. Only the fixed configuration and
+`maxraftstate` are specific to the lab. A clerk is the production clerk, set to retry forever as the
+labs' clerks do.
 
-Both editions ask the same servers. The versioned one's `Put` is a write with `if_version`. The
-labs have no sessions there, so that a put whose first answer was lost may end as ErrMaybe; here it
-ends with what happened, and ErrMaybe remains for a session that the group forgot.
+Both editions use the same servers. The versioned `Put` is a write with `if_version`. The official
+lab has no sessions, so a put whose first reply was lost may return ErrMaybe. Here, it returns the
+actual result, and ErrMaybe occurs only if the group has expired the session.
 """
 
 import asyncio
@@ -47,20 +47,20 @@ from shardkv.statemachine.store_machine import StoreMachine
 NSHARDS: Final = 1
 PRODUCTION: Final = RaftConfig()
 PLAIN: Final = RaftConfig(mode=Mode.LAB)
-"""Plain Raft: an isolated leader leads on, and only a failed round keeps it from answering."""
+"""Plain Raft: an isolated leader does not step down, but cannot reply without a quorum."""
 WATCH_SECONDS: Final = 3600.0
 
 
 def one_shard(key: bytes) -> ShardId:
-    """The labs' routing: every key lies in the only shard."""
+    """Route every key to the only shard."""
     return ShardId(0)
 
 
 class FixedController:
-    """Answers what a shard controller would if the one group owned everything for ever.
+    """A stub shard controller in which one group permanently owns every shard.
 
     Args:
-        names: Of the servers, in the order in which a clerk tries them.
+        names: The server names, in the order in which a clerk tries them.
     """
 
     def __init__(self, names: Sequence[str]) -> None:
@@ -81,7 +81,7 @@ class FixedController:
 
 
 class KVServer(Measured):
-    """One server. Made by `make`."""
+    """One key/value server. Create it with `make`."""
 
     def __init__(
         self,
@@ -91,7 +91,6 @@ class KVServer(Measured):
         migration: MigrationDriver,
         transport: LabTransport,
     ) -> None:
-        """Use `make`."""
         self.name, self.replica = node.name, replica
         self.node, self._feed, self._migration = node, feed, migration
         self._transport = transport
@@ -109,10 +108,11 @@ class KVServer(Measured):
         watcher: Watcher | None = None,
         config: RaftConfig = PRODUCTION,
     ) -> "KVServer":
-        """Start server `me` (from 0) of as many as there are `peers`, from what the drive holds.
+        """Start server `me`, an index into `peers`, from the contents of its drive.
 
         Args:
-            maxraftstate: The log is cut when it holds more bytes; `NEVER` (-1): it is not.
+            maxraftstate: The log size in bytes that triggers compaction, or `NEVER` (-1) to disable
+                it.
         """
         node = await LabNode.open(
             peers,
@@ -139,11 +139,11 @@ class KVServer(Measured):
 
     @property
     def server(self) -> LabServer:
-        """What answers this server's peers and clerks."""
+        """The RPC server for this server's peers and clerks."""
         return LabServer({**self.node.handlers, **self._transport.handlers})
 
     def get_state(self) -> tuple[int, bool]:
-        """The current term, and whether this server believes that it leads."""
+        """Return the current term and whether this server believes it is the leader."""
         return self.replica.core.term, self.replica.leads
 
     def kill(self) -> None:
@@ -157,12 +157,10 @@ class KVServer(Measured):
 
 
 class _Clerk:
-    """The production clerk, asking for ever."""
+    """The production clerk, set to retry forever."""
 
     def __init__(self, transport: LabTransport, servers: Sequence[str], rng: Random) -> None:
-        """Args:
-        servers: Their names, in the order in which they are asked who leads.
-        """
+        """Create a clerk that tries the named `servers` in order to find the leader."""
         self._clerk = StoreClerk(
             transport,
             FixedController(servers),
@@ -172,15 +170,15 @@ class _Clerk:
         )
 
     async def close(self) -> None:
-        """Give up what is under way."""
+        """Abort the calls in flight."""
         await self._clerk.close()
 
 
 class Clerk(_Clerk):
-    """A client of the append edition (2024). One call at a time; it returns when it is done."""
+    """A clerk for the append edition (2024). It makes one call at a time, until it succeeds."""
 
     async def get(self, key: str) -> str:
-        """The key's value, "" when it is absent."""
+        """Return the key's value, or "" if the key does not exist."""
         return (await self._clerk.get(key) or b"").decode()
 
     async def put(self, key: str, value: str) -> None:
@@ -191,7 +189,7 @@ class Clerk(_Clerk):
 
 
 class VersionedClerk(_Clerk):
-    """A client of the versioned edition (2025)."""
+    """A clerk for the versioned edition (2025)."""
 
     async def get(self, key: str) -> Read:
         value, version = await self._clerk.get_row(key)
@@ -200,7 +198,7 @@ class VersionedClerk(_Clerk):
         return Read(value.decode(), version, Err.OK)
 
     async def put(self, key: str, value: str, version: int) -> Err:
-        """Write the key if `version` is its version, 0 for one that is absent."""
+        """Write the key if its version is `version`, which is 0 for a key that does not exist."""
         try:
             await self._clerk.put(key, value, if_version=version)
         except VersionMismatch as mismatch:

@@ -1,15 +1,16 @@
-"""Lab 2: a key/value store on one server that is never restarted, and locks on it.
+"""Lab 2: a single key/value server that never restarts, and a lock built on it.
 
-Two servers and their clerks, one an edition; both keep their state as rows of the store's own form:
+Each edition has its own server and clerk. Both servers use the production storage format.
 
-- 2024 (`KVServer`, `Clerk`): put, append and get, each done exactly once however often requests
-  and answers are lost. A clerk opens a session of the production table (`raft/host/sessions.py`)
-  with its first write and has one call open at a time, so that a new one acknowledges the last. An
-  append answers with what was there before; that value is kept beside the session until its next
-  write, and gets leave nothing behind.
-- 2025 (`VersionedServer`, `VersionedClerk`): a put names the version that it replaces. That makes
-  it harmless to repeat, and the server needs to know of no client; in turn a clerk whose first
-  answer was lost cannot always tell whether its put was done (ErrMaybe). `Lock` lives with that.
+- 2024 (`KVServer`, `Clerk`): Put, Append and Get are executed exactly once, however often requests
+  and replies are lost. A clerk opens a session in the production session table
+  (`raft/host/sessions.py`) on its first write. It has one call in flight at a time, so each new
+  call acknowledges the previous one. Append returns the previous value, which the server keeps with
+  the session until its next write. Gets leave no state behind.
+- 2025 (`VersionedServer`, `VersionedClerk`): A Put specifies the version that it replaces. Retries
+  are therefore harmless, and the server keeps no per-client state. In exchange, a clerk whose first
+  reply was lost cannot always tell whether its Put was applied (ErrMaybe). `Lock` handles that
+  case.
 """
 
 import asyncio
@@ -29,13 +30,13 @@ GET, PUT, APPEND, OPEN = "KVServer.Get", "KVServer.Put", "KVServer.Append", "KVS
 DATA, SESSIONS, BEFORE = b"d", b"t", b"b"
 SESSIONS_MAX: Final = 2**32 - 1
 RETRY_SECONDS: Final = 0.1
-"""Between two tries of a versioned clerk."""
+"""The delay between two attempts by a versioned clerk."""
 LOCK_SECONDS_MAX: Final = 0.02
-"""How long a lock's waiter sleeps at most before it looks again."""
+"""The maximum delay before a waiting client polls the lock again."""
 
 
 class MemoryRows:
-    """Rows in memory, for one server that is never restarted."""
+    """In-memory storage for a server that never restarts."""
 
     def __init__(self) -> None:
         self._rows: dict[bytes, bytes] = {}
@@ -46,7 +47,9 @@ class MemoryRows:
     def range(
         self, lo: bytes, hi: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Rows with `lo <= key < hi`, in key order (or backwards); looks at every row."""
+        """Return the records with `lo <= key < hi` in key order or reversed. This scans all
+        records.
+        """
         keys = sorted((key for key in self._rows if lo <= key < hi), reverse=reverse)
         return iter([(key, self._rows[key]) for key in keys])
 
@@ -62,7 +65,7 @@ class MemoryRows:
 
 
 class KVServer:
-    """The server of 2024. Its handlers run at once, one after the other."""
+    """The 2024 server. Its handlers are synchronous, so they run one at a time."""
 
     def __init__(self) -> None:
         self._rows = MemoryRows()
@@ -89,15 +92,15 @@ class KVServer:
         return self._write(body, append=True)
 
     def _write(self, body: bytes, *, append: bool) -> bytes:
-        """Do it unless it is done, and answer; effect and record are one batch.
+        """Execute a write unless it is a duplicate, and return the reply.
 
-        A request that its clerk has acknowledged since (it was late) has no answer any more, and
-        nobody waits for one.
+        The write and its deduplication record are committed in one batch. A late request that the
+        clerk has since acknowledged gets an empty reply, which no caller is waiting for.
         """
         session, seq, key, value = msgpack.unpackb(body)
         rows, sessions = Overlay(self._rows), self._sessions
         command = digest(b"append" if append else b"put", key, value)
-        # The clerk waits for nothing but this one, so this is its floor, too.
+        # The clerk has no other call in flight, so `seq` is also its lowest unacknowledged number.
         outcome = sessions.check(rows, session, seq, seq, command)
         before_key = BEFORE + session.to_bytes(8, "big")
         if outcome is Verdict.FRESH:
@@ -114,10 +117,10 @@ class KVServer:
 
 
 class Clerk:
-    """A client of 2024. One call at a time; it asks until it is answered.
+    """A 2024 clerk. It makes one call at a time and retries until it gets a reply.
 
     Args:
-        end: The way to the server.
+        end: The endpoint for the server.
     """
 
     __slots__ = ("_end", "_seq", "_session")
@@ -127,18 +130,18 @@ class Clerk:
         self._session = self._seq = 0
 
     async def get(self, key: str) -> str:
-        """The key's value, "" when it is absent."""
+        """Return the key's value, or "" if the key does not exist."""
         return (await self._ask(GET, key.encode())).decode()
 
     async def put(self, key: str, value: str) -> None:
         await self._write(PUT, key, value)
 
     async def append(self, key: str, value: str) -> str:
-        """Add to the key's value; returns what it was before."""
+        """Append to the key's value and return the previous value."""
         return (await self._write(APPEND, key, value)).decode()
 
     async def close(self) -> None:
-        """Nothing to give up: a call ends only with its answer."""
+        """Do nothing, because a call returns only when it has a reply."""
 
     async def _write(self, method: str, key: str, value: str) -> bytes:
         if not self._session:
@@ -149,7 +152,7 @@ class Clerk:
 
     async def _ask(self, method: str, body: bytes) -> bytes:
         while (answer := await self._end.call(method, body)) is None:
-            pass  # the network took its time to fail
+            pass  # no backoff needed, since the network delays each failure
         return answer
 
 
@@ -157,7 +160,7 @@ class Clerk:
 
 
 class VersionedServer:
-    """The server of 2025. It knows keys and versions, and of no client."""
+    """The 2025 server, which stores keys and versions but no per-client state."""
 
     def __init__(self) -> None:
         self._rows: dict[bytes, bytes] = {}
@@ -182,10 +185,10 @@ class VersionedServer:
 
 
 class VersionedClerk:
-    """A client of 2025. One call at a time; it asks until it is answered.
+    """A 2025 clerk. It makes one call at a time and retries until it gets a reply.
 
     Args:
-        end: The way to the server.
+        end: The endpoint for the server.
     """
 
     __slots__ = ("_end",)
@@ -199,10 +202,10 @@ class VersionedClerk:
         return NO_KEY if row is None else Read(row[0].decode(), row[1], Err.OK)
 
     async def put(self, key: str, value: str, version: int) -> Err:
-        """Write the key if `version` is its version, 0 for one that is absent.
+        """Write the key if its version is `version`, which is 0 for a key that does not exist.
 
-        The first answer decides. But ErrVersion to a repetition may be about our own first try,
-        which was done and whose answer was lost: MAYBE.
+        The first reply determines the result. However, ErrVersion in reply to a retry may have been
+        caused by an earlier attempt whose reply was lost, so it is reported as `MAYBE`.
         """
         body = _pack((key.encode(), value.encode(), version))
         answer, repeated = await self._ask(PUT, body)
@@ -210,10 +213,10 @@ class VersionedClerk:
         return Err.MAYBE if err is Err.VERSION and repeated else err
 
     async def close(self) -> None:
-        """Nothing to give up: a call ends only with its answer."""
+        """Do nothing, because a call returns only when it has a reply."""
 
     async def _ask(self, method: str, body: bytes) -> tuple[bytes, bool]:
-        """The first answer that comes back, and whether it is to a repetition."""
+        """Retry until there is a reply. Return it, and whether the request had to be resent."""
         repeated = False
         while True:
             answer = await self._end.call(method, body)
@@ -224,13 +227,13 @@ class VersionedClerk:
 
 
 class Lock:
-    """A lock that clerks share by its name. It holds whoever's id is the key's value, nobody at "".
+    """A named lock shared by clerks. The key's value is the holder's ID, or "" if the lock is free.
 
-    An id is one handle's alone. So after a put of unknown outcome a look at the key tells whether
-    it was ours: nobody else writes our id, and nobody else takes it away.
+    Each handle has a unique ID, which no other handle writes or removes. After a put with an
+    unknown outcome, reading the key therefore shows whether the put was applied.
 
     Args:
-        rng: Draws the handle's id.
+        rng: Generates the handle's ID.
     """
 
     def __init__(self, clerk: VersionedClerk, name: str, rng: Random) -> None:
@@ -239,11 +242,11 @@ class Lock:
         self._held = False
 
     async def acquire(self) -> None:
-        """Return when the lock is ours."""
+        """Wait until this handle holds the lock."""
         assert not self._held, "this handle already holds the lock"
         while True:
             read = await self._clerk.get(self._name)
-            if read.value == self._id:  # a put that may have been done was
+            if read.value == self._id:  # an earlier put that returned ErrMaybe was applied
                 break
             if read.value == "":
                 if await self._clerk.put(self._name, self._id, read.version) is Err.OK:
@@ -253,7 +256,7 @@ class Lock:
         self._held = True
 
     async def release(self) -> None:
-        """Return when it is free, or another's."""
+        """Release the lock, and return once it is free or held by another handle."""
         assert self._held, "this handle does not hold the lock"
         while (read := await self._clerk.get(self._name)).value == self._id:
             if await self._clerk.put(self._name, "", read.version) is Err.OK:

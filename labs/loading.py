@@ -1,4 +1,4 @@
-"""Somebody else's code, named on a command line: `module:Name` or `path/to/file.py:Name`."""
+"""Loading of a student's code from `module:Name` or `path/to/file.py:Name`."""
 
 import importlib
 import importlib.util
@@ -13,10 +13,10 @@ from labs import OURS
 
 
 def load(name: str) -> Any:
-    """What the name stands for. A file may import its neighbours, and is read once.
+    """Return the named object. A file is loaded only once and may import its sibling modules.
 
     Raises:
-        LookupError: there is no such thing, or the module cannot be imported, whatever it raised.
+        LookupError: The object does not exist, or importing its module failed for any reason.
     """
     where, colon, attribute = name.partition(":")
     if not colon:
@@ -27,7 +27,7 @@ def load(name: str) -> Any:
         )
     except (ImportError, OSError) as error:
         raise LookupError(f"cannot load {name!r}: {error}") from error
-    except Exception as error:  # somebody else's code may raise anything while it is imported
+    except Exception as error:  # a student's module may raise anything on import
         told = f"{type(error).__name__}: {error}"
         raise LookupError(f"cannot load {name!r}: importing it raised {told}") from error
     if not hasattr(module, attribute):
@@ -37,7 +37,7 @@ def load(name: str) -> Any:
 
 def _load_file(path: Path) -> Any:
     path = path.resolve()
-    key = f"labs.loading:{path}"  # no name that any import could mean
+    key = f"labs.loading:{path}"  # cannot collide with an importable name
     if key not in sys.modules:
         spec = importlib.util.spec_from_file_location(key, path)
         assert spec is not None and spec.loader is not None, "a .py file always has a loader"
@@ -55,15 +55,17 @@ def _load_file(path: Path) -> Any:
 
 @contextmanager
 def _neighbours_first(directory: Path) -> Iterator[None]:
-    """Meanwhile `import raft` means the `raft.py` that lies beside the file, and not our package.
-    Whoever has imported either of them keeps it."""
+    """Make `import raft` load the `raft.py` in `directory` instead of the project's package.
+
+    This applies only within the context. Modules that have already imported either one keep it.
+    """
     names = [name for name in OURS if (directory / f"{name}.py").is_file()]
     if not names:
         yield
         return
 
     def are_hidden() -> dict[str, ModuleType]:
-        """Modules of these names, taken away."""
+        """Remove the modules with these names from `sys.modules` and return them."""
         found = [module for module in sys.modules if module.partition(".")[0] in names]
         return {module: sys.modules.pop(module) for module in found}
 

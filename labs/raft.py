@@ -1,14 +1,14 @@
-"""The raft lab's interface on the production code: make, start, get_state, snapshot, kill.
+"""The Raft lab's API on the production code: make, start, get_state, snapshot and kill.
 
-A lab server is a whole node: the production host with one group, its log and data databases on a
-simulated drive, and calls of the lab network as its courier. What differs from production is only
-configuration: the core's lab mode without an empty entry at the start of a term (the lab's tests
-count indexes from 1), and a voter set that is fixed at birth.
+A lab server is a complete node: the production host with one group, its log and data databases on a
+simulated drive, and lab network RPCs as its transport. Only the configuration differs from
+production. The core runs in lab mode, without a no-op entry at the start of a term, because the
+lab's tests expect the first command at index 1. The set of voters is fixed at bootstrap.
 
-The state machine is the lab's *service*, which reads `ApplyMsg`s from a queue and hands snapshots
-back. Between two of its snapshots the applied commands are kept as rows, so that what the
-production code captures, streams and installs is always the state at the applied index: the last
-snapshot and the commands behind it.
+The state machine is the lab's *service*, which reads `ApplyMsg`s from a queue and passes snapshots
+back. Commands applied since its last snapshot are stored as records. The state that the production
+code captures, streams and installs is therefore always the state at the applied index: the last
+snapshot plus the commands after it.
 """
 
 import asyncio
@@ -42,7 +42,7 @@ __all__ = [
 ]
 
 Command = Any
-"""Whatever msgpack carries and `==` compares: the tests use ints and strings."""
+"""Any value that msgpack can encode and `==` can compare. The tests use ints and strings."""
 
 LAB_CONFIG: Final = RaftConfig(mode=Mode.LAB, empty_entry_at_start=False)
 
@@ -52,7 +52,7 @@ COMMAND_KEY: Final = b"c"
 
 
 class ApplyMsg(NamedTuple):
-    """What the service is told: a command, or a snapshot that replaces its state."""
+    """A message to the service: a committed command, or a snapshot that replaces its state."""
 
     command_valid: bool = False
     command: Command = None
@@ -64,7 +64,7 @@ class ApplyMsg(NamedTuple):
 
 
 class Started(NamedTuple):
-    """What `start` says: where the command will stand if it is ever committed, and the term."""
+    """The result of `start`: the command's index if it is ever committed, and the current term."""
 
     at: int
     term: int
@@ -72,15 +72,16 @@ class Started(NamedTuple):
 
 
 ApplyQueue = asyncio.Queue[ApplyMsg | None]
-"""What the service reads; None says that no more will come. Of size 1: the lab's channel is
-unbuffered, so nothing is handed over that nobody reads."""
+"""The queue that the service reads, where None marks the end.
+
+Its size is 1, to approximate the lab's unbuffered channel.
+"""
 
 
 class Raft:
-    """One Raft server of the lab. Made by `make`."""
+    """One Raft server of the lab. Create it with `make`."""
 
     def __init__(self, node: LabNode, replica: Replica, machine: "_ServiceMachine") -> None:
-        """Use `make`."""
         self.name, self.replica = node.name, replica
         self._node, self._machine = node, machine
         self._loop = asyncio.get_running_loop()
@@ -98,13 +99,13 @@ class Raft:
         watcher: Watcher | None = None,
         config: RaftConfig = LAB_CONFIG,
     ) -> "Raft":
-        """Start server `me` (from 0) of as many as there are `peers`, from what the drive holds.
+        """Start server `me`, an index into `peers`, from the contents of its drive.
 
         Args:
-            peers: An end to each server; the one to itself is not used.
-            drive: The persister. A blank one makes a new server.
-            apply_queue: Where committed commands and received snapshots go, in order.
-            rng: Draws the election time-outs.
+            peers: An endpoint for each server. The server's own is not used.
+            drive: The persister. An empty drive creates a new server.
+            apply_queue: Receives committed commands and installed snapshots, in order.
+            rng: Randomizes the election timeouts.
         """
         node = await LabNode.open(peers, me, drive, rng, config=config, watcher=watcher)
         machine = _ServiceMachine(apply_queue)
@@ -114,11 +115,14 @@ class Raft:
 
     @property
     def server(self) -> LabServer:
-        """What answers this server's peers."""
+        """The RPC server for this server's peers."""
         return LabServer(self._node.handlers)
 
     def start(self, command: Command) -> Started:
-        """Propose a command, if this server leads; returns at once, and promises nothing."""
+        """Propose a command if this server is the leader.
+
+        This returns immediately, with no guarantee that the command will be committed.
+        """
         term, leads = self.get_state()
         if not leads:
             return Started(-1, term, False)
@@ -128,24 +132,26 @@ class Raft:
         return Started(placed.index, placed.term, True)
 
     def get_state(self) -> tuple[int, bool]:
-        """The current term, and whether this server believes that it leads."""
+        """Return the current term and whether this server believes it is the leader."""
         core = self.replica.core
         return core.term, core.role is Role.LEADER and not self._node.dead
 
     def snapshot(self, index: int, data: bytes) -> None:
-        """The service has everything up to `index` in `data`: the log may be cut there."""
+        """Accept the service's snapshot up to and including `index`, and compact the log."""
         if self._node.dead or self.replica.stopped_because is not None:
             return
         self._machine.snapshot = (index, data)
         self.replica.collect_garbage(ROWS_MAX)
         if self._machine.is_asked:
-            return  # a received snapshot is being installed; the driver asks again later
+            return  # a received snapshot is being installed, and the driver calls `garbage` later
         task = self._loop.create_task(self._compact(Index(index)))
         self._compactions[task] = None
         task.add_done_callback(self._compacted)
 
     async def _compact(self, index: Index) -> None:
-        """Cut the log, but only once the snapshot is durable (a cut log cannot be replayed)."""
+        """Compact the log once the snapshot is durable, since compacted entries cannot be
+        replayed.
+        """
         durable = await self.replica.store.flush()
         if not self._node.dead:
             self.replica.compact(durable, index)
@@ -153,19 +159,19 @@ class Raft:
     def _compacted(self, task: "asyncio.Task[None]") -> None:
         self._compactions.pop(task, None)
         if not task.cancelled():
-            task.result()  # a failure is ours: let the loop report it
+            task.result()  # a failure here is a bug, so let the loop report it
 
     def read_snapshot(self) -> tuple[int, bytes]:
-        """The index and bytes of the stored snapshot, (0, b"") if there is none."""
+        """Return the index and data of the stored snapshot, or (0, b"") if there is none."""
         index, _, data = _read_snapshot(self.replica.store.reader)
         return index, data
 
     def persist_bytes(self) -> int:
-        """Term, index and payload of the entries held, and the hard state; no framing."""
+        """Return the size of the hard state and the log entries, without framing."""
         return self._node.persist_bytes()
 
     def kill(self) -> None:
-        """Stop: nothing more is said, stored or delivered, and the queue ends with None."""
+        """Stop sending, storing and applying, and end the apply queue with None."""
         if self._node.dead:
             return
         self._node.kill()
@@ -175,35 +181,38 @@ class Raft:
 
 
 class _ServiceMachine:
-    """The state machine port for the lab's service: rows, and a queue in the order of the log."""
+    """The state machine adapter for the lab's service, which stores and queues commands in
+    order.
+    """
 
     def __init__(self, queue: ApplyQueue) -> None:
         self._queue = queue
         self._outbox: deque[ApplyMsg] = deque()
         self._news = asyncio.Event()
-        self._told: int | None = None  # the index that the service has come to; None: not begun
+        # the last index queued for the service, or None before startup
+        self._told: int | None = None
         self._pump: asyncio.Task[None] | None = None
         self.snapshot: tuple[int, bytes] | None = None
-        """Of the service, up to an index; the next `garbage` stores it."""
+        """The service's pending snapshot as (index, data), stored by the next call to `garbage`."""
 
     @property
     def is_asked(self) -> bool:
-        """Whether a snapshot waits for `garbage`."""
+        """Whether a snapshot is waiting for `garbage` to store it."""
         return self.snapshot is not None
 
     def begin(self) -> None:
-        """Let the service hear what is waiting."""
+        """Start delivering messages to the service."""
         self._pump = asyncio.get_running_loop().create_task(self._run())
 
     def end(self) -> None:
-        """Take back what nobody has read yet, and say that no more will come."""
+        """Discard unread messages and end the queue with None."""
         if self._pump is not None:
             self._pump.cancel()
         while not self._queue.empty():
             self._queue.get_nowait()
         self._queue.put_nowait(None)
 
-    # The port
+    # The state machine interface
 
     def apply(self, entries: Sequence[Entry], rows: Rows) -> None:
         for index, term, kind, data in entries:
@@ -212,8 +221,10 @@ class _ServiceMachine:
                 self._tell_command(index, data)
 
     def reload(self, rows: Reader) -> None:
-        """At the start the service reads the stored snapshot itself; later it is told a newer one.
-        The commands behind the snapshot follow."""
+        """Deliver the stored snapshot if it is new to the service, then the commands after it.
+
+        At startup, the service reads the stored snapshot itself.
+        """
         index, term, data = _read_snapshot(rows)
         if self._told is None:
             self._told = index
@@ -227,21 +238,21 @@ class _ServiceMachine:
             self._tell_command(int.from_bytes(key[1:], "big"), value[8:])
 
     def leadership_changed(self, leads: bool) -> None:
-        """The lab's service asks with `get_state`."""
+        """Do nothing, because the lab's service polls `get_state`."""
 
     def snapshot_installed(self, index: Index) -> None:
-        """`reload` has told it."""
+        """Do nothing, because `reload` has already delivered the snapshot."""
 
     def stopped(self) -> None:
-        """`Raft.kill` ends the queue."""
+        """Do nothing, because `Raft.kill` ends the queue."""
 
     def garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
-        """Put the service's new snapshot in place of the commands that it stands for."""
+        """Return the writes that replace stored commands with the service's new snapshot."""
         if self.snapshot is None:
             return ()
         (index, data), self.snapshot = self.snapshot, None
         if index <= _read_snapshot(rows)[0]:
-            return ()  # a newer one was received meanwhile
+            return ()  # a newer snapshot was installed in the meantime
         value = rows.get(_command_key(index))
         assert value is not None, (
             f"the snapshot includes command {index}, which has not been applied yet"

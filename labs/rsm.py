@@ -1,10 +1,11 @@
-"""Lab 4A of 2025: the replicated state machine's interface on the production one.
+"""Lab 4A of 2025: the replicated state machine API on the production implementation.
 
-`submit` is `ReplicatedStateMachine.submit`; what the lab calls ErrWrongLeader is every error of it:
-not the leader, leadership lost, another command in its place, killed. The service is a Python
-object with a state of its own, and the production code keeps state as rows. So the rows hold the
-service's last snapshot and the commands behind it, and what is captured, streamed and installed is
-always the state at the applied index.
+`submit` calls `ReplicatedStateMachine.submit` and maps all of its errors to ErrWrongLeader: the
+server is not the leader, lost leadership, committed another command at that index, or was killed.
+
+The service is a Python object with its own state, while the production code stores state as
+records. The records therefore hold the service's last snapshot plus the commands after it, so the
+state that is captured, streamed and installed is always the state at the applied index.
 """
 
 from collections.abc import Sequence
@@ -26,44 +27,45 @@ from raft.ports import Reader, Rows, Write
 from raft.types import Index
 
 Request = Any
-"""What msgpack carries."""
+"""Any value that msgpack can encode."""
 
 RSM_CONFIG: Final = RaftConfig(mode=Mode.LAB)
-"""Plain Raft: an isolated leader leads on, and `submit` there waits until it hears of another."""
+"""Plain Raft: an isolated leader does not step down, so `submit` waits until it is deposed."""
 
 SNAPSHOT_KEY: Final = b"s"
 COMMANDS: Final = (b"c", b"d")
-"""The range `[lo, hi)` of the keys of commands: `c` u64 index, u32 place in the entry."""
+"""The key range `[lo, hi)` of stored commands: `c`, a u64 index, a u32 position in the entry."""
 
 
 class Err(Enum):
-    """What `submit` says."""
+    """The status that `submit` returns."""
 
     OK = "OK"
     WRONG_LEADER = "ErrWrongLeader"
 
 
 class Service(Protocol):
-    """The state machine that is replicated. Deterministic, and quick."""
+    """The replicated service. Its methods must be deterministic and fast."""
 
     def do_op(self, request: Request) -> object:
-        """Carry out a committed request and return its reply; the same on every server."""
+        """Execute a committed request and return its reply, which must be the same on every
+        server.
+        """
         ...
 
     def snapshot(self) -> bytes: ...
 
     def restore(self, snapshot: bytes) -> None:
-        """Have the state that `snapshot` was taken of."""
+        """Replace the state with the one in `snapshot`."""
         ...
 
 
 class RSM(Measured):
-    """One server. Made by `make`."""
+    """One server. Create it with `make`."""
 
     def __init__(
         self, node: LabNode, replica: Replica, rsm: ReplicatedStateMachine, service: Service
     ) -> None:
-        """Use `make`."""
         self.name, self.replica, self.service = node.name, replica, service
         self.node, self._rsm = node, rsm
 
@@ -80,11 +82,12 @@ class RSM(Measured):
         watcher: Watcher | None = None,
         config: RaftConfig = RSM_CONFIG,
     ) -> "RSM":
-        """Start server `me` (from 0) of as many as there are `peers`, from what the drive holds.
+        """Start server `me`, an index into `peers`, from the contents of its drive.
 
         Args:
-            service: In the state in which everything began; what is stored is restored into it.
-            maxraftstate: The log is cut when it holds more bytes; `NEVER` (-1): it is not.
+            service: The service in its initial state. Any stored state is restored into it.
+            maxraftstate: The log size in bytes that triggers compaction, or `NEVER` (-1) to disable
+                it.
         """
         node = await LabNode.open(
             peers, me, drive, rng, config=config, compaction=compaction(maxraftstate),
@@ -96,9 +99,9 @@ class RSM(Measured):
         return cls(node, replica, rsm, service)
 
     async def submit(self, request: Request) -> tuple[Err, object]:
-        """Have a request carried out everywhere; returns its reply here.
+        """Replicate a request and return this server's reply to it.
 
-        With WRONG_LEADER it may have been carried out, or may yet be.
+        After `WRONG_LEADER`, the request may have been executed or may still be.
         """
         try:
             return Err.OK, await self._rsm.submit(msgpack.packb(request))
@@ -107,36 +110,36 @@ class RSM(Measured):
 
     @property
     def waiting(self) -> int:
-        """Requests in `submit` that have no outcome yet."""
+        """The number of requests that are pending in `submit`."""
         return self._rsm.pending
 
     @property
     def server(self) -> LabServer:
-        """What answers this server's peers."""
+        """The RPC server for this server's peers."""
         return LabServer(self.node.handlers)
 
     def get_state(self) -> tuple[int, bool]:
-        """The current term, and whether this server believes that it leads."""
+        """Return the current term and whether this server believes it is the leader."""
         return self.replica.core.term, self.replica.leads
 
     def kill(self) -> None:
-        """Stop; who waits in `submit` is told WRONG_LEADER."""
+        """Stop the server. Pending calls to `submit` return `WRONG_LEADER`."""
         self.node.kill()
 
 
 class _ServiceMachine:
-    """A `raft.host.rsm.Machine` that hands each command to the service.
+    """A `raft.host.rsm.Machine` that passes each command to the service.
 
     Args:
-        folds: Whether commands give way to a snapshot of what they did.
+        folds: Whether to replace stored commands with a snapshot of their effect.
     """
 
     def __init__(self, service: Service, *, folds: bool) -> None:
         self._service, self._folds = service, folds
         self._initial = service.snapshot()
-        self._fresh = True  # nothing was done to the service yet
+        self._fresh = True  # the service has not executed anything yet
         self._index, self._place = Index(0), 0
-        self._behind = 0  # commands in the rows
+        self._behind = 0  # commands stored since the snapshot
 
     def apply(self, index: Index, command: bytes, rows: Rows) -> object:
         self._place = self._place + 1 if index == self._index else 0
@@ -147,7 +150,7 @@ class _ServiceMachine:
         return self._do(command)
 
     def reload(self, rows: Reader) -> None:
-        """Do again what the rows say was done, from the snapshot on."""
+        """Restore the stored snapshot and replay the commands after it."""
         snapshot = rows.get(SNAPSHOT_KEY)
         if snapshot is not None or not self._fresh:
             self._service.restore(self._initial if snapshot is None else snapshot)
@@ -157,7 +160,9 @@ class _ServiceMachine:
             self._behind += 1
 
     def garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
-        """The service's snapshot in place of all commands: one batch, so `rows_max` is no bound."""
+        """Replace all stored commands with a snapshot. This is one batch, so it ignores
+        `rows_max`.
+        """
         if not self._folds or not self._behind:
             return ()
         self._behind = 0

@@ -1,8 +1,8 @@
-"""The 2025 lab's configurations: which group has which of twelve shards, and how they are placed.
+"""Configurations for the 2025 lab: the assignment of 12 shards to groups, and rebalancing.
 
-Placement is the production controller's (`shardctrler.rebalance`), which follows the same rules. A
-configuration here is the lab's mutable one, with a text form (JSON); `labs.shardkv1` turns it into
-the production one, which groups take.
+Rebalancing uses the production controller's code (`shardctrler.rebalance`), which follows the same
+rules. A configuration here is the lab's mutable type, with a JSON text form. `labs.shardkv1`
+converts it to the production type that groups apply.
 """
 
 import json
@@ -16,13 +16,13 @@ from shardctrler.types import NO_GROUP, ShardId
 NSHARDS: Final = 12
 FIRST_NUMBER: Final = 1
 GID1: Final = GroupId(1)
-"""The group that owns every shard from the beginning."""
+"""The group that initially owns every shard."""
 
 _FNV_START, _FNV_PRIME = 0x811C9DC5, 0x01000193
 
 
 def key2shard(key: bytes) -> ShardId:
-    """FNV-1a of 32 bits over the key's bytes, modulo the number of shards."""
+    """Return the key's 32-bit FNV-1a hash modulo the number of shards."""
     value = _FNV_START
     for byte in key:
         value = ((value ^ byte) * _FNV_PRIME) & 0xFFFFFFFF
@@ -30,15 +30,15 @@ def key2shard(key: bytes) -> ShardId:
 
 
 class BadGroups(ValueError):
-    """A change of groups that no configuration can make; the lab ends the process."""
+    """An invalid change of groups. The official lab exits the process in this case."""
 
 
 class ShardConfig:
     """One configuration. `num` is 0 until the first group joins.
 
     Args:
-        shards: The gid of each shard; 0 is no group.
-        groups: The names of each group's servers.
+        shards: The gid of each shard's group, or 0 if it is unassigned.
+        groups: The server names of each group.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class ShardConfig:
     __hash__ = None  # type: ignore[assignment]
 
     def __str__(self) -> str:
-        """The text form, the same for equal configurations."""
+        """Return the text form, which is identical for equal configurations."""
         groups = {str(gid): self.groups[gid] for gid in sorted(self.groups)}
         return json.dumps({"Num": self.num, "Shards": self.shards, "Groups": groups})
 
@@ -68,14 +68,14 @@ class ShardConfig:
         return cls(fields["Num"], fields["Shards"], groups)
 
     def copy(self) -> "ShardConfig":
-        """One that shares nothing with this one."""
+        """Return a deep copy."""
         return ShardConfig(self.num, self.shards, self.groups)
 
     def join(self, groups: Mapping[GroupId, Sequence[str]]) -> bool:
-        """Add groups, and count up; False, and nothing changes, if one is there already.
+        """Add groups and increment `num`. Return False, changing nothing, if one already exists.
 
         Raises:
-            BadGroups: no group is named, or a server that another group has.
+            BadGroups: `groups` is empty, or a server is already in another group.
         """
         if not groups:
             raise BadGroups("join requires at least one group")
@@ -91,10 +91,10 @@ class ShardConfig:
         return True
 
     def leave(self, gids: Collection[GroupId]) -> bool:
-        """Remove groups, and count up; False, and nothing changes, if one is not there.
+        """Remove groups and increment `num`. Return False, changing nothing, if one does not exist.
 
         Raises:
-            BadGroups: no group is named.
+            BadGroups: `gids` is empty.
         """
         if not gids:
             raise BadGroups("leave requires at least one group")
@@ -106,7 +106,7 @@ class ShardConfig:
         return True
 
     def rebalance(self) -> None:
-        """Spread the shards over the groups, with the fewest moves."""
+        """Distribute the shards evenly over the groups, with the fewest moves."""
         self.shards = list(balance(self.shards, self.groups))
 
     def join_balance(self, groups: Mapping[GroupId, Sequence[str]]) -> bool:
@@ -122,19 +122,19 @@ class ShardConfig:
         return left
 
     def gid_servers(self, shard: ShardId) -> tuple[GroupId, list[str], bool]:
-        """The shard's group, its servers, and whether there is such a group."""
+        """Return the shard's gid, that group's servers, and whether the group exists."""
         gid = self.shards[shard]
         return gid, self.groups.get(gid, []), gid in self.groups
 
     def is_member(self, gid: GroupId) -> bool:
-        """Whether some shard is assigned to the group."""
+        """Return whether any shard is assigned to the group."""
         return gid in self.shards
 
     def check(self, gids: Iterable[GroupId]) -> None:
-        """Exactly these groups, every shard on one of them, and balanced.
+        """Check that the configuration balances all shards over exactly these groups.
 
         Raises:
-            AssertionError: what is not so.
+            AssertionError: The check failed.
         """
         expected = sorted(gids)
         assert sorted(self.groups) == expected, (

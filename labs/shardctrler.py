@@ -1,9 +1,10 @@
-"""The shard controller of the 2024 lab (5A): Join, Leave, Move and Query, on the production one.
+"""The 2024 shard controller lab (5A): Join, Leave, Move and Query on the production controller.
 
-A server is a whole node whose one group is the controller's; its state machine, placement, client
-and session rules are those of `shardctrler/`. The lab differs in what it calls things: groups are
-lists of server names, and a gid may come back with others. The production controller knows a group
-by a uuid for ever; here it follows from the gid. The last group may leave, which a store refuses.
+A server is a complete node whose only group is the controller. Its state machine, placement, client
+and session rules come from `shardctrler/`. The lab's model differs in a few ways. Groups are lists
+of server names, and a gid may rejoin with different servers. The production controller identifies a
+group permanently by a UUID, which here is derived from the gid. The last group may leave, which a
+production store rejects.
 """
 
 import asyncio
@@ -28,27 +29,26 @@ from shardctrler.types import CONTROLLER, GroupMember, ShardConfig, ShardId
 
 NSHARDS: Final = 10
 KV_CONFIG: Final = RaftConfig(election_seconds_min=0.5, election_seconds_max=0.8)
-"""Of the labs on consensus: a production group, somewhat quicker to elect."""
+"""The Raft settings of these labs: as in production, but with a shorter election timeout."""
 EVER_SECONDS: Final = 3600.0
-"""A lab clerk asks until it knows; a lab test ends long before this."""
+"""A timeout that is effectively infinite, since a lab clerk retries until it gets a reply."""
 
 
 @dataclass(frozen=True)
 class Config:
-    """A configuration as the lab shows it."""
+    """A configuration in the lab's format."""
 
     num: int
     shards: tuple[int, ...]
-    """The gid of each shard; 0 is no group."""
+    """The gid of each shard's group, or 0 if it is unassigned."""
     groups: Mapping[int, tuple[str, ...]]
-    """The names of each group's servers."""
+    """The server names of each group."""
 
 
 class ShardCtrler:
-    """One server of the controller. Made by `start`."""
+    """One controller server. Create it with `start`."""
 
     def __init__(self, node: LabNode, rsm: ReplicatedStateMachine, transport: LabTransport) -> None:
-        """Use `start`."""
         self.node, self.rsm = node, rsm
         self._transport = transport
         self._closing: asyncio.Future[None] | None = None
@@ -67,10 +67,10 @@ class ShardCtrler:
         *,
         watcher: Watcher | None = None,
     ) -> "ShardCtrler":
-        """Start server `me` (from 0) from what the drive holds.
+        """Start server `me`, an index into `ends`, from the contents of its drive.
 
         Args:
-            ends: To each server, by its name, in order.
+            ends: The endpoint for each server, by name and in order.
         """
         node = await LabNode.open(
             list(ends.values()),
@@ -89,36 +89,36 @@ class ShardCtrler:
 
     @property
     def server(self) -> LabServer:
-        """What answers clerks and the other servers."""
+        """The RPC server for clerks and peers."""
         return LabServer({**self.node.handlers, **self._transport.handlers})
 
     def leads(self) -> bool:
-        """Whether this server believes that it leads (the lab's `Raft().GetState()`)."""
+        """Return whether this server believes it is the leader (the lab's `Raft().GetState()`)."""
         return self.rsm.leads and not self.node.dead
 
     def kill(self) -> None:
-        """Stop: nothing more is said, stored or answered."""
+        """Stop sending, storing and responding."""
         if not self.node.dead:
             self.node.kill()
             self._closing = asyncio.ensure_future(self._server.close())
 
 
 class Clerk:
-    """A client of the controller, which asks until it knows.
+    """A controller clerk that retries until it gets a reply.
 
     Args:
-        ends: To each of the controller's servers, by its name.
+        ends: The endpoint for each controller server, by name.
     """
 
     def __init__(self, ends: Mapping[Address, LabEnd], rng: Random) -> None:
         self._client = controller_client(LabTransport(ends), list(ends), rng)
 
     async def query(self, num: int) -> Config:
-        """Configuration `num`; the newest for -1 and for one beyond the newest."""
+        """Return configuration `num`, or the latest one if `num` is -1 or too large."""
         return shown(await self._client.query(num))
 
     async def join(self, servers: Mapping[int, Sequence[str]]) -> None:
-        """Let groups take part, each with the names of its servers."""
+        """Add groups, given the server names of each."""
         await self._client.join([joining(gid, names) for gid, names in servers.items()])
 
     async def leave(self, gids: Sequence[int]) -> None:
@@ -131,18 +131,18 @@ class Clerk:
 def controller_client(
     transport: Transport, endpoints: Sequence[Address], rng: Random
 ) -> ControllerClient:
-    """The production client, with a lab clerk's patience."""
+    """Return a production client with a lab clerk's effectively infinite timeout."""
     return ControllerClient(transport, endpoints, rng, timeout_seconds=EVER_SECONDS)
 
 
 def joining(gid: int, names: Sequence[str]) -> JoiningGroup:
-    """A lab's group as the production controller takes it."""
+    """Convert a lab group to the production controller's format."""
     members = tuple(GroupMember(NodeId(name), name) for name in names)
     return JoiningGroup(GroupId(gid), uuid_of(GroupId(gid)), members)
 
 
 def uuid_of(gid: GroupId) -> GroupUuid:
-    """A lab's gid means one group for ever."""
+    """Derive a UUID from a gid, which always identifies the same group in the labs."""
     return GroupUuid(b"lab group %06d" % gid)
 
 

@@ -1,30 +1,32 @@
 """Shard groups of the 2025 lab: FreezeShard, InstallShard and DeleteShard on the production store.
 
-The lab's controller drives what production groups do by themselves. Nothing else differs: a group
-is the production state machine, and the lab's three calls are its commands (`statemachine`):
+In the lab, the controller drives the migrations that production groups perform by themselves.
+Nothing else differs. A group is the production state machine, and the lab's three RPCs map to its
+commands (`statemachine`):
 
 ========================  =========================================================================
-call, by configuration n  commands
+RPC for configuration n   Commands
 ========================  =========================================================================
-FreezeShard(s, n)         `Configure(n)`, then `Freeze`: s is LEAVING from that entry on; the answer
-                          is its copy, as the chunks that `pull` gives
-InstallShard(s, n, copy)  `Configure(n)`: s is ARRIVING; each `Chunk`, then `Install`
+FreezeShard(s, n)         `Configure(n)`, then `Freeze`. Shard s is LEAVING from that entry on. The
+                          reply holds its data, as the chunks that `pull` returns.
+InstallShard(s, n, copy)  `Configure(n)`, which makes s ARRIVING, then each `Chunk`, then `Install`
 DeleteShard(s, n)         `Drop(s, n)`
 ========================  =========================================================================
 
-So the fences are production's: a step of a lower number than the shard's changes nothing, and a
-controller that was deposed hears OLD. A repeated freeze gives the same rows again, as long as they
-are kept (S3); a repeated install or delete is done. What else leaves the group in n is served until
-its own freeze.
+Fencing therefore works as in production. A step with a lower configuration number than the shard's
+changes nothing, and a deposed controller receives OLD. A repeated freeze returns the same data for
+as long as the group keeps it (S3), and a repeated install or delete succeeds. Other shards that
+leave the group in configuration n are served until their own freeze.
 
-A group takes configurations one by one, so one that earlier ones did not concern has to catch up:
-it answers BEHIND, and under the numbers that it misses it is given the state of things before n.
-That is what they came to for it: a configuration is published only when its moves are over, so who
-took part in one has taken it, and all that was on its way to a group, or away, has settled there. A
-new group under a gid that was used before is no exception: before n it owns and has nothing.
+A group applies configurations one at a time, so a group that earlier ones did not involve must
+catch up. It replies BEHIND, and the controller sends the assignment from just before n under each
+missing number. For that group, this is equivalent to the real configurations. A configuration is
+published only after its moves finish, so every group involved has already applied it, and none of
+this group's shards is still migrating. This also holds for a new group that reuses a gid, because
+it owns and stores nothing before n.
 
-The drop is not preceded by a question to the new owner, as in production: the controller has heard
-from it that the install is applied, which says the same (S8).
+Unlike in production, the group does not query the new owner before it drops a shard. The new owner
+has already confirmed the install to the controller, which gives the same guarantee (S8).
 """
 
 import asyncio
@@ -74,26 +76,28 @@ DELETE: Final = "ShardGrp.DeleteShard"
 GROUP_CONFIG: Final = RaftConfig(
     heartbeat_seconds=0.1, election_seconds_min=0.4, election_seconds_max=0.7
 )
-"""A restarted group must serve within 2 s."""
+"""Raft settings that let a restarted group serve within the required 2 s."""
 CALL_SECONDS: Final = 1.0
 PAUSE_SECONDS: Final = 0.05
-"""After a round of servers, none of which could say."""
+"""The backoff after every server has been tried without success."""
 
 NewMachine = Callable[[GroupId, int], StoreMachine]
 
 
 class Status(IntEnum):
-    """What a server says to one of the three calls."""
+    """The status of a reply to one of the three RPCs."""
 
-    OK = 0  # done, now or before
-    GONE = 1  # FreezeShard: deleted here under this very configuration, so another group has it
-    OLD = 2  # a later configuration has decided: whoever asks was deposed
-    BEHIND = 3  # the configurations above `number` are needed first
-    ELSEWHERE = 4  # not the leader, or nothing can be said: ask again
+    OK = 0  # applied, now or earlier
+    GONE = 1  # FreezeShard: already deleted under this configuration, so another group has it
+    OLD = 2  # superseded by a later configuration, so the caller was deposed
+    BEHIND = 3  # the group first needs the configurations after `number`
+    ELSEWHERE = 4  # not the leader, or the outcome is unknown, so retry
 
 
 class Request(NamedTuple):
-    """One of the three calls: `configs` ascend without a gap to the one that it is part of."""
+    """A request for one of the three RPCs. `configs` is consecutive and ends with its
+    configuration.
+    """
 
     shard: ShardId
     configs: tuple[bytes, ...]
@@ -102,22 +106,21 @@ class Request(NamedTuple):
 
 class Reply(NamedTuple):
     status: Status
-    number: int = 0  # of the configuration that the group has taken
+    number: int = 0  # the group's current configuration number
     chunks: tuple[bytes, ...] = ()
 
 
 def first_config(names: Sequence[str]) -> ShardConfig:
-    """The lab's first configuration, which nobody has to tell its only group."""
+    """Return the lab's first configuration, which its only group derives by itself."""
     members = tuple(GroupMember(NodeId(name), name) for name in names)
     groups = {GID1: GroupInfo(uuid_of(GID1), members)}
     return ShardConfig(ConfigNumber(FIRST_NUMBER), (GID1,) * NSHARDS, groups)
 
 
 class ShardGrp(Measured):
-    """One server of one group. Made by `start`."""
+    """One server of a shard group. Create it with `start`."""
 
     def __init__(self, node: LabNode, transport: LabTransport, group: GroupServer) -> None:
-        """Use `start`."""
         self.node, self.group = node, group
         self._transport = transport
         transport.serve(FREEZE, self._served(self._freeze))
@@ -138,15 +141,16 @@ class ShardGrp(Measured):
         watcher: Watcher | None = None,
         new_machine: NewMachine = StoreMachine,
     ) -> "ShardGrp":
-        """Start server `me` (from 0) of a group from what the drive holds.
+        """Start server `me`, an index into `names`, from the contents of its drive.
 
-        A new group owns nothing, but for group 1, which owns everything: its first leader takes
+        A new group owns no shards, except that group 1 owns all of them: its first leader proposes
         the first configuration.
 
         Args:
-            ends: To the group's servers, by name.
-            names: Of the group's servers, in order.
-            maxraftstate: The log is cut when it holds more bytes; `NEVER` (-1): it is not.
+            ends: The endpoints for the group's servers, by name.
+            names: The names of the group's servers, in order.
+            maxraftstate: The log size in bytes that triggers compaction, or `NEVER` (-1) to disable
+                it.
         """
         node = await LabNode.open(
             [ends[name] for name in names],
@@ -172,18 +176,18 @@ class ShardGrp(Measured):
 
     @property
     def server(self) -> LabServer:
-        """What answers peers, clerks and controllers."""
+        """The RPC server for peers, clerks and controllers."""
         return LabServer({**self.node.handlers, **self._transport.handlers})
 
     def leads(self) -> bool:
-        """Whether this server believes that it leads its group."""
+        """Return whether this server believes it is the leader of its group."""
         return self.group.rsm.leads and not self.node.dead
 
     def kill(self) -> None:
-        """Stop: nothing more is said, stored or answered."""
+        """Stop sending, storing and responding."""
         self.node.kill()
 
-    # The three calls
+    # The three RPCs
 
     def _served(
         self, handler: Callable[[Request, ConfigNumber], Awaitable[Reply]]
@@ -195,14 +199,14 @@ class ShardGrp(Measured):
                 reply = await self._take(request.configs, number)
                 if reply is None:
                     reply = await handler(request, number)
-            except RaftError:  # not the leader, or it is not known what became of a command
+            except RaftError:  # not the leader, or a command's outcome is unknown
                 reply = Reply(Status.ELSEWHERE)
             return _encode_reply(reply)
 
         return serve
 
     async def _take(self, configs: Sequence[bytes], number: ConfigNumber) -> Reply | None:
-        """Bring the group to configuration `number`, or say why it is not there."""
+        """Advance the group to configuration `number`. Return None, or the reply for a failure."""
         if not self.group.rsm.leads:
             return Reply(Status.ELSEWHERE)
         machine = self.group.machine
@@ -216,7 +220,7 @@ class ShardGrp(Measured):
         return Reply(Status.OLD if machine.number > number else Status.ELSEWHERE, machine.number)
 
     async def _freeze(self, request: Request, number: ConfigNumber) -> Reply:
-        """The shard's copy, from applied state: frozen rows are the same on every replica."""
+        """Freeze the shard and return its data, which is then identical on every replica."""
         machine, shard = self.group.machine, request.shard
         record = machine.record(shard)
         if record.phase is Phase.MOVING and record.number == number:
@@ -238,7 +242,8 @@ class ShardGrp(Measured):
     def _why_not(self, shard: ShardId, number: ConfigNumber, refusal: Answer) -> Reply:
         record = self.group.machine.record(shard)
         if record.number == number and record.phase in SETTLED:
-            # Handed over and deleted; or it stays here, served or parked, and there is no copy.
+            # The shard either migrated and was deleted, or stays here (served or parked) and has no
+            # data to transfer.
             absent = record.phase is Phase.ABSENT
             return Reply(Status.GONE if absent else Status.OK, number)
         return Reply(Status.OLD if refusal.code is Code.OLD else Status.ELSEWHERE, record.number)
@@ -267,10 +272,10 @@ class ShardGrp(Measured):
 
 
 def _begin(group: GroupServer, config: ShardConfig) -> None:
-    """Take the first configuration, unless the group has one: the log takes it once."""
+    """Propose the first configuration if the group has none. Duplicates have no effect."""
     if group.rsm.leads and group.machine.number == 0:
         proposed = group.rsm.submit(encode(Configure(encode_config(config))))
-        # One that fails with its leadership is proposed again by the next leader.
+        # If leadership is lost first, the next leader proposes it again.
         proposed.add_done_callback(lambda done: done.cancelled() or done.exception())
 
 
@@ -280,13 +285,13 @@ def _said(answer: Answer, number: ConfigNumber) -> Reply:
 
 
 class _PushedConfigFeed(ConfigFeed):
-    """The feed of a group that is told its configurations, and never asks for any."""
+    """A feed for a group that has configurations pushed to it and never polls for them."""
 
     def __init__(self, rng: Random) -> None:
         super().__init__(_NullController(), rng)
 
     def look(self) -> None:
-        """The controller comes by itself."""
+        """Do nothing, because the controller pushes configurations."""
 
 
 class _NullController:
@@ -305,17 +310,17 @@ def _never_asked() -> NoReturn:
 
 
 class Deposed(Exception):
-    """A later configuration has decided about the shard: another controller carries on."""
+    """A later configuration has superseded this one, so another controller has taken over."""
 
 
 class Change(NamedTuple):
-    """A posted configuration, and the one that it follows, which is current."""
+    """A posted configuration and the current configuration that it follows."""
 
     before: ShardConfig
     config: ShardConfig
 
     def caught_up(self, number: int) -> ShardConfig:
-        """What a group takes as configuration `number`, below this change's, if it missed it."""
+        """Return the stand-in for an earlier configuration `number` that a group has missed."""
         before, config = self
         return ShardConfig(
             ConfigNumber(number), before.shards, before.groups, config.previous, before.departed
@@ -323,29 +328,33 @@ class Change(NamedTuple):
 
 
 class GroupClerk:
-    """A controller's way to one group: it asks until the group answers, however long that takes.
+    """A controller's client for one group, which retries until the group replies.
 
     Args:
-        ends: To any server, by its name.
-        names: Of the group's servers.
+        ends: The endpoint for any server, by name.
+        names: The names of the group's servers.
     """
 
     def __init__(self, ends: Mapping[Address, LabEnd], names: Sequence[str]) -> None:
         self._transport = LabTransport(ends)
         self._servers = [Address(name) for name in names]
-        self._turn = 0  # of the server to ask
+        self._turn = 0  # index of the server to try next
 
     async def freeze(self, shard: ShardId, change: Change) -> tuple[bytes, ...] | None:
-        """The shard's frozen copy; None if it was taken over and deleted. Raises: Deposed."""
+        """Freeze a shard and return its data, or None if it has already migrated and been deleted.
+
+        Raises:
+            Deposed: A later configuration has superseded `change`.
+        """
         reply = await self._ask(FREEZE, shard, change)
         return None if reply.status is Status.GONE else reply.chunks
 
     async def install(self, shard: ShardId, change: Change, copy: tuple[bytes, ...]) -> None:
-        """Raises: Deposed."""
+        """Install a shard. Raise `Deposed` if a later configuration has superseded `change`."""
         await self._ask(INSTALL, shard, change, copy)
 
     async def delete(self, shard: ShardId, change: Change) -> None:
-        """Raises: Deposed."""
+        """Delete a shard. Raise `Deposed` if a later configuration has superseded `change`."""
         await self._ask(DELETE, shard, change)
 
     async def _ask(

@@ -1,11 +1,12 @@
-"""The sharded store of the 2024 lab (5B): the production store's parts, with the lab's faces.
+"""The 2024 sharded store lab (5B): the production store behind the lab's API.
 
-A server is a whole node with one group of the store on it: consensus, state machine, sessions,
-the following of configurations and the hand-over of shards are production's. The lab's own are
-ten shards by the first byte of a key, voters that are fixed at birth, and `maxraftstate`. The lab
-polls the controller every 100 ms; a watch brings the same news sooner.
+A server is a complete node with one group of the store. Raft, the state machine, sessions,
+configuration tracking and shard migration are all production code. Specific to the lab are the 10
+shards chosen by a key's first byte, the voters fixed at bootstrap, and `maxraftstate`. The official
+lab polls the controller every 100 ms, while this server uses a watch, which delivers the same
+changes sooner.
 
-A clerk is the production clerk, which asks until it knows.
+A clerk is the production clerk, set to retry until it gets a result.
 """
 
 import asyncio
@@ -35,12 +36,12 @@ NewMachine = Callable[[GroupId, int], StoreMachine]
 
 
 def key2shard(key: bytes) -> ShardId:
-    """The lab's routing: the first byte, of ten shards."""
+    """Return the key's shard as in the lab: its first byte modulo 10."""
     return ShardId(key[0] % NSHARDS if key else 0)
 
 
 class ShardKV(Measured):
-    """One server of one group. Made by `start`."""
+    """One server of a group. Create it with `start`."""
 
     def __init__(
         self,
@@ -50,7 +51,6 @@ class ShardKV(Measured):
         feed: ConfigFeed,
         migration: MigrationDriver,
     ) -> None:
-        """Use `start`."""
         self.node, self.group = node, server
         self._transport, self._feed, self._migration = transport, feed, migration
         self._closing: asyncio.Task[None] | None = None
@@ -70,13 +70,14 @@ class ShardKV(Measured):
         watcher: Watcher | None = None,
         new_machine: NewMachine = StoreMachine,
     ) -> "ShardKV":
-        """Start server `me` (from 0) of a group from what the drive holds.
+        """Start server `me`, an index into `names`, from the contents of its drive.
 
         Args:
-            ends: To any server, by its name (the lab's `make_end`).
-            names: Of the group's servers, in order.
+            ends: The endpoint for any server, by name (the lab's `make_end`).
+            names: The names of the group's servers, in order.
             controllers: The names of the shard controller's servers.
-            maxraftstate: The log is cut when it holds more bytes; `NEVER` (-1): it is not.
+            maxraftstate: The log size in bytes that triggers compaction, or `NEVER` (-1) to disable
+                it.
         """
         node = await LabNode.open(
             [ends[name] for name in names],
@@ -105,15 +106,15 @@ class ShardKV(Measured):
 
     @property
     def server(self) -> LabServer:
-        """What answers peers, clerks and other groups."""
+        """The RPC server for peers, clerks and other groups."""
         return LabServer({**self.node.handlers, **self._transport.handlers})
 
     def leads(self) -> bool:
-        """Whether this server believes that it leads its group."""
+        """Return whether this server believes it is the leader of its group."""
         return self.group.rsm.leads and not self.node.dead
 
     def kill(self) -> None:
-        """Stop: nothing more is said, stored or answered, and nothing asked of other groups."""
+        """Stop sending, storing and responding, and stop all requests to other groups."""
         if not self.node.dead:
             self.node.kill()
             self._closing = asyncio.get_running_loop().create_task(self._close())
@@ -124,10 +125,10 @@ class ShardKV(Measured):
 
 
 class Clerk:
-    """A client of the store. Each call returns when it is done, however long that takes.
+    """A clerk for the store. Each call retries until it succeeds.
 
     Args:
-        ends: To any server, by its name.
+        ends: The endpoint for any server, by name.
         controllers: The names of the shard controller's servers.
     """
 
@@ -144,7 +145,7 @@ class Clerk:
         )
 
     async def get(self, key: str) -> str:
-        """The key's value, "" when it is absent."""
+        """Return the key's value, or "" if the key does not exist."""
         return (await self._clerk.get(key) or b"").decode()
 
     async def put(self, key: str, value: str) -> None:
@@ -154,5 +155,5 @@ class Clerk:
         await self._clerk.append(key, value)
 
     async def close(self) -> None:
-        """Give up what is under way."""
+        """Abort the calls in flight."""
         await self._clerk.close()

@@ -1,16 +1,17 @@
-"""The 2025 lab's controller, which moves shards between groups, and the clerk of the store.
+"""The 2025 lab's shard controller, which moves shards between groups, and the store's clerk.
 
-The controller is a library, and its state lies in a versioned key/value server (`kvsrv`), under
+The controller is a library that keeps its state in a versioned key/value server (`kvsrv`), under
+these keys:
 
-- `config/<n>`: configuration n, put once at version 0. So of all controllers that want to make a
-  configuration n one wins, and the history never changes.
-- `current`: the number of the newest configuration whose moves are over. Each publication raises it
-  by one from the one before, at the version read with that: a late one changes nothing.
+- `config/<n>`: Configuration n, written once with a put at version 0. Exactly one of the
+  controllers that compete to create configuration n wins, and the history never changes.
+- `current`: The number of the latest configuration whose moves have finished. Publishing increments
+  it by one, conditional on the version that was read, so a late publish changes nothing.
 
-A configuration n above `current` is *posted*: its moves are to be done, by whoever comes to it.
-They may be done twice, by two controllers at once (`labs.shardgrp`), and are published after the
-last. A controller that is told that a group has gone past n was deposed, and stops. So there is no
-lock and no lease: what a controller does is right whenever it comes.
+A configuration above `current` is *posted*, and any controller that finds it may perform its moves.
+The moves may run twice, even concurrently (`labs.shardgrp`), and the configuration is published
+after the last one finishes. A controller that learns that a group is past n has been deposed, and
+stops. Every step is safe whenever it runs, so no lock or lease is needed.
 """
 
 import asyncio
@@ -50,7 +51,7 @@ CURRENT: Final = "current"
 
 
 class VersionedStore(Protocol):
-    """Where controllers keep their state: the clerk of a `kvsrv`."""
+    """The storage for the controllers' state, which is a `kvsrv` clerk."""
 
     async def get(self, key: str) -> Read: ...
 
@@ -58,11 +59,11 @@ class VersionedStore(Protocol):
 
 
 class ShardCtrler:
-    """A controller. There may be many at once, and any may end at any time.
+    """A shard controller. Several may run at once, and any of them may crash at any time.
 
     Args:
-        store: Holds the configurations.
-        ends: To any server of any group, by its name.
+        store: Stores the configurations.
+        ends: The endpoint for any server of any group, by name.
     """
 
     def __init__(self, store: VersionedStore, ends: Mapping[Address, LabEnd]) -> None:
@@ -71,7 +72,7 @@ class ShardCtrler:
         self._groups: dict[tuple[GroupMember, ...], GroupClerk] = {}
 
     async def init_config(self, config: ShardConfig) -> None:
-        """Store the very first configuration. Its group is there already, and owns everything."""
+        """Store the first configuration. Its group already exists and owns every shard."""
         assert config.num == FIRST_NUMBER, config
         nobody = first_config(len(config.shards))
         first = successor(nobody, config.shards, _infos(config), {})
@@ -79,17 +80,18 @@ class ShardCtrler:
         await self._publish(first)
 
     async def init_controller(self) -> None:
-        """Finish what an earlier controller began. To be called before a new one is used."""
+        """Finish any change that an earlier controller started. Call this before any other use."""
         current = await self.current()
         while (posted := await self._posted(current.number + 1)) is not None:
             await self._carry_out(Change(current, posted))
             current = await self.current()
 
     async def change_config_to(self, new: ShardConfig) -> None:
-        """Move shards until each is where `new` says, then make it the current configuration.
+        """Move the shards to where `new` assigns them, then make it the current configuration.
 
-        Nothing happens if another controller has made that configuration, or the one that it would
-        follow is not current. Returns early if another controller carries on.
+        Do nothing if another controller has already created a configuration with that number, or if
+        `new` does not directly follow the current one. Return early if another controller takes
+        over.
         """
         current = await self.current()
         if new.num != current.number + 1:
@@ -99,7 +101,7 @@ class ShardCtrler:
             await self._carry_out(change)
 
     async def query(self) -> ShardConfig:
-        """The current configuration."""
+        """Return the current configuration."""
         current = await self.current()
         groups = {
             gid: [member.address for member in group.members]
@@ -108,7 +110,7 @@ class ShardCtrler:
         return ShardConfig(current.number, current.shards, groups)
 
     async def current(self) -> GroupsConfig:
-        """The current configuration, as groups take it."""
+        """Return the current configuration in the format that groups apply."""
         number = await self._store.get(CURRENT)
         assert number.err is Err.OK, "init_config must be called first"
         config = await self._posted(int(number.value))
@@ -127,7 +129,7 @@ class ShardCtrler:
         return config
 
     async def _post(self, config: GroupsConfig) -> bool:
-        """Whether this very configuration is the one of its number."""
+        """Post a configuration, and return whether it is the one stored under its number."""
         text = b64encode(encode_config(config)).decode()
         err = await self._store.put(f"config/{config.number}", text, 0)
         if err is Err.MAYBE:
@@ -135,16 +137,18 @@ class ShardCtrler:
         return err is Err.OK
 
     async def _publish(self, config: GroupsConfig) -> None:
-        """Make it current if the one before is; it counts as done if somebody else has."""
+        """Make a configuration current if its predecessor is. Another controller may already
+        have.
+        """
         before = config.number - 1
         read = await self._store.get(CURRENT)
         if (int(read.value) if read.err is Err.OK else 0) == before:
             await self._store.put(CURRENT, str(config.number), read.version)
 
-    # Moving
+    # Moving shards
 
     async def _carry_out(self, change: Change) -> None:
-        """Do the moves of a posted configuration, all at once, and publish it."""
+        """Perform the moves of a posted configuration concurrently, then publish it."""
         loop = asyncio.get_running_loop()
         moves = [
             loop.create_task(self._move(ShardId(shard), change))
@@ -162,14 +166,15 @@ class ShardCtrler:
             await self._publish(change.config)
 
     async def _move(self, shard: ShardId, change: Change) -> None:
-        """Hand a shard to its new owner from who had it last. Raises: Deposed."""
+        """Move a shard from its last holder to its new owner. Raise `Deposed` if superseded."""
         source, target = change.config.previous[shard], change.config.shards[shard]
         if NO_GROUP in (source, target) or source == target:
-            # Parked where it is, or taken from there again, or made: the group only has to know.
+            # The shard is parked in place, unparked by the same group, or newly created. No data
+            # moves, so the group only needs the configuration.
             await self._group(source or target, change).freeze(shard, change)
             return
         copy = await self._group(source, change).freeze(shard, change)
-        if copy is not None:  # else an earlier controller has come further
+        if copy is not None:  # otherwise an earlier controller already finished this move
             await self._group(target, change).install(shard, change, copy)
             await self._group(source, change).delete(shard, change)
 
@@ -184,7 +189,7 @@ class ShardCtrler:
 
 
 def change_to(current: GroupsConfig, new: ShardConfig) -> Change:
-    """The step from the current configuration to the lab's next one, as groups take it."""
+    """Return the change from the current configuration to `new`, in the groups' format."""
     groups = _infos(new)
     known = {**current.departed, **current.groups, **groups}
     return Change(current, successor(current, new.shards, groups, known))
@@ -198,7 +203,7 @@ def _infos(config: ShardConfig) -> dict[GroupId, GroupInfo]:
 
 
 class _CurrentOnly:
-    """The controller as the production clerk asks it."""
+    """Adapts the lab's controller to the interface that the production clerk uses."""
 
     def __init__(self, ctrler: ShardCtrler) -> None:
         self._ctrler = ctrler
@@ -208,11 +213,11 @@ class _CurrentOnly:
 
 
 class Clerk:
-    """A client of the whole store: the production clerk, which asks until it knows.
+    """A clerk for the whole store: the production clerk, set to retry until it gets a result.
 
     Args:
-        ends: To any server of any group, by its name.
-        ctrler: Knows which group has a shard.
+        ends: The endpoint for any server of any group, by name.
+        ctrler: Provides the assignment of shards to groups.
     """
 
     def __init__(self, ends: Mapping[Address, LabEnd], ctrler: ShardCtrler, rng: Random) -> None:
@@ -231,10 +236,10 @@ class Clerk:
         return Read(value.decode(), version, Err.OK)
 
     async def put(self, key: str, value: str, version: int) -> Err:
-        """Write the key if `version` is its version, 0 for one that is absent.
+        """Write the key if its version is `version`, which is 0 for a key that does not exist.
 
-        Never ErrMaybe because an answer was lost: the clerk's session, which moves with the shard,
-        tells it what became of the put. Only a session that the shard forgot leaves it open.
+        A lost reply never causes ErrMaybe, because the clerk's session migrates with the shard and
+        records the result. The outcome is unknown only if the shard has expired the session.
         """
         try:
             await self._clerk.put(key, value, if_version=version)
@@ -245,5 +250,5 @@ class Clerk:
         return Err.OK
 
     async def close(self) -> None:
-        """Give up what is under way."""
+        """Abort the calls in flight."""
         await self._clerk.close()

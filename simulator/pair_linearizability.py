@@ -1,9 +1,10 @@
-"""Is there a legal order of what clients saw of a *pair*: two keys that only batches write, both at
-once? Judged as one object, so that no reader ever sees half a batch: key by key each half may be
-linearizable, and their order all the same impossible.
+"""Linearizability checker for a *pair*: two keys that are only written together, by batches.
 
-It knows nothing of how the answers came about; `simulator/store_invariants.py` watches the
-same from within (C10).
+The pair is checked as one object, so that no reader may observe half of a batch. Checking each key
+separately is not enough, because both can be linearizable while their combined order is impossible.
+
+This is a black-box check. `simulator/store_invariants.py` checks the same property from the inside
+(C10).
 """
 
 from collections.abc import Iterable, Sequence
@@ -17,13 +18,13 @@ Halves: TypeAlias = tuple[bytes | None, bytes | None]
 
 
 class Whole(NamedTuple):
-    """A batch, which leaves `values`; or a read of half `at`, which showed `values[at]`."""
+    """An operation on a pair: a batch that writes `values`, or a read that saw `values[at]`."""
 
     began: float
     ended: float
     values: Halves
     at: int | None
-    """None: of a batch."""
+    """The index of the key that was read, or None for a batch."""
     client: int
 
     def __str__(self) -> str:
@@ -33,7 +34,7 @@ class Whole(NamedTuple):
 
 
 class Pair:
-    """The model: a batch sets both halves whatever was there."""
+    """The model of a pair, in which a batch overwrites both keys."""
 
     blind: Final = True
     start: Final[Halves] = (None, None)
@@ -50,15 +51,15 @@ class Pair:
 def check_pair(
     left: bytes, right: bytes, operations: Iterable[Operation], *, steps_max: int = STEPS_MAX
 ) -> None:
-    """Judge the gets and batches of a pair.
+    """Check that the gets and batches on a pair are linearizable.
 
     Args:
-        operations: Of any keys, in any order; those of other keys say nothing here. Whoever writes
-            a half does it in a batch with the other one.
+        operations: The operations in any order. Those on other keys are ignored. Every write to one
+            key of the pair must be in a batch with a write to the other.
 
     Raises:
-        NotLinearizable: no order is legal; the message shows the window where it fails.
-        Undecided: the budget was used up.
+        NotLinearizable: No legal order exists. The message shows the failing window.
+        Undecided: The step budget was exhausted.
     """
     check_linearizable(_wholes((left, right), operations), Pair(), steps_max=steps_max)
 
@@ -80,7 +81,7 @@ def _wholes(keys: tuple[bytes, bytes], operations: Iterable[Operation]) -> list[
 
 
 def _batch(keys: tuple[bytes, bytes], writes: Sequence[Operation]) -> Whole:
-    """What a batch leaves: of each half the last thing that it writes there."""
+    """Combine a batch's writes into one operation, using its last write to each key."""
     left: dict[bytes, bytes | None] = {}
     for one in writes:
         assert one.kind in (Kind.PUT, Kind.DELETE), one

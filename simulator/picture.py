@@ -1,5 +1,7 @@
-"""What a simulated run shows on its page: its clients' operations, and what was found, with words
-for whoever does not know the invariants' numbers."""
+"""Conversion of a simulated run's client operations and violations for its visualization.
+
+It includes plain explanations for readers who do not know the invariant IDs.
+"""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -56,7 +58,7 @@ MEANINGS: Final = {
 
 
 def findings(recorder: Recorder, text: str, invariant: str) -> list[Finding]:
-    """Of a run that failed, at the moment when it did."""
+    """Return the findings of a failed run, with the time of the failure."""
     hint, source = MEANINGS.get(invariant, ("", ""))
     where = f"{invariant} in simulator/invariants.py"
     source = f"{source}; {where}" if source else where
@@ -70,17 +72,17 @@ def findings(recorder: Recorder, text: str, invariant: str) -> list[Finding]:
 
 
 def _plain(text: str) -> str:
-    """Without the notation of our own types."""
+    """Replace the reprs of internal types with plain words."""
     text = re.sub(r"EntryId\(index=(\d+), term=(\d+)\)", r"entry \1 of term \2", text)
     return re.sub(r"HardState\(term=(\d+), vote=(\d+)\)", r"(term \1, voted for replica \2)", text)
 
 
 def spans(operations: Iterable[Operation], error: BaseException | None) -> Sequence[Span]:
-    """The operations of a run's clients.
+    """Return the client operations of a run as spans.
 
     Args:
-        error: What the run failed of. If that is a history without a legal order, the operations
-            that contradict each other are marked.
+        error: The run's failure. If it is a linearizability violation, the conflicting operations
+            are marked.
     """
     while error is not None and not isinstance(error, NotLinearizable):
         error = error.__cause__
@@ -98,7 +100,7 @@ def spans(operations: Iterable[Operation], error: BaseException | None) -> Seque
 
 
 def _key(operation: object) -> object:
-    """A judge may have changed when it ended: unknown writes are narrowed."""
+    """Identify an operation without its end time, which a checker may have narrowed."""
     assert isinstance(operation, Operation), "a simulated history contains only Operation objects"
     return (operation.client, operation.began, operation.key)
 

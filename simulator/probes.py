@@ -1,5 +1,8 @@
-"""Rare states of consensus, counted as they pass: a simulator that never sees one proves nothing
-about it. Called by `RaftInvariants`, at what is rare anyhow."""
+"""Coverage probes that count rare Raft states.
+
+A simulation proves nothing about states that it never reaches. `RaftInvariants` calls these methods
+only on events that are already infrequent.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 
@@ -11,22 +14,23 @@ from simulator.observer import Observer
 
 
 class RaftProbes:
-    """Of one group.
+    """The Raft coverage probes of one group.
 
     Args:
-        leaving: How many shards are between two groups now.
+        leaving: Returns the number of shards that are currently between two groups.
     """
 
     def __init__(self, observer: Observer, leaving: Callable[[], int] | None = None) -> None:
         self._probe = observer.probe
         self.leaving = leaving
         self.on_campaign: Callable[[ReplicaId], None] | None = None
-        """Told who asks for votes."""
+        """Called with each replica that requests votes."""
         self.on_chunk: Callable[[SnapshotChunk], None] | None = None
-        """Told of each piece of a snapshot that leaves."""
+        """Called with each snapshot chunk that is sent."""
         self._campaigns: dict[Term, ReplicaId] = {}
-        self._split: dict[Term, None] = {}  # terms with two candidates, and no leader so far
-        self._handing: tuple[Term, ReplicaId] | None = None  # a leader deposed while it handed over
+        self._split: dict[Term, None] = {}  # terms with two candidates and no leader yet
+        # term and target of a transfer whose leader was deposed
+        self._handing: tuple[Term, ReplicaId] | None = None
         self._streams: dict[tuple[str, ReplicaId], int] = {}
 
     # Elections
@@ -60,7 +64,7 @@ class RaftProbes:
             self._probe("snapshot interrupted by leader change")
 
     def handing_over(self, term: Term, to: ReplicaId) -> None:
-        """A leader was deposed in the middle of a transfer; most often by whom it was for."""
+        """Record that a leader was deposed during a transfer, usually by the target."""
         self._handing = (term, to)
 
     def leads(self, term: Term, replica: ReplicaId) -> None:
@@ -81,13 +85,13 @@ class RaftProbes:
     # Snapshots
 
     def chunk_taken(self, replica: Replica) -> None:
-        """A chunk's reply leaves. One that made a snapshot whole leaves before the core decides."""
+        """Handle a chunk reply. The reply to the last chunk is sent before the core decides."""
         whole = replica.transfers.receiver.staged
         if whole is not None and whole.last.index <= replica.core.commit:
             self._probe("snapshot refused as old")
 
     def chunk(self, node: str, chunk: SnapshotChunk) -> None:
-        """A chunk leaves."""
+        """Handle an outgoing chunk."""
         if self.on_chunk is not None:
             self.on_chunk(chunk)
         key = (node, chunk.target)
@@ -105,7 +109,7 @@ class RaftProbes:
             self._probe("freeze crossed by snapshot")
 
     def ended(self, node: str) -> None:
-        """A process is gone."""
+        """Handle the exit of a node's process."""
         if self._end_streams(node):
             self._probe("snapshot interrupted by crash")
 

@@ -1,13 +1,15 @@
-"""One run in which a group loses its majority for good (`bereft`), or all of itself (`extinct`).
+"""Simulated runs in which a group loses its quorum (`bereft`) or all replicas (`extinct`).
 
-Clients ask, shards move, other things go wrong, and then all replicas of a group but one are gone,
-disks and all; the one that is left may have been cut off for a while, and be behind. Operators look
-at the plan, and have the group go on from it (`ctl recover apply`); their commands die half-way,
-and so does the survivor. Or nothing is left, and they give the group up (`ctl abandon`).
+While clients run, shards migrate and other faults occur, all but one replica of a group are
+destroyed along with their disks. The survivor may have been partitioned for a while and may lag.
+Operators review the plan and recover the group from the survivor (`ctl recover apply`). Both their
+commands and the survivor may crash midway. If no replica survives, they abandon the group (`ctl
+abandon`).
 
-All invariants of Raft, of shards and of clients are watched, before and after, as in any other run;
-what is lost is what the plan said (`simulator/recovered_groups.py`), and without that what clients
-saw is linearizable. The group that goes on grows again, and comes to rest like any other.
+All Raft, shard and client invariants are checked before and after the loss, as in any other run.
+Only the data that the plan announced may be lost (`simulator/recovered_groups.py`), and the client
+history without it must be linearizable. A recovered group must grow back to full size and converge
+like any other.
 """
 
 import asyncio
@@ -47,38 +49,41 @@ NSHARDS: Final = 12
 GROUPS: Final = 3
 BEREFT: Final = "bereft"
 EXTINCT: Final = "extinct"
-"""The kinds of fault that make a run one of these."""
+"""`BEREFT` and `EXTINCT` are the fault types that select this kind of run."""
 FAULTS: Final = (
     "loss", "delay", "duplication", "reordering", "crash", "kill", "stutter", "slow-disk",
     "migration-crash", "changes", "transfer",
 )  # fmt: skip
-"""Kinds that may go on meanwhile. None that cuts off for long: a plan is of the moment, and what
-others have decided and not yet done it does not know."""
+"""The fault types that may be injected in addition.
+
+Long partitions are excluded, because a recovery plan reflects one moment and cannot account for
+decisions that other groups have made but not yet carried out.
+"""
 CHANGES_SECONDS: Final = 0.8
-"""The longest pause between two changes of an administrator: a survivor shall miss some."""
+"""The maximum time between configuration changes, short enough that a survivor misses some."""
 BEHIND_SECONDS: Final = 4.0
 SETTLES_SECONDS: Final = 2.0
-"""Operators look twice before they decide, with this much time in between."""
+"""The delay between the two readings of the plan that operators compare before they act."""
 STRIKES_SECONDS: Final = 0.3
-"""The survivor may die within this time of a command's beginning."""
+"""The survivor may crash within this time after a recovery command starts."""
 COMMAND_SECONDS: Final = 20.0
 RECOVERED_SECONDS: Final = 120.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QuorumLossConfig:
-    """How large a run is. Times in virtual seconds."""
+    """Parameters of a quorum loss run. Times are in virtual seconds."""
 
     seconds: float = 8.0
     whole: bool = False
-    """Whether nothing is left of the group."""
+    """Whether the group loses all of its replicas."""
     faults: tuple[str, ...] = FAULTS
-    """Which kinds there are besides; those of `FAULTS` count."""
+    """The additional fault types. Only those in `FAULTS` are used."""
     workload: WorkloadConfig = field(default_factory=WorkloadConfig)
 
 
 class _WatchedAbandoner(Abandoner):
-    """An operator's last way out, which tells the oracle what it is about to say is lost."""
+    """An `Abandoner` that tells the oracle which shards it is about to report as lost."""
 
     memory: RecoveryOracle
     cluster: SimCluster
@@ -96,8 +101,11 @@ class _WatchedAbandoner(Abandoner):
     async def _judge(
         self, client: ControllerClient, view: View, machine: StoreMachine, lost: Losses, gone: int
     ) -> None:
-        """What is said to be lost is thrown away. So it must not be whole at a group that lives,
-        and that nobody but the lost one was to have it from since."""
+        """Check that no shard reported as lost is still intact in a live group.
+
+        A shard that is reported as lost is discarded. That is a violation if a live group serves it
+        and, since then, it has been assigned only to that group or to the lost one.
+        """
         served = [shard for shard in lost.lost if machine.record(shard).phase in SERVES]
         if not served:
             return
@@ -111,7 +119,7 @@ class _WatchedAbandoner(Abandoner):
 
 
 class QuorumLossRun:
-    """One run. `play` it on a virtual loop."""
+    """One quorum loss run. Call `play` on a virtual loop."""
 
     def __init__(self, seed: int | str, config: QuorumLossConfig, observer: Observer) -> None:
         self._config, self.observer = config, observer
@@ -136,9 +144,10 @@ class QuorumLossRun:
         self.history = History()
 
     async def play(self) -> Outcome:
-        """
+        """Execute the run and return its outcome.
+
         Raises:
-            InvariantBroken: something was wrong.
+            InvariantBroken: An invariant was violated.
         """
         with self._cluster.oracle.watching():
             return await self._play()
@@ -151,7 +160,7 @@ class QuorumLossRun:
         _, admin = cluster.client()
         await admin.join([cluster.joining(gid) for gid in cluster.gids])
         clerks = [clerk for clerk, _ in pairs]
-        # A transaction over groups may be half lost with one of them, as `recover plan` says.
+        # Avoid multi-group transactions, which may be partially lost, as `recover plan` warns.
         asked = replace(config.workload, apart=0)
         workload = Workload(clerks, chance.rng("workload"), asked, self.history, cluster.oracle)
         operator = Operator(cluster, admin, [*self.faults, "changes"], chance.rng("changes"))
@@ -164,7 +173,7 @@ class QuorumLossRun:
         changing = asyncio.ensure_future(operator.change(config.seconds, CHANGES_SECONDS))
         recovering = asyncio.ensure_future(self._lose_and_recover(admin))
         await asyncio.gather(striking, changing)
-        await nemesis.heal()  # whoever was struck down meanwhile is needed
+        await nemesis.heal()  # recovery needs the nodes that faults have stopped
         await recovering
         workload.stop()
         await asking
@@ -187,7 +196,7 @@ class QuorumLossRun:
         self.observer.finish()
         return outcome
 
-    # The loss
+    # Losing the quorum
 
     async def _lose_and_recover(self, admin: ControllerClient) -> None:
         await asyncio.sleep(self._rng.uniform(0.2, 0.6) * self._config.seconds)
@@ -200,7 +209,7 @@ class QuorumLossRun:
         await self._revive()
 
     async def _lose(self) -> None:
-        """All replicas but one, which may have been cut off for a while; or that one too."""
+        """Destroy all replicas, or all but one, which may first be partitioned so that it lags."""
         cluster, gid, rng = self._cluster, self._gid, self._rng
         held = [cluster.nodes[name] for name in cluster.placement[gid]]
         leader = cluster.leader(gid)
@@ -225,15 +234,15 @@ class QuorumLossRun:
         node.lose_disk()
         node.condemned = True
 
-    # The ways out
+    # Recovering or abandoning the group
 
     def _recoverer(self, name: str) -> Recoverer:
-        """An operator's process."""
+        """Create an operator process for `ctl recover`."""
         transport = self._cluster.network.transport(Address(name))
         return Recoverer(transport, self._addresses, self._chance.rng(name), self._tell)
 
     def _abandoner(self, name: str) -> Abandoner:
-        """Another one."""
+        """Create an operator process for `ctl abandon`."""
         cluster = self._cluster
         transport = cluster.network.transport(Address(name))
         made = _WatchedAbandoner(transport, self._addresses, self._tell)
@@ -271,15 +280,19 @@ class QuorumLossRun:
             except (ShardKVError, ShardCtrlerError, RpcError, BadAdmin) as error:
                 self._tell(f"{type(error).__name__}: {error}")
                 if cluster.uuids[gid] != before and isinstance(error, RecoveryRefused):
-                    break  # it lives: it had been born when the command died
+                    # the group is live, because the crashed command had already re-created it
+                    break
             await self._revive()
             self._not_for_ever(ends)
         self.observer.probe("group went on from a survivor")
         await self._grow(ends)
 
     async def _look(self, recoverer: Recoverer, admin: ControllerClient, before: GroupUuid) -> None:
-        """Read the plan until it says the same twice, with nothing left open; or until the group is
-        another than `before`: a command that died had it born all the same."""
+        """Read the plan until two consecutive readings agree and have no uncertain shards.
+
+        Return early if the group's UUID is no longer `before`, which means that a crashed command
+        re-created the group after all.
+        """
         cluster, gid = self._cluster, self._gid
         said: Any = None
         ends = asyncio.get_running_loop().time() + RECOVERED_SECONDS
@@ -300,7 +313,7 @@ class QuorumLossRun:
             self.observer.probe("survivor was configurations behind")
 
     def _strike(self) -> None:
-        """The survivor dies while it is born again."""
+        """Crash the survivor during the recovery."""
         for name in self._cluster.placement[self._gid]:
             self._cluster.nodes[name].crash()
 
@@ -310,7 +323,7 @@ class QuorumLossRun:
                 await node.start()
 
     async def _grow(self, ends: float) -> None:
-        """Two new nodes take the places of those that are lost."""
+        """Add two new nodes to replace the lost replicas."""
         cluster, gid = self._cluster, self._gid
         survivors = [n for n in cluster.placement[gid] if not cluster.nodes[n].condemned]
         new = [str((await cluster.add_node()).name) for _ in range(2)]
@@ -341,7 +354,8 @@ class QuorumLossRun:
             except (ShardKVError, ShardCtrlerError, RpcError, BadAdmin) as error:
                 self._tell(f"{type(error).__name__}: {error}")
                 if "knows no group" in str(error):
-                    break  # it is given up, and those who waited for it are on their way
+                    # it is already abandoned, and the groups that waited for it are proceeding
+                    break
                 if "the last one" in str(error):
                     await self._let_another_join(admin)
             await asyncio.sleep(0.5)
@@ -350,7 +364,7 @@ class QuorumLossRun:
         self.observer.probe("group given up")
 
     async def _let_another_join(self, admin: ControllerClient) -> None:
-        """All the others have left: somebody must take the shards."""
+        """Join another group to take over the shards, because all others have left."""
         other = next(gid for gid in self._cluster.gids if gid != self._gid)
         try:
             await admin.join([self._cluster.joining(other)], timeout=5.0)
@@ -361,7 +375,7 @@ class QuorumLossRun:
         if asyncio.get_running_loop().time() > ends:
             raise InvariantBroken("L4", f"group {self._gid} was not recovered in time")
 
-    # Whether it was right
+    # Checks
 
     async def _judge(self, workload: Workload, rest: ConvergenceChecker) -> None:
         oracle = self._cluster.oracle

@@ -1,9 +1,9 @@
-"""What is recalled of a group that was recovered: the oracle of shards forgets as the plan said.
+"""Adjustment of the store's oracle for the data that a recovery loses.
 
-`simulator/store_invariants.py` follows what each group has done. Where a majority is lost and
-the group goes on from a survivor that was behind, some of that is undone, and it is said beforehand
-how much (`ctl recover plan`). Here the oracle is told; from then on all its invariants hold as
-before.
+`simulator/store_invariants.py` tracks what each group has applied. When a group loses its quorum
+and is recovered from a lagging survivor, some of that is rolled back, and `ctl recover plan`
+announces how much. This module applies the same rollback to the oracle, after which all of its
+invariants hold as before.
 """
 
 from collections.abc import Callable, Iterable
@@ -22,11 +22,11 @@ from simulator.history import Operation
 from simulator.observer import Observer
 
 Origin = tuple[GroupId, Index]
-"""An entry of a group's log."""
+"""A log entry, identified by group and index."""
 
 
 class State(NamedTuple):
-    """A key between two writes."""
+    """The state of a key between two writes."""
 
     value: bytes | None
     version: int
@@ -35,24 +35,24 @@ class State(NamedTuple):
 
 @dataclass(slots=True)
 class KeyTimeline:
-    """A key, and what became of it."""
+    """The canonical history of one key."""
 
     states: list[State] = field(default_factory=lambda: [State(None, 0, 0.0)])
     told: int = 0
-    """The newest state that any client was told of."""
+    """The index of the newest state that any client has observed."""
     batched: dict[int, tuple[tuple[bytes, int], ...]] = field(default_factory=dict)
-    """Of a state that a batch made: which states of which keys the batch made, this one too."""
+    """For each state that a batch produced, all (key, state index) pairs of that batch."""
     origins: list[Origin | None] = field(default_factory=lambda: [None])
-    """Of each state: the entry that led to it."""
+    """The log entry that produced each state."""
     cut: tuple[float, int] = (-1.0, 0)
-    """When states were lost last, and the newest one that anybody may have been told of since."""
+    """The time of the last rollback, and the newest state that clients had observed after it."""
     given: dict[int, bytes | None] = field(default_factory=dict)
-    """Each version that was ever given, and for which value; of lost states, too."""
+    """The value of every version ever assigned, including those of lost states."""
 
 
 @dataclass(slots=True)
 class TrackedGroup:
-    """One group's canonical state, as far as it is followed."""
+    """The tracked part of one group's canonical state."""
 
     at: tuple[int, int] = (0, -1)
     answers: dict[tuple[int, int], Answer] = field(default_factory=dict)
@@ -61,7 +61,7 @@ class TrackedGroup:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OracleState:
-    """What the oracle follows, and here is changed where it is lost."""
+    """The oracle's state, which this module modifies when data is lost."""
 
     observer: Observer
     now: Callable[[], float]
@@ -74,41 +74,44 @@ class OracleState:
 
 
 class RecoveryOracle:
-    """What the oracle recalls of a group that lost its majority (`ctl recover`), and what not.
+    """Tracker of what a group keeps and loses in a recovery (`ctl recover`).
 
-    A group is recovered from one survivor. Of what its majority had done, entries that the survivor
-    does not hold are lost, and the states that they led to with them, as the plan has announced:
+    A group is recovered from one survivor. Committed entries that the survivor lacks are lost. As
+    the plan announces, the following key states are lost with them:
 
-    - of a shard that the group served, or was giving away or taking over, and that no other group
-      has: the states that those entries led to;
-    - of a shard that begins anew, all states.
+    - For a shard that the group served or was migrating in or out, and that no other group has: the
+      states that those entries produced.
+    - For a shard that restarts empty: all states.
 
-    A shard that nobody served then was on its way: whoever takes it may have all of it.
+    A shard that no group served at that time was migrating, so its next owner may have all of it.
 
-    Nobody serves such a shard until a group takes it, and then its rows must be what is recalled:
-    no more is lost than was announced, and nothing else is there (C8). Shards that another group
-    has are not touched. What clients were told of lost states they were told rightly.
+    No group serves an affected shard until one takes it over. At that point, its data must equal
+    the oracle's: nothing beyond the announced data is lost, and nothing extra is present (C8).
+    Shards that other groups hold are unaffected. Responses that clients received about lost states
+    were correct at the time.
 
     Attributes:
-        announced: The shards that will begin anew, as the plan said.
+        announced: The shards that will restart empty, according to the plan.
     """
 
     def __init__(self, oracle: OracleState, shard_of: Callable[[bytes], ShardId]) -> None:
         self._oracle, self._shard_of = oracle, shard_of
         self.announced: dict[ShardId, None] = {}
         self.lost: dict[bytes, tuple[float, float]] = {}
-        """By key: since when, and until when, what clients were told of may be lost."""
-        self._values: dict[tuple[bytes, bytes | None], None] = {}  # that lost writes wrote
-        self._open: dict[ShardId, tuple[GroupId, Index]] = {}  # recalled, and not yet compared
-        self._taken: dict[ShardId, tuple[GroupId, Index]] = {}  # by whom, and by which entry
-        self._kept: dict[GroupId, Index] = {}  # where the log of a group's survivor ended
+        """For each key, the time interval in which the results that clients saw may be lost."""
+        self._values: dict[tuple[bytes, bytes | None], None] = {}  # the values of lost writes
+        self._open: dict[ShardId, tuple[GroupId, Index]] = {}  # rolled back, but not yet compared
+        # the group and entry that took over each shard
+        self._taken: dict[ShardId, tuple[GroupId, Index]] = {}
+        self._kept: dict[GroupId, Index] = {}  # the last log index of each group's survivor
 
     def recall(self, gid: GroupId, agreed: Index, end: Index) -> None:
-        """Group `gid` goes on from a survivor.
+        """Roll back the oracle because group `gid` is recovered from a survivor.
 
         Args:
-            agreed: Up to here the survivor's log is what the group had committed.
-            end: Where its log ends. What lies between was not known to be committed; it will be.
+            agreed: The index up to which the survivor's log matches the committed entries.
+            end: The survivor's last index. Entries after `agreed` were not known to be committed,
+                but will be.
         """
         oracle = self._oracle
         group = oracle.groups[gid]
@@ -119,7 +122,7 @@ class RecoveryOracle:
         for number, owner in enumerate(oracle.serving):
             shard = ShardId(number)
             if owner == gid:
-                # What it did before it gave the shard away, and got it back, came with the copy.
+                # Writes from before the shard left and returned came back with the shard transfer.
                 by, taken = self._taken.get(shard, (gid, Index(0)))
                 self._lose(shard, gid, max(agreed, taken) if by == gid else agreed)
             if owner in (None, gid):
@@ -127,7 +130,7 @@ class RecoveryOracle:
                 self._open[shard] = (gid, agreed)
 
     def _lose(self, shard: ShardId, gid: GroupId, agreed: Index) -> None:
-        """What group `gid` did to a shard by entries beyond `agreed` is lost."""
+        """Discard what group `gid` did to a shard in entries after `agreed`."""
         oracle = self._oracle
         for request, (_, by, _, index) in list(oracle.answers.items()):
             if by == gid and index > agreed and request[0] == shard:
@@ -140,12 +143,15 @@ class RecoveryOracle:
                 self._forget(name, key, lambda origin: origin[0] == gid and origin[1] > agreed)
 
     def gone(self, gid: GroupId) -> None:
-        """Nothing is left of group `gid`, and it will be given up (`ctl abandon`): shards stay with
-        whoever has them whole, without what the group did to them since; the others begin anew."""
+        """Record that group `gid` has lost all replicas and will be abandoned (`ctl abandon`).
+
+        A shard stays with any group that holds all of it, without the lost group's later writes.
+        The other shards restart empty.
+        """
         self.recall(gid, Index(0), Index(0))
 
     def _forget(self, name: bytes, key: KeyTimeline, is_lost: Callable[[Origin], bool]) -> None:
-        """Drop the newest states, for as long as what led to them is lost."""
+        """Drop a key's newest states for as long as the entries that produced them are lost."""
         oracle, since, before = self._oracle, self._oracle.now(), len(key.states)
         while (origin := key.origins[-1]) is not None and is_lost(origin):
             since = key.states.pop().since
@@ -167,8 +173,11 @@ class RecoveryOracle:
         self.lost[name] = (earliest, self._oracle.now())
 
     def compare(self, machine: StoreMachine, index: Index, shard: ShardId, rows: Reader) -> None:
-        """A group takes the shard over, at `index`. For the first time since it was recalled, or if
-        the plan has announced it: with what is recalled, or, of those, with nothing."""
+        """Check the data of a shard that a group takes over at `index`.
+
+        The check applies to the first takeover after a rollback, and to shards that the plan
+        announced. The data must equal the oracle's, except that an announced shard may be empty.
+        """
         self._taken[shard] = (machine.gid, index)
         if shard not in self._open and shard not in self.announced:
             return
@@ -184,7 +193,7 @@ class RecoveryOracle:
             self._start_over(shard, found)
             return
         if lost is not None and any(stands != self._last(name) for name, stands in found.items()):
-            # It was on its way, and its target had not yet heard all that there was.
+            # The shard was migrating, and the destination had not yet received all of it.
             self._lose(shard, *lost)
         for name, stands in found.items():
             if stands != self._last(name):
@@ -213,12 +222,14 @@ class RecoveryOracle:
         oracle.observer.probe("shard begun anew, as the plan said")
 
     def may_be_done_after_all(self, gid: GroupId, index: Index) -> bool:
-        """Whether an entry was in a survivor's log, in the place of one that is lost: who was told
-        that it was not done was told so by the lost one."""
+        """Return whether an entry may come from a survivor's log, in place of a lost entry.
+
+        If so, a client may have been told that the write failed, based on the lost entry.
+        """
         return index <= self._kept.get(gid, 0)
 
     def lost_since(self, key: bytes, began: float) -> bool:
-        """Whether anything that was done to a key was lost since then."""
+        """Return whether any write to a key has been lost since `began`."""
         return began <= self.lost.get(key, (0.0, -1.0))[1]
 
     def is_lost(self, operation: Operation) -> bool:
@@ -227,8 +238,11 @@ class RecoveryOracle:
         return operation.began <= until and operation.ended >= since
 
     def left(self, operations: Iterable[Operation]) -> list[Operation]:
-        """A history without what was lost, for judges from outside: a write that may be lost may
-        have happened or not, and what a lost state showed was shown rightly."""
+        """Return the history without lost operations, for the black-box checkers.
+
+        A write that may be lost gets an unknown outcome. A read that may have seen a lost state was
+        correct at the time, and is removed.
+        """
         kept = []
         for one in operations:
             if not self.is_lost(one):

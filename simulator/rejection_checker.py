@@ -1,9 +1,9 @@
-"""Whom a group turns away at its door, before any of it is in the log (S11).
+"""Checker for requests that a group rejects before they reach its log (S11).
 
-`store_invariants` sees each command that is applied. A write that is refused before it is proposed,
-and a read, leave no trace there: so this looks at what a group answers clients. Where a shard is
-served by the applied state of the replica before the answer and after it, under one configuration,
-it was served all the while, and nobody may be sent elsewhere.
+`store_invariants` sees every applied command, but reads and writes rejected before proposal never
+appear there. This module therefore checks a group's responses to clients. If the replica's applied
+state serves a shard both before and after a response, under the same configuration, then it served
+the shard throughout, and must not have redirected the client.
 """
 
 from collections.abc import Callable, Coroutine, Iterator
@@ -22,7 +22,7 @@ _ELSEWHERE = (Code.WRONG_GROUP, Code.NOT_READY)
 
 @contextmanager
 def checking_rejections(observer: Observer) -> Iterator[None]:
-    """Look at what groups answer clients, for the time of a run."""
+    """Check the groups' responses to clients for the duration of a run."""
     usual = GroupServer.answer
     GroupServer.answer = _watched(observer, usual)  # type: ignore[method-assign]
     try:

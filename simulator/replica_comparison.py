@@ -1,8 +1,8 @@
-"""Whether replicas hold the same while they run: the comparison of production as a judge (R6).
+"""Online comparison of replicas, using the production verifier as a checker (R6).
 
-At rest `simulator/convergence.py` compares whole states directly. This one needs no rest: it asks
-over the network, as `shardkv ctl verify` does, while clients write, shards move and nodes fail. It
-takes nodes that serve operators' calls (`SimCluster(heal=...)`).
+`simulator/convergence.py` compares states directly, but only after convergence. This checker
+queries the replicas over the network, as `shardkv ctl verify` does, while clients write, shards
+migrate and nodes fail. It requires nodes that serve the admin API (`SimCluster(heal=...)`).
 """
 
 import asyncio
@@ -17,10 +17,10 @@ READ_SECONDS: Final = 60.0
 
 
 async def compared(cluster: SimCluster, gid: GroupId, by: str = "judge") -> Comparison:
-    """How the replicas of a group compare now. It may have `trouble`, as where nobody leads.
+    """Compare a group's replicas. The result has `trouble` set if, for example, no leader exists.
 
     Args:
-        by: Who asks; two who ask at once need two names.
+        by: The caller's network address. Concurrent callers need different ones.
     """
     leader = cluster.leader(gid)
     if leader is None:
@@ -37,7 +37,7 @@ async def compared(cluster: SimCluster, gid: GroupId, by: str = "judge") -> Comp
 
 
 async def judge_alike(cluster: SimCluster, gid: GroupId) -> bool:
-    """Break R6 if a replica differs; returns whether any were compared."""
+    """Report R6 if a replica differs, and return whether any replicas were compared."""
     found = await compared(cluster, gid)
     verdict = found.verdict
     if verdict.odd or verdict.undecided:

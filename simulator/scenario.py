@@ -1,14 +1,17 @@
-"""One run, drawn from a seed: a cluster, what goes wrong in it, and whether it was right.
+"""One simulated run: a cluster, its faults, its workload and its checks, all derived from a seed.
 
-First things break (`nemesis.py`) while clients ask (`workload.py`, `weaker_reads.py`) and an
-administrator changes things (`operator.py`). Safety is watched throughout, of Raft (`checkers.py`),
-of shards (`store_invariants.py`) and of what nodes keep (`bounds.py`). Then a core of nodes is
-healed, and must come to rest within a bounded time (`convergence.py`); in half of the runs a
-minority stays down until it has. At the end the clients' history is judged (`linearizability.py`,
-`pair_linearizability.py`, `serializability.py`). `invariants.py` defines all that is asked for.
+In the first phase, the nemesis injects faults (`nemesis.py`) while clients send requests
+(`workload.py`, `weaker_reads.py`) and an administrator reconfigures the cluster (`operator.py`).
+Safety is checked continuously for Raft (`checkers.py`), shards (`store_invariants.py`) and resource
+usage (`bounds.py`).
 
-Each seed draws which kinds of fault it has at all, so that runs differ in kind and not only in
-order (swarm testing, Groce et al., ISSTA 2012).
+Next, a core of nodes is healed and must converge within a bounded time (`convergence.py`). In half
+of the runs, a minority stays down until it has. Finally, the client history is checked
+(`linearizability.py`, `pair_linearizability.py`, `serializability.py`). `invariants.py` defines
+every property that is checked.
+
+Each seed enables a random subset of the fault types, so that runs differ in kind and not only in
+ordering (swarm testing, Groce et al., ISSTA 2012).
 """
 
 import asyncio
@@ -65,29 +68,32 @@ DRIFT_MAX: Final = 0.1
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScenarioConfig:
-    """How large a run is. Times in virtual seconds."""
+    """Parameters of a run. Times are in virtual seconds."""
 
     seconds: float = 15.0
     topology: str | None = None
-    """One of `simulator.topology.WEIGHTS`; None: drawn from the seed."""
+    """A key of `simulator.topology.WEIGHTS`, or None to let the seed choose."""
     nodes: int | None = None
-    """Instead of a topology: so many nodes, and `groups` groups of three."""
+    """If set, use this many nodes and `groups` groups of three replicas instead of a topology."""
     groups: int = 3
     nshards: int = 12
     workload: WorkloadConfig = field(default_factory=WorkloadConfig)
     fault_pause_max: float = 1.5
     change_pause_max: float = 3.0
     faults: tuple[str, ...] | None = None
-    """Which kinds there are; None: drawn from the seed."""
+    """The fault types, or None to let the seed choose."""
     also: tuple[str, ...] = ()
-    """Kinds that there are besides."""
+    """Additional fault types."""
     knobs: Knobs | None = None
-    """None: drawn from the seed."""
+    """The knobs, or None to let the seed choose."""
     bug: str | None = None
-    """One of `simulator.bugs`, planted for this run; None: none."""
+    """The name of a bug from `simulator.bugs` to inject, or None."""
     as_built: bool = False
-    """Nothing is put into the sources, neither `points` nor other constants: a build with the hot
-    path compiled, which would take no notice of it, tells the same story then."""
+    """Whether to avoid patching the code, whether by `points` or by overriding constants.
+
+    A build with a compiled hot path ignores such patches, so it produces the same trace only with
+    this set.
+    """
 
     def __post_init__(self) -> None:
         named = [kind for kind in NAMED_FAULTS if kind in (*(self.faults or ()), *self.also)]
@@ -99,22 +105,23 @@ class ScenarioConfig:
 
 
 def drawn_faults(seed: int | str) -> tuple[str, ...]:
-    """The kinds of fault that a seed has: each with probability 1/2, at least one."""
+    """Return a seed's fault types: each with probability 1/2, and always at least one."""
     rng = Chance(seed).rng("swarm")
     drawn = tuple(fault for fault in FAULTS if rng.random() < 0.5) or (rng.choice(FAULTS),)
     drawn += tuple(fault for fault in RARE_FAULTS if rng.random() < RARE)
     drawn += tuple(fault for fault in COSTLY_FAULTS if rng.random() < COSTLY)
-    if set(RARE_FAULTS) & set(drawn):  # what was lost may have been a key's life
+    if set(RARE_FAULTS) & set(drawn):  # the lost data could include a key's TTL
         return drawn
-    clocks = Chance(seed).rng("swarm of clocks")  # later, so that other seeds draw as before
+    # a separate stream, so that known seeds draw as before
+    clocks = Chance(seed).rng("swarm of clocks")
     return drawn + tuple(fault for fault in TIMED_FAULTS if clocks.random() < TIMED)
 
 
 class Scenario:
-    """One run. `play` it on a virtual loop.
+    """One run. Call `play` on a virtual loop.
 
     Args:
-        observer: Sees everything; None: one without a sink.
+        observer: Receives all events. If None, one without a sink is created.
     """
 
     def __init__(
@@ -148,7 +155,7 @@ class Scenario:
             observer=self.observer,
             heal=POLICY if self._heals else None,
         )
-        if self._heals:  # the controller's group may come to be anywhere
+        if self._heals:  # healing may move the controller to any node
             self._cluster.controllers = [node.address for node in self._cluster.nodes.values()]
         self._cluster.oracle.values_are_unique = True
         self._cluster.may_be_ruined = self._ruined
@@ -164,20 +171,20 @@ class Scenario:
         return topology(config.topology or drawn(rng), rng)
 
     def _let_clocks_drift(self) -> None:
-        """Each node's clock is fast or slow, for good."""
+        """Make each node's clock run fast or slow for the whole run."""
         loop, rng = asyncio.get_running_loop(), self._chance.rng("clocks")
         assert isinstance(loop, VirtualLoop)
         names = list(self._cluster.nodes)
         loop.skew({name: rng.uniform(1 - DRIFT_MAX, 1 + DRIFT_MAX) for name in names})
 
     async def play(self) -> Outcome:
-        # What parts answer each other is watched below the points, which refuse without a reason.
+        # Install the checkers beneath the fault points, which reject requests without cause.
         swapping = swaps() if "swaps" in self.faults else nullcontext()
         cluster = self._cluster
         timing = cluster.judge.watching() if isinstance(cluster, TimedCluster) else nullcontext()
         with applied_knobs(self.knobs), cluster.oracle.watching(), timing, swapping:
             self.points = FaultPoints(self._cluster, self._chance.rng("points"))
-            self.points.on = False  # until the cluster stands
+            self.points.on = False  # until the cluster is bootstrapped
             with self.points.put_in() if "points" in self.faults else nullcontext():
                 return await self._play()
 
@@ -252,7 +259,7 @@ class Scenario:
         await operator.done()
         if self._ruined:
             return await self._end_ruined(workload, nemesis.crashes)
-        if visit is not None:  # it waits for keys to end: the clock of what follows starts then
+        if visit is not None:  # wait for keys to expire before the convergence deadlines start
             await visit.end(answer_seconds(self._longest))
         rest = ConvergenceChecker(
             cluster, admin, workload,
@@ -290,7 +297,7 @@ class Scenario:
         return outcome
 
     async def _end_ruined(self, workload: Workload, crashes: int) -> Outcome:
-        """More was lost than the others hold. Nobody need answer any more; who does is right."""
+        """Finish a run that lost more data than its groups tolerate, checking only safety."""
         for key in workload.keys:
             await workload.ask(0, Kind.GET, key, None, SHORT_DEADLINE_SECONDS)
         operations = self.history.by_key()
@@ -305,26 +312,29 @@ class Scenario:
         return self._outcome(0.0, 0, crashes)
 
     def _deadline(self, rng: Random) -> float:
-        """Some clients lose patience soon."""
+        """Return an operation's timeout, which is sometimes very short."""
         usual = self.config.workload.timeout
         return rng.uniform(0.01, SHORT_DEADLINE_SECONDS) if rng.random() < 0.3 else usual
 
     def _core(self) -> set[str] | None:
-        """Which nodes live on; None: all. Of each group a majority of whoever votes, and of what
-        the clients' and groups' first question goes to."""
+        """Choose the nodes to heal, or return None for all of them.
+
+        The core includes a majority of the voters of every group, including the controller, which
+        clients and groups contact first.
+        """
         rng, cluster = self._chance.rng("core"), self._cluster
         if rng.random() < 0.5:
             return None
         core = {name for name, node in cluster.nodes.items() if not node.condemned}
         if len(core) < len(cluster.nodes) and not all(map(cluster.settled, cluster.placement)):
-            return None  # whoever comes for a condemned node is needed
+            return None  # the replacement of a condemned node is needed
         for victim in rng.sample(sorted(core), min(2, len(core))):
             rest = core - {victim}
             if all(has_majority(cluster, gid, rest) for gid in cluster.placement):
                 core = rest
         return core
 
-    # Whether it was right
+    # Checks
 
     async def _judge(self, workload: Workload, rest: ConvergenceChecker) -> None:
         oracle, operations = self._cluster.oracle, self.history.by_key()
@@ -352,13 +362,15 @@ class Scenario:
         )  # fmt: skip
 
     def _check_pairs(self, workload: Workload) -> None:
-        """C1 of two keys together: nobody saw half a batch."""
+        """Check C1 on each pair of keys, so that no client saw half of a batch."""
         for left, right, _ in workload.pairs:
             check_pair(left, right, self.history.operations)
 
 
 def has_majority(cluster: SimCluster, gid: GroupId, core: set[str]) -> bool:
-    """Whether a group can decide with only `core`, by each membership that a replica may hold."""
+    """Return whether `core` is a quorum in every membership that a replica of the group may
+    hold.
+    """
     return all(
         2 * sum(m.node in core and m.id not in cluster.watchers[gid].lost for m in voters)
         > len(voters)
@@ -369,7 +381,7 @@ def has_majority(cluster: SimCluster, gid: GroupId, core: set[str]) -> bool:
 
 
 def broken_invariant(error: BaseException) -> str:
-    """The id of the invariant that an error of a run is about; H1 if it is about none."""
+    """Return the ID of the invariant behind a run's error, or H1 if there is none."""
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, InvariantBroken):
@@ -382,7 +394,7 @@ Run: TypeAlias = Scenario | QuorumLossRun | HintedRun
 
 
 class Played(AssertionError):
-    """A run that was wrong: what is needed to tell of it."""
+    """A failed run, with the details needed to report it."""
 
     def __init__(self, error: BaseException, run: Run) -> None:
         self.invariant = broken_invariant(error)
@@ -421,13 +433,13 @@ def play(
     *,
     sink: Callable[[str], None] | None = None,
 ) -> tuple[Outcome, History]:
-    """Play one run to its end.
+    """Execute one run to completion.
 
     Args:
-        sink: Takes the trace, line by line.
+        sink: Receives the trace, line by line.
 
     Raises:
-        Played: something was wrong; the notes name the seed and how to play it again.
+        Played: The run failed. The exception's notes give the seed and the replay command.
     """
     runs: list[Run] = []
     loops: list[VirtualLoop] = []
@@ -466,7 +478,7 @@ def play(
 
 
 def command_of(seed: int | str, config: ScenarioConfig, *, faults: bool = True) -> str:
-    """What plays a run again."""
+    """Return the command that replays a run."""
     usual = ScenarioConfig()
     words = ["python -m labs simulate", f"--seed {quote(str(seed))}"]
     if config.seconds != usual.seconds:

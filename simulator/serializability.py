@@ -1,10 +1,15 @@
-"""X8: an independent judge of transactions, which knows nothing of how they are done.
+"""Black-box checker for the strict serializability of transactions (X8).
 
-Every transaction that writes a list appends an element of its own, so at the end each list says in
-which order they came. One that only reads checks what it read, all at once. From that follow edges:
-from each writer of a list to the next; from a writer to whoever has read its element last, and from
-there to the next writer; and from whatever had ended to what began later. If the history is
-strictly serializable these edges have no cycle. Source: Elle (Kingsbury, Alvaro, VLDB 2020).
+Every transaction that writes to a list appends a unique element, so each final list gives the order
+of its writers. A read-only transaction validates all of its reads atomically. This yields a
+dependency graph with these edges:
+
+- from each writer of a list to the next writer;
+- from a writer to each reader that saw its element last, and from that reader to the next writer;
+- from each transaction to those that started after it ended.
+
+If the history is strictly serializable, the graph has no cycle. The method is from Elle (Kingsbury
+and Alvaro, VLDB 2020).
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,21 +23,21 @@ class Step(NamedTuple):
     """A transaction, as its client saw it."""
 
     name: str
-    """The element that it appends to each of its lists; of one that reads, any other."""
+    """The element that it appends to each of its lists, or any unique name if it only reads."""
     began: float
     ended: float = inf
-    """`inf` where nobody knows whether it was done."""
+    """`inf` if the outcome is unknown."""
     appended: tuple[bytes, ...] = ()
     """The lists that it appends to."""
     read: tuple[tuple[bytes, int], ...] = ()
-    """Lists, and how many elements each had; before its own, if it appends to it, too."""
+    """The lists that it read, each with its length before any append by this transaction."""
 
 
 def find_anomaly(steps: Sequence[Step], lists: Mapping[bytes, Sequence[str]]) -> str:
-    """What is wrong with transactions that were done, or may have been; "" if nothing is.
+    """Describe an anomaly among the possibly committed transactions, or return "" if none exists.
 
     Args:
-        lists: The elements of each list at the end.
+        lists: The final elements of each list.
     """
     known = {step.name: step for step in steps}
     for key, elements in lists.items():
@@ -71,8 +76,10 @@ def _is_done(step: Step, lists: Mapping[bytes, Sequence[str]]) -> bool:
 
 
 def _add_time(steps: Sequence[Step], before: dict[str, set[str]]) -> None:
-    """What had ended comes before what began later. The ends make one chain, so there are as many
-    edges as steps, and not as many as pairs."""
+    """Add real-time edges from each transaction to those that started after it ended.
+
+    The end times are linked into one chain, so the number of edges is linear instead of quadratic.
+    """
     ends = sorted((step.ended, step.name) for step in steps if step.ended < inf)
     begins = sorted((step.began, step.name) for step in steps)
     at, last = 0, ""

@@ -1,32 +1,38 @@
-"""The invariants of shards and clients, watched in the canonical state.
+"""Checkers for the shard and client invariants, evaluated on the canonical state.
 
-The *canonical* state of a group is what the replica that applies an entry first makes of it; every
-other one must make the same (R6). So each command is judged once, with the state before and after
-it, and costs O(1), but for the freeze and the install of a shard, which are hashed whole.
+The *canonical* state of a group is the state of the first replica to apply each entry. Every other
+replica must reach the same state (R6). Each command is therefore checked once, using the state
+before and after it. A check is O(1), except that a shard is hashed in full when it is frozen or
+installed.
 
-- S1  at most one group serves a shard, also while it moves.
-- S2  its owners follow one another: an install follows the freeze of the owner before, and numbers
-      grow.
-- S3  the rows at the install are those at the freeze.  S4  so are the sessions; no counter falls.
-- S5  configurations are taken one by one, with nothing unsettled.  S6  each is the same everywhere.
-- S7  a step that is late or out of place changes nothing.
-- S8  a frozen copy is dropped only after a later owner has the shard.
-- S9  a write takes effect only where its shard is served when it is applied.
-- S10 a join or a leave balances with the fewest moves.  S11 a shard that stays is served on.
-- S12 at rest a group holds nothing of a shard that is not its own.
-- C2  what a client is told fits the canonical order: a read shows a state that stood between its
-      call and its answer, and none older than what any client had been told before the call.
-- C3  no write takes effect twice.  C4  told "not done": it never is. Told "done": it is, once.
-- C5  a repeated write gets its first answer.
-- C7  every operation ends within its deadline and an election's time.
-- C8  the last read of a key shows its last write.
-- C10 a batch does all of its writes, in their order, or none; and whoever was told of one of them
-      is told of all.
-- C11 a version of a key is never another value's.
-- C12 a conditional write is done at the version that it names, and refused at any other.
-- X4  no read shows a state that was replaced before the call. (`transaction_checker.py` has the
-  rest
-      of what must hold of transactions.)
+- S1: At most one group serves a shard, even during a migration.
+- S2: Ownership is sequential. An install follows the previous owner's freeze, and configuration
+  numbers increase.
+- S3: A shard's data at install equals its data at freeze.
+- S4: The same holds for its sessions, and the session counter never decreases.
+- S5: A group applies configurations one at a time, with no migration in progress.
+- S6: Each configuration is identical in all groups.
+- S7: A late or out-of-order migration step changes nothing.
+- S8: A frozen shard is dropped only after a later owner has installed it.
+- S9: A write takes effect only in the group that serves its shard at apply time.
+- S10: A join or leave rebalances with the minimum number of moves.
+- S11: A shard that stays with its group is served without interruption.
+- S12: After convergence, a group holds nothing of a shard that it does not own.
+- C2: Responses are consistent with the canonical order. A read returns a state that was current
+  between its invocation and its response, and no older than any state that a client had observed
+  before the invocation.
+- C3: No write takes effect twice.
+- C4: A write reported as failed never takes effect, and a successful one takes effect once.
+- C5: A retried write returns its original result.
+- C7: Every operation completes within its deadline plus an election timeout.
+- C8: The final read of a key returns its last write.
+- C10: A batch applies all of its writes in order, or none. Once a client observes one of them, all
+  are visible.
+- C11: A version of a key is never reused for a different value.
+- C12: A conditional write succeeds at the expected version and fails at any other.
+- X4: No read returns a state that was overwritten before the read started.
+
+`transaction_checker.py` checks the other transaction invariants.
 """
 
 import asyncio
@@ -94,7 +100,7 @@ from simulator.ttl_rows import versions_with_ttl
 from simulator.wait_graph import WaitGraph
 
 DAY_MS: Final = 24 * 3600 * 1000
-"""A shard knows the name of a request for so long at least."""
+"""The minimum time for which a shard retains an idempotency key."""
 DEADLINE_TICK_SECONDS: Final = 0.1
 COMMANDS_KEPT: Final = 1024
 _REFUSED_HERE: Final = (Code.WRONG_GROUP, Code.NOT_READY)
@@ -105,7 +111,7 @@ _FINAL: Final = (Code.OK, Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG)
 
 
 class _Frozen(NamedTuple):
-    """A shard as a freeze left it."""
+    """The hashes of a shard's data and sessions at the time it was frozen."""
 
     gid: GroupId
     data: bytes
@@ -113,13 +119,13 @@ class _Frozen(NamedTuple):
 
 
 class StoreInvariants:
-    """Watches all groups of a store.
+    """The oracle that checks all groups of a store.
 
     Args:
-        nshards: Of the cluster.
-        observer: Told what is seen and what is broken.
-        term_of: The term of a group's committed entry.
-        grace: How late after its deadline an operation may end, in seconds.
+        nshards: The number of shards in the cluster.
+        observer: Receives events and violations.
+        term_of: Returns the term of a group's committed entry.
+        grace: How long after its deadline an operation may complete, in seconds.
     """
 
     def __init__(
@@ -131,11 +137,15 @@ class StoreInvariants:
         grace: float = 1.0,
     ) -> None:
         self.hand_overs = 0
-        self.effects: dict[tuple[bytes, bytes], int] = {}  # (key, value written) -> its state
+        # (key, value written) -> index of the resulting state
+        self.effects: dict[tuple[bytes, bytes], int] = {}
         self.observer = observer
         self.values_are_unique = False
-        """Whether no client ever writes one value twice to a key, so that a value names its write;
-        without it C3 is watched by sessions alone, and what clients are told is not."""
+        """Whether clients never write the same value to a key twice, so a value identifies its
+        write.
+
+        If False, C3 is checked only through sessions, and responses to clients are not checked.
+        """
         self.on_step: Callable[[str, GroupId], None] = _nobody
         self._term_of = term_of
         self._grace = grace + DEADLINE_TICK_SECONDS
@@ -144,14 +154,16 @@ class StoreInvariants:
         self._serving: list[GroupId | None] = [None] * nshards
         self._taken: list[list[tuple[int, GroupId]]] = [[] for _ in range(nshards)]
         self._to_come: dict[tuple[GroupId, ShardId], int] = {}
-        """By which configuration a group took a shard about which it answers nobody yet."""
-        self._at_rest: dict[ShardId, _Frozen] = {}  # as it was frozen last
-        self._frozen: dict[tuple[ShardId, int, int], _Frozen] = {}  # by configuration and copy
+        """The configuration under which a group took over a shard that it does not serve yet."""
+        self._at_rest: dict[ShardId, _Frozen] = {}  # as of the last freeze
+        # by shard, configuration and transfer ID
+        self._frozen: dict[tuple[ShardId, int, int], _Frozen] = {}
         self._counters = [0] * nshards
         self._configs: dict[int, ShardConfig] = {}
         self._answers: dict[tuple[int, int, int], tuple[Answer, GroupId, Term, Index]] = {}
         self._by_name: dict[tuple[int, IdempotencyKey], tuple[Answer, GroupId, Index]] = {}
-        self._named_at: dict[tuple[int, IdempotencyKey], int] = {}  # how old the shard was then, ms
+        # the shard's age when each key was recorded, in ms
+        self._named_at: dict[tuple[int, IdempotencyKey], int] = {}
         self._ages: Counter[int] = Counter()
         self._keys: dict[bytes, KeyTimeline] = {}
         self._undone: dict[tuple[bytes, bytes], None] = {}
@@ -165,7 +177,7 @@ class StoreInvariants:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Look at what groups answer clients and each other too, for the time of a run."""
+        """Also check the groups' responses to clients and to each other, for one run."""
         with self.waits.watching(), checking_rejections(self.observer):
             yield
 
@@ -174,12 +186,12 @@ class StoreInvariants:
         return {gid: Index(group.at[0]) for gid, group in self._groups.items()}
 
     def states(self, key: bytes) -> Sequence[State]:
-        """What the key was and is, in canonical order; the first is absent from the beginning."""
+        """Return a key's states in canonical order. The first is the initial absent state."""
         return self._key(key).states
 
     @property
     def histories(self) -> dict[bytes, Sequence[State]]:
-        """The same of every key that was ever written, or asked about."""
+        """The states of every key that was ever written or read."""
         return {key: known.states for key, known in self._keys.items()}
 
     def _key(self, key: bytes) -> KeyTimeline:
@@ -189,10 +201,10 @@ class StoreInvariants:
         return found
 
     def leaving(self) -> int:
-        """How many shards nobody serves now."""
+        """Return the number of shards that no group currently serves."""
         return self._serving.count(None)
 
-    # What a machine applies
+    # Applied commands
 
     def apply(
         self,
@@ -203,7 +215,7 @@ class StoreInvariants:
         rows: Rows,
         carry_out: Callable[[], Answer],
     ) -> Answer:
-        """Let `machine` apply the command that is number `at` of its entry, and judge it."""
+        """Apply and check the command at position `at` of the entry at `index`."""
         group = self._groups.get(machine.gid)
         if group is None:
             group = self._groups[machine.gid] = TrackedGroup()
@@ -231,7 +243,7 @@ class StoreInvariants:
             group.at = (index, at)
             group.answers[index, at] = answer
             if hinted and isinstance(decoded, Mutation) and answer.code is Code.VERSION_MISMATCH:
-                # Its condition is more than a version, so W3 checks it and C12 does not.
+                # A hinted write's condition is more than a version, so W3 checks it, not C12.
                 decoded = decoded._replace(if_version=Version(-1))
             self._mutated(machine, index, decoded, record, answer, written, stood, stand)
             if type(decoded) is Batch:
@@ -250,7 +262,7 @@ class StoreInvariants:
         rows: Rows,
         carry_out: Callable[[], Answer],
     ) -> Answer:
-        """Of a transaction, which `transaction_checker.py` judges."""
+        """Apply a transaction command and pass it to `transaction_checker.py`."""
         row_keys = {
             key: prefix_of(shard, machine.record(shard).generation) + DATA + key
             for shard, keys in self.transactions.keys(command).items()
@@ -264,7 +276,7 @@ class StoreInvariants:
         self.transactions.applied(machine.gid, place[0], command, answer, before, after)
         return answer
 
-    # What the judge of transactions asks, and tells: see `transaction_judge.Canonical`
+    # The interface for the transaction checker; see `transaction_checker.Canonical`
 
     def state_of(self, key: bytes) -> tuple[bytes | None, int]:
         known = self._key(key).states[-1]
@@ -288,10 +300,10 @@ class StoreInvariants:
         index: Index,
         made: Sequence[tuple[BatchWrite | Addition, tuple[bytes | None, int]]],
     ) -> None:
-        """Whoever is told of one of its writes is told of all (C10)."""
+        """Record a transaction's writes as one atomic batch (C10)."""
         led = []
         for write, (value, version) in made:
-            # A sum names no write: the same one may come again.
+            # The result of an addition does not identify a write, since the same sum can recur.
             is_named = isinstance(write, BatchWrite) and write.op is not Op.DELETE
             named = write.value if is_named and isinstance(write, BatchWrite) else None
             led.append((write.key, self._leads(gid, index, write.key, (value, version), named)))
@@ -307,7 +319,7 @@ class StoreInvariants:
         rows: Rows,
         carry_out: Callable[[], Answer],
     ) -> Answer:
-        """Of a command that is no client's write."""
+        """Apply and check a command that is not a client write."""
         index, _ = place
         if isinstance(decoded, Expire):
             return self._apply_expire(machine, group, place, decoded, rows, carry_out)
@@ -322,12 +334,13 @@ class StoreInvariants:
         before, was_named = machine.number, machine.is_named
         answer = carry_out()
         if isinstance(decoded, Freeze | Install | Renew):
-            # The judge reads more than the machine did. Where a row cannot be read the node ends
-            # here, and whoever applies the entry next is the first.
+            # The checker reads more than the state machine did. If a record is unreadable, the node
+            # crashes here, and the next replica to apply the entry becomes the canonical one.
             self._hashes(machine, decoded.shard, rows)
         group.at = place
         group.answers[place] = answer
-        if was_named and not machine.is_named:  # it has left, and refuses what it still holds
+        # it has left, and rejects requests for the shards it still holds
+        if was_named and not machine.is_named:
             for number in range(machine.nshards):
                 self._serves_no_more(machine.gid, ShardId(number))
         if isinstance(decoded, Configure):
@@ -340,7 +353,7 @@ class StoreInvariants:
             age = self._ages[decoded.shard] = self._ages[decoded.shard] + decoded.ms
             for name, given in list(self._named_at.items()):
                 if name[0] == decoded.shard and age - given >= DAY_MS:
-                    self._by_name.pop(name, None)  # the shard may have forgotten it
+                    self._by_name.pop(name, None)  # the shard may have expired the record
                     del self._named_at[name]
         elif isinstance(decoded, OpenSession):
             self._opened(machine, decoded, answer)
@@ -360,8 +373,10 @@ class StoreInvariants:
         rows: Rows,
         carry_out: Callable[[], Answer],
     ) -> Answer:
-        """Some keys may end. For whoever reads them that is as if they were deleted;
-        `ttl_checker.py` judges whether it was time."""
+        """Apply an `Expire` command and record each expired key as a delete.
+
+        `ttl_checker.py` checks that the keys were due.
+        """
         prefix = prefix_of(command.shard, machine.record(command.shard).generation)
         before = versions_with_ttl(rows, prefix)
         answer = carry_out()
@@ -414,7 +429,7 @@ class StoreInvariants:
         self._groups[gid].number = config.number
         for (by, shard), taken in list(self._to_come.items()):
             if by == gid and machine.record(shard).taken != taken:
-                del self._to_come[gid, shard]  # it went on before anybody was answered
+                del self._to_come[gid, shard]  # the shard moved on before it was ever served
             elif by == gid and machine.serves(shard):
                 self._takes(machine, shard, taken, rows)
         for number, record in enumerate(records):
@@ -445,8 +460,11 @@ class StoreInvariants:
                 self._gives(machine, shard, record.phase, rows)
 
     def _named(self, machine: "WatchedMachine", rows: Reader) -> None:
-        """A group that was recovered serves from here on what it serves: no later owner has any of
-        it, and what it has is what its survivor had, or what others gave it since."""
+        """Mark a recovered group's shards as served, once a configuration includes its new UUID.
+
+        No later owner may have any of these shards. Their data must be what the survivor had or
+        what other groups have transferred since.
+        """
         for number, record in enumerate(machine.facts.records):
             if record.phase in SERVES:
                 self._takes(machine, ShardId(number), record.taken, rows)
@@ -454,13 +472,13 @@ class StoreInvariants:
     def _given_up(
         self, machine: "WatchedMachine", records: tuple[ShardRecord, ...], rows: Reader
     ) -> None:
-        """Shards settle because the group at their other end is lost."""
+        """Handle migrations that end because the peer group was abandoned."""
         for number, record in enumerate(records):
             shard, after = ShardId(number), machine.record(ShardId(number))
             if record.phase in SERVES and after.phase not in SERVES:
                 self._serves_no_more(machine.gid, shard)
             if after.phase is Phase.PARKED and record.phase is not Phase.PARKED:
-                # Its counters are raised beyond what the lost group may have given.
+                # Its counters are raised above any value that the lost group may have issued.
                 self._at_rest[shard] = self._hashes(machine, shard, rows)
             elif after.phase in SERVES and record.phase not in SERVES:
                 self._takes(machine, shard, after.number, rows)
@@ -481,8 +499,10 @@ class StoreInvariants:
             self._look_at_balance(before, config)
 
     def _look_at_balance(self, before: ShardConfig, config: ShardConfig) -> None:
-        """S10: a join or a leave balances, with as few moves as that takes. So does giving a group
-        up; what another one still holds of its shards is that one's first."""
+        """Check that a join, leave or abandonment rebalances with the fewest moves (S10).
+
+        A shard of an abandoned group is attributed to the group that still holds it, if any.
+        """
         loads = {gid: config.shards.count(gid) for gid in sorted(config.groups)}
         if not loads:
             return
@@ -524,7 +544,7 @@ class StoreInvariants:
 
     def _gives(self, machine: "WatchedMachine", shard: ShardId, was: Phase, rows: Reader) -> None:
         frozen = self._hashes(machine, shard, rows)
-        if machine.is_named:  # else it is not given out before it is renewed
+        if machine.is_named:  # otherwise the transfer must be renewed first
             self._frozen[shard, machine.number, machine.record(shard).copy_id] = frozen
         if frozen != self._at_rest[shard]:
             self.observer.broke(
@@ -532,17 +552,23 @@ class StoreInvariants:
             )
 
     def _serves_no_more(self, gid: GroupId, shard: ShardId) -> None:
-        """Of a group that was recovered and is not named yet it was not said that it does."""
+        """Mark a shard as not served by the group.
+
+        A recovered group is not recorded as its server until a configuration includes its new UUID.
+        """
         if self._serving[shard] == gid:
             self._serving[shard] = None
 
     def _takes(self, machine: "WatchedMachine", shard: ShardId, number: int, rows: Reader) -> None:
-        """The group serves the shard from here on; one that is not named yet, from then on."""
+        """Record that the group takes over the shard.
+
+        A recovered group starts serving it only once a configuration includes its new UUID.
+        """
         gid, taken = machine.gid, self._taken[shard]
         if not machine.serves(shard):
-            if not taken or number > taken[-1][0]:  # else somebody has it since: it is passed on
+            if not taken or number > taken[-1][0]:  # otherwise a later owner already has it
                 taken.append((number, gid))
-            if machine.is_named:  # its epoch begins with a configuration that is yet to come
+            if machine.is_named:  # its epoch starts with a future configuration
                 self._to_come[gid, shard] = number
             return
         self._to_come.pop((gid, shard), None)
@@ -550,7 +576,7 @@ class StoreInvariants:
         if owner is not None:
             self.observer.broke("S1", f"groups {owner} and {gid} both serve shard {shard}")
         self.memory.compare(machine, machine.entry, shard, rows)
-        if taken and taken[-1] == (number, gid):  # it was recovered, and goes on
+        if taken and taken[-1] == (number, gid):  # the group was recovered and resumes serving
             self._serving[shard] = gid
             return
         if not (not taken or number > taken[-1][0]):
@@ -657,12 +683,12 @@ class StoreInvariants:
         before: Sequence[bytes | None],
         after: Sequence[bytes | None],
     ) -> None:
-        """The rows at `keys`, one a write, were `before` and are `after`."""
+        """Check a client write, given the records at `keys` (one per write) before and after it."""
         gid = machine.gid
         changed = before != after
         if not machine.is_named and record.phase in SERVES:
-            # Its survivor's log holds what its majority had let in. Where another group has the
-            # shard by now, nobody will see what it does here.
+            # The survivor's log contains writes that the old quorum accepted. If another group now
+            # serves the shard, no client will see their effects here.
             if self._serving[write.shard] is not None:
                 return
         elif record.phase not in SERVES or self._serving[write.shard] != gid:
@@ -737,8 +763,7 @@ class StoreInvariants:
     def _is_named_again(
         self, gid: GroupId, index: Index, write: Mutation | Batch, answer: Answer, *, changed: bool
     ) -> bool:
-        """C3 and C5, of a request that a client behind clerks has named: whether another clerk has
-        brought it before."""
+        """Return whether a write's idempotency key was already used, and if so check C3 and C5."""
         if write.once is None or answer.code not in _FINAL:
             return False
         name = (write.shard, write.once)
@@ -768,7 +793,7 @@ class StoreInvariants:
         keys: Sequence[bytes],
         before: Sequence[bytes | None],
     ) -> None:
-        """C12, of a write or a batch that is applied for the first time."""
+        """Check the version conditions of a write or batch on its first application (C12)."""
         writes, done = _writes(write), answer.code is Code.OK
         rows = zip(keys, before, strict=True)
         stood = {key: 0 if row is None else row_version(key, row) for key, row in rows}
@@ -777,7 +802,7 @@ class StoreInvariants:
             key, named = keys[at], writes[at].if_version
             version = stood.pop(key, None)
             if version is None:
-                continue  # the batch has written it before, and was refused: nobody says what then
+                continue  # the rejected batch wrote this key earlier, so its version is unspecified
             met = named in (None, version)
             refused = at == last and answer.code is Code.VERSION_MISMATCH
             if met == refused or (refused and answer.facts[0] != version):
@@ -799,7 +824,7 @@ class StoreInvariants:
         before: Sequence[bytes | None],
         after: Sequence[bytes | None],
     ) -> None:
-        """C10, of a batch that is applied for the first time."""
+        """Check the atomicity of a batch on its first application (C10)."""
         rows = zip(keys, before, strict=True)
         stood = {key: None if row is None else decode_row(key, row) for key, row in rows}
         values = {key: None if row is None else row.value for key, row in stood.items()}
@@ -851,8 +876,7 @@ class StoreInvariants:
         key: bytes,
         row: bytes | None,
     ) -> int:
-        """A write is done, alone or in a batch, and the row is `row` now; returns the place of the
-        state that it leads to."""
+        """Record an applied write that produced `row`, and return the index of the new state."""
         state = _read(key, row)
         written = None if write.op is Op.DELETE else write.value
         return self._leads(gid, index, write.key, state, written)
@@ -865,11 +889,14 @@ class StoreInvariants:
         to: tuple[bytes | None, int],
         written: bytes | None,
     ) -> int:
-        """A write of `written` (None: it names no write) leads a key to a state; returns its place.
-        A batch leads each key to one state."""
+        """Record that a write moved a key to state `to`, and return that state's index.
+
+        `written` is the value that identifies the write, or None if there is none. A batch adds
+        only one state per key.
+        """
         states = self._key(key).states
         state = State(*to, self._now())
-        if states[-1] != state:  # else the batch has led there by a write before this one
+        if states[-1] != state:  # otherwise an earlier write of the batch already added it
             states.append(state)
             self._keys[key].origins.append((gid, index))
             self._given(gid, index, key, state)
@@ -893,8 +920,11 @@ class StoreInvariants:
         return at
 
     def _given(self, gid: GroupId, index: Index, key: bytes, state: State) -> None:
-        """C11. What a survivor's log holds beyond what was committed was numbered as if it had
-        been."""
+        """Check that a version is not reused for a different value (C11).
+
+        Uncommitted entries in a survivor's log are exempt, because they are assigned versions as if
+        they had been committed.
+        """
         if not state.version or self.memory.may_be_done_after_all(gid, index):
             return
         value = self._keys[key].given.setdefault(state.version, state.value)
@@ -905,15 +935,17 @@ class StoreInvariants:
                 f"{state.value!r:.80} at index {index}",
             )
 
-    # What clients are told
+    # Responses to clients
 
     def called(self, operation: Operation) -> int:
-        """An operation begins; returns what it must be judged with."""
+        """Register the start of an operation, and return the value to pass to `ended`."""
         return self._key(operation.key).told
 
     @contextmanager
     def in_time(self, deadline: float, asked: object) -> Iterator[None]:
-        """C7 of what never ends: nobody would ever judge it, and the run would go on for ever."""
+        """Report C7 if the block overruns its deadline, since a hung operation never gets
+        checked.
+        """
         loop = asyncio.get_running_loop()
         late = loop.call_at(deadline + self._grace, self._overdue, deadline, asked)
         try:
@@ -928,7 +960,7 @@ class StoreInvariants:
         )
 
     def ended(self, operation: Operation, told: int, deadline: float) -> None:
-        """An operation has ended, one way or other."""
+        """Check an operation that has completed, failed or timed out."""
         now = self._now()
         self.observer.tell(f"op {operation}")
         if not (now <= deadline + self._grace):
@@ -936,7 +968,7 @@ class StoreInvariants:
                 "C7", f"completed at {now:.3f}, past its deadline of {deadline:.3f}: {operation}"
             )
         key = self._keys[operation.key]
-        if operation.began <= key.cut[0]:  # what was known when it began may be lost
+        if operation.began <= key.cut[0]:  # the state observed before it started may have been lost
             told = min(told, key.cut[1])
             if self.memory.is_lost(operation):
                 return
@@ -966,8 +998,10 @@ class StoreInvariants:
                 self._undone[named] = None
 
     def _tell(self, key: KeyTimeline, at: int) -> None:
-        """A client was told of state `at` of a key: so all clients are, from now on, and of all
-        that the batches have made which led there (C10)."""
+        """Record that a client observed state `at` of a key, which later reads must reflect.
+
+        The same applies to all other writes of the batches that led to that state (C10).
+        """
         newest, key.told = key.told, max(key.told, at)
         for told in range(newest + 1, at + 1):
             for other, its in key.batched.get(told, ()):
@@ -991,21 +1025,21 @@ class StoreInvariants:
         )
         return 0
 
-    # The end
+    # Final checks
 
     def count_unknown_outcomes(self, operations: Iterable[Operation]) -> None:
-        """Count what became of the operations whose outcome nobody was told."""
+        """Count how many writes with an unknown outcome did and did not take effect."""
         for one in operations:
             if one.happened is None and one.value is not None and one.kind is not Kind.GET:
                 did = (one.key, one.value) in self.effects
                 self.observer.probe(f"unknown outcome that {'took effect' if did else 'did not'}")
 
     def last_value(self, key: bytes) -> bytes | None:
-        """What the last canonical write of a key left."""
+        """Return a key's value after its last canonical write."""
         return self._keys[key].states[-1].value
 
     def check_final_reads(self, read: Operation) -> None:
-        """C8: what a last read shows is what the last write left, whatever went down since."""
+        """Check that a final read returns the last write, despite any crashes since (C8)."""
         last = self._keys[read.key].states[-1]
         if (read.value, read.version) != (last.value, last.version):
             self.observer.broke(
@@ -1015,8 +1049,9 @@ class StoreInvariants:
             )
 
     def check_at_rest(self, machine: StoreMachine, rows: Reader, config: ShardConfig) -> None:
-        """S12: a replica at rest holds nothing of shards that are not its group's, and nothing of
-        copies that are over."""
+        """Check that a converged replica has no leftovers of other shards or finished transfers
+        (S12).
+        """
         change = next(iter(rows.range(*CHANGES)), None)
         if change is not None and not machine.unsettled:
             self.observer.broke(
@@ -1053,15 +1088,15 @@ def _end(shard: int) -> bytes:
 
 
 def _nobody(step: str, gid: GroupId) -> None:
-    """Nobody waits for a step of a hand-over."""
+    """Ignore a migration step. This is the default `on_step`."""
 
 
 class WatchedMachine(StoreMachine):
-    """A group's machine whose every command is judged."""
+    """A state machine that passes every command to the oracle."""
 
     watcher: StoreInvariants
     began_at: Index = Index(0)
-    """The first entry applied since the rows were loaded, or came in a snapshot."""
+    """The first entry applied since the state was loaded from disk or from a snapshot."""
     _entry: Index = Index(0)
     _at = 0
     _decode = staticmethod(lru_cache(maxsize=COMMANDS_KEPT)(decode))
@@ -1081,7 +1116,7 @@ class WatchedMachine(StoreMachine):
 
     @property
     def entry(self) -> Index:
-        """The one that is applied."""
+        """The index of the entry being applied."""
         return self._entry
 
     @property
@@ -1091,13 +1126,13 @@ class WatchedMachine(StoreMachine):
     def row_keys(
         self, shard: ShardId, writes: Sequence[Mutation | BatchWrite]
     ) -> tuple[bytes, ...]:
-        """Of the rows that writes to a shard are about, one a write."""
+        """Return the storage key of each write to a shard."""
         prefix = prefix_of(shard, self.record(shard).generation) + DATA
         return tuple([prefix + write.key for write in writes])
 
 
 def _read(row_key: bytes, row: bytes | None) -> tuple[bytes | None, int]:
-    """A key's value and version; (None, 0) where it is absent."""
+    """Return a key's value and version, or (None, 0) if the key is absent."""
     if row is None:
         return None, 0
     value, version = decode_row(row_key, row)

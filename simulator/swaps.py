@@ -1,8 +1,8 @@
-"""Moves that are swaps: two groups hand each other a shard in one configuration.
+"""Shard swaps, in which two groups send each other a shard in the same configuration.
 
-No change of today's controller asks for that: a join or a leave makes the fewest moves, a move
-makes one. But a group follows whatever configuration comes next, and must not wait for the other
-to be done first, as the other would wait for it.
+The current controller never produces a swap, because a join or leave makes the fewest moves and a
+move makes only one. A group must still follow any configuration, and would deadlock if it waited
+for its peer to finish first.
 """
 
 from collections.abc import Iterator, Sequence
@@ -16,10 +16,10 @@ from shardctrler.types import ShardId
 
 @contextmanager
 def swaps() -> Iterator[None]:
-    """Let a group that is given a shard give its own first one in return, if it has any.
+    """Patch `move` so that the receiving group sends its first shard back, if it has one.
 
-    The placement stays a function of the configuration and the change, so that all replicas of the
-    controller make the same one, and make it again when they are started.
+    Placement remains a pure function of the configuration and the change, so all controller
+    replicas compute the same result, including after a restart.
     """
 
     def swap(shards: Sequence[GroupId], shard: ShardId, gid: GroupId) -> tuple[GroupId, ...]:

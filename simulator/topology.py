@@ -1,10 +1,10 @@
-"""How large a simulated cluster is, and who holds a replica of what.
+"""Topologies: the size of a simulated cluster and the placement of its replicas.
 
-T0  one group of 1, 3 or 5 nodes, and its controller on the same ones: the protocol in depth.
-T1  a controller of 3 and 3 groups of 3 on 6 nodes, 12 shards.
-T2  a controller of 3 and 4 groups of 1 to 5 on 8 nodes, 1 to 32 shards.
-T3  a controller of 3 and one group of 7 voters and 2 learners on 9 nodes.
-T4  one node for everything.
+- T0: One group on 1, 3 or 5 nodes, shared with the controller. Tests the protocol in depth.
+- T1: A controller of 3 replicas and 3 groups of 3, on 6 nodes, with 12 shards.
+- T2: A controller of 3 replicas and 4 groups of 1 to 5, on 8 nodes, with 1 to 32 shards.
+- T3: A controller of 3 replicas and one group of 7 voters and 2 learners, on 9 nodes.
+- T4: Everything on one node.
 """
 
 from dataclasses import dataclass, field
@@ -14,30 +14,30 @@ from typing import Final
 from raft.types import GroupId
 
 WEIGHTS: Final = {"T0": 20, "T1": 50, "T2": 15, "T3": 10, "T4": 5}
-"""Of a hundred seeds so many have each."""
+"""The percentage of seeds that use each topology."""
 NODES_MAX: Final = 64
 GROUPS_MAX: Final = 64
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Topology:
-    """Who holds what."""
+    """The size and replica placement of a cluster."""
 
     name: str
     nodes: int
     nshards: int
     placement: dict[GroupId, list[str]] = field(hash=False)
-    """By group, 0 is the controller: the nodes of its voters."""
+    """The nodes of each group's voters. Group 0 is the controller."""
     learners: dict[GroupId, list[str]] = field(default_factory=dict, hash=False)
 
 
 def drawn(rng: Random) -> str:
-    """The name of a seed's topology."""
+    """Return the name of a randomly chosen topology."""
     return rng.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
 
 
 def topology(name: str, rng: Random) -> Topology:
-    """The topology of that name; what it leaves open is drawn."""
+    """Return the named topology, choosing its variable parameters at random."""
     match name:
         case "T0":
             nodes = rng.choice([1, 3, 5])
@@ -57,7 +57,7 @@ def topology(name: str, rng: Random) -> Topology:
 
 
 def custom(nodes: int, groups: int, nshards: int, replicas: int = 3) -> Topology:
-    """So many nodes, and so many groups beside the controller."""
+    """Return a topology with `nodes` nodes and `groups` groups besides the controller."""
     return _of("custom", nodes, nshards, [min(replicas, nodes)] * (groups + 1))
 
 

@@ -1,15 +1,16 @@
-"""Transactions, judged in the canonical order of what groups apply.
+"""Checker for transaction commands, in the canonical order in which groups apply them.
 
-`StoreInvariants` shows each command of a transaction to a `TransactionChecker`, with the rows of
-its keys before and after it. What they must be say `commit_checker.py`, of one entry, and
-`transaction_map.py`, of several groups.
+`StoreInvariants` passes each transaction command to a `TransactionChecker`, with the state of its
+keys before and after. The expected state comes from `commit_checker.py` for a single log entry, and
+from `transaction_map.py` for two-phase commit across groups.
 
-- X1  a refusal leaves no trace.  C3  what comes again is not done again.
-- X2  before a transaction is done in one entry the rows of its keys are what the map says.
-- X3  all answers to one number agree, also those of whoever settles it.
-- X4  it is refused for a lock if, and only if, another one's part has locked a key of it; or if its
-      home remembers as many others as it may.
-- S9  it is answered only where its shards are served.
+- X1: A rejected transaction modifies nothing.
+- X2: Before a transaction commits in a single entry, the stored state of its keys matches the map.
+- X3: All responses for one sequence number agree, including those to a resolver.
+- X4: A transaction fails with a lock conflict if and only if another prepared transaction has
+  locked one of its keys, or its home shard's outcome table is full.
+- C3: A retried transaction is not applied again.
+- S9: A transaction is processed only by a group that serves its shards.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -42,41 +43,40 @@ FINAL: Final = (Code.OK, Code.TAKEN, Code.SETTLED, *commit_checker.REFUSALS)
 SETTLED: Final = Answer(Code.SETTLED)
 
 Request = tuple[int, int, int]
-"""A shard, a session, and a number in it."""
+"""A request ID: (shard, session, sequence number)."""
 
 
 class Canonical(Protocol):
-    """The canonical order, as far as it is known."""
+    """The interface to the canonical state so far."""
 
     def state_of(self, key: bytes) -> State:
-        """What the key is now."""
+        """Return the current state of a key."""
         ...
 
     def serves(self, gid: GroupId, shard: ShardId) -> bool: ...
 
     def first_answer(self, request: Request) -> Answer | None:
-        """What a number was answered when it was applied first."""
+        """Return the result of a request's first application, or None if it has had none."""
         ...
 
     def answered(self, request: Request, answer: Answer, gid: GroupId, index: Index) -> None: ...
 
     def makes(self, gid: GroupId, index: Index, made: Sequence[tuple[Write, State]]) -> None:
-        """Writes are done all at once, and lead to these states."""
+        """Record writes that take effect atomically, with their resulting states."""
         ...
 
 
 class TransactionChecker:
-    """Judges each command of transactions when it is applied for the first time."""
+    """Checks each transaction command the first time that any replica applies it."""
 
     def __init__(self, observer: Observer, canonical: Canonical, now: Callable[[], float]) -> None:
         self._observer, self._canonical = observer, canonical
         self.map = TransactionMap(observer.broke, canonical.state_of, now)
         self.on_step: Callable[[str], None] = _nobody
-        """Told when a transaction over groups is prepared in a shard, done, finished in a shard, or
-        forgotten; by the command's name."""
+        """Called at each two-phase commit step with `prepare`, `commit`, `finish` or `forget`."""
 
     def keys(self, command: Transaction) -> dict[ShardId, list[bytes]]:
-        """The keys that a command is about, by shard."""
+        """Return the keys that a command touches, by shard."""
         match command:
             case Commit():
                 return {
@@ -100,7 +100,7 @@ class TransactionChecker:
         before: Mapping[bytes, State],
         after: Mapping[bytes, State],
     ) -> None:
-        """`command` was applied, and the rows of its keys were `before` and are `after`."""
+        """Check an applied command, given the state of its keys before and after it."""
         kind = type(command).__name__.lower()
         self._observer.probe(f"{kind} {answer.code.name}")
         what = f"group {gid}: {command} returned {answer} at index {index}"
@@ -201,11 +201,13 @@ class TransactionChecker:
                 self.on_step("commit")
 
     def _taken(self, command: Commit) -> TransactionId | None:
-        """Whose part has locked what a commit checks or writes itself."""
+        """Return the transaction that has locked a key which this commit checks or writes, if
+        any.
+        """
         checks = [check for part in command.parts for check in part.checks]
         writes = [write for part in command.parts for write in part.writes]
         return self.map.excluded(checks, writes, command.id)
 
 
 def _nobody(step: str) -> None:
-    """Nobody waits for a step of a transaction."""
+    """Ignore a transaction step. This is the default `on_step`."""

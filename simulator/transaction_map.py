@@ -1,19 +1,21 @@
-"""The map: what each key is if every transaction happens in one step, at its commit.
+"""The *map*: a reference model in which every transaction takes effect atomically at commit.
 
-A transaction over several groups is done in pieces. Each shard but the *home* checks its share,
-locks the keys and keeps the writes as a *part*; the home decides; then the parts are written
-(`shardkv/statemachine/transactions.py`). Here its writes count from the decision on, in all shards
-at once, and everything that follows is held to that:
+A transaction across groups uses two-phase commit (`shardkv/statemachine/transactions.py`). Each
+shard other than the home shard (coordinator) prepares: it evaluates its checks, locks the keys and
+stores the writes. The home shard then decides, and the participants apply their writes. In the map,
+the writes take effect in all shards at the moment of the decision, and everything afterward is
+checked against that:
 
-- X1  where a transaction is done, each shard that was asked to prepare still has its part, and all
-      its checks are true in the map.
-- X2  a part that is finished leaves the rows as the map has them.
-- X3  all that is said about one transaction agrees.
-- X4  nobody writes what another one's part has locked; nobody is refused for a lock that is not.
-- X5  its outcome is forgotten only when no shard has a part to write any more.
+- X1: When a transaction commits, every participant is still prepared, and all of its checks hold in
+  the map.
+- X2: When a participant finishes, its stored state matches the map.
+- X3: All steps agree on the outcome of a transaction.
+- X4: No write modifies a key that another prepared transaction has locked, and no request fails
+  because of a lock that does not exist.
+- X5: A commit record is discarded only after every participant has applied its writes.
 
-The map shares no code with the state machine, and knows nothing of groups and their logs: a part
-goes wherever its shard goes.
+The map shares no code with the state machine. It knows nothing of groups or logs, because prepared
+state migrates with its shard.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -25,38 +27,38 @@ from shardkv.types import Answer, Code
 from simulator.commit_checker import REFUSALS, State, Write, expected, holds
 
 PARTS_MAX: Final = 1024
-"""How many parts a shard may have."""
+"""The maximum number of prepared transactions per shard."""
 OUTCOMES_MAX: Final = 1024
-"""How many transactions a home remembers as done, while others have parts of them to write."""
+"""The maximum number of commit records that a home shard keeps for unfinished participants."""
 
 
 class PreparedPart(NamedTuple):
-    """A part: what a shard has checked and locked for a transaction."""
+    """The checks and writes that one shard has prepared for a transaction."""
 
     checks: tuple[Check, ...]
     writes: tuple[Write, ...]
     versions: dict[bytes, int]
-    """Which version each key will have that it writes; 0: it will be absent."""
+    """The version that each written key will have, or 0 if it will be deleted."""
     since: float
 
 
 @dataclass(slots=True)
 class TransactionRecord:
-    """What became of a transaction."""
+    """The participants and the decision of one transaction."""
 
     asked: dict[int, None] = field(default_factory=dict)
-    """The shards that have prepared it at some time."""
+    """The shards that have prepared it at any time."""
     done: bool | None = None
-    """None: nobody has decided."""
+    """Whether it committed, or None if it is undecided."""
 
 
 class TransactionMap:
-    """Follows every transaction over several groups.
+    """Tracker of every transaction that spans several groups.
 
     Args:
-        broke: Told of an invariant, and how it was broken.
-        state_of: What the map says that a key is.
-        now: The time.
+        broke: Called with an invariant's ID and a description of its violation.
+        state_of: Returns the state of a key in the map.
+        now: Returns the current time.
     """
 
     def __init__(
@@ -68,7 +70,7 @@ class TransactionMap:
         self._broke, self._state_of, self._now = broke, state_of, now
         self.parts: dict[tuple[TransactionId, int], PreparedPart] = {}
         self.outcomes: dict[TransactionId, None] = {}
-        """Those that their homes remember as done, because parts were still to be written."""
+        """The transactions whose home shard keeps a commit record for unfinished participants."""
         self._courses: dict[TransactionId, TransactionRecord] = {}
 
     def _course(self, id_: TransactionId) -> TransactionRecord:
@@ -83,7 +85,7 @@ class TransactionMap:
     def locked(
         self, key: bytes, *, writes: bool, but: TransactionId | None = None
     ) -> TransactionId | None:
-        """Whose part keeps others from writing a key, or from checking it; None: nobody's."""
+        """Return the transaction whose lock blocks a write or a check of `key`, or None."""
         for (id_, _), held in self.parts.items():
             if id_ != but and (
                 key in held.versions or (writes and any(check.key == key for check in held.checks))
@@ -94,7 +96,7 @@ class TransactionMap:
     def excluded(
         self, checks: Iterable[Check], writes: Iterable[Write], id_: TransactionId
     ) -> TransactionId | None:
-        """Whose part keeps a transaction from these checks and writes."""
+        """Return the transaction whose lock blocks these checks and writes, or None."""
         keys = [(check.key, False) for check in checks] + [(write.key, True) for write in writes]
         for key, changes in keys:
             if (other := self.locked(key, writes=changes, but=id_)) is not None:
@@ -102,11 +104,11 @@ class TransactionMap:
         return None
 
     def written(self, key: bytes, what: object) -> None:
-        """X4: `what` has changed a key, and is of no transaction over groups."""
+        """Check that a write outside two-phase commit did not modify a locked key (X4)."""
         if (id_ := self.locked(key, writes=True)) is not None:
             self._broke("X4", f"{what} modified {key!r}, which is locked by {id_}")
 
-    # The steps
+    # Two-phase commit steps
 
     def prepared(
         self,
@@ -117,8 +119,10 @@ class TransactionMap:
         answer: Answer,
         rows: Mapping[bytes, State],
     ) -> None:
-        """A shard was asked for a part, for the first time. The rows of its keys were and are
-        `rows`: nothing is written yet."""
+        """Check a shard's first attempt to prepare a transaction.
+
+        `rows` is the state of its keys, which a prepare does not change.
+        """
         what = f"{id_} in shard {shard} (result {answer})"
         other = self.excluded(checks, writes, id_)
         if answer.code is Code.TAKEN:
@@ -145,8 +149,14 @@ class TransactionMap:
     def committed(
         self, id_: TransactionId, others: Sequence[int], answer: Answer
     ) -> list[tuple[Write, State]]:
-        """The home has decided, for the first time. `others` are the shards that are said to hold
-        parts. Returns what these write, and what the keys are from now on."""
+        """Record the home shard's first decision.
+
+        Args:
+            others: The shards that the commit lists as prepared participants.
+
+        Returns:
+            The participants' writes, each with the resulting state of its key.
+        """
         course = self._course(id_)
         self._decides(id_, answer.code is Code.OK, f"its commit returned {answer}")
         if answer.code is not Code.OK:
@@ -182,8 +192,7 @@ class TransactionMap:
     def finished(
         self, id_: TransactionId, shard: int, done: bool, rows: Mapping[bytes, State]
     ) -> None:
-        """A shard was told what became of a transaction; `rows` is what the keys of its part are
-        now, if it has one."""
+        """Check a participant that has learned the outcome. `rows` is the new state of its keys."""
         held = self.parts.pop((id_, shard), None)
         if held is None:
             return
@@ -193,7 +202,7 @@ class TransactionMap:
         self._compare(what, rows, "X2")
 
     def settled(self, id_: TransactionId, answer: Answer) -> None:
-        """The home was asked what became of a transaction."""
+        """Check the home shard's response to a query for a transaction's outcome."""
         what = f"a query for its outcome returned {answer}"
         if answer.code is Code.OK:
             self._decides(id_, answer.facts[0] == 1, what)
@@ -201,7 +210,7 @@ class TransactionMap:
             self._broke("X3", f"{id_} committed, but {what}")
 
     def forgotten(self, id_: TransactionId) -> None:
-        """The home has forgotten that it is done."""
+        """Check that the home shard was allowed to discard a commit record (X5)."""
         if id_ not in self.outcomes:
             return
         del self.outcomes[id_]
@@ -213,11 +222,11 @@ class TransactionMap:
             )
 
     def is_full(self, home: int) -> bool:
-        """Whether a home remembers as many as it may."""
+        """Return whether a home shard's outcome table is full."""
         return sum(id_.home == home for id_ in self.outcomes) >= OUTCOMES_MAX
 
     def _waits(self, id_: TransactionId) -> list[int]:
-        """The shards that have still to write for it."""
+        """Return the participants that have not yet applied their writes."""
         return [shard for (of, shard), held in self.parts.items() if of == id_ and held.writes]
 
     def _decides(self, id_: TransactionId, done: bool, what: str) -> None:
@@ -233,10 +242,10 @@ class TransactionMap:
                     invariant, f"{what}: {key!r} is {state}, expected {self._state_of(key)}"
                 )
 
-    # At rest
+    # After convergence
 
     def left(self) -> str:
-        """What transactions have left behind; "" if nothing."""
+        """Describe leftover transaction state, or return "" if there is none."""
         if self.parts:
             (id_, shard), held = next(iter(self.parts.items()))
             return f"shard {shard} has been prepared for {id_} since {held.since:.3f}"
@@ -248,7 +257,7 @@ class TransactionMap:
 
 
 def versions_of(writes: Sequence[Write], facts: Sequence[int]) -> Iterator[tuple[bytes, int]]:
-    """The version that each write gives its key; of a key that is written twice the last counts."""
+    """Yield the version that each write gives its key. The last write to a key wins."""
     at = 0
     for write in writes:
         yield write.key, facts[at]

@@ -1,11 +1,12 @@
-"""Clients that move money between accounts by transactions, and look at several at once.
+"""Bank workload: clients transfer money in transactions and read several accounts at once.
 
 Each account has a balance and a list. A transfer checks the balance, moves an amount, and appends
-its name to both lists, all in one transaction; others append to several lists at once, or to one by
-a plain write, or look at them. Accounts may lie in any shards of any groups. `judge` then looks at
-the whole: the sum, and the order in which the lists say that it all came (`serializability.py`).
+its name to both lists, all in one transaction. Other operations append to several lists atomically,
+append to one list with a plain write, or read lists. Accounts may be in any shard of any group. At
+the end, `judge` checks the total balance and the order recorded in the lists
+(`serializability.py`).
 
-Now and then a client dies in the middle, and another one takes its place.
+Occasionally a client crashes during an operation and a new one replaces it.
 """
 
 import asyncio
@@ -28,25 +29,26 @@ OPENING: Final = 100
 TIMEOUT_SECONDS: Final = 3.0
 NOT_DONE: Final = (CheckFailed, NotOneShard, Unavailable, ValueTooLong)
 LAST: Final = -1
-"""The client that looks at all lists in the end."""
+"""The client number for the final reads of all lists."""
 KINDS: Final = {"transfer": 9, "several": 3, "snapshot": 3, "alone": 3, "look": 2}
-"""How often each is asked, among each other."""
+"""The relative frequency of each operation."""
 DEATHS: Final = 0.01
-"""The share of operations in the middle of which a client dies, where it may."""
+"""The fraction of operations during which the client crashes, if crashes are enabled."""
 Read = Mapping[bytes, bytes]
-"""What was in each of some lists at one instant."""
+"""The contents of several lists at one instant."""
 Watch = Callable[[float, object], AbstractContextManager[None]]
 
 
 class Transfers:
-    """Clients that transfer until they are told to stop.
+    """Clients that run the bank workload until they are stopped.
 
     Args:
-        clerks: One a client.
-        accounts: How many there are.
-        pause_max: A client waits so long at most between two operations, in seconds.
-        heir: Ends a client's process, and gives the clerk of another; None: none dies.
-        in_time: Watches that an operation ends by a time, give or take an election.
+        clerks: One clerk per client.
+        accounts: The number of accounts.
+        pause_max: The maximum think time between two operations, in seconds.
+        heir: Crashes a client's process and returns the clerk of its replacement. If None, clients
+            never crash.
+        in_time: Checks that an operation completes by a deadline, plus an election timeout.
     """
 
     def __init__(
@@ -66,7 +68,7 @@ class Transfers:
         self.accounts = [b"account %d" % number for number in range(accounts)]
         self.steps: list[Step] = []
         self.asked: list[RecordedTransaction] = []
-        """The same and all others, for checkers that are not ours."""
+        """All transactions, including failed ones, for external checkers."""
         self.refused: dict[str, int] = {}
 
     async def open(self) -> None:
@@ -93,7 +95,7 @@ class Transfers:
             await asyncio.sleep(rng.uniform(0, self._pause_max))
 
     async def _die(self, client: int, asking: "asyncio.Future[None]", seconds: float) -> None:
-        """What was asked has no answer then; it may be done all the same."""
+        """Crash the client during an operation, which may still take effect."""
         assert self._heir is not None
         await asyncio.sleep(seconds)
         self._clerks[client] = self._heir(client)
@@ -108,7 +110,7 @@ class Transfers:
         read: Read = {}
         happened: bool | None = True
         element = f"{name} ".encode()
-        # Some of them take two steps, with as much time each.
+        # Some operations send several requests, each with its own timeout.
         deadline = began + (len(lists) + 1) * TIMEOUT_SECONDS
         try:
             with self._in_time(deadline, f"{kind} {name}"):
@@ -164,7 +166,7 @@ class Transfers:
         assert done.numbers[1] is not None and done.numbers[1] >= 0, done
 
     async def _checked(self, clerk: Clerk, lists: Sequence[bytes]) -> Read:
-        """What was in lists at one instant: read one after the other, and then all checked."""
+        """Read the lists one by one, then validate all their versions in one transaction."""
         rows = [await clerk.get_row(key, timeout=TIMEOUT_SECONDS) for key in lists]
         await clerk.txn(
             [Version(key, row.version) for key, row in zip(lists, rows, strict=True)],
@@ -173,7 +175,7 @@ class Transfers:
         return {key: row.value or b"" for key, row in zip(lists, rows, strict=True)}
 
     async def judge(self, clerk: Clerk, timeout: float = 10.0) -> None:
-        """X8, in the end, when nobody writes any more."""
+        """Check the balances and strict serializability, after all writes have stopped (X8)."""
         balances = [
             int(await clerk.get(account, timeout=timeout) or b"0") for account in self.accounts
         ]
@@ -194,7 +196,7 @@ class Transfers:
 
 
 class TransferProcesses:
-    """The processes of such clients in a simulated cluster. Who dies has an heir."""
+    """The processes of the bank clients in a simulated cluster. A crashed one is replaced."""
 
     def __init__(self, cluster: SimCluster, clients: int) -> None:
         self._cluster = cluster
@@ -203,7 +205,7 @@ class TransferProcesses:
         self.clerks = [clerk for clerk, _ in self._made]
 
     def heir(self, client: int) -> Clerk:
-        """End a client's process, and begin another one."""
+        """Crash a client's process, start a replacement, and return its clerk."""
         self._cluster.network.crash(self._addresses[client])
         self._cluster.observer.probe("client died in a transfer")
         self._made.append(self._cluster.client())
@@ -217,7 +219,7 @@ class TransferProcesses:
 
 
 def list_of(account: bytes) -> bytes:
-    """Its key lies in a shard of its own, as a rule."""
+    """Return the key of an account's list, which is usually in a different shard."""
     return b"list of " + account
 
 

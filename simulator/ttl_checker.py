@@ -1,12 +1,15 @@
-"""Keys that end by themselves, judged: K1, K2 and K3 by what groups log, K7 by what clients hear.
+"""Checker and workload for keys with a TTL.
 
-- K1  no key ends before its ttl has passed by the true clock, counted from when its leader proposed
-      what set it; less the drift of clocks, and half a second for each jump.
-- K2  with a stable leader what is due ends within 2 s, and within 8 s of an election.
-- K3  a key has at most one place in the order of ends, and a life with it.
-- K7  who lives and goes on asking keeps its leases.
+K1, K2 and K3 are checked from the groups' logs, and K7 from what clients observe.
 
-The judge knows the bytes of rows, and nothing of how the product keeps them.
+- K1: No key expires before its TTL has elapsed in true time, measured from when the leader proposed
+  the command that set it. Clock drift and 0.5 s per clock jump are allowed for.
+- K2: Under a stable leader, a key expires within 2 s of its expiry time, or within 8 s of an
+  election.
+- K3: A key has at most one entry in the expiry index, and a matching TTL record.
+- K7: A live client that keeps renewing retains its leases.
+
+The checker knows the storage format of these records, but none of the code that maintains them.
 """
 
 import asyncio
@@ -44,30 +47,32 @@ from simulator.transaction_map import versions_of
 from simulator.ttl_rows import version_in, versions_with_ttl
 
 DRIFT: Final = 0.1
-"""Clocks of a run are off by so much at most."""
+"""The maximum clock drift in a run, as a fraction."""
 ROUNDED: Final = 0.002
 TIMEOUT_SECONDS: Final = 3.0
 HERE: Final = b"here"
 TO_STAY: Final = b"to stay"
-"""What the values of keys begin with that end, and of those that do not."""
+"""`HERE` and `TO_STAY` are the value prefixes of keys with and without a TTL."""
 LOOK_SECONDS: Final = 1.0
 LOST_SECONDS: Final = 80.0
-"""A minute that all clocks may have lost, the grace of an election, and some time to end all."""
+"""Slack for a minute that all clocks may have lost, the election grace period, and expiry
+itself.
+"""
 Watch = Callable[[float, object], AbstractContextManager[None]]
 
 
 class ExpectedTtl(NamedTuple):
-    """What must be true of a key at one version."""
+    """The expected TTL of one version of a key."""
 
-    begun: float  # by the true clock: when its leader proposed what gave it the ttl last
+    begun: float  # true time at which the leader proposed the command that last set the TTL
     ttl: float
 
 
 class TtlChecker:
-    """Watches the groups of one cluster.
+    """Checker for key expiry in all groups of one cluster.
 
     Attributes:
-        late: How long after its time each key ended, in seconds.
+        late: How late each key expired, in seconds.
     """
 
     def __init__(self, observer: Observer) -> None:
@@ -80,11 +85,11 @@ class TtlChecker:
         self._judged: dict[GroupId, tuple[Index, int]] = {}
         self._truths: dict[tuple[ShardId, bytes, int], ExpectedTtl] = {}
         self._parts: dict[tuple[ShardId, TransactionId], tuple[At, list[tuple[bytes, int, int]]]]
-        self._parts = {}  # what parts of transactions will write: key, version and ttl
+        self._parts = {}  # the pending writes of prepared transactions: key, version and TTL
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Note when leaders propose: what follows may take long to be applied."""
+        """Record when leaders propose commands, which may be applied much later."""
         timed, expire = KeyExpirer.timed, KeyExpirer._expire
 
         def noted(keeper: KeyExpirer, proposal: Any) -> Command:
@@ -106,20 +111,20 @@ class TtlChecker:
             KeyExpirer.timed, KeyExpirer._expire = timed, expire  # type: ignore[method-assign]
 
     def jumped(self) -> None:
-        """The clock of some node has jumped."""
+        """Record that a node's clock has jumped."""
         self.jumps.append(self._now())
 
-    # What a group's log says, once
+    # Commands in a group's log, each checked once
 
     def is_first(self, gid: GroupId, place: tuple[Index, int]) -> bool:
-        """Whether no replica has applied this command before."""
+        """Return whether this is the first time that any replica applies this command."""
         if place <= self._judged.get(gid, (Index(0), 0)):
             return False
         self._judged[gid] = place
         return True
 
     def lives(self, shard: ShardId, key: bytes, version: int, ttl_ms: int | None, at: At) -> None:
-        """The key was written at this version, or renewed (None: with the ttl that it has)."""
+        """Record that a key was written or renewed with a TTL. None keeps its current TTL."""
         known = self._truths.get((shard, key, version))
         if ttl_ms is None and known is None:
             self.observer.broke("K1", f"{key!r} was renewed, but had no TTL at version {version}")
@@ -131,18 +136,18 @@ class TtlChecker:
         self._truths[shard, key, version] = ExpectedTtl(begun, ttl)
 
     def keeps(self, shard: ShardId, key: bytes, old: int, version: int) -> None:
-        """The key was written, and ends when it would have."""
+        """Record that a key was overwritten but keeps its expiry time."""
         if (shard, key, old) in self._truths:
             self._truths[shard, key, version] = self._truths[shard, key, old]
 
     def prepared(
         self, shard: ShardId, id_: TransactionId, at: At, lives: list[tuple[bytes, int, int]]
     ) -> None:
-        """A part will write keys with a ttl: each with its version and its ttl in milliseconds."""
+        """Record a prepared transaction's writes with a TTL, as (key, version, TTL in ms)."""
         self._parts[shard, id_] = at, lives
 
     def finished(self, shard: ShardId, id_: TransactionId, now: At | None, *, done: bool) -> None:
-        """Its ttls begin now, or began with the `Prepare` where the group's level is below 4."""
+        """Start a finished transaction's TTLs now, or at its `Prepare` below feature level 4."""
         at, lives = self._parts.pop((shard, id_), (None, []))
         at = now or at
         for key, version, ttl in lives if done else ():
@@ -150,11 +155,11 @@ class TtlChecker:
             self.lives(shard, key, version, ttl, at)
 
     def stays(self, shard: ShardId, key: bytes, version: int) -> None:
-        """The key has no ttl any more."""
+        """Record that a key's TTL was removed."""
         self._truths.pop((shard, key, version), None)
 
     def knows(self, shard: ShardId, key: bytes, version: int) -> bool:
-        """Whether the key has a ttl at this version."""
+        """Return whether this version of the key has a TTL."""
         return (shard, key, version) in self._truths
 
     def ended(self, gid: GroupId, command: Expire, key: bytes, version: int) -> None:
@@ -172,10 +177,10 @@ class TtlChecker:
         self.late.append(lived - truth.ttl)
         self.observer.probe("key ended")
 
-    # The rows
+    # Stored records
 
     def look(self, rows: Reader, shard: ShardId, prefix: bytes) -> None:
-        """K3, of one copy."""
+        """Check that one shard generation's expiry index matches its TTL records (K3)."""
         places, lives = [], []
         for key, _ in rows.range(prefix, end_of_copy(prefix)):
             kind, rest = key[len(prefix) : len(prefix) + 1], key[len(prefix) + 1 :]
@@ -190,7 +195,7 @@ class TtlChecker:
             )
 
     def overdue(self, seconds: float) -> list[bytes]:
-        """Keys that should have ended so long ago, and whose row was not written since."""
+        """Return the keys that were due more than `seconds` ago and have not been written since."""
         now = self._now()
         return [
             key for (_, key, _), truth in self._truths.items()
@@ -199,7 +204,7 @@ class TtlChecker:
 
 
 class TimedMachine(WatchedMachine):
-    """A group's machine whose keys that end are judged."""
+    """A state machine that also reports TTL changes to a `TtlChecker`."""
 
     judge: TtlChecker
     _heard: At | None = None
@@ -226,7 +231,7 @@ class TimedMachine(WatchedMachine):
         answer = super()._commit(home, command, rows)
         if self._first and self._heard is not None and answer.code is Code.OK:
             for (held, write), life, old in zip(writes, before, versions, strict=True):
-                if rows.get(held.prefix + b"l" + write.key) != life:  # else it was repeated
+                if rows.get(held.prefix + b"l" + write.key) != life:  # otherwise it was a duplicate
                     version = _version(rows, held, write.key)
                     if write.ttl_ms == KEEP_MS:
                         self.judge.keeps(held.id, write.key, old, version)
@@ -265,7 +270,7 @@ class TimedMachine(WatchedMachine):
                 if not command.ttls and answer.code is Code.OK:
                     self._check_renewal(held, key, version, rows)
                 if (command.ttls or answer == LOCKED) and rows.get(lives[at]) == before[at]:
-                    continue  # it has a number, and was repeated; or it is locked
+                    continue  # it was a deduplicated retry, or the key is locked
                 if ttl == 0:
                     self.judge.stays(held.id, key, version)
                 elif ttl is not None or self.judge.knows(held.id, key, version):
@@ -294,7 +299,7 @@ def _version(rows: Reader, held: HeldShard, key: bytes) -> int:
 
 
 class TimedCluster(SimCluster):
-    """A cluster whose keys that end are judged."""
+    """A cluster in which key expiry is checked."""
 
     def __init__(self, chance: Chance, **more: Any) -> None:
         super().__init__(chance, **more)
@@ -313,7 +318,7 @@ class TimedCluster(SimCluster):
         return machine
 
     def look(self) -> None:
-        """K3, on every replica."""
+        """Check K3 on every replica."""
         for gid in self.gids:
             for server in self.servers(gid):
                 for shard in range(self.nshards):
@@ -324,11 +329,12 @@ class TimedCluster(SimCluster):
 
 
 class TtlWorkload:
-    """Clients that write keys with a ttl, renew some, write over some, and delete some. No value is
-    written twice.
+    """Clients that write keys with a TTL, and renew, overwrite and delete them.
+
+    Every written value is unique.
 
     Args:
-        in_time: Watches that an operation ends by a time, give or take an election.
+        in_time: Checks that an operation completes by a deadline, plus an election timeout.
     """
 
     TTLS: Final = (1.0, 2.5, 6.0, 20.0)
@@ -389,7 +395,7 @@ class TtlWorkload:
         elif what < 0.7:
             row = await clerk.get_row(key, timeout=seconds)
             if (row.value or b"").startswith(HERE):
-                seen = self._seen.setdefault(key, row.version)  # now and then an old one
+                seen = self._seen.setdefault(key, row.version)  # sometimes a stale version
                 await clerk.prolong({key: seen}, timeout=seconds)
                 if rng.random() < 0.7:
                     self._seen.pop(key, None)
@@ -404,10 +410,10 @@ class TtlWorkload:
             assert left is None or 0 <= left <= max(self._ttls)
 
     async def leave(self, timeout: float) -> None:
-        """Wait until all that was to end has ended, when nobody writes any more.
+        """Wait until all keys with a TTL have expired. Call this after all writes have stopped.
 
         Raises:
-            InvariantBroken: K2.
+            InvariantBroken: A key did not expire in time (K2).
         """
         loop = asyncio.get_running_loop()
         until = loop.time() + max(self._ttls) * (1 + DRIFT) + LOST_SECONDS
@@ -422,7 +428,7 @@ class TtlWorkload:
 
 
 class ScenarioTtlWorkload:
-    """Guests of an ordinary run. Their keys end soon, so that little has to be waited for."""
+    """The TTL workload of an ordinary run. Its TTLs are short, to keep the final wait short."""
 
     def __init__(self, cluster: TimedCluster, chance: Chance) -> None:
         self._cluster = cluster
@@ -439,7 +445,7 @@ class ScenarioTtlWorkload:
         self._guests.stop()
 
     async def end(self, timeout: float) -> None:
-        """Wait until all of their keys have ended. Raises InvariantBroken: K2."""
+        """Wait until all keys with a TTL have expired, or raise `InvariantBroken` (K2)."""
         await self._guests.leave(timeout)
         self._cluster.look()
         for clerk, controller in self._pairs:

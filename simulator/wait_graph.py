@@ -1,13 +1,13 @@
-"""Who waits for whom in a hand-over (L12): nobody in a circle, and nobody for what could be had.
+"""Deadlock detection for shard migrations, using a wait-for graph (L12).
 
-A group that is not settled waits, shard by shard, for one other group: the destination for the
-source to give the shard away, the source for the destination to have it. Where the other one has
-yet to come to that configuration, it must itself be settled first: that is an edge from the one to
-the other, and edges must never close a circle. They cannot as long as each leads to a group of an
-older configuration; so that is looked at with every configuration and step that is taken.
+For each migrating shard, a group waits for one other group: the destination waits for the source to
+release the shard, and the source waits for the destination to install it. If that peer has not yet
+reached the same configuration, it must finish its own migrations first. This is an edge in the
+graph, and the edges must never form a cycle. They cannot as long as every edge points to a group on
+an older configuration. The graph is checked after every configuration and migration step.
 
-And whoever is asked for what it has by its own applied state must give it, whatever it waits for
-itself: two groups that swap shards would otherwise wait for each other for ever (safeguard F21).
+In addition, a group must serve any request that its applied state can satisfy, regardless of what
+it is waiting for. Otherwise, two groups that swap shards would deadlock (safeguard F21).
 """
 
 from collections.abc import Awaitable, Callable, Iterator
@@ -29,7 +29,7 @@ _GIVES = (Phase.MOVING, Phase.LEAVING)
 
 
 class Wait(NamedTuple):
-    """What one shard's hand-over waits for."""
+    """The peer and configuration that one shard's migration is waiting for."""
 
     shard: ShardId
     number: ConfigNumber
@@ -38,7 +38,7 @@ class Wait(NamedTuple):
 
 
 class WaitGraph:
-    """Of all groups of a store, in canonical state."""
+    """The wait-for graph of all groups in a store, based on their canonical state."""
 
     def __init__(self, observer: Observer) -> None:
         self._observer = observer
@@ -51,7 +51,7 @@ class WaitGraph:
         number: ConfigNumber,
         unsettled: tuple[tuple[ShardId, ShardRecord], ...],
     ) -> None:
-        """A group has taken a configuration, or a step of a hand-over."""
+        """Update and check the graph after a group applies a configuration or a migration step."""
         waits = tuple([Wait(s, r.number, r.phase, r.peer) for s, r in unsettled])
         if self._numbers.get(gid) == number and self._waits.get(gid) == waits:
             return
@@ -69,13 +69,13 @@ class WaitGraph:
             self._observer.broke("L12", f"groups are waiting in a cycle: {told}")
 
     def waits_for(self, gid: GroupId) -> list[GroupId]:
-        """The groups that must come to a later configuration first, in order of their ids."""
+        """Return the sorted IDs of the peers that must reach a later configuration first."""
         numbers = self._numbers
         behind = {w.peer for w in self._waits.get(gid, ()) if numbers.get(w.peer, 0) < w.number}
         return sorted(behind)
 
     def circle(self, gid: GroupId) -> list[GroupId]:
-        """A circle of waits that a group is in; empty if it is in none."""
+        """Return a cycle that includes the group, or an empty list if there is none."""
         path: list[GroupId] = []
         seen: dict[GroupId, None] = {}
 
@@ -93,11 +93,11 @@ class WaitGraph:
 
         return path if leads_back(gid) else []
 
-    # Questions that could have been answered
+    # Requests that a group could have served
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Look at what groups answer each other, for the time of a run."""
+        """Check the groups' responses to each other for the duration of a run."""
         pull, settled = TransferSource.pull, GroupServer.settled
         setattr(TransferSource, "pull", self._pull(pull))  # noqa: B010 - mypy lets no method be set
         setattr(GroupServer, "settled", self._settled(settled))  # noqa: B010
@@ -141,8 +141,10 @@ class WaitGraph:
 
 
 def _could_give(source: TransferSource, request: PullRequest) -> bool:
-    """Whether a shard is on its way under that configuration, by what is applied here; of a group
-    that was recovered, once its copy is renewed (`transitions.renew`)."""
+    """Return whether the source's applied state has the shard outgoing in that configuration.
+
+    In a recovered group, the transfer must also have been renewed (`transitions.renew`).
+    """
     if source.rsm.stopped_because is not None or request.shard >= source.machine.nshards:
         return False
     record = source.machine.record(request.shard)
@@ -155,5 +157,9 @@ def _could_give(source: TransferSource, request: PullRequest) -> bool:
 
 
 def _gives(reply: PullReply, record: ShardRecord) -> bool:
-    """A shard that is written may have nothing new for now; of a frozen one the end is told."""
+    """Return whether a reply serves the pull.
+
+    A shard that still accepts writes may have nothing new to send, but a frozen one must report its
+    end.
+    """
     return reply.code is Code.OK and (reply.end is not None or record.phase is not Phase.LEAVING)

@@ -1,8 +1,8 @@
-"""Runs in which programs watch keys, and whether they are told the truth (K6).
+"""Simulated runs that check watches against the store (K6).
 
-The runs are those of `scenario.py`, with some watches beside the other clients: of all keys, of
-one, by a program that is slow. At rest what each has told equals the store, and no key ever went
-back to an older version.
+These are the runs of `scenario.py` with additional watchers: of all keys, of a single key, and with
+a slow consumer. After convergence, the state built from each watch's events must equal the store,
+and no key may ever have gone back to an older version.
 """
 
 import asyncio
@@ -24,18 +24,18 @@ from simulator.workload import Workload
 
 BEGIN_SECONDS: Final = 600.0
 REST_SECONDS: Final = 60.0
-"""Within this time after everything is at rest the last change is told."""
+"""The last change must be delivered within this time after convergence."""
 KEY: Final = b"list 0"
 SLOW_SECONDS: Final = 1.0
-"""Between two looks of the program that is slow."""
+"""The delay between two reads by the slow consumer."""
 
 
 class Watcher:
-    """A program with one watch, and what it believes.
+    """A client with one watch, and the state that it has built from the events.
 
     Args:
-        key: The key that it watches; None: all that begin with `prefix`.
-        pause: Seconds that it takes for each few changes.
+        key: The key to watch, or None to watch all keys that start with `prefix`.
+        pause: The seconds that it takes to process each batch of events.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class Watcher:
         self._pause = pause
 
     async def run(self) -> None:
-        """Listen until the clerk is closed."""
+        """Consume events until the clerk is closed."""
         try:
             watch = await self._clerk.watch(
                 self.prefix, key=self.key, existing=True, timeout=BEGIN_SECONDS
@@ -61,7 +61,7 @@ class Watcher:
             return
 
     def expected(self, there: Mapping[bytes, Version]) -> dict[bytes, Version]:
-        """What it believes if it has been told what is there."""
+        """Return the part of the store's contents that this watcher should have seen."""
         key, prefix = self.key, self.prefix
         return {k: v for k, v in there.items() if key in (None, k) and k.startswith(prefix)}
 
@@ -78,8 +78,7 @@ class Watcher:
 
 
 class WatchWorkload:
-    """Some programs that watch, each a client of its own; one of them watches twice, and asks once
-    for both."""
+    """A set of watching clients. One of them has two watches that share their requests."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
@@ -94,15 +93,15 @@ class WatchWorkload:
         self._follow(KEY, 0.0)
 
     def _follow(self, key: bytes | None, pause: float) -> None:
-        """By the newest client."""
+        """Add a watch on the most recently created client."""
         self.followers.append(Watcher(self._pairs[-1][0], key, pause))
         self._tasks.append(asyncio.ensure_future(self.followers[-1].run()))
 
     async def judge(self) -> None:
-        """At rest: wait until each has told what the store holds. Then they leave.
+        """Wait until every watcher has caught up with the store, then close the clients.
 
         Raises:
-            InvariantBroken: K6.
+            InvariantBroken: A watcher did not catch up or saw an older version (K6).
         """
         clerk = self._pairs[0][0]
         there = {row.key: row.version async for row in clerk.list(timeout=REST_SECONDS)}
@@ -131,14 +130,14 @@ class WatchWorkload:
         await asyncio.gather(*self._tasks)
 
     def _look(self) -> None:
-        """Raise what a follower has found."""
+        """Raise any violation that a watcher has found."""
         for task in self._tasks:
             if task.done():
                 task.result()
 
 
 class WatchedScenario(Scenario):
-    """A run with programs that watch."""
+    """A run with watchers."""
 
     def __init__(
         self, seed: int | str, config: ScenarioConfig, observer: Observer | None = None
@@ -156,10 +155,10 @@ class WatchedScenario(Scenario):
 
 
 def play_watched(seed: int | str, config: ScenarioConfig) -> tuple[Outcome, int]:
-    """Play a run to its end; returns how many changes were told, too.
+    """Execute a run, and return its outcome and the number of change events delivered.
 
     Raises:
-        InvariantBroken: K6, or another one.
+        InvariantBroken: K6 or another invariant was violated.
     """
     runs: list[WatchedScenario] = []
 

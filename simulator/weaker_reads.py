@@ -1,17 +1,19 @@
-"""Simulated clients that read from any replica, keep sessions and list; and what judges them.
+"""Workload and checkers for follower reads, stale reads, read sessions and listings.
 
-- R14 a read barrier on any replica, leader or not: when it resolves, that replica holds whatever
-      anybody had applied when it was asked for. (`watch_barrier`, at every barrier of a run.)
-- C1, C2  spread reads are in the history like any other: they are linearizable.
-- C6  a *stale* read shows no state that had been replaced more than its bound before the call. In
-      a *session* a read shows the session's own writes and nothing older than it was shown before,
-      key by key, also when its token goes on with another clerk, and after moves of the shard.
-- C9  a *list* is in order, none twice; a key present from its begin to its end is in it; and what
-      it shows of a key stood at some moment in between.
-- C10 whoever sees both halves of a pair at one moment sees what one batch made of them.
+- R14: When a read barrier resolves on any replica, leader or not, that replica has applied
+  everything that any replica had applied when the barrier was requested. `watch_barrier` checks
+  every barrier of a run.
+- C1, C2: Spread reads (follower reads) are linearizable, and are recorded in the history like any
+  other read.
+- C6: A *stale* read never returns a state that was overwritten more than `max_age` before the read
+  started. A *session* reads its own writes and its reads are monotonic per key, even if its token
+  moves to another clerk or the shard migrates.
+- C9: A *listing* is sorted, has no duplicates, includes every key that existed throughout it, and
+  returns only values that were current at some point during it.
+- C10: A read of both keys of a pair at one instant returns values from the same batch.
 
-States are those of `StoreInvariants`: a state begins when the first replica applies its write, so
-it is committed by then, and whoever asks the leader later is told of an index behind it.
+The states are those of `StoreInvariants`. A state starts when the first replica applies its write.
+The write is committed by then, so any later request to the leader gets a read index that covers it.
 """
 
 import asyncio
@@ -36,23 +38,23 @@ from simulator.store_invariants import StoreInvariants
 from simulator.workload import Workload, WorkloadConfig
 
 BOUNDS: Final = (0.0, 0.4, 1.5, 5.0)
-"""Of stale reads, in seconds."""
+"""The `max_age` values of stale reads, in seconds."""
 UNBOUNDED_SECONDS: Final = 86_400.0
-"""The bound of a session's reads: only the session says how new they must be."""
+"""The `max_age` of session reads, so large that only the session constrains them."""
 PREFIXES: Final = (b"", b"list ", b"register ", b"{pair ")
 KINDS: Final = {"spread": 4, "stale": 4, "session": 6, "list": 1}
-"""How often each is asked, among each other."""
+"""The relative frequency of each operation."""
 PATIENCE_SECONDS: Final = 60.0
-"""Whatever was asked has ended by then; a list, too, each page of which may take its time."""
+"""The deadline for any operation, including a listing whose pages are each slow."""
 
 
 def watch_barrier(
     watcher: RaftInvariants, node: str, replica: Replica, asked: "asyncio.Future[None]"
 ) -> None:
-    """R14, for a barrier that was just asked for. Only one that resolves is judged."""
+    """Check R14 for a barrier that was just requested, if and when it resolves."""
     core = replica.core
     known, applied, led = watcher.applied_anywhere, replica.applied, replica.leads
-    # In what a leader has of earlier terms may be what it does not know to be committed.
+    # A new leader may hold entries from earlier terms without knowing that they are committed.
     early = led and core.log.term(core.commit) != core.term
 
     def judge(barrier: "asyncio.Future[None]") -> None:
@@ -79,17 +81,17 @@ def watch_barrier(
 
 @dataclass(slots=True)
 class _Seen:
-    """A session, and the oldest state of each key that it may still be shown."""
+    """A session, and the oldest state of each key that it may still read."""
 
     session: ReadSession
     states: dict[bytes, int] = field(default_factory=dict)
 
 
 class WeakerReads(Workload):
-    """Clients beside those of a `Workload`, on the same keys and in the same history.
+    """Additional clients that use the same keys and history as a `Workload`.
 
     Args:
-        first_client: The number of the first of them, in the history.
+        first_client: The number of the first of these clients in the history.
     """
 
     def __init__(
@@ -124,7 +126,7 @@ class WeakerReads(Workload):
                     case "stale":
                         await self._stale(client, rng.choice(self.keys), rng.choice(BOUNDS))
                     case "session":
-                        if rng.random() < 0.2:  # its token goes on elsewhere
+                        if rng.random() < 0.2:  # resume the session on another clerk
                             clerk = self._clerks[(client + number) % len(self._clerks)]
                             seen.session = clerk.session(str(seen.session))
                         await self._in_session(client, seen, number, rng)
@@ -177,7 +179,7 @@ class WeakerReads(Workload):
             seen.states[key] = self._oracle.effects[key, value]
 
     def _epoch(self, seen: _Seen, key: bytes) -> int:
-        """Under which the session saw the key's shard last; 0: never."""
+        """Return the epoch in which the session last saw the key's shard, or 0 if it never did."""
         config = self._clerks[0].config
         if config is None:
             return 0
@@ -212,7 +214,7 @@ class WeakerReads(Workload):
         if at + 1 < len(states):
             self._observer.probe("session read that showed an old state")
 
-    # Lists
+    # Listings
 
     async def _list(self, client: int, rng: Random) -> None:
         prefix = rng.choice(PREFIXES)
@@ -250,8 +252,11 @@ class WeakerReads(Workload):
                 )
 
     def _look_at_pairs(self, rows: Sequence[Listed], prefix: bytes, consistency: str) -> None:
-        """C10: the rows of a pair that is together lie beside each other in one shard, and so come
-        from one page, which shows one moment: both halves have one value, or both are absent."""
+        """Check that a listing has equal values, or none, for both keys of a pair (C10).
+
+        The keys of a same-shard pair are adjacent, so they come from one page, which is read at one
+        instant.
+        """
         shown = {row.key: row.value for row in rows}
         for pair in self.pairs:
             left, right, _ = pair
@@ -268,13 +273,13 @@ class WeakerReads(Workload):
 
 
 def _missing(keys: Sequence[bytes], without: Sequence[bytes]) -> list[bytes]:
-    """The keys that are not in `without`, in their order."""
+    """Return the keys that are not in `without`, in order."""
     known = dict.fromkeys(without)
     return [key for key in keys if key not in known]
 
 
 def _newest(states: Sequence[State], row: Row) -> int | None:
-    """The place of the newest state that looks like `row`."""
+    """Return the index of the newest state that equals `row`."""
     for at in range(len(states) - 1, -1, -1):
         if (states[at].value, states[at].version) == row:
             return at
@@ -282,7 +287,7 @@ def _newest(states: Sequence[State], row: Row) -> int | None:
 
 
 def _oldest(states: Sequence[State], row: Row, least: int) -> int | None:
-    """The place of the oldest state from `least` on that looks like `row`."""
+    """Return the index of the oldest state at or after `least` that equals `row`."""
     for at in range(least, len(states)):
         if (states[at].value, states[at].version) == row:
             return at

@@ -1,12 +1,15 @@
-"""What simulated clients ask: appends to lists, registers that are put, read and deleted, and pairs
-of registers that only batches write, both halves at once. Some pairs lie in one shard, some apart:
-then the batch is a transaction, over several groups as a rule.
+"""The main client workload: append lists, registers, and pairs of registers.
 
-Some writes carry a name, and come again by another client where the answer was lost, or although it
-was not: as from a user who presses the button twice. It is one request, and so one operation.
+Registers are put, read and deleted. The two keys (halves) of a pair are only written together, by
+batches. Some pairs are in one shard. Others span shards, which makes the batch a transaction,
+usually across groups.
 
-Every written value is unique in its run, so that a read names its write; the halves of a pair get
-the same one, so that whoever sees both knows whether they belong together.
+Some writes have an idempotency key and are resent by another client, either because the response
+was lost or, like a double click, although it was not. Both attempts are one request and are
+recorded as one operation.
+
+Every written value is unique within a run, so a read identifies the write that it saw. Both keys of
+a pair get the same value, so a reader can tell whether they came from the same batch.
 """
 
 import asyncio
@@ -39,37 +42,35 @@ Result = TypeVar("Result")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkloadConfig:
-    """How much is asked. Times in seconds."""
+    """The size and mix of the workload. Times are in seconds."""
 
     clients: int = 6
     lists: int = 12
     registers: int = 12
     pairs: int = 4
     apart: int = 2
-    """Further pairs, whose halves lie in different shards as a rule."""
+    """Additional pairs whose keys are usually in different shards."""
     timeout: float = 3.0
     pause_max: float = 0.2
-    """A client waits so long at most between two operations. Six clients then ask about 50 times
-    a second."""
+    """The maximum think time between two operations. Six clients then send about 50 per second."""
     writes: float = 0.6
-    """The share of operations that write."""
+    """The fraction of operations that are writes."""
     deletes: float = 0.15
-    """The share of a register's writes that delete it."""
+    """The fraction of a register's writes that are deletes."""
     batches: float = 0.15
-    """The share of operations that are batches on a pair and its list."""
+    """The fraction of operations that are batches on a pair and its list."""
     named: float = 0.1
-    """The share of writes and batches that carry a name."""
+    """The fraction of writes and batches that have an idempotency key."""
     again: float = 0.3
-    """The share of those that come again although they were answered."""
+    """The fraction of those that are resent although they received a response."""
     tellers: int = 2
-    """Clients beside them that move money between accounts (`transfers.py`), and die now and
-    then."""
+    """Additional clients that run the bank workload (`transfers.py`) and sometimes crash."""
     readers: int = 2
-    """Clients beside them that read from any replica, keep sessions and list."""
+    """Additional clients that use follower reads, stale reads, sessions and listings."""
 
 
 class Pair(NamedTuple):
-    """Two registers that are written together, and a list beside them."""
+    """Two registers that are written together, and an associated list."""
 
     left: bytes
     right: bytes
@@ -77,18 +78,18 @@ class Pair(NamedTuple):
 
     @property
     def is_together(self) -> bool:
-        """Whether all lie in one shard: their tag is one."""
+        """Whether all three keys share a hash tag, and therefore a shard."""
         return self.left.startswith(b"{")
 
 
 class Workload:
-    """Clients that ask until they are told to stop, and what they were told.
+    """Clients that send random operations until they are stopped, and record the results.
 
     Args:
-        clerks: One a client.
-        rng: What is asked; nothing else draws from it.
-        witness: Told of each operation's begin and end.
-        deadline: Draws each operation's time in seconds; None: as the config says.
+        clerks: One clerk per client.
+        rng: Chooses the operations. Nothing else may draw from it.
+        witness: Notified when each operation starts and ends.
+        deadline: Draws each operation's timeout in seconds. If None, `config.timeout` is used.
         first_client: The number of the first client in the history.
     """
 
@@ -120,7 +121,7 @@ class Workload:
         self.lists = [b"list %d" % number for number in range(config.lists)]
         self.lists += [pair.log for pair in self.pairs]
         self.registers = [b"register %d" % number for number in range(config.registers)]
-        self._versions: dict[bytes, int] = {}  # of halves: the last that somebody was told
+        self._versions: dict[bytes, int] = {}  # the last version of each pair key that a client saw
 
     @property
     def keys(self) -> list[bytes]:
@@ -128,11 +129,11 @@ class Workload:
 
     @property
     def written_alone(self) -> list[bytes]:
-        """What any write may write; halves are written by batches only."""
+        """The keys that single writes may use. The keys of pairs are written only by batches."""
         return self.lists + self.registers
 
     async def run(self) -> None:
-        """Ask until `stop`; each client ends its last operation first."""
+        """Run until `stop` is called and every client has finished its last operation."""
         await asyncio.gather(*[self._client(client) for client in range(len(self._clerks))])
 
     def stop(self) -> None:
@@ -158,8 +159,10 @@ class Workload:
             await asyncio.sleep(rng.uniform(0, self._config.pause_max))
 
     async def _batch(self, client: int, value: bytes, rng: Random, timeout: float | None) -> None:
-        """Both halves of a pair get `value`, or both go; now and then on a condition, or with more
-        beside them."""
+        """Write `value` to both keys of a pair or delete both.
+
+        The batch sometimes has a condition or additional writes.
+        """
         pair = rng.choice(self.pairs)
         left, right, log = pair
         batch: list[BatchOperation]
@@ -168,15 +171,15 @@ class Workload:
                 batch = [Put(left, value), Put(right, value)]
             case "put and append":
                 batch = [Put(left, value), Append(log, value + SEPARATOR), Put(right, value)]
-            case "put twice":  # the first value is never seen
+            case "put twice":  # the first value must never be visible
                 batch = [Put(right, value + b"?"), Put(left, value), Put(right, value)]
             case "delete":
                 batch = [Delete(right), Delete(left)]
-            case _:  # refused in the middle, if somebody was faster
+            case _:  # rejected partway if another client wrote first
                 version = rng.choice((0, self._versions.get(left, 0)))
                 batch = [Append(log, value + SEPARATOR), Put(right, value)]
                 batch += [Put(left, value, version)]
-        once = self._name(client)  # of a single shard alone
+        once = self._name(client)  # usable only within a single shard
         await self.ask_batch(client, batch, timeout, once=once if pair.is_together else None)
 
     def _name(self, client: int) -> IdempotencyKey | None:
@@ -194,8 +197,11 @@ class Workload:
         keys: Sequence[bytes],
         ask: Callable[[Clerk], Awaitable[Result]],
     ) -> Result:
-        """What a request is answered; of a named one by another client, where this one does not
-        hear it. Raises what the clerk raises, of the request as a whole."""
+        """Send a request and return its result, resending it if it has an idempotency key.
+
+        The next client resends the request if there was no response, and sometimes even if there
+        was. A raised error describes the outcome of both attempts together.
+        """
         if once is None:
             return await ask(self._clerks[client])
         began = asyncio.get_running_loop().time()
@@ -206,13 +212,13 @@ class Workload:
         except OutcomeUnknown:
             lost = True
         except Unavailable:
-            pass  # the next one may be luckier
+            pass  # the next client may succeed
         if told and self._naming[client].random() >= self._config.again:
             return told[0]
         try:
             told.append(await ask(self._clerks[(client + 1) % len(self._clerks)]))
         except (OutcomeUnknown, Unavailable):
-            if lost:  # what the second one did not do, the first may have done
+            if lost:  # the second attempt failed, but the first may have been applied
                 raise OutcomeUnknown("neither attempt received a response") from None
             if not told:
                 raise
@@ -221,8 +227,9 @@ class Workload:
         return told[-1]
 
     def _may_be_lost(self, keys: Sequence[bytes], began: float) -> bool:
-        """Whether what was done to any of the keys since then was lost with a group's majority, and
-        the name that did it with it."""
+        """Return whether a quorum loss since `began` may have lost a write and its idempotency
+        key.
+        """
         witness = self._witness
         return witness is not None and any(witness.memory.lost_since(key, began) for key in keys)
 
@@ -234,7 +241,7 @@ class Workload:
         *,
         once: IdempotencyKey | None = None,
     ) -> list[Operation]:
-        """A batch, recorded as one operation a write, all with the same call and answer."""
+        """Send a batch, and record it as one operation per write with the same start and end."""
         now = asyncio.get_running_loop().time()
         seconds = self._config.timeout if timeout is None else timeout
         operations = self._history.begin_batch(
@@ -258,7 +265,7 @@ class Workload:
             for operation, version in zip(operations, versions, strict=True):
                 operation.happened, operation.version = happened, version
                 operation.ended = asyncio.get_running_loop().time()
-                if version:  # a deleted key's old one is kept: nobody may meet it any more
+                if version:  # keep a deleted key's old version, which must never match again
                     self._versions[operation.key] = version
         return operations
 
@@ -284,7 +291,7 @@ class Workload:
         session: ReadSession | None = None,
         once: IdempotencyKey | None = None,
     ) -> Operation:
-        """One operation, recorded with what became of it."""
+        """Send one operation and record its outcome."""
         loop = asyncio.get_running_loop()
         seconds = self._config.timeout if timeout is None else timeout
         operation = self._history.begin(self.first_client + client, kind, key, value, loop.time())
@@ -294,7 +301,7 @@ class Workload:
 
     @contextmanager
     def _witnessed(self, operations: Sequence[Operation], seconds: float) -> Iterator[None]:
-        """Tell the witness of operations that begin now and end with the block."""
+        """Notify the witness of operations that start now and end with the block."""
         witness = self._witness
         if witness is None:
             yield
@@ -317,7 +324,7 @@ class Workload:
         session: ReadSession | None,
         once: IdempotencyKey | None,
     ) -> None:
-        """A write of a name of its own is never asked in a session that reads."""
+        """Execute an operation. A write with an idempotency key never uses a read session."""
         kind, key, value = operation.kind, operation.key, operation.value
         try:
             match kind:
@@ -353,7 +360,7 @@ class Workload:
                         ),
                     )
         except OutcomeUnknown:
-            return  # it has no end
+            return  # its end time stays infinite
         except NOT_DONE:
             operation.happened = False
         else:

@@ -1,4 +1,4 @@
-"""Which collected test is which official one, and which ones a user means. Pure."""
+"""Mapping from collected pytest tests to official lab tests, and test selection by name."""
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -13,21 +13,21 @@ _OFFICIAL_PART: Final = re.compile(r"\d[A-D]$")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LabTest:
-    """One test of this project that is an official one's counterpart."""
+    """A test in this project that corresponds to an official test."""
 
     nodeid: str
     edition: str
-    """Which one it runs as: "2024", "2025", or "both" where there is no difference."""
+    """The edition that it runs as: "2024", "2025", or "both" if they do not differ."""
     official: OfficialTest
 
     @property
     def name(self) -> str:
-        """The function's."""
+        """The name of the test function."""
         return function_of(self.nodeid)
 
     @property
     def part(self) -> str:
-        """`3B`, or the lab's number where it has no parts."""
+        """The lab part, such as `3B`, or the lab's number if it has no parts."""
         if self.official in BEYOND:
             return self.official.lab
         found = _PART.search(self.name)
@@ -39,10 +39,10 @@ def function_of(nodeid: str) -> str:
 
 
 def recognise(nodeid: str, edition: str | None) -> LabTest | None:
-    """The official test that a collected one is; None: it is one of ours alone.
+    """Match a collected test to an official one. Return None if it has no counterpart.
 
     Args:
-        edition: That it says it runs as; None: it does not say.
+        edition: The edition that the test declares, or None if it declares none.
     """
     file = nodeid.partition("::")[0]
     places = (file, file.rpartition("/")[0])
@@ -57,13 +57,12 @@ def recognise(nodeid: str, edition: str | None) -> LabTest | None:
 
 
 def _plain(name: str) -> str:
-    """`TestReElection3A` and `test_reelection_3a` are one test."""
+    """Normalize a name, so that `TestReElection3A` equals `test_reelection_3a`."""
     return re.sub(r"[^a-z0-9]", "", name.lower()).removeprefix("test")
 
 
 def counterparts(tests: Iterable[LabTest]) -> list[list[LabTest]]:
-    """What is there of each official test in each edition: one test, or one that runs with several
-    arguments."""
+    """Group tests by official test and edition. A parameterized test forms one group."""
     found: dict[tuple[OfficialTest, str], list[LabTest]] = {}
     for test in tests:
         found.setdefault((test.official, test.edition), []).append(test)
@@ -71,19 +70,19 @@ def counterparts(tests: Iterable[LabTest]) -> list[list[LabTest]]:
 
 
 def place_of(tests: Sequence[LabTest]) -> str:
-    """Where such a counterpart is, without the arguments if there are several."""
+    """Return the pytest ID of such a group, without parameters if it has several tests."""
     nodeid = tests[0].nodeid
     return nodeid.partition("[")[0] if len(tests) > 1 else nodeid
 
 
 def matches(test: LabTest, what: str, name: str | None, edition: str | None) -> bool:
-    """Whether a user means this test.
+    """Return whether a test matches the user's selection.
 
     Args:
         what: A part (`3B`), a lab by number or name (`3`, `raft`, `kvraft1`, `mr`), `all`, or
-            `raft+`, which is beyond the official ones.
-        name: A piece of its name, ours or the official one; None: any.
-        edition: None: any.
+            `raft+` for the extra tests.
+        name: A substring of the project's or the official test name, or None for any test.
+        edition: The edition, or None for any.
     """
     if what.lower() not in _names(test.official, test.part):
         return False
@@ -93,17 +92,17 @@ def matches(test: LabTest, what: str, name: str | None, edition: str | None) -> 
         return True
     names = _plain(test.name), _plain(test.official.name)
     if any(_plain(name) == _plain(official.name) for official in _meant(what)):
-        return _plain(name) in names  # and none whose name only begins so
+        return _plain(name) in names  # an exact name excludes longer names that contain it
     return any(_plain(name) in one for one in names)
 
 
 def places_of(what: str) -> list[str]:
-    """Folders and files with tests that a user can mean; for `what` see `matches`."""
+    """Return the directories and files that hold the tests selected by `what` (see `matches`)."""
     return list(dict.fromkeys(official.where for official in _meant(what)))
 
 
 def editions_of(what: str, place: str) -> list[str]:
-    """The editions that have tests in `place` which a user can mean."""
+    """Return the editions of the tests in `place` that `what` selects."""
     found = [official.edition for official in _meant(what) if official.where == place]
     return ["2024", "2025"] if "both" in found else sorted(set(found))
 
@@ -116,8 +115,8 @@ def _meant(what: str) -> Iterator[OfficialTest]:
 
 
 def _names(official: OfficialTest, part: str) -> list[str]:
-    """What a lab or a part of it goes by, in lower case."""
-    if official in BEYOND:  # they are not meant by `all`, which is the course's
+    """Return the lowercase names that select a test's lab or part."""
+    if official in BEYOND:  # `all` selects only the official tests
         return [official.lab]
     number, _, lab = official.lab.lower().rpartition(" ")
     folder = official.where.rpartition("/")[2]
@@ -125,7 +124,7 @@ def _names(official: OfficialTest, part: str) -> list[str]:
 
 
 class LabDurations(NamedTuple):
-    """What the runs of one lab took, in seconds."""
+    """The number of runs of one lab and their total durations in seconds."""
 
     runs: int
     real: float
@@ -135,12 +134,12 @@ class LabDurations(NamedTuple):
 def table(
     tests: Iterable[LabTest], failed: Sequence[str], spent: Mapping[str, LabDurations] | None = None
 ) -> str:
-    """Every official test, its counterparts, and whether they passed, in Markdown.
+    """Return a Markdown table of every official test, its counterpart and its result.
 
     Args:
-        tests: Those that were run.
-        failed: Ids of those of them that failed.
-        spent: By lab, for the figures beside those of the official suites; None: none.
+        tests: The tests that were run.
+        failed: The IDs of the tests that failed.
+        spent: Durations by lab, to compare with the official suites. If None, they are omitted.
     """
     found = {(own[0].official, own[0].edition): own for own in counterparts(tests)}
     rows = []

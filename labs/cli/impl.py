@@ -1,4 +1,4 @@
-"""Which tests can test what `--impl` names: a Raft those of 3A to 3D, a server those of kvraft."""
+"""Selection of tests for `--impl`: 3A to 3D for a Raft, and kvraft for a key/value server."""
 
 from typing import Final, NamedTuple
 
@@ -16,21 +16,22 @@ LABS: Final = {
 
 
 class ApplicableTests(NamedTuple):
-    """Where its tests are, and of which edition they are to be; None: of both."""
+    """The directory of the applicable tests, and their edition (None for both)."""
 
     place: str
     edition: str | None
 
 
 def applicable_tests(name: str, part: str, edition: str | None) -> ApplicableTests:
-    """See that an implementation can be tested as a user means it.
+    """Check that an implementation can run the selected tests, and return their location.
 
     Args:
         name: `module:Class` or `file.py:Class`.
-        part, edition: What is to be run; see `catalog.matches`.
+        part, edition: The selection; see `catalog.matches`.
 
     Raises:
-        LookupError: it cannot be loaded, is not written to the interface, or is for other tests.
+        LookupError: The class cannot be loaded, does not implement the interface, or is for another
+            lab.
     """
     places = [
         place
@@ -55,7 +56,7 @@ def applicable_tests(name: str, part: str, edition: str | None) -> ApplicableTes
 
 
 def _edition_of_server(found: object, part: str, wanted: str | None) -> str | None:
-    """The one that is run; None: both."""
+    """Return the edition to run, or None for both."""
     foreign_kv.check_server(found)
     have = [edition.value for edition in foreign_kv.editions(found)]
     asked = catalog.editions_of(part, KVRAFT) if wanted is None else [wanted]

@@ -1,20 +1,21 @@
-"""The official suites of two editions, by name, and where this project has them.
+"""The names of the official tests in both editions, and the location of their counterparts.
 
-2024 numbers its labs 1 to 5; 2025 split some. A name that both have is one row.
+The 2024 edition numbers its labs 1 to 5, and the 2025 edition splits some of them. A test that is
+in both editions has one row.
 """
 
 from typing import Final, NamedTuple
 
 
 class OfficialTest(NamedTuple):
-    """One test of the course's."""
+    """One test of the course's official suites."""
 
     edition: str
     """"2024", "2025" or "both"."""
     lab: str
     name: str
     where: str
-    """Its counterpart is in this folder, or file; from the root."""
+    """The directory or file of its counterpart, relative to the repository root."""
 
 
 class _Suite(NamedTuple):
@@ -164,7 +165,7 @@ BEYOND: Final = tuple(
         "Laggards",
     )
 )
-"""What the official suites do not try, for whoever has passed them: `labs run raft+`."""
+"""Extra tests for cases that the official suites do not cover: `labs run raft+`."""
 
 GO_SECONDS: Final = {
     "2 kvsrv": 34,
@@ -174,5 +175,7 @@ GO_SECONDS: Final = {
     "5 shardkv": 100,
     "5 shardkv1": 528,
 }
-"""About how many seconds by the wall the course says, or was seen, that its own suites take with a
-right solution in Go, one test after another; no figure was found for the other labs."""
+"""Approximate wall-clock seconds of each official suite, run sequentially on a correct Go solution.
+
+The figures are those that the course states or shows. None was found for the other labs.
+"""

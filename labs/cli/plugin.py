@@ -1,11 +1,10 @@
-"""The pytest plugin of `labs run`, in every process that runs tests.
+"""The pytest plugin for `labs run`, loaded in every process that runs tests.
 
-It keeps of what pytest collects the official tests that the user means, runs each with the seeds
-that he wants, and puts what a report cannot know by itself into its `user_properties`: which
-official test this is (`TEST`), its run's figures (`FIGURES`), of a failure what was found
-(`FOUND`, lines of text), and where the run's page is (`PAGE`).
+It keeps only the selected official tests and runs each with the requested seeds. It also adds these
+`user_properties` to each report: the official test (`TEST`), the run's statistics (`FIGURES`), the
+lines that explain a failure (`FOUND`), and the path of the visualization (`PAGE`).
 
-PYTEST_DONT_REWRITE: it is imported before pytest starts.
+PYTEST_DONT_REWRITE: this module is imported before pytest starts.
 """
 
 import inspect
@@ -50,25 +49,28 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.fixture(autouse=True)
 def lab_seed(request: pytest.FixtureRequest) -> None:
-    """Set before a test's own fixtures ask for it."""
+    """Set the seed before the test's own fixtures read it."""
     seed = getattr(request, "param", None)
     if seed is not None:
         configure(seed=seed)
 
 
-@pytest.hookimpl(trylast=True)  # so that the mark comes last in an id
+@pytest.hookimpl(trylast=True)  # so that the seed comes last in the test ID
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     repeat: int = metafunc.config.getoption("--lab-repeat")
     seed: str | None = metafunc.config.getoption("--lab-seed")
     if repeat == 1 and seed is None:
-        return  # each test's own
+        return  # each test uses its default seed
     drawn = seeds(seed, repeat)
     ids = [f"{REPEAT_MARK}{seed}" for seed in drawn]
     metafunc.parametrize("lab_seed", drawn, ids=ids, indirect=True)
 
 
 def seeds(first: str | None, repeat: int) -> list[str]:
-    """A number is counted up, from 1 if there is none; of a word come `word/0`, `word/1`..."""
+    """Return `repeat` seeds, counting up from `first` (default 1).
+
+    A non-numeric seed `word` gives `word/0`, `word/1` and so on.
+    """
     first = "1" if first is None else first
     if repeat == 1:
         return [first]
@@ -77,7 +79,7 @@ def seeds(first: str | None, repeat: int) -> list[str]:
     return [f"{first}/{number}" for number in range(repeat)]
 
 
-@pytest.hookimpl(tryfirst=True)  # before pytest-xdist puts its groups into the ids
+@pytest.hookimpl(tryfirst=True)  # before pytest-xdist adds its group names to the IDs
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     part, name, edition = (
         config.getoption(f"--lab-{option}") for option in ("part", "test", "edition")
@@ -93,7 +95,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _edition_of(item: pytest.Item) -> str | None:
-    """What a test says: as a parameter, or for its whole module."""
+    """Return the edition that a test declares, as a parameter or for its whole module."""
     said = getattr(getattr(item, "module", None), "EDITION", None)
     callspec = getattr(item, "callspec", None)
     if callspec is not None:
@@ -130,7 +132,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
 
 
 def _habits() -> list[Finding]:
-    """What the source of somebody else's class does that virtual time does not bear."""
+    """Return warnings about calls in the student's source that break under virtual time."""
     name = implementation()
     file = None if name is None else inspect.getsourcefile(load(name))
     if file is None:
@@ -142,7 +144,7 @@ def _habits() -> list[Finding]:
 def _leave_page(
     item: pytest.Item, recorder: Recorder, told: list[RunStats], found: list[Finding]
 ) -> None:
-    """Of a run with nothing to draw there is none: not every lab has servers."""
+    """Write the run's visualization, unless the lab has no Raft servers to show."""
     if not recorder.groups or not told:
         return
     test, seed = item.stash[RECOGNISED], told[0].seed
@@ -155,7 +157,7 @@ def _leave_page(
     wanted: str | None = item.config.getoption("--lab-page")
     path: Path | str = wanted or files.path_of(*names, seed)
     if wanted is not None and len(item.session.items) > 1 and not is_stream(wanted):
-        # several runs, and one name for all
+        # Several runs share one requested path, so give each a distinct name.
         path = Path(wanted)
         path = path.with_name(f"{path.stem}-{files.path_of(*names, seed).name}")
     item.user_properties.append((PAGE, files.write(path, recorder, about, found)))

@@ -1,4 +1,4 @@
-"""What `labs run` shows: a line a run, as the official tester prints, and how far it has come."""
+"""Output of `labs run`: one line per run, like the official tester, and a progress bar."""
 
 from typing import Final, TextIO
 
@@ -8,7 +8,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from labs.cli.session import RunResult
 
 PRINTED_LINES_MAX: Final = 20
-"""Of what a failed run has printed, unless all is wanted."""
+"""The number of output lines shown for a failed run, unless `--traceback` is given."""
 HEAD: Final = (
     f"{'':6} {'ed.':4} {'part':4} {'test':44} {'sim s':>8} {'real s':>7} {'peers':>5} "
     f"{'RPCs':>7} {'bytes':>10} {'ops':>6}"
@@ -16,7 +16,9 @@ HEAD: Final = (
 
 
 def line(ran: RunResult) -> str:
-    """Verdict, edition, part, test; seconds simulated and real, peers, RPCs, bytes, operations."""
+    """Format a run: result, edition, part, test, simulated and real time, peers, RPCs, bytes,
+    ops.
+    """
     test, figures = ran.test, ran.figures
     verdict = "FAILED" if not ran.passed else "skip" if ran.skipped else "ok"
     name = test.official.name
@@ -31,10 +33,10 @@ def line(ran: RunResult) -> str:
 
 
 class ProgressPrinter:
-    """Writes a line when a run ends; on a terminal a bar below says how far it has come.
+    """Prints a line after each run, and a progress bar if the output is a terminal.
 
     Args:
-        tracebacks: Whether a failure is shown whole.
+        tracebacks: Whether to show the full traceback of a failure.
     """
 
     def __init__(self, out: TextIO, *, tracebacks: bool = False) -> None:
@@ -92,7 +94,7 @@ class ProgressPrinter:
             self._progress.update(self._bar, advance=1, failed=len(self.failed))
 
     def _rest(self, ran: RunResult) -> list[str]:
-        """Of the failure, what the finding does not say already."""
+        """Return the lines of a failure that its finding does not already include."""
         if self._tracebacks:
             return ran.traceback.splitlines()
         lines = ran.message.splitlines()

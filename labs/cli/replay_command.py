@@ -1,4 +1,4 @@
-"""The command that does one run of a lab test again."""
+"""The command that replays one run of a lab test."""
 
 import shlex
 
@@ -6,7 +6,7 @@ from labs.cli.catalog import LabTest
 
 
 def command(test: LabTest, seed: str | None, implementation: str | None, real_time: bool) -> str:
-    """From where the first one was called."""
+    """Return the replay command, to be run from the same directory as the original."""
     words = ["python", "-m", "labs", "run", test.part, test.official.name]
     if test.edition != "both":
         words += ["--edition", test.edition]

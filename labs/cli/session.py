@@ -1,7 +1,7 @@
-"""One pytest session in this process, heard by a listener of ours instead of by pytest's terminal.
+"""An in-process pytest session that reports to a listener instead of pytest's terminal.
 
-pytest does the collecting, the fixtures, the time limits and, with several jobs, the processes
-(pytest-xdist): the tests are those that any `pytest tests/labs` runs, by the same ids.
+pytest handles collection, fixtures, time limits and, through pytest-xdist, parallel jobs. The tests
+and their IDs are the same as with `pytest tests/labs`.
 """
 
 import contextlib
@@ -24,7 +24,7 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunOptions:
-    """What to run, and how."""
+    """The test selection and the options of a session."""
 
     part: str = "all"
     test: str | None = None
@@ -34,56 +34,56 @@ class RunOptions:
     jobs: int = 1
     implementation: str | None = None
     place: str | None = None
-    """The folder of tests that can test the implementation; None: all that the part has."""
+    """The directory of the tests that apply to the implementation, or None for the whole part."""
     real_time: bool = False
     page: str | None = None
-    """Where the page of the run is to be, even if it passes; None: only failures leave one."""
+    """Where to write the visualization even if the run passes. If None, only failures write one."""
 
 
 @dataclass(slots=True)
 class RunResult:
-    """One run of one test, once it is over."""
+    """The result of one run of one test."""
 
     test: LabTest
     passed: bool = True
     skipped: bool = False
     seconds: float = 0.0
-    """Real ones."""
+    """The wall-clock duration."""
     figures: RunStats | None = None
-    """None: it does not run on the lab network."""
+    """The run's statistics, or None if the test does not use the lab network."""
     found: Sequence[str] = ()
-    """Of a failure in a run: what it is, with its moment, and a hint."""
+    """The lines that explain a failure: what happened, when, and a hint."""
     page: str = ""
-    """Where the run is drawn."""
+    """The path of the run's visualization."""
     message: str = ""
-    """Of a failure, its first lines, without the notes on how to replay it."""
+    """The first lines of the failure message, without the replay notes."""
     traceback: str = ""
     output: str = ""
-    """What was printed in it, of a failure."""
+    """The captured output of a failed run."""
     replay: str = ""
-    """The command that does it again, from where this one was called."""
+    """The command that replays the run from the same directory."""
 
 
 class Listener(Protocol):
     def expect(self, count: int) -> None:
-        """So many runs are to come."""
+        """Receive the number of runs to expect."""
         ...
 
     def ran(self, ran: RunResult) -> None:
-        """One is over."""
+        """Receive the result of a finished run."""
         ...
 
 
 @dataclass(slots=True, eq=False)
 class _ReportCollector:
-    """Puts pytest's three reports of a run together."""
+    """Combines pytest's setup, call and teardown reports into one result per run."""
 
     choice: RunOptions
     listener: Listener
     under_way: dict[str, RunResult] = field(default_factory=dict)
 
     def pytest_collection_finish(self, session: pytest.Session) -> None:
-        if session.items:  # the controller of pytest-xdist collects nothing itself
+        if session.items:  # the pytest-xdist controller collects nothing itself
             self.listener.expect(len(session.items))
 
     @pytest.hookimpl(optionalhook=True)
@@ -115,7 +115,7 @@ class _ReportCollector:
 
 
 def _test_of(nodeid: str, told: dict[str, Any]) -> LabTest:
-    """From what the plugin told; of a process that died nothing was told."""
+    """Identify a test from the plugin's properties, or from its ID if its process crashed."""
     found, edition = told.get(plugin.TEST, (plain_id(nodeid), None))
     test = catalog.recognise(found, edition)
     assert test is not None, f"{nodeid} was selected but is not in the catalog"
@@ -123,10 +123,11 @@ def _test_of(nodeid: str, told: dict[str, Any]) -> LabTest:
 
 
 def replay(ran: RunResult, choice: RunOptions, seed: str | None) -> str:
-    """The command that does one run again.
+    """Return the command that replays a run.
 
     Args:
-        seed: That the run was given; None: its own, which its figures name if it has any.
+        seed: The seed that the run was given, or None for its default. The seed in the run's
+            statistics takes precedence.
     """
     seed = seed if ran.figures is None else ran.figures.seed
     return replay_command.command(ran.test, seed, choice.implementation, choice.real_time)
@@ -140,10 +141,11 @@ def _message_of(report: pytest.TestReport) -> str:
 
 
 def run(choice: RunOptions, listener: Listener) -> None:
-    """Run what was chosen; the listener hears of each run as it ends.
+    """Run the selected tests and report each result to the listener.
 
     Raises:
-        SystemExit: pytest itself failed or was interrupted; what it said was written.
+        SystemExit: pytest itself failed or was interrupted. Its output has been written to standard
+            error.
     """
     configure(implementation=choice.implementation, real_time=choice.real_time)
     options = [f"--lab-repeat={choice.repeat}"]
@@ -157,7 +159,7 @@ def run(choice: RunOptions, listener: Listener) -> None:
 
 
 def collect(choice: RunOptions) -> list[LabTest]:
-    """What would be run, without its repetitions, in order."""
+    """Return the selected tests in order, without repetitions."""
 
     class Collected:
         tests: Final[list[LabTest]] = []
@@ -188,7 +190,7 @@ def _pytest(choice: RunOptions, arguments: Sequence[str], ear: object) -> None:
     fixed = [
         *("-c", str(ROOT / "pyproject.toml"), "--rootdir", str(ROOT), "-o", "addopts="),
         *("--import-mode=importlib", "-p", "no:cacheprovider", "-p", plugin.__name__),
-        "--capture=sys",  # the terminal itself stays ours
+        "--capture=sys",  # leave the terminal's file descriptors alone
     ]
     said = io.StringIO()
     with contextlib.redirect_stdout(said):

@@ -1,4 +1,4 @@
-"""`labs list`, `labs run` and `labs table`: the official suites."""
+"""The commands `labs list`, `labs run` and `labs table`."""
 
 import argparse
 import sys
@@ -24,7 +24,7 @@ def list_tests(arguments: argparse.Namespace) -> int:
 
 
 def run_tests(arguments: argparse.Namespace) -> int:
-    """Returns 0 if all passed, 1 if any failed, 2 if there was none or it cannot be tested."""
+    """Run the tests. Return 0 if all passed, 1 if any failed, and 2 if none could be run."""
     if arguments.implementation is not None:
         try:
             fit = impl.applicable_tests(arguments.implementation, arguments.part, arguments.edition)
@@ -46,7 +46,7 @@ def run_tests(arguments: argparse.Namespace) -> int:
 
 
 def summary(runs: Sequence[RunResult]) -> list[str]:
-    """A line a lab, if there are several: its runs, and their seconds in all."""
+    """Return one line per lab with its run count and total times, if there are several labs."""
     labs = durations_by_lab(runs)
     if len(labs) < 2:
         return []
@@ -57,7 +57,7 @@ def summary(runs: Sequence[RunResult]) -> list[str]:
 
 
 def durations_by_lab(runs: Sequence[RunResult]) -> dict[str, LabDurations]:
-    """By lab, in the order of the first run of each."""
+    """Return the durations by lab, in the order of each lab's first run."""
     labs: dict[str, list[RunResult]] = {}
     for ran in runs:
         labs.setdefault(ran.test.official.lab, []).append(ran)
@@ -72,7 +72,7 @@ def durations_by_lab(runs: Sequence[RunResult]) -> dict[str, LabDurations]:
 
 
 def write_table(arguments: argparse.Namespace) -> int:
-    """Run all, and write a table of them to standard output; the lines go to standard error."""
+    """Run all tests, with progress on standard error and the result table on standard output."""
     with ProgressPrinter(sys.stderr) as lines:
         session.run(_choice(arguments), lines)
     failed = [ran.test.nodeid for ran in lines.runs if not ran.passed or ran.skipped]
@@ -82,7 +82,7 @@ def write_table(arguments: argparse.Namespace) -> int:
 
 
 def _choice(arguments: argparse.Namespace) -> RunOptions:
-    """Of what the verb offers."""
+    """Build the options from the arguments that this command defines."""
     given = vars(arguments)
     fields = RunOptions.__dataclass_fields__
     return RunOptions(**{name: given[name] for name in fields if name in given})

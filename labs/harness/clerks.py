@@ -1,4 +1,4 @@
-"""Clerks whose every call is written down, for both editions of the key/value labs."""
+"""Clerks that record every call in a history, for both editions of the key/value labs."""
 
 import asyncio
 from collections.abc import Sequence
@@ -17,11 +17,11 @@ from simulator.linearizability import NotLinearizable, Undecided
 from simulator.page.record import RECORDER
 
 UNANSWERED_MAX: Final = 5
-"""Calls that are named when a test has run out of time."""
+"""The number of pending calls to list when a test times out."""
 
 
 class StringsClient(Protocol):
-    """A clerk of 2024. An append may say what was there before it."""
+    """A 2024 clerk. `append` may return the previous value."""
 
     async def get(self, key: str) -> str: ...
 
@@ -33,7 +33,7 @@ class StringsClient(Protocol):
 
 
 class VersionedClient(Protocol):
-    """A clerk of 2025."""
+    """A 2025 clerk."""
 
     async def get(self, key: str) -> Read: ...
 
@@ -43,7 +43,7 @@ class VersionedClient(Protocol):
 
 
 class Recorder:
-    """The calls of one test, in the order in which they began."""
+    """The history of one test: its calls in order of invocation."""
 
     def __init__(self) -> None:
         self.calls: list[Call] = []
@@ -51,7 +51,7 @@ class Recorder:
         self._moments = 0
         self._loop = asyncio.get_running_loop()
         self.contradiction: Sequence[object] = ()
-        """Of calls that were judged those that contradict each other (`NotLinearizable`)."""
+        """The conflicting calls, if a check raised `NotLinearizable`."""
         picture = RECORDER.get()
         if picture is not None:
             picture.operations = lambda: spans(self.calls, self.contradiction)
@@ -68,10 +68,11 @@ class Recorder:
         call.ended, call.ended_at = self._moments, self._loop.time()
 
     def judge(self, edition: Edition) -> None:
-        """Judge all that was answered so far.
+        """Check that the history so far is linearizable.
 
         Raises:
-            NotLinearizable, Undecided: it cannot have been so, or it takes too long to say.
+            NotLinearizable: The history is not linearizable.
+            Undecided: The check exhausted its step budget.
         """
         try:
             check_history(self.calls, edition)
@@ -80,20 +81,22 @@ class Recorder:
             raise
 
     def look_for_contradiction(self, edition: Edition) -> None:
-        """A run has failed of something else: for its picture, see whether that was all."""
+        """After another failure, look for a linearizability violation to show in the
+        visualization.
+        """
         if RECORDER.get() is not None:
-            with suppress(NotLinearizable, Undecided):  # the failure itself is told
+            with suppress(NotLinearizable, Undecided):  # the original failure is the one reported
                 self.judge(edition)
 
     def out_of_time(self) -> LabFailure:
-        """What to say of a test that has waited for too long: for whom."""
+        """Return the failure for a test that timed out, listing the pending calls."""
         waiting = [f"\n  {call}" for call in self.calls if call.ended == inf]
         told = "".join(waiting[:UNANSWERED_MAX]) or " none"
         return LabFailure(f"timed out after {self._loop.time():.1f} s; pending calls:{told}")
 
 
 class RecordedStringsClerk:
-    """A clerk of 2024, written down."""
+    """A 2024 clerk whose calls are recorded."""
 
     def __init__(self, inner: StringsClient, recorder: Recorder) -> None:
         self._inner, self._recorder = inner, recorder
@@ -112,7 +115,7 @@ class RecordedStringsClerk:
         self._recorder.end(call)
 
     async def append(self, key: str, value: str) -> str:
-        """What was there before, or "" if the server does not say."""
+        """Append, and return the previous value, or "" if the server does not return it."""
         call = self._recorder.begin(self.number, OpKind.APPEND, key, value)
         call.result = await self._inner.append(key, value)
         self._recorder.end(call)
@@ -129,7 +132,7 @@ class RecordedStringsClerk:
 
 
 class RecordedVersionedClerk:
-    """A clerk of 2025, written down."""
+    """A 2025 clerk whose calls are recorded."""
 
     def __init__(self, inner: VersionedClient, recorder: Recorder) -> None:
         self._inner, self._recorder = inner, recorder
@@ -155,8 +158,10 @@ class RecordedVersionedClerk:
             raise LabFailure(f"Get({key!r}) returned {found}, expected {value!r} v{version}")
 
     async def put_at_least_once(self, key: str, value: str, version: int) -> int:
-        """Put until it is done, at the version asked for or a later one; returns the version
-        after the last put. The value may be written twice."""
+        """Put at `version` or a later one until it succeeds, and return the new version.
+
+        The value may be written twice.
+        """
         while True:
             err = await self.put(key, value, version)
             if err is Err.OK:
@@ -170,7 +175,7 @@ class RecordedVersionedClerk:
 
 
 class ClerkEnds:
-    """One clerk's ways to the servers: all made, and those enabled that it may use."""
+    """One clerk's network endpoints: one per server, enabled only if the clerk may reach it."""
 
     def __init__(self, network: LabNetwork, clerk: int, servers: Sequence[str]) -> None:
         self.ends: dict[Address, LabEnd] = {}
@@ -181,11 +186,11 @@ class ClerkEnds:
             network.connect(name, server)
 
     def connect(self, servers: Sequence[str]) -> None:
-        """Let the clerk reach these servers and no others."""
+        """Let the clerk reach only these servers."""
         for server, name in self._names.items():
             self._network.enable(name, server in servers)
 
     def delete(self) -> None:
-        """What is still asked on them fails."""
+        """Delete the endpoints, which fails any calls in flight on them."""
         for name in self._names.values():
             self._network.delete_end(name)

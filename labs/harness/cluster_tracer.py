@@ -1,9 +1,9 @@
-"""Shows a recorder what a tester's servers do.
+"""Recording of a tester's servers for visualization.
 
-Our own Raft is watched from within (`simulator/page/replicas.py`). Of somebody else's the tester
-sees who calls whom, what `get_state` says and what is applied; it looks whenever a call is made or
-answered, which is when anything can have changed that matters to others. Without a recorder nothing
-of this happens, and with one the run is the same.
+The project's own Raft is observed from the inside (`simulator/page/replicas.py`). For a student's
+Raft, the tester sees only the RPCs, the results of `get_state` and the applied commands. It samples
+the state whenever an RPC is sent or completes, because only then can a change affect other servers.
+Nothing is traced without a recorder, and tracing does not change the run.
 """
 
 import asyncio
@@ -18,12 +18,12 @@ from labs.harness.log_reader import LogReader
 from simulator.page.record import RECORDER, End, Kind, Role, Slot, Up, short
 
 GROUP: Final = "group 1"
-"""As our own Raft calls the only group of these labs."""
+"""The name that the project's own Raft uses for the single group in these labs."""
 _WAY: Final = re.compile(r"s?(\d+)\.(\d+)->s?(\d+)")
 
 
 class _NullOutput(TextIOBase):
-    """What somebody prints in `get_state` he prints for himself, when the tests ask."""
+    """Discards what a student's `get_state` prints when the tracer, not a test, calls it."""
 
     def write(self, text: str) -> int:
         return len(text)
@@ -33,7 +33,7 @@ _NOWHERE: Final = _NullOutput()
 
 
 def route_of(end: Hashable) -> tuple[int, int, int] | None:
-    """From which server, in which of its lives, to which an end leads; None: it is a clerk's."""
+    """Return an endpoint's (source, source incarnation, target), or None if it is a clerk's."""
     found = _WAY.fullmatch(str(end))
     if found is None:
         return None
@@ -46,10 +46,10 @@ def named(number: int) -> str:
 
 
 class ClusterTracer:
-    """Of one cluster of servers that have numbers.
+    """Tracer for one cluster of numbered servers.
 
     Args:
-        servers: Those that there are now; None where one is down.
+        servers: The current servers, with None for each one that is down.
     """
 
     def __init__(self, network: LabNetwork, servers: Sequence[Any]) -> None:
@@ -57,18 +57,18 @@ class ClusterTracer:
         self._loop = asyncio.get_running_loop()
         self._recorder = RECORDER.get()
         self._logs = LogReader()
-        self._asking: dict[int, int] = {}  # who asks for votes, and in which term
+        self._asking: dict[int, int] = {}  # the term in which each candidate requested votes
         self._leading: dict[int, bool] = {}
         self._lives = [0] * len(servers)
-        self._terms: dict[tuple[int, Any], int] = {}  # by index and command
+        self._terms: dict[tuple[int, Any], int] = {}  # keyed by index and command
         if self._recorder is not None:
             self._recorder.group(GROUP)
             network.watches.append(self._called)
 
-    # What the tester does
+    # Tester actions
 
     def ends(self) -> None:
-        """The run is over: what follows is its end, and not what it was about."""
+        """Stop recording, so that the teardown is not shown."""
         if self._recorder is not None:
             self._recorder.over = True
 
@@ -91,14 +91,16 @@ class ClusterTracer:
                 self._logs.taken(server.inner, index, term, command)
                 self._look()
 
-            server.on_start = took  # of a key/value server nobody calls it
+            server.on_start = took  # never called for a key/value server
 
     def crashed(self, number: int) -> None:
         if self._recorder is not None:
             self._recorder.up(self._loop.time(), named(number), Up.DOWN)
 
     def applied(self, number: int, index: int, command: Any) -> None:
-        """The service of a server was given a command, or a snapshot up to there (None)."""
+        """Record that a server applied a command, or a snapshot up to `index` if `command` is
+        None.
+        """
         if self._recorder is None or not hasattr(self._servers[number], "inner"):
             return
         now, group, name = self._loop.time(), self._recorder.group(GROUP), named(number)
@@ -107,13 +109,14 @@ class ClusterTracer:
         if command is None:
             if base < index:
                 group.log(now, name, index, max(index, base + len(slots)) + 1, [])
-        elif index > base + len(slots):  # a log that cannot be read shows what comes out of it
+        # if the log cannot be read, reconstruct it from what is applied
+        elif index > base + len(slots):
             term = self._terms.get((index, short(command)), 0)
             base = base if index == base + len(slots) + 1 else index - 1
             group.log(now, name, base, index, [Slot(term, short(command))])
         group.applied(now, name, index)
 
-    # What the servers do
+    # Server activity
 
     def _called(
         self, end: Hashable, server: Hashable, method: str, answer: "asyncio.Future[bytes | None]"
@@ -123,7 +126,7 @@ class ClusterTracer:
             return
         source, life, target = way
         if life != self._lives[source]:
-            return  # somebody who was killed calls on, and nobody hears him
+            return  # a killed server is still sending RPCs, which are not delivered
         assert self._recorder is not None, "tracing requires a recorder"
         self._look()
         leads = self._leading.get(source, False)
@@ -139,7 +142,7 @@ class ClusterTracer:
             if not answer.cancelled() and answer.result() is not None:
                 message.end = End.ANSWERED
                 if leads and self._asking.get(target, term + 1) <= term:
-                    del self._asking[target]  # it follows whoever won
+                    del self._asking[target]  # it now follows the winner
             message.ended = self._loop.time()
             self._look()
 

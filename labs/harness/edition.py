@@ -1,8 +1,11 @@
-"""The two editions of the labs' test suites, what a run is told from outside, and its replay.
+"""The two editions of the lab test suites, the settings of a run, and replay commands.
 
-The environment says how the tests run, so that any way of calling pytest can: `LAB_SEED` (of all
-that is drawn), `LAB_IMPL` (`module:Class`, somebody else's Raft or server; see
-`labs.harness.foreign` and `foreign_kv`) and `LAB_REAL_TIME` (on the real clock).
+Settings come from environment variables, so that they work however pytest is invoked:
+
+- `LAB_SEED`: The seed for all randomness.
+- `LAB_IMPL`: A student's Raft or server as `module:Class`; see `labs.harness.foreign` and
+  `foreign_kv`.
+- `LAB_REAL_TIME`: If set, run in real time instead of virtual time.
 """
 
 import asyncio
@@ -23,32 +26,34 @@ SEED_VARIABLE: Final = "LAB_SEED"
 IMPLEMENTATION_VARIABLE: Final = "LAB_IMPL"
 REAL_TIME_VARIABLE: Final = "LAB_REAL_TIME"
 TEST_SECONDS_MAX: Final = 120.0
-"""Of each test, counted from the making of its cluster."""
+"""The time limit of each test, measured from the creation of its cluster."""
 ALARM_AGAIN_SECONDS: Final = 2.0
-"""Real ones, once a test's real time is up."""
+"""The wall-clock interval at which the alarm repeats after a test's real time limit."""
 
 REPEAT_MARK: Final = "@"
-"""Begins what a repeated test's id has at its end, within the brackets."""
+"""Precedes the seed at the end of a repeated test's ID, inside the brackets."""
 
 
 class Edition(Enum):
-    """The year of a course; its harness differs where `labs.harness` says so."""
+    """The year of the course. `labs.harness` documents where the testers differ."""
 
     E2024 = "2024"
     E2025 = "2025"
 
 
 class LabFailure(AssertionError):
-    """A lab test's own check has failed.
+    """A check in a lab test failed.
 
-    Wherever it is raised, also in a task that nobody awaits, it ends the run, and is what the run
-    raises: nothing needs to be unpacked to read it.
+    It ends the run wherever it is raised, even in a task that is never awaited. The run raises it
+    directly, without wrapping it in another exception.
     """
 
 
 class Tester:
-    """What all testers have in common: an async context that ends its cluster, fails a test that
-    took too long, and then judges what was seen."""
+    """Base class of the testers, used as an async context manager.
+
+    On exit, it shuts down the cluster, fails a test that took too long, and runs the final checks.
+    """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -65,35 +70,35 @@ class Tester:
         self._judge()
 
     async def _end(self) -> None:
-        """End all that runs, and let the observers of invariants finish."""
+        """Shut everything down and finish the invariant checkers."""
         raise NotImplementedError
 
     def _judge(self) -> None:
-        """Fail a test that went well so far, if what was seen is not so."""
+        """Run the final checks of a test that has passed so far."""
 
     def _explain(self) -> None:
-        """A test has failed: find more to show of it."""
+        """Gather more details about a test that has failed."""
 
 
 def seed_of(title: str, edition: Edition) -> str:
-    """The seed of a test's run: fixed, unless the environment gives another one."""
+    """Return the seed of a test's run, which is fixed unless `LAB_SEED` overrides it."""
     return os.environ.get(SEED_VARIABLE, f"{title}/{edition.value}")
 
 
 def implementation() -> str | None:
-    """`module:Class` of somebody else's Raft or server; None: the project's own is tested."""
+    """Return the student's implementation as `module:Class`, or None to test the project's own."""
     return os.environ.get(IMPLEMENTATION_VARIABLE)
 
 
 def is_real_time() -> bool:
-    """Whether runs are on the real clock."""
+    """Return whether tests run in real time."""
     return REAL_TIME_VARIABLE in os.environ
 
 
 def configure(
     *, seed: str | None = None, implementation: str | None = None, real_time: bool = False
 ) -> None:
-    """Tell the runs of this process, and of its children, what is not None."""
+    """Apply the given settings to the runs in this process and its children."""
     if seed is not None:
         os.environ[SEED_VARIABLE] = seed
     if implementation is not None:
@@ -103,7 +108,7 @@ def configure(
 
 
 def replay_command(seed: str | None, test: str) -> str:
-    """The command that does one run again."""
+    """Return the pytest command that replays a run."""
     names = (IMPLEMENTATION_VARIABLE, REAL_TIME_VARIABLE)
     told = {name: os.environ[name] for name in names if name in os.environ}
     if seed is not None:
@@ -113,21 +118,24 @@ def replay_command(seed: str | None, test: str) -> str:
 
 
 def plain_id(test: str) -> str:
-    """A pytest id without the mark of its repetition and without a group of pytest-xdist."""
+    """Return a pytest ID without its repetition marker and its pytest-xdist group."""
     ungrouped = re.sub(rf"{REPEAT_MARK}[^\[\]]*$", "", test)
     return re.sub(rf"(?:\[{REPEAT_MARK}[^\[\]]*\]|-{REPEAT_MARK}[^\[\]]*(\]))$", r"\1", ungrouped)
 
 
 def seed_marked(test: str) -> str | None:
-    """The seed that the mark of a repetition names in a pytest id; None: it has none."""
+    """Return the seed in a pytest ID's repetition marker, or None if there is no marker."""
     found = re.search(rf"[\[-]{REPEAT_MARK}([^\[\]]*)\]", test)
     return found.group(1) if found else None
 
 
 @contextmanager
 def _alarm_rings_on() -> Iterator[None]:
-    """The alarm of pytest-timeout ends one coroutine that never awaits. Let it ring for the next
-    ones too: servers are alike, and the second one's would go on for ever."""
+    """Make pytest-timeout's alarm repeat.
+
+    The alarm interrupts only one coroutine that never awaits. All servers run the same code, so the
+    next server would otherwise loop forever.
+    """
     left, _ = signal.getitimer(signal.ITIMER_REAL)
     if left > 0:
         signal.setitimer(signal.ITIMER_REAL, left, ALARM_AGAIN_SECONDS)
@@ -135,15 +143,15 @@ def _alarm_rings_on() -> Iterator[None]:
         yield
     finally:
         left, _ = signal.getitimer(signal.ITIMER_REAL)
-        # So little is left once it has rung: it must not ring in what pytest does next.
+        # Cancel an alarm that has already fired, so that it does not interrupt pytest later.
         signal.setitimer(signal.ITIMER_REAL, left if left > ALARM_AGAIN_SECONDS else 0.0)
 
 
 def run_lab(main: Coroutine[Any, Any, None], *, seed: str, test: str) -> None:
-    """Run a lab test, in virtual time unless told otherwise; a failure says how to replay it.
+    """Run a lab test, by default in virtual time, and add a replay command to any failure.
 
     Args:
-        test: The pytest id of the test.
+        test: The pytest ID of the test.
     """
     gauge = StatsCollector(seed)
     try:
@@ -155,7 +163,7 @@ def run_lab(main: Coroutine[Any, Any, None], *, seed: str, test: str) -> None:
     except Exception as error:
         found = error.__cause__
         if isinstance(found, LabFailure) and not isinstance(error, LabFailure):
-            # The loop has told of it in its own words.
+            # Unwrap the failure from the loop's own exception.
             found.__notes__ = getattr(error, "__notes__", [])
             found.add_note(f"replay: {replay_command(seed, test)}")
             raise found from None

@@ -1,11 +1,11 @@
-"""What the official tests of Raft do not try, as scenarios for the same tester.
+"""Extra Raft scenarios that the official tests do not cover, run by the same tester.
 
-The course's network loses messages and holds up answers; it never holds up a request, nor brings
-one twice. Raft bears all of that: its "RPCs are idempotent" (Raft (extended), section 5.5), and an
-answer is worth what it says in the term in which it was asked. A server that keeps state across an
-`await`, or believes whatever comes, passes the official suite and fails here.
+The course's network drops messages and delays replies, but it never delays or duplicates a request.
+Raft tolerates all of these: its "RPCs are idempotent" (Raft (extended), section 5.5), and a reply
+is valid only for the term in which the request was sent. A server that relies on state read before
+an `await`, or that trusts every message, passes the official suite but fails here.
 
-Time and chance come from the cluster, so that a seed repeats each of them.
+All timing and randomness come from the cluster, so a seed reproduces each scenario.
 """
 
 import asyncio
@@ -20,65 +20,65 @@ from labs.harness.raft_cluster import RaftCluster
 
 LOOK_SECONDS: Final = 0.01
 TRIES_TO_AGREE: Final = 6
-"""Of 10 s each."""
+"""The number of attempts to reach agreement, each lasting up to 10 s."""
 HELD_SECONDS: Final = 40.0
 TRIES_MAX: Final = 20
 REST_SECONDS: Final = 3.0
-"""After the last fault, before it is asked whether all is well: late messages still arrive."""
+"""The delay between the last fault and the final check, in which late messages still arrive."""
 
 Fates = Callable[[Random, bool], Fate]
-"""By chance, and by whether the caller leads."""
+"""Chooses the fate of an RPC from an RNG and whether the caller is the leader."""
 
 
 def late_votes(rng: Random, leads: bool) -> Fate:
-    """Answers to whoever asks for votes are late by up to a few election time-outs."""
+    """Delay RequestVote replies by up to a few election timeouts."""
     return Fate(answer=0.0 if leads or rng.random() < 0.3 else rng.uniform(0.1, 1.6))
 
 
 def late_appends(rng: Random, leads: bool) -> Fate:
-    """Answers to a leader are late: it may lead again by then, in another term."""
+    """Delay replies to a leader, which may be leading a later term when they arrive."""
     return Fate(answer=rng.uniform(0.1, 2.0) if leads and rng.random() < 0.5 else 0.0)
 
 
 def old_requests(rng: Random, leads: bool) -> Fate:
-    """Requests are late: newer ones of the same server, or of another leader, have overtaken."""
+    """Delay requests, so that newer ones from the same server or another leader overtake them."""
     return Fate(arrivals=(rng.uniform(0.05, 1.5) if rng.random() < 0.25 else 0.0,))
 
 
 def duplicate_requests(rng: Random, leads: bool) -> Fate:
-    """Requests come again."""
+    """Deliver some requests twice."""
     again = rng.uniform(0.0, 1.5)
     return Fate(arrivals=(0.0, again) if rng.random() < 0.5 else (0.0,))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FaultPlan:
-    """What happens to a cluster, and for how long."""
+    """The faults to inject into a cluster, and for how long."""
 
     seconds: float = 25.0
     pause: tuple[float, float] = (0.2, 1.2)
-    """Between two changes of who hears whom."""
+    """The range of seconds between two changes of the partition."""
     crash: float = 0.2
-    """How often somebody crashes besides."""
+    """The probability that a change also crashes a server."""
     leaders: float = 0.6
-    """How often the last leader is among those who are cut off."""
+    """The probability that the latest leader is put in the minority partition."""
     commands: float = 0.1
-    """How often a leader is given a command, when it is looked at."""
+    """The probability that a leader is given a command each time it is polled."""
     fates: Fates | None = None
 
 
 class LeaderChecker:
-    """Sees whoever says that he leads: a term has one leader, for ever."""
+    """Checker that no two servers ever claim to be leader of the same term."""
 
     def __init__(self, cluster: RaftCluster) -> None:
         self._cluster = cluster
         self._leaders: dict[int, int] = {}
 
     def look(self) -> list[int]:
-        """Returns who leads now, of whatever term.
+        """Return the servers that currently claim to be leader, in any term.
 
         Raises:
-            LabFailure: a term has two leaders.
+            LabFailure: A term has two leaders.
         """
         leading = []
         for i, server in enumerate(self._cluster.servers):
@@ -95,10 +95,10 @@ class LeaderChecker:
 
 
 async def run_with_faults(cluster: RaftCluster, trouble: FaultPlan) -> None:
-    """Make trouble, watch, and then ask for agreement: what was not lost must go on.
+    """Inject faults while checking the leaders, then heal the cluster and require agreement.
 
     Raises:
-        LabFailure: a rule was broken, or the servers do not agree once all is well again.
+        LabFailure: An invariant was violated, or the servers do not agree after healing.
     """
     rng, loop, watch = cluster.rng, asyncio.get_running_loop(), LeaderChecker(cluster)
     fates = trouble.fates
@@ -121,7 +121,7 @@ async def run_with_faults(cluster: RaftCluster, trouble: FaultPlan) -> None:
 
 
 async def _change(cluster: RaftCluster, trouble: FaultPlan, leading: list[int]) -> None:
-    """The weather changes: somebody crashes, or comes back, or a minority is cut off."""
+    """Possibly crash or restart a server, and partition off a random minority."""
     rng, count = cluster.rng, cluster.count
     fewer = (count - 1) // 2
     down = [i for i in range(count) if cluster.servers[i] is None]
@@ -136,10 +136,10 @@ async def _change(cluster: RaftCluster, trouble: FaultPlan, leading: list[int]) 
 
 
 async def heal_and_check(cluster: RaftCluster) -> None:
-    """Everybody is there and hears everybody, without delay; then all agree on a command.
+    """Restart and reconnect all servers, remove all delays, and require agreement on a command.
 
     Raises:
-        LabFailure: they do not.
+        LabFailure: The servers do not reach agreement.
     """
     cluster.set_fates(None)
     cluster.set_reliable(True)
@@ -152,14 +152,17 @@ async def heal_and_check(cluster: RaftCluster) -> None:
         try:
             await cluster.one("all is well", cluster.count, retry=True)
             return
-        except LabFailure:  # going back entry by entry takes its time, and is right
+        except LabFailure:  # backing up one entry at a time is slow but correct
             if patience == 0:
                 raise
 
 
 async def crashes_in_elections(cluster: RaftCluster) -> None:
-    """Whoever was just asked for a vote crashes, and is back at once: it must know whom it gave its
-    vote, and in which term. Messages are late, so that others ask in the same term."""
+    """Crash and immediately restart servers that have just received a RequestVote.
+
+    A restarted server must remember its term and its vote. Requests are delayed, so that other
+    candidates ask for its vote in the same term.
+    """
     rng, loop, watch = cluster.rng, asyncio.get_running_loop(), LeaderChecker(cluster)
     back: dict[int, float] = {}
 
@@ -187,12 +190,13 @@ async def crashes_in_elections(cluster: RaftCluster) -> None:
 
 
 async def late_acknowledgement(cluster: RaftCluster) -> None:
-    """A follower says that it has some entries, and its answer is on its way for long. Meanwhile
-    another leader has replaced them, and the first one leads again: what the answer says is of a
-    term that is over.
+    """Delay a follower's successful AppendEntries reply until a later term.
+
+    In the meantime, another leader overwrites the entries and the first leader is elected again. It
+    must ignore the reply, which belongs to an old term.
 
     Raises:
-        LabFailure: it commits what two of five have.
+        LabFailure: The leader commits an entry that only two of five servers have.
     """
     loop = asyncio.get_running_loop()
     first = await cluster.check_one_leader()
@@ -226,11 +230,10 @@ async def late_acknowledgement(cluster: RaftCluster) -> None:
 
 
 async def lead(cluster: RaftCluster, chosen: int) -> None:
-    """Let a server whose log is as good as any win an election: whoever else leads is cut off until
-    somebody else does.
+    """Make a server with an up-to-date log the leader, by isolating other leaders until it wins.
 
     Raises:
-        LabFailure: it never wins.
+        LabFailure: The server is never elected.
     """
     for _ in range(TRIES_MAX):
         leader = await cluster.check_one_leader()
@@ -243,11 +246,12 @@ async def lead(cluster: RaftCluster, chosen: int) -> None:
 
 
 async def stale_candidate(cluster: RaftCluster) -> None:
-    """A server that lacks entries can never win, and asks for votes again and again, each time in
-    several copies. The others must not let it hold up their own election.
+    """Let a server with a stale log flood the others with duplicated RequestVote RPCs.
+
+    It can never win, and the other servers must not let it delay their own election.
 
     Raises:
-        LabFailure: nobody leads them for long.
+        LabFailure: The other servers fail to elect a leader in time.
     """
     for round_ in range(3):
         leader = await cluster.check_one_leader()

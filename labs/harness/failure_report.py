@@ -1,7 +1,7 @@
-"""A failure in one line, with the moment, and a hint that a student can use. Pure.
+"""One-line summaries of lab test failures, with their time and a hint for the student.
 
-The hints stand here together, each with the place in the paper that it comes from: *Raft* is Ongaro
-and Ousterhout, "In search of an understandable consensus algorithm (extended version)".
+All hints are defined here, each with a reference to the paper. *Raft* is Ongaro and Ousterhout, "In
+search of an understandable consensus algorithm (extended version)". This module performs no I/O.
 """
 
 import re
@@ -20,7 +20,7 @@ OURS: Final = (labrpc.__path__[0], labs.__path__[0])
 
 
 class Hint(NamedTuple):
-    """What may be wrong where a text like this is the finding."""
+    """The likely cause of a failure whose message matches `pattern`."""
 
     pattern: str
     text: str
@@ -146,7 +146,7 @@ HINTS: Final = (
 )
 
 BESIDES: Final = "besides: "
-"""Begins what `labrpc.sim.loop` notes on an error of what else went wrong."""
+"""The prefix of the notes in which `labrpc.sim.loop` lists additional errors."""
 ASKED_SECONDS: Final = 3.0
 BACK_STEPS: Final = Hint(
     "",
@@ -162,20 +162,20 @@ def hint_for(text: str) -> Hint | None:
 
 
 def findings_of(error: BaseException, recorder: Recorder | None) -> list[Finding]:
-    """What a run has failed of, the most important first.
+    """Return the findings for a failed run, most important first.
 
     Args:
-        recorder: Of the run: what it saw may say how it came to this.
+        recorder: The run's recorder, whose events may reveal an earlier cause.
     """
     text = describe_error(error)
     hint = hint_for(text)
     earlier = [] if recorder is None else [*_rivals(recorder), *_without_place(recorder)]
     at = None if recorder is None else recorder.seconds
     for one in earlier:
-        if one.text in text:  # a test may look only a while later
+        if one.text in text:  # the test may have noticed it only later
             at = one.at
     if isinstance(error, NotLinearizable) and earlier:
-        return earlier  # it says the same, in one line
+        return earlier  # the same information, in one line
     first = Finding(text=text, at=at) if hint is None else _with(text, at, hint)
     if hint is AGREEMENT and recorder is not None:
         first = _behind(recorder, first) or first
@@ -193,7 +193,7 @@ def findings_of(error: BaseException, recorder: Recorder | None) -> list[Finding
 
 
 def _leaderless(recorder: Recorder, finding: Finding) -> Finding:
-    """Nobody leads: because nobody asks, because several ask at once, or because nobody wins."""
+    """Explain why there is no leader: no candidates, split votes, or no candidate winning."""
     for group in recorder.groups.values():
         terms = group.campaigns(recorder.seconds - ASKED_SECONDS)
         if not terms:
@@ -218,7 +218,7 @@ def _leaderless(recorder: Recorder, finding: Finding) -> Finding:
 
 
 def _behind(recorder: Recorder, finding: Finding) -> Finding | None:
-    """Nobody agrees because a server does not catch up, though it hears the leader."""
+    """Explain a lack of agreement by a follower that replies but does not catch up."""
     for group in recorder.groups.values():
         found = group.behind()
         if found is not None:
@@ -231,7 +231,7 @@ def _behind(recorder: Recorder, finding: Finding) -> Finding | None:
 
 
 def describe_error(error: BaseException) -> str:
-    """An error's first line, in a student's words."""
+    """Summarize an error in one line for a student."""
     cause = error.__cause__
     if cause is not None and not isinstance(error, AssertionError):
         error = cause
@@ -248,7 +248,7 @@ def describe_error(error: BaseException) -> str:
 
 
 def _place(error: BaseException) -> str:
-    """The last line of the class that is tested."""
+    """Return the innermost location in the traceback that is in the student's code."""
     place, traceback = "", error.__traceback__
     while traceback is not None:
         code = traceback.tb_frame.f_code
@@ -264,7 +264,7 @@ def _with(text: str, at: float | None, hint: Hint) -> Finding:
 
 
 def _rivals(recorder: Recorder) -> Iterable[Finding]:
-    """Two leaders of one term: whatever failed later, it began there."""
+    """Yield the first term with two leaders, the root cause of any later failure."""
     for group in recorder.groups.values():
         for at, term, one, other in group.rivals[:1]:
             first, second = sorted((one, other))
@@ -273,7 +273,7 @@ def _rivals(recorder: Recorder) -> Iterable[Finding]:
 
 
 def _without_place(recorder: Recorder) -> Iterable[Finding]:
-    """The answer that no order explains: later ones may follow from it."""
+    """Yield the operation that cannot be linearized, which may explain later failures."""
     for span in recorder.operations():
         if span.blame is Blame.WITHOUT_PLACE:
             at = recorder.since(span.began if span.ended is None else span.ended)
@@ -285,13 +285,13 @@ def _number(server: str) -> str:
 
 
 def lines(findings: Sequence[Finding]) -> list[str]:
-    """As they are printed."""
+    """Format the findings for printing."""
     shown = []
     for number, one in enumerate(findings):
         moment = "" if one.at is None else f"{one.at:.3f} s: "
         earlier = "earlier, at " if number and one.at is not None else ""
         shown.append(f"{earlier}{moment}{one.text}")
     hinted = [one for one in findings if one.hint]
-    for one in hinted[-1:]:  # of where it began
+    for one in hinted[-1:]:  # show the hint for the root cause
         shown.append(f"hint: {one.hint}{f' ({one.source})' * bool(one.source)}")
     return shown

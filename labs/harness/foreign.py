@@ -1,7 +1,7 @@
-"""Somebody else's Raft under the raft lab's tests: `--impl module:Class`.
+"""Adapter that runs the Raft lab's tests on a student's implementation: `--impl module:Class`.
 
-The class is a `ForeignRaft`; docs/labs-interface.md says the same in words. It knows the lab
-network's ends, a persister and a queue, and nothing else of this project.
+The class must implement `ForeignRaft`, which docs/labs-interface.md also describes. It depends only
+on the lab network's endpoints, a persister and a queue.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -21,17 +21,18 @@ RAFT_METHODS: Final = ("start", "get_state", "snapshot", "kill")
 
 
 class InterfaceMismatch(LookupError):
-    """What was named exists, and is not written to the interface."""
+    """The named class exists but does not implement the required interface."""
 
 
 def check_interface(found: Any, methods: Sequence[str], what: str, *, plain: bool = True) -> None:
-    """See that a class has the methods of an interface.
+    """Check that a class has the methods of an interface.
 
     Args:
-        plain: Whether they are called without `await`: of an async one nothing would happen.
+        plain: Whether the methods are called without `await`, in which case an async method would
+            never run.
 
     Raises:
-        InterfaceMismatch: it is no class, or lacks some; says which.
+        InterfaceMismatch: `found` is not a class, or a method is missing or wrongly async.
     """
     name = getattr(found, "__name__", repr(found))
     if not isinstance(found, type):
@@ -51,7 +52,7 @@ def check_interface(found: Any, methods: Sequence[str], what: str, *, plain: boo
 
 
 class ForeignRaft(Protocol):
-    """One server. Made, and called, within the running loop; nothing here may block."""
+    """A student's Raft server. It is created and called on the running loop and must not block."""
 
     def __init__(
         self,
@@ -64,23 +65,26 @@ class ForeignRaft(Protocol):
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """What answers the peers, by the name that `LabEnd.call` is given: bytes to bytes."""
+        """The RPC handlers, from bytes to bytes, by the method name passed to `LabEnd.call`."""
         ...
 
     def start(self, command: Command) -> tuple[int, int, bool]:
-        """Index, term, and whether this server leads; also after `kill`."""
+        """Start agreement on a command and return (index, term, is_leader).
+
+        This may also be called after `kill`.
+        """
         ...
 
     def get_state(self) -> tuple[int, bool]:
-        """The term, and whether this server believes that it leads."""
+        """Return the current term and whether this server believes it is the leader."""
         ...
 
     def snapshot(self, index: int, snapshot: bytes) -> None:
-        """The service has everything up to `index` in `snapshot`."""
+        """Accept the service's snapshot, which covers all entries up to and including `index`."""
         ...
 
     def kill(self) -> None:
-        """Be silent from now on."""
+        """Stop the server."""
         ...
 
 
@@ -96,14 +100,16 @@ class MakeForeign(Protocol):
 
 
 class ForeignServer:
-    """One of them, as the raft lab's tester has its servers."""
+    """Adapts a student's server to the interface of the Raft lab's tester."""
 
     def __init__(
         self, inner: ForeignRaft, me: int, persister: Persister, lives: ServerLifecycle
     ) -> None:
         self.inner, self._me, self._persister, self._lives = inner, me, persister, lives
         self.on_start: Callable[[int, int, Command], None] | None = None
-        """Told the index, term and command that the server has taken as a leader."""
+        """Called with the index, term and command whenever the server accepts a command as
+        leader.
+        """
 
     @property
     def server(self) -> LabServer:
@@ -122,7 +128,9 @@ class ForeignServer:
         self.inner.snapshot(index, data)
 
     def read_snapshot(self) -> tuple[int, bytes]:
-        """The stored snapshot, and its index as the tester's service has written it there."""
+        """Return the persisted snapshot's index, as encoded by the tester's service, and its
+        data.
+        """
         snapshot = self._persister.snapshot
         index: int = msgpack.unpackb(snapshot)[0] if snapshot else 0
         return index, snapshot
@@ -136,7 +144,7 @@ class ForeignServer:
 
 
 class ForeignMaker:
-    """Makes the servers of one run, and keeps what each saves. The simulated drive is not used."""
+    """Creates the servers of one run and keeps their persisters. It ignores the simulated drive."""
 
     def __init__(self, make: MakeForeign) -> None:
         self._make = make
@@ -158,7 +166,9 @@ class ForeignMaker:
 
 
 def maker_of(name: str) -> ForeignMaker:
-    """Of `module:Class` or `file.py:Class`. Raises LookupError; Unfit is one."""
+    """Load `module:Class` or `file.py:Class`. Raise `LookupError` if it is missing or
+    unsuitable.
+    """
     found: Any = load(name)
     check_interface(found, RAFT_METHODS, "a Raft server")
     return ForeignMaker(found)

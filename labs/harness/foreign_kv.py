@@ -1,7 +1,8 @@
-"""Somebody else's key/value server under the kvraft tests: `--impl module:Class`.
+"""Adapter that runs the kvraft tests on a student's key/value server: `--impl module:Class`.
 
-The class is a `ForeignKv`; docs/labs-interface.md says the same in words. It knows the lab
-network's ends and a persister, and brings clerks of its own: how the two speak is their affair.
+The class must implement `ForeignKv`, which docs/labs-interface.md also describes. It depends only
+on the lab network's endpoints and a persister. It supplies its own clerks, so the student chooses
+the protocol between them.
 """
 
 from collections.abc import Mapping, Sequence
@@ -27,10 +28,10 @@ CLERK_METHODS: Final[Mapping[Edition, tuple[str, ...]]] = {
 
 
 class ForeignKv(Protocol):
-    """One server. Made, and called, within the running loop; nothing here may block."""
+    """A student's server. It is created and called on the running loop and must not block."""
 
     clerks: ClassVar[Mapping[str, Any]]
-    """Its clerk's class for each edition that it serves, "2024" or "2025"."""
+    """The clerk class for each supported edition, "2024" or "2025"."""
 
     def __init__(
         self,
@@ -43,20 +44,20 @@ class ForeignKv(Protocol):
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """What answers peers and clerks, by the name that `LabEnd.call` is given."""
+        """The RPC handlers for peers and clerks, by the method name passed to `LabEnd.call`."""
         ...
 
     def get_state(self) -> tuple[int, bool]:
-        """The term, and whether this server believes that it leads."""
+        """Return the current term and whether this server believes it is the leader."""
         ...
 
     def kill(self) -> None:
-        """Be silent from now on."""
+        """Stop the server."""
         ...
 
 
 class ForeignKvServer:
-    """One of them, as the kvraft tester has its servers."""
+    """Adapts a student's server to the interface of the kvraft tester."""
 
     def __init__(
         self, inner: ForeignKv, me: int, persister: Persister, lives: ServerLifecycle
@@ -82,20 +83,20 @@ class ForeignKvServer:
 
 
 class _Clerk:
-    """A clerk of theirs: made of ends in the order in which it is to ask."""
+    """Wraps a student's clerk, which is given its endpoints in the order to try them."""
 
     def __init__(self, inner: Any) -> None:
         self._inner = inner
 
     async def close(self) -> None:
-        """Let it end what it began, if it says how."""
+        """Call the clerk's `close` method, if it has one."""
         close = getattr(self._inner, "close", None)
         if close is not None:
             await close()
 
 
 class ForeignStrings(_Clerk):
-    """A clerk of 2024."""
+    """A 2024 clerk."""
 
     async def get(self, key: str) -> str:
         value: str = await self._inner.get(key)
@@ -105,12 +106,12 @@ class ForeignStrings(_Clerk):
         await self._inner.put(key, value)
 
     async def append(self, key: str, value: str) -> str | None:
-        await self._inner.append(key, value)  # brings nothing in this lab, whatever it returns
+        await self._inner.append(key, value)  # the return value is ignored in this lab
         return None
 
 
 class ForeignVersioned(_Clerk):
-    """A clerk of 2025, whose errors are the labs' words or `labs.kv.Err`."""
+    """A 2025 clerk, whose errors may be the lab's strings or `labs.kv.Err` members."""
 
     async def get(self, key: str) -> Read:
         value, version, err = await self._inner.get(key)
@@ -121,15 +122,16 @@ class ForeignVersioned(_Clerk):
 
 
 class ForeignKvMaker:
-    """Makes the servers and clerks of one run, and keeps what each server has saved. The simulated
-    drive is not used.
+    """Creates the servers and clerks of one run and keeps the servers' persisters.
+
+    The simulated drive is not used.
 
     Args:
-        found: The class of the server.
-        edition: Whose clerks are asked for.
+        found: The server class.
+        edition: The edition whose clerks to create.
 
     Raises:
-        InterfaceMismatch: it has none.
+        InterfaceMismatch: The class has no clerk for that edition.
     """
 
     def __init__(self, found: Any, edition: Edition) -> None:
@@ -171,25 +173,27 @@ class ForeignKvMaker:
 
 
 def maker_of(name: str, edition: Edition) -> ForeignKvMaker:
-    """Of `module:Class` or `file.py:Class`. Raises LookupError; Unfit is one."""
+    """Load `module:Class` or `file.py:Class`. Raise `LookupError` if it is missing or
+    unsuitable.
+    """
     return ForeignKvMaker(load(name), edition)
 
 
 def is_server(found: Any) -> bool:
-    """Whether a class means to be a server: one that brings clerks."""
+    """Return whether a class is meant as a key/value server, which is so if it has `clerks`."""
     return hasattr(found, "clerks")
 
 
 def editions(found: Any) -> list[Edition]:
-    """Those that a server has clerks of."""
+    """Return the editions for which a server has clerks."""
     return [edition for edition in Edition if edition.value in found.clerks]
 
 
 def check_server(found: Any) -> None:
-    """See that the class has what a server needs, as far as a class shows it.
+    """Check a server class and its clerks against the interface, without instantiating them.
 
     Raises:
-        InterfaceMismatch: and what is missing.
+        InterfaceMismatch: Something is missing. The message says what.
     """
     if not is_server(found):
         raise InterfaceMismatch(

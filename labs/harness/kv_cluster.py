@@ -1,7 +1,7 @@
-"""The key/value lab's tester: servers, clerks on ends of their own, and what is checked at the end.
+"""The tester for the kvraft lab: servers, clerks with their own endpoints, and final checks.
 
-At the end of every test, and where a test asks for it, the whole history is judged; to give up
-judging is a failure. The observer of Raft's invariants watches throughout.
+The whole history is checked for linearizability at the end of every test, and whenever a test
+requests it. A check that gives up fails the test. The Raft invariants are checked throughout.
 """
 
 from collections.abc import Mapping, Sequence
@@ -27,15 +27,15 @@ from labs.server.transport import LabTransport
 from raft.core.config import RaftConfig
 
 ELECTION_SECONDS: Final = 1.0
-"""The tests' unit of sleep (electionTimeout)."""
+"""The unit of the tests' sleeps (electionTimeout in Go)."""
 RAFT_STATE_FACTOR: Final = 8
-"""A raft state may hold so many times `maxraftstate`."""
+"""The Raft state may be at most this many times `maxraftstate`."""
 
 CONFIGS: Final[Mapping[Edition, RaftConfig]] = {
     Edition.E2024: kvraft.PLAIN,
     Edition.E2025: kvraft.PRODUCTION,
 }
-"""One edition runs each mode of the core, so that the suites see both."""
+"""Each edition uses a different mode of the Raft core, so that the suites cover both."""
 
 
 class MakeStrings(Protocol):
@@ -51,17 +51,17 @@ class MakeVersioned(Protocol):
 
 
 class KvCluster(Tester):
-    """The tester's `config`: an async context, which starts the servers.
+    """The Go tester's `config`: an async context manager that starts the servers.
 
     Args:
-        count: How many servers.
-        seed: Of everything in the run.
-        edition: By whose model the history is judged: the clerks are of it.
-        reliable: The network's kind.
-        maxraftstate: In bytes; `NEVER` (-1): no snapshots.
-        make: Starts a server; None: the project's own. Only of that one can the invariants be
-            watched; the tester's own checks hold for any.
-        clerks: What makes a clerk of either edition.
+        count: The number of servers.
+        seed: The seed for all randomness in the run.
+        edition: The edition of the clerks and of the model that checks the history.
+        reliable: Whether the network is reliable.
+        maxraftstate: The snapshot threshold in bytes, or `NEVER` (-1) for no snapshots.
+        make: Starts a server. If None, the project's own is used. The Raft invariants can be
+            checked only on that one, but the tester's own checks apply to any server.
+        strings, versioned: Create a clerk of the 2024 and 2025 edition.
     """
 
     def __init__(
@@ -118,10 +118,10 @@ class KvCluster(Tester):
     # Clerks
 
     def strings(self, to: Sequence[int] | None = None) -> RecordedStringsClerk:
-        """A new clerk of the append edition.
+        """Create a clerk of the append edition (2024).
 
         Args:
-            to: The servers that it can reach; None: all.
+            to: The servers that it can reach, or None for all.
         """
         ends, order, rng = self._new_ends(to)
         clerk = RecordedStringsClerk(
@@ -131,7 +131,7 @@ class KvCluster(Tester):
         return clerk
 
     def versioned(self, to: Sequence[int] | None = None) -> RecordedVersionedClerk:
-        """A new clerk of the versioned edition."""
+        """Create a clerk of the versioned edition (2025)."""
         ends, order, rng = self._new_ends(to)
         clerk = RecordedVersionedClerk(
             self._versioned(LabTransport(ends.ends), order, rng), self.recorder
@@ -145,17 +145,17 @@ class KvCluster(Tester):
         ends = ClerkEnds(self.network, number, self.group.names)
         ends.connect(self._names(to))
         order = list(self.group.names)
-        rng.shuffle(order)  # "server 0" of a clerk is not server 0
+        rng.shuffle(order)  # a clerk's first server is not necessarily server 0
         return ends, order, rng
 
     def connect_clerk(
         self, clerk: RecordedStringsClerk | RecordedVersionedClerk, to: Sequence[int] | None = None
     ) -> None:
-        """Let a clerk reach these servers and no others; None: all."""
+        """Let a clerk reach only these servers, or all servers if `to` is None."""
         self._clerks[clerk].connect(self._names(to))
 
     async def delete(self, clerk: RecordedStringsClerk | RecordedVersionedClerk) -> None:
-        """End a clerk, with what it still waits for."""
+        """Close a clerk and abort its pending calls."""
         ends = self._clerks.pop(clerk)
         await clerk.close()
         ends.delete()
@@ -163,14 +163,16 @@ class KvCluster(Tester):
     def _names(self, to: Sequence[int] | None) -> list[str]:
         return self.group.names if to is None else [self.group.names[i] for i in to]
 
-    # What is checked
+    # Checks
 
     def check_linearizable(self) -> None:
-        """Judge all that clerks were told so far."""
+        """Check that the history so far is linearizable."""
         self.recorder.judge(self.edition)
 
     def check_sizes(self) -> None:
-        """The raft state stays near `maxraftstate`; without snapshots there is none."""
+        """Check that the Raft state stays near `maxraftstate`, or that no snapshot exists if it is
+        -1.
+        """
         if self.maxraftstate > 0:
             size, most = self.group.log_size(), RAFT_STATE_FACTOR * self.maxraftstate
             if size > most:

@@ -1,7 +1,7 @@
-"""What the clerks of a lab test were asked and answered, and the rules by which that is judged.
+"""The history of clerk calls in a lab test, and the models for checking its linearizability.
 
-The two models are the labs' own: strings that are put and appended to (2024), and values with
-versions (2025). Where the labs look away, ours does not: a get's version counts too.
+The two models are those of the labs: strings with put and append (2024), and versioned values
+(2025). Unlike the official model, the versioned one also checks the version that a get returns.
 """
 
 from collections.abc import Iterable, Sequence
@@ -17,7 +17,7 @@ from simulator.page.record import Blame, Span
 
 
 class OpKind(Enum):
-    """What a clerk was asked."""
+    """The type of a clerk's call."""
 
     GET = "get"
     PUT = "put"
@@ -26,27 +26,28 @@ class OpKind(Enum):
 
 @dataclass(slots=True)
 class Call:
-    """One call of one clerk. A clerk has no other open at the same time.
+    """One call by one clerk. A clerk has at most one call in flight.
 
-    `began` and `ended` count the test's calls and answers, whose order is exact: the loop does one
-    thing after the other, also within one moment of virtual time.
+    `began` and `ended` are logical times that count the test's invocations and responses. Their
+    order is exact, because the loop runs one callback at a time even within one instant of virtual
+    time.
     """
 
     clerk: int
     asked: OpKind
     key: str
     value: str
-    """What was put or appended; "" of a get."""
+    """The value put or appended, or "" for a get."""
     version: int
-    """What a versioned put asked for."""
+    """The version that a versioned put expected."""
     began: int
     began_at: float
     ended: float = inf
     ended_at: float = inf
     result: str | None = None
-    """What a get read, or an append says was there before it; None when it says nothing."""
+    """The value that a get read or the previous value that an append returned, or None."""
     result_version: int = 0
-    """Of what a versioned get read."""
+    """The version that a versioned get read."""
     err: Err = Err.OK
 
     def __str__(self) -> str:
@@ -68,14 +69,16 @@ def _short(text: str) -> str:
 
 
 class StringsModel:
-    """2024: a string a key, "" at first. Put sets it, append adds to it and may say what was.
+    """The 2024 model: one string per key, initially "".
 
-    A state is (puts so far, value). After the last put the value only grows, so that it must be
-    a beginning of what was read at last, or go on from there: orders of concurrent appends that
-    lead elsewhere are given up at once.
+    Put replaces the string. Append extends it and may return the previous value.
+
+    A state is (number of puts so far, value). After the last put, the value only grows, so it must
+    be a prefix or an extension of the longest later read. Orders of concurrent appends that violate
+    this are pruned immediately.
 
     Args:
-        calls: All of the key's.
+        calls: All calls on the key.
     """
 
     start: Final = (0, "")
@@ -107,10 +110,10 @@ class StringsModel:
 
 
 class VersionedModel:
-    """2025: a value and its version a key, ("", 0) at first.
+    """The 2025 model: one value and version per key, initially ("", 0).
 
-    An ErrMaybe must be explained by some moment inside the call: either the put took effect then,
-    or the version had moved on.
+    An ErrMaybe must be linearized at some instant during the call, at which either the put took
+    effect or the version no longer matched.
     """
 
     start: Final = ("", 0)
@@ -133,10 +136,11 @@ class VersionedModel:
 
 
 def check_history(calls: Iterable[Call], edition: Edition) -> None:
-    """Judge a test's calls, each key by itself.
+    """Check that a test's calls are linearizable, one key at a time.
 
     Raises:
-        NotLinearizable, Undecided: of the first key that fails; either fails the test.
+        NotLinearizable: The history of a key is not linearizable.
+        Undecided: The check exhausted its step budget, which also fails the test.
     """
     keys: dict[str, list[Call]] = {}
     for call in calls:
@@ -151,12 +155,12 @@ def check_history(calls: Iterable[Call], edition: Edition) -> None:
 
 
 def spans(calls: Iterable[Call], contradiction: Sequence[object]) -> list[Span]:
-    """The calls for a picture.
+    """Return the calls as spans for the visualization.
 
     Args:
-        contradiction: As `NotLinearizable.operations`.
+        contradiction: The conflicting calls, from `NotLinearizable.operations`.
     """
-    # No two calls of a test begin at one moment of its count.
+    # `began` is a logical time, so it identifies a call.
     blame = {
         call.began: Blame.CONTRADICTS if number else Blame.WITHOUT_PLACE
         for number, call in enumerate(contradiction)
@@ -175,7 +179,7 @@ def spans(calls: Iterable[Call], contradiction: Sequence[object]) -> list[Span]:
 
 
 def _in_a_bar(call: Call) -> str:
-    """`get k → "x"`, `put k "x" v3 → ErrVersion`"""
+    """Return the label of a call, such as `get k → "x"` or `put k "x" v3 → ErrVersion`."""
     versioned = call.result_version or call.version
     version = f" v{versioned}" if versioned else ""
     err = "" if call.err is Err.OK else f" → {call.err.value}"

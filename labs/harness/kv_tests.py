@@ -1,9 +1,9 @@
-"""The drivers that the key/value labs' tests share: clients under faults, and what must come out.
+"""Test drivers shared by the key/value labs: concurrent clients under faults, and their checks.
 
-`many_strings` and `many_versioned` are the official GenericTest of either edition. The originals'
-clients ask as fast as their machine answers, and share it: some 100 to 300 operations a second
-together, however many they are. In virtual time answers cost a few milliseconds and nothing else
-bounds them, so a client here works a little between two calls.
+`many_strings` and `many_versioned` are the official GenericTest of each edition. The official
+clients send requests as fast as their shared machine allows, about 100 to 300 operations per second
+in total regardless of their number. In virtual time, a request costs a few milliseconds and nothing
+else limits the rate, so these clients add think time between calls.
 """
 
 import asyncio
@@ -25,21 +25,24 @@ ITERATIONS: Final = 3
 STRINGS_SECONDS: Final = 5.0
 VERSIONED_SECONDS: Final = 1.0
 PARTITIONS_SECONDS: Final = 2.0
-"""Partitions begin after a second, when the original's clients of 2025 have already been told to
-stop and only those that are stuck see any. Ours go on for so long."""
+"""Extra client running time in tests with partitions.
+
+Partitions start after 1 s, when the official 2025 clients have already been told to stop, so only
+stuck ones see any. These clients keep running for this long.
+"""
 STRINGS_WORK_SECONDS_MAX: Final = 0.08
 VERSIONED_WORK_SECONDS_MAX: Final = 0.05
-"""Of a client's work between two calls, when they are `CLIENTS_ALIKE` or fewer; else more."""
+"""The maximum think time between calls. It scales up with more than `CLIENTS_ALIKE` clients."""
 CLIENTS_ALIKE: Final = 5
 RANDOM_KEYS: Final = 100
 SPEED_CALLS: Final = 1000
 CALL_SECONDS_MAX: Final = 0.1 / 3
-"""Of the speed test: three calls a heartbeat."""
+"""The speed test requires three calls per heartbeat interval."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FaultOptions:
-    """What goes wrong around the clients, and how they choose keys."""
+    """The number of clients, the faults to inject, and how the clients choose keys."""
 
     clients: int
     crash: bool = False
@@ -48,26 +51,26 @@ class FaultOptions:
 
 
 class Clients:
-    """Clients that run side by side until they are told to stop, between two of their calls."""
+    """Concurrent clients that check for a stop signal between calls."""
 
     def __init__(self, count: int, work_seconds_max: float = VERSIONED_WORK_SECONDS_MAX) -> None:
         self.stopped = False
         self._work_seconds_max = work_seconds_max * max(1.0, count / CLIENTS_ALIKE)
 
     async def run(self, bodies: Sequence[Awaitable[T]], seconds: float) -> list[T]:
-        """Let them run for so long, and wait for each one's last call."""
+        """Run the clients for `seconds`, then wait for each to finish its last call."""
         running = asyncio.gather(*bodies)
         await asyncio.sleep(seconds)
         self.stopped = True
         return await running
 
     async def work(self, rng: Random) -> None:
-        """What a client does between two calls."""
+        """Sleep for a random think time between two calls."""
         await asyncio.sleep(rng.uniform(0, self._work_seconds_max))
 
 
 class Partitioner:
-    """Puts each server on one side or the other, anew every second or so, until it is stopped."""
+    """Randomly repartitions the servers into two sides about once per second, until stopped."""
 
     def __init__(self, cluster: KvCluster) -> None:
         self._cluster = cluster
@@ -84,7 +87,7 @@ class Partitioner:
             await asyncio.sleep(ELECTION_SECONDS + rng.randrange(200) / 1000)
 
     async def stop(self) -> None:
-        """Mend all links, and give the servers a second to elect a leader."""
+        """Restore all links and give the servers 1 s to elect a leader."""
         self._running.cancel()
         await asyncio.gather(self._running, return_exceptions=True)
         self._cluster.group.connect_all()
@@ -92,7 +95,7 @@ class Partitioner:
 
 
 async def _under(cluster: KvCluster, partitions: bool, clients: Awaitable[T]) -> T:
-    """Run the clients to the last call of each, with or without partitions meanwhile."""
+    """Run the clients to completion, optionally under partitions."""
     partitioner = Partitioner(cluster) if partitions else None
     results = await clients
     if partitioner is not None:
@@ -114,7 +117,7 @@ def element(client: int, number: int) -> str:
 
 
 def check_elements(client: int, value: str, count: int) -> None:
-    """A client's elements 0 to count - 1 are there, once each, in order."""
+    """Check that a client's elements 0 to `count - 1` each appear exactly once, in order."""
     last = -1
     for number in range(count):
         wanted = element(client, number)
@@ -129,11 +132,11 @@ def check_elements(client: int, value: str, count: int) -> None:
 
 
 class StringsClient:
-    """One client of the 2024 test, and how many elements it has written.
+    """One client of the 2024 test, which counts the elements that it has written.
 
     Args:
-        keys: With random keys, how many there are; 0: it has one of its own, and knows its value.
-        old_values: Whether the servers say what was there before an append.
+        keys: The number of random keys, or 0 if the client has its own key and knows its value.
+        old_values: Whether Append returns the previous value.
     """
 
     def __init__(
@@ -145,7 +148,9 @@ class StringsClient:
         self._last = ""
 
     async def run(self, clients: Clients) -> int:
-        """Ask until the clients are stopped; returns how many elements were written."""
+        """Send requests until the clients are stopped, and return the number of elements
+        written.
+        """
         if not self._keys:
             await self._clerk.put(str(self._number), "")
         while not clients.stopped:
@@ -180,7 +185,7 @@ class StringsClient:
 
 
 async def many_strings(cluster: KvCluster, trouble: FaultOptions) -> None:
-    """GenericTest of 2024."""
+    """Run the 2024 GenericTest."""
     checker = cluster.strings()
     for _ in range(ITERATIONS):
         clients = Clients(trouble.clients, STRINGS_WORK_SECONDS_MAX)
@@ -199,8 +204,9 @@ async def many_strings(cluster: KvCluster, trouble: FaultOptions) -> None:
         partitioner = Partitioner(cluster) if trouble.partitions else None
         await asyncio.sleep(STRINGS_SECONDS)
         clients.stopped = True
-        # Their last calls are under way while the network heals, and while all servers are down:
-        # one that was cut off is done after the healing, one that was begun before is done once.
+        # The clients' last calls are in flight while the network heals and while all servers are
+        # down. A call that was cut off must complete after healing, and a call that started before
+        # the restart must be applied only once.
         if partitioner is not None:
             await partitioner.stop()
         if trouble.crash:
@@ -216,9 +222,9 @@ async def many_strings(cluster: KvCluster, trouble: FaultOptions) -> None:
 
 
 async def strings_speed(cluster: KvCluster) -> None:
-    """GenericTestSpeed of 2024: appends one after the other, three a heartbeat."""
+    """Run the 2024 GenericTestSpeed: sequential appends, at least three per heartbeat interval."""
     clerk = cluster.strings()
-    await clerk.get("x")  # there is a leader
+    await clerk.get("x")  # wait for a leader
     async with _in_time("appends"):
         for number in range(SPEED_CALLS):
             await clerk.append("x", element(0, number))
@@ -228,7 +234,9 @@ async def strings_speed(cluster: KvCluster) -> None:
 
 
 async def strings_one_partition(cluster: KvCluster) -> None:
-    """A minority neither writes nor reads; what it was asked is done after the healing."""
+    """Check that a minority partition makes no progress, and that its calls complete after
+    healing.
+    """
     clerk = cluster.strings()
     await clerk.put("1", "13")
 
@@ -264,7 +272,7 @@ async def strings_one_partition(cluster: KvCluster) -> None:
 
 
 class _in_time:
-    """`SPEED_CALLS` calls must take at most `CALL_SECONDS_MAX` each, on average."""
+    """Checks that `SPEED_CALLS` calls take at most `CALL_SECONDS_MAX` each, on average."""
 
     def __init__(self, what: str) -> None:
         self._what, self._loop = what, asyncio.get_running_loop()
@@ -284,7 +292,7 @@ class _in_time:
 
 
 class PutCounts(NamedTuple):
-    """What a client's puts came to."""
+    """The number of a client's puts that returned OK and ErrMaybe."""
 
     ok: int = 0
     maybe: int = 0
@@ -300,7 +308,7 @@ async def one_put(
     version: int,
     work: Callable[[], Awaitable[None]],
 ) -> tuple[int, bool]:
-    """Put until it is done, or may be; returns the version now, and whether it is done for sure."""
+    """Put until the result is OK or ErrMaybe. Return the current version and whether it was OK."""
     while True:
         err = await clerk.put(key, json.dumps({"Id": client, "V": version}), version)
         if err not in (Err.OK, Err.VERSION, Err.MAYBE):
@@ -323,7 +331,7 @@ async def one_put(
 async def one_client_put(
     client: int, clerk: RecordedVersionedClerk, keys: Sequence[str], rng: Random, clients: Clients
 ) -> PutCounts:
-    """Put on the first key, or on random ones, until the clients are stopped."""
+    """Put to the only key, or to random keys, until the clients are stopped."""
     versions = dict.fromkeys(keys, 0)
     puts = PutCounts()
     work = partial(clients.work, rng)
@@ -343,7 +351,7 @@ async def spawn_putters(
     rng: Random,
     seconds: float,
 ) -> PutCounts:
-    """SpawnClientsAndWait with OneClientPut: `count` fresh clerks put for so long."""
+    """Run `count` new clerks for `seconds`, like SpawnClientsAndWait with OneClientPut."""
     clients = Clients(count, VERSIONED_WORK_SECONDS_MAX)
     clerks = [make_clerk() for _ in range(count)]
     bodies = [
@@ -361,7 +369,7 @@ async def spawn_putters(
 async def check_puts(
     clerk: RecordedVersionedClerk, key: str, puts: PutCounts, *, reliable: bool
 ) -> None:
-    """CheckPutConcurrent: every version of the key is a put that somebody made."""
+    """Check that the key's version matches the number of puts, like CheckPutConcurrent."""
     found = await clerk.get(key)
     if reliable and found.version != puts.ok:
         raise LabFailure(f"{puts.ok} Puts returned OK, but {key!r} is at version {found.version}")
@@ -370,7 +378,7 @@ async def check_puts(
 
 
 async def many_versioned(cluster: KvCluster, trouble: FaultOptions) -> None:
-    """GenericTest of 2025."""
+    """Run the 2025 GenericTest."""
     keys = [f"k{number}" for number in range(RANDOM_KEYS)] if trouble.random_keys else ["k"]
     checker = cluster.versioned()
     total = PutCounts()
@@ -394,9 +402,9 @@ async def many_versioned(cluster: KvCluster, trouble: FaultOptions) -> None:
 
 
 async def versioned_speed(cluster: KvCluster) -> None:
-    """GenericTestSpeed of 2025: puts one after the other, each of them certain."""
+    """Run the 2025 GenericTestSpeed: sequential puts, each of which must return OK."""
     clerk = cluster.versioned()
-    await clerk.get("x")  # there is a leader
+    await clerk.get("x")  # wait for a leader
     async with _in_time("puts"):
         for number in range(SPEED_CALLS):
             if (err := await clerk.put("k", str(number), number)) is not Err.OK:
@@ -405,7 +413,7 @@ async def versioned_speed(cluster: KvCluster) -> None:
 
 
 async def versioned_one_partition(cluster: KvCluster) -> None:
-    """As `strings_one_partition`, with the versions that each step must bring."""
+    """Run the test of `strings_one_partition`, also checking the version after each step."""
     clerk = cluster.versioned()
     ver0 = await clerk.put_at_least_once("1", "13", 0)
 
@@ -435,6 +443,7 @@ async def versioned_one_partition(cluster: KvCluster) -> None:
         ver15 = await putting
     async with asyncio.timeout(3.0):
         read = await getting
-    if read.value not in ("15", "16"):  # its version: a put at least once may have written twice
+    # the version is not checked, since the put may have been applied twice
+    if read.value not in ("15", "16"):
         raise LabFailure(f"the Get sent to the minority partition returned {read}")
     await clerk.check_get("1", "15", ver15)

@@ -1,4 +1,4 @@
-"""The tester of the single-server labs: one server, and clerks with an end each."""
+"""The tester for the single-server labs: one server, and clerks with one endpoint each."""
 
 from random import Random
 from typing import Final
@@ -17,12 +17,12 @@ SERVER: Final = "s0"
 
 
 class KvsrvCluster(Tester):
-    """The tester's `config`: an async context.
+    """The Go tester's `config`, used as an async context manager.
 
     Args:
-        seed: Of everything in the run.
-        edition: Which server runs, and by whose model the history is judged.
-        reliable: The network's kind.
+        seed: The seed for all randomness in the run.
+        edition: Selects the server and the model that checks the history.
+        reliable: Whether the network is reliable.
     """
 
     def __init__(self, *, seed: str, edition: Edition, reliable: bool) -> None:
@@ -51,7 +51,7 @@ class KvsrvCluster(Tester):
         self.recorder.look_for_contradiction(self.edition)
 
     def end(self) -> LabEnd:
-        """A new way to the server."""
+        """Create an endpoint that is connected to the server."""
         self._ends_made += 1
         end = self.network.make_end(self._ends_made)
         self.network.connect(end.name, SERVER)
@@ -59,14 +59,14 @@ class KvsrvCluster(Tester):
         return end
 
     def strings(self) -> RecordedStringsClerk:
-        """A new clerk of 2024, written down."""
+        """Create a 2024 clerk whose calls are recorded."""
         end = self.end()
         clerk = RecordedStringsClerk(kvsrv.Clerk(end), self.recorder)
         self._ends[clerk] = end
         return clerk
 
     def versioned(self) -> RecordedVersionedClerk:
-        """A new clerk of 2025, written down."""
+        """Create a 2025 clerk whose calls are recorded."""
         end = self.end()
         clerk = RecordedVersionedClerk(kvsrv.VersionedClerk(end), self.recorder)
         self._ends[clerk] = end
@@ -78,7 +78,7 @@ class KvsrvCluster(Tester):
 
 
 async def many_strings(cluster: KvsrvCluster, clients: int) -> None:
-    """GenericTest of the 2024 lab: clients on a key each, and what each of them must see."""
+    """Run the 2024 GenericTest, in which each client writes and verifies its own key."""
     checker = cluster.strings()
     for _ in range(ITERATIONS):
         running = Clients(clients, WORK_SECONDS_MAX)

@@ -1,8 +1,9 @@
-"""Finds the log of somebody else's Raft, so that a picture can show it.
+"""Discovery of the log inside a student's Raft object, so that the visualization can show it.
 
-Nothing is asked of the class. When its `start` takes a command, some list that the server holds
-ends in an element with that command and the term: that list is its log, and where the two stood in
-the element they will stand in every other. A log that is kept in another way is not shown.
+This requires no support from the class. After `start` accepts a command, some list in the server
+ends with an element that contains that command and the term. That list is taken to be the log, and
+the positions of the two fields are assumed to be the same in every element. A log that is stored in
+any other way is not shown.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,44 +15,44 @@ PLAIN: Final = (int, float, str, bytes, bool, type(None))
 
 
 class Layout(NamedTuple):
-    """Where a log is, and what its elements are like."""
+    """The location of a log and the layout of its elements."""
 
     path: tuple[str, ...]
-    """Attributes that lead from the server to the list."""
+    """The attribute names that lead from the server to the list."""
     term: int | str
     command: int | str
-    """Places in an element: of a sequence, a mapping or an object."""
+    """`term` and `command` are each an index, a key or an attribute name within an element."""
 
 
 class LogChange(NamedTuple):
-    """What has changed in a log: from `first` on it is this."""
+    """A change to a log: the entries from index `first` onward are now `slots`."""
 
     base: int
-    """The last index that only a snapshot holds."""
+    """The last index that is covered only by a snapshot."""
     first: int
     slots: list[Slot]
 
 
 class _Read(NamedTuple):
-    """A server's list as it was read last: the same elements, in a list of ours."""
+    """A shallow copy of a server's list, as of the last read."""
 
     elements: list[Any]
     offset: int
-    """The index of the first element."""
+    """The log index of the first element."""
     ours: int
-    """How many stand before the first entry: for a snapshot, or for index 0."""
+    """The number of placeholder elements before the first entry, for a snapshot or index 0."""
 
 
 class LogReader:
-    """Of the servers of one run, which are of one class."""
+    """Reads the logs of one run's servers, which are all of the same class."""
 
     def __init__(self) -> None:
         self._layouts: list[Layout] = []
-        self._indexes: dict[tuple[int, Any], int | None] = {}  # None: there are several
+        self._indexes: dict[tuple[int, Any], int | None] = {}  # None if ambiguous
         self._reads: dict[int, _Read] = {}
 
     def taken(self, server: object, index: int, term: int, command: Any) -> None:
-        """`server` has just taken a command at `index`, in `term`."""
+        """Learn the layout from a command that `server` has just accepted at `index` in `term`."""
         key = (term, command)
         self._indexes[key] = index if self._indexes.get(key, index) == index else None
         found = list(_layouts(server, term, command))
@@ -59,7 +60,7 @@ class LogReader:
         self._layouts = both or self._layouts or found
 
     def read(self, number: int, server: object) -> LogChange | None:
-        """The log of server `number` if it has changed; None: it has not, or is not known."""
+        """Return the change to a server's log, or None if it is unchanged or cannot be found."""
         if not self._layouts:
             return None
         layout = self._layouts[0]
@@ -67,7 +68,7 @@ class LogReader:
         if not isinstance(log, list) or not log:
             return None
         last = self._reads.get(number)
-        same = 0  # elements at the beginning that are as they were
+        same = 0  # length of the unchanged prefix
         if last is not None and log[0] is last.elements[0]:
             same = min(len(log), len(last.elements))
             while same > 0 and not _is_same(log[same - 1], last.elements[same - 1]):
@@ -79,7 +80,7 @@ class LogReader:
         if last is not None and same > 0:
             offset, ours = last.offset, last.ours
         else:
-            # What nobody ever proposed stands for a snapshot, or for index 0.
+            # Elements that were never proposed are placeholders for a snapshot or for index 0.
             known = [self._knows(pair) for pair in pairs]
             ours = known.index(True) if True in known else len(pairs)
             offset = self._offset(pairs, last)
@@ -89,7 +90,7 @@ class LogReader:
         return LogChange(max(offset + ours - 1, 0), offset + begin, slots)
 
     def forget(self, number: int) -> None:
-        """A server begins a new life."""
+        """Discard the cached log of a server that has restarted."""
         self._reads.pop(number, None)
 
     def _offset(self, pairs: Sequence[tuple[Any, Any]], last: _Read | None) -> int:
@@ -102,7 +103,7 @@ class LogReader:
     def _knows(self, pair: tuple[Any, Any]) -> bool:
         try:
             return pair in self._indexes
-        except TypeError:  # what cannot be hashed was no command
+        except TypeError:  # an unhashable value cannot be a command
             return False
 
 
@@ -123,7 +124,7 @@ def _layouts(server: object, term: int, command: Any) -> Iterator[Layout]:
 
 
 def _sequences(server: object) -> Iterator[tuple[tuple[str, ...], Sequence[Any]]]:
-    """Lists that a server holds, or that something holds which it holds."""
+    """Yield the nonempty lists among a server's attributes and their attributes."""
     for name, held in _attributes(server).items():
         if isinstance(held, list):
             if held:
@@ -141,12 +142,12 @@ def _at(server: object, path: Sequence[str]) -> object:
 
 
 def _attributes(thing: object) -> Mapping[str, Any]:
-    """What lies in an object, without asking it: a property may do anything."""
+    """Return an object's attributes without invoking properties, which may have side effects."""
     return getattr(thing, "__dict__", {})
 
 
 def _parts(element: object) -> Mapping[Any, Any]:
-    """What an element of a log is made of, by place or name."""
+    """Return the fields of a log element, by position or name."""
     if isinstance(element, (list, tuple)):
         return dict(enumerate(element))
     if isinstance(element, Mapping):

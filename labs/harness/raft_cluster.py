@@ -1,12 +1,13 @@
-"""The raft lab's tester: servers on the lab network, what it does to them, what it checks.
+"""The tester for the Raft lab: servers on the lab network, faults and checks.
 
-A server is crashed in the tester's order: its ends are disabled, its server deleted, its storage
-cut off (as the labs copy the persister), and only then is it killed. Storage is a simulated drive
-and a crash is a power cut, which is harder than the labs' persister: what was not synced is lost.
+A server is crashed in the same order as in the Go tester: its endpoints are disabled, its RPC
+server is deleted, its storage is detached (where the labs copy the persister), and only then is it
+killed. Storage is a simulated drive and a crash is a power failure. This is stricter than the labs'
+persister, because unsynced writes are lost.
 
-Checked on every apply: all servers apply the same command at an index, and in order; and, which the
-labs see only where there are snapshots, each once in a server's life. The reader with snapshots is
-stricter, see `_SnapshotReader`.
+Every apply is checked: all servers must apply the same command at each index, in order. Each
+command must also be applied only once between restarts, which the official tests check only when
+snapshots are enabled. `_SnapshotReader` is stricter still.
 """
 
 import asyncio
@@ -28,13 +29,13 @@ from labs.raft import DATA, GID, LOG, ApplyMsg, ApplyQueue, Command, Raft, Start
 from simulator.checkers import RaftInvariants
 
 ELECTION_SECONDS: Final = 1.0
-"""The tests' unit of sleep (RaftElectionTimeout)."""
+"""The unit of the tests' sleeps (RaftElectionTimeout in Go)."""
 SNAPSHOT_INTERVAL: Final = 10
 LOG_BYTES_MAX: Final = 2000
 
 
 class RaftServer(Protocol):
-    """What the tester asks of a server; `labs.raft.Raft` says what each call means."""
+    """The interface that the tester needs from a server. `labs.raft.Raft` documents each method."""
 
     @property
     def server(self) -> LabServer: ...
@@ -53,7 +54,7 @@ class RaftServer(Protocol):
 
 
 class MakeRaft(Protocol):
-    """As `labs.raft.Raft.make`."""
+    """The signature of `labs.raft.Raft.make`."""
 
     def __call__(
         self,
@@ -68,16 +69,16 @@ class MakeRaft(Protocol):
 
 
 class RaftCluster(Tester):
-    """The tester's `config`: use it as an async context, which starts the servers.
+    """The Go tester's `config`: an async context manager that starts the servers.
 
     Args:
-        count: How many servers.
-        seed: Of everything in the run.
-        edition: Whose rules hold where they differ.
-        reliable: The network's kind.
+        count: The number of servers.
+        seed: The seed for all randomness in the run.
+        edition: The edition to follow where the testers differ.
+        reliable: Whether the network is reliable.
         snapshots: Whether the service takes snapshots.
-        make: Starts a server, the project's own by default. Only of that one can the invariants be
-            watched; the tester's own checks hold for any.
+        make: Starts a server, by default the project's own. The Raft invariants can be checked only
+            on that one, but the tester's own checks apply to any server.
     """
 
     def __init__(
@@ -95,7 +96,7 @@ class RaftCluster(Tester):
         self.rng = Chance(seed).rng("tester")
         self.servers: list[RaftServer | None] = [None] * count
         self.connected = [False] * count
-        self.index_max = 0  # the highest index that anybody applied
+        self.index_max = 0  # the highest index that any server has applied
         self._chance = Chance(seed)
         self._snapshots, self._make = snapshots, make
         self._network = LabNetwork(self._chance.rng("network"))
@@ -105,7 +106,7 @@ class RaftCluster(Tester):
         self._readers: list[_Reader] = []
         self._reading: list[asyncio.Task[None] | None] = [None] * count
         self._lives = [0] * count
-        self._left_bytes = [0] * count  # of those that are down: their raft state at the crash
+        self._left_bytes = [0] * count  # Raft state size of each crashed server
         self._ends: list[list[str]] = [[] for _ in range(count)]
         StormGuard(self._network)
         self._witness = ClusterTracer(self._network, self.servers)
@@ -133,7 +134,7 @@ class RaftCluster(Tester):
     # Servers
 
     def crash(self, i: int) -> None:
-        """Stop a server at once; what it had not synced is lost."""
+        """Stop a server immediately. Its unsynced writes are lost."""
         self.disconnect(i)
         server = self.servers[i]
         if server is None:
@@ -149,7 +150,7 @@ class RaftCluster(Tester):
             reading.cancel()
 
     async def start(self, i: int) -> None:
-        """Start a server from its storage (crash it first if it runs); connects nobody."""
+        """Start a server from its storage, crashing it first if needed. It stays disconnected."""
         self.crash(i)
         self._lives[i] += 1
         ends = []
@@ -180,7 +181,7 @@ class RaftCluster(Tester):
         self._network.add_server(i, server.server)
 
     async def restart(self, i: int) -> None:
-        """Bring a server (back) up: 2024 connects it alone, 2025 connects everybody."""
+        """Restart a server. The 2024 tester connects only it, and the 2025 tester connects all."""
         await self.start(i)
         if self.edition is Edition.E2025:
             for j in range(self.count):
@@ -201,7 +202,7 @@ class RaftCluster(Tester):
         return [server for server in self.servers if server is not None]
 
     def server(self, i: int) -> RaftServer:
-        """Server `i`, which must be up."""
+        """Return server `i`, which must be up."""
         server = self.servers[i]
         if server is None:
             raise LabFailure(f"server {i} is down")
@@ -218,14 +219,14 @@ class RaftCluster(Tester):
                 self._enable(j, i, True)
 
     def disconnect(self, i: int) -> None:
-        """Disable every link from and to `i`."""
+        """Disable every link to and from `i`."""
         self.connected[i] = False
         for j in range(self.count):
             self._enable(i, j, False)
             self._enable(j, i, False)
 
     def partition(self, side: Sequence[int]) -> None:
-        """Cut these off from all others; within each side everybody hears everybody."""
+        """Partition `side` from the other servers. Each side stays fully connected internally."""
         for i in range(self.count):
             self.connected[i] = self.servers[i] is not None
             for j in range(self.count):
@@ -243,10 +244,11 @@ class RaftCluster(Tester):
         self._network.long_reordering = long_reordering
 
     def set_fates(self, fates: Callable[[int, bool], Fate] | None) -> None:
-        """Let calls have other fates than the labs' network gives them.
+        """Override how the lab network delays and duplicates RPCs.
 
         Args:
-            fates: Decides by who calls, and whether he leads; None: the usual ones.
+            fates: Chooses an RPC's fate from the caller's number and whether it is the leader. None
+                restores the default behavior.
         """
         if fates is None:
             self._network.fates = None
@@ -263,7 +265,7 @@ class RaftCluster(Tester):
 
     @property
     def rpc_total(self) -> int:
-        """RPCs handed to the servers that are up, as the tester sums them."""
+        """The number of RPCs delivered to the running servers, counted as in the Go tester."""
         return sum(self._network.count(i) for i in range(self.count))
 
     @property
@@ -271,16 +273,19 @@ class RaftCluster(Tester):
         return self._network.total_bytes
 
     def log_size(self) -> int:
-        """The largest raft state of any server, in bytes; of one that is down what it left."""
+        """Return the largest Raft state of any server in bytes, including crashed servers."""
         return max(
             self._left_bytes[i] if server is None else server.persist_bytes()
             for i, server in enumerate(self.servers)
         )
 
-    # What the tests ask
+    # Checks used by the tests
 
     async def check_one_leader(self) -> int:
-        """The leader of the highest term; fails when there is none for about 5 s, or two in one."""
+        """Return the leader of the highest term.
+
+        Fail if there is no leader for about 5 s, or if a term has two leaders.
+        """
         for _ in range(10):
             await asyncio.sleep((450 + self.rng.randrange(100)) / 1000)
             leaders: dict[int, list[int]] = {}
@@ -304,7 +309,7 @@ class RaftCluster(Tester):
                 )
 
     def check_terms(self) -> int:
-        """The term, on which all connected servers must agree."""
+        """Return the current term, on which all connected servers must agree."""
         terms = {
             i: server.get_state()[0]
             for i, server in enumerate(self.servers)
@@ -315,7 +320,7 @@ class RaftCluster(Tester):
         return next(iter(terms.values()))
 
     def n_committed(self, index: int) -> tuple[int, Command]:
-        """How many servers have applied something at `index`, and what."""
+        """Return how many servers have applied a command at `index`, and that command."""
         count, command = 0, None
         for i, log in enumerate(self.logs):
             if index in log:
@@ -326,8 +331,11 @@ class RaftCluster(Tester):
         return count, command
 
     async def wait(self, index: int, count: int, start_term: int) -> Command | None:
-        """What `count` servers applied at `index`; None when a term passed `start_term` (unless
-        that is -1). Fails when they do not within some 30 s."""
+        """Wait for `count` servers to apply `index`, and return the command.
+
+        Return None if a server's term exceeds `start_term`, unless that is -1. Fail after about 30
+        s.
+        """
         pause = 0.01
         for _ in range(30):
             if self.n_committed(index)[0] >= count:
@@ -345,10 +353,10 @@ class RaftCluster(Tester):
         return command
 
     async def one(self, command: Command, expected: int, *, retry: bool) -> int:
-        """Have a command agreed on by at least `expected` servers; return its index.
+        """Reach agreement on a command among at least `expected` servers, and return its index.
 
-        Without `retry` the first leader must do it within 2 s; with it, somebody within 10 s. A
-        command that is submitted again may be in the log twice.
+        Without `retry`, the first leader must commit it within 2 s. With `retry`, any leader must
+        commit it within 10 s, and a resubmitted command may appear in the log twice.
         """
         until = self._loop.time() + 10.0
         starts, last = 0, -1
@@ -379,7 +387,7 @@ class RaftCluster(Tester):
         raise LabFailure(f"one({command!r:.40}) failed to reach agreement within 10 s: {told}")
 
     def _told(self, index: int) -> str:
-        """What there is where the last leader had put a command."""
+        """Describe what was applied at the index where the last leader placed a command."""
         if index < 0:
             return "no connected server is the leader"
         committed, found = self.n_committed(index)
@@ -393,7 +401,7 @@ class RaftCluster(Tester):
     # Readers
 
     def applied(self, i: int, index: int, command: Command) -> None:
-        """For readers: server `i` has applied this, or a snapshot up to there (None)."""
+        """Record that server `i` applied a command, or a snapshot if `command` is None."""
         self._witness.applied(i, index, command)
 
     def _new_reader(self, i: int) -> "_Reader":
@@ -405,14 +413,17 @@ def _and(servers: Sequence[int]) -> str:
 
 
 def _fail_the_run(reading: "asyncio.Task[None]") -> None:
-    """A failed check of a reader fails the run at once: the loop does not survive this raising."""
+    """Re-raise a reader's failure in the loop, which fails the run immediately."""
     if not reading.cancelled():
         reading.result()
 
 
 class _Reader:
-    """Reads what a server applies. In 2024 it outlives its server; what is applied again is then
-    compared, and in 2025 every life begins with an empty record."""
+    """Reads and checks the commands that one server applies.
+
+    In the 2024 edition, it survives restarts and compares reapplied commands with the earlier ones.
+    In the 2025 edition, every restart starts with an empty record.
+    """
 
     def __init__(self, cluster: RaftCluster, i: int) -> None:
         self.cluster, self.i = cluster, i
@@ -420,7 +431,7 @@ class _Reader:
         self.last_applied = 0
 
     def begin(self, server: RaftServer) -> None:
-        """A new life of the server begins."""
+        """Reset the reader for a server that is starting."""
         self.last_applied = 0
 
     async def read(self, queue: ApplyQueue) -> None:
@@ -456,10 +467,10 @@ class _Reader:
 
 
 class _SnapshotReader(_Reader):
-    """The service that takes a snapshot whenever (index + 1) % 10 == 0.
+    """A service that takes a snapshot whenever (index + 1) % 10 == 0.
 
-    A command must follow the last one exactly, and a snapshot replaces the record without being
-    asked whether it is newer: a stale one makes the next command fail.
+    Each command must directly follow the previous one. A snapshot replaces the record without a
+    check that it is newer, so a stale snapshot makes the next command fail.
     """
 
     def __init__(self, cluster: RaftCluster, i: int) -> None:

@@ -1,6 +1,6 @@
-"""A lab test on the real clock: the same code, slower, and never twice the same.
+"""Running a lab test in real time, with the same code but slower and not reproducibly.
 
-As on the virtual loop, an exception that nobody handles fails the run.
+As on the virtual loop, an unhandled exception fails the run.
 """
 
 import asyncio
@@ -11,10 +11,10 @@ from labrpc.sim.loop import add_failure_notes, describe_failure
 
 
 def run_in_real_time(main: Coroutine[Any, Any, None]) -> None:
-    """Run `main` on a loop of its own.
+    """Run `main` on a new event loop.
 
     Raises:
-        RuntimeError: a task or a callback failed, and nobody looked.
+        RuntimeError: A task or a callback raised an unhandled exception.
     """
     unseen: list[dict[str, Any]] = []
 

@@ -1,7 +1,7 @@
-"""The tester of the replicated state machine: three servers that count.
+"""The tester for the replicated state machine lab: three servers that replicate a counter.
 
-The service increments a counter, does nothing, or decrements, which no test ever lets happen: a
-server that does it stops, and the run fails.
+The service supports increment, no-op and decrement. No test lets a decrement commit, so a server
+that executes one stops and fails the run.
 """
 
 import asyncio
@@ -21,12 +21,12 @@ from labs.server.node import Watcher
 
 SERVERS: Final = 3
 AGREE_SECONDS_MAX: Final = 10.0
-"""NSEC: how long a command is tried."""
+"""How long a command is retried (NSEC in Go)."""
 INC, NULL, DEC = "inc", "null", "dec"
 
 
 class Counter:
-    """The service."""
+    """The replicated service."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -47,7 +47,7 @@ class Counter:
 
 
 class RsmCluster(Tester):
-    """The tester: an async context, which starts the servers."""
+    """The tester: an async context manager that starts the servers."""
 
     def __init__(self, *, seed: str, maxraftstate: int = NEVER) -> None:
         super().__init__()
@@ -57,7 +57,7 @@ class RsmCluster(Tester):
             self._make, SERVERS, self._network, chance, maxraftstate=maxraftstate
         )
         self.connected = [True] * SERVERS
-        self.counters = [Counter() for _ in range(SERVERS)]  # of the servers' present lives
+        self.counters = [Counter() for _ in range(SERVERS)]  # one per server, replaced on restart
         self._leader = 0
         self._submitted = 0
 
@@ -88,7 +88,7 @@ class RsmCluster(Tester):
 
     @property
     def leader(self) -> int:
-        """The server that carried out the last request."""
+        """The server that executed the last request."""
         return self._leader
 
     def disconnect(self, i: int) -> None:
@@ -100,14 +100,14 @@ class RsmCluster(Tester):
         self.group.reconnect(i)
 
     async def restart(self) -> None:
-        """Start every server again and connect all."""
+        """Restart and reconnect every server."""
         await self.group.start_all()
 
     async def one(self, request: Request, among: Sequence[int] | None = None) -> object:
-        """Have a request carried out by somebody within 10 s; None when nobody does.
+        """Submit a request until a server executes it, and return the reply, or None after 10 s.
 
         Args:
-            among: Only these servers are asked; None: all.
+            among: The servers to try, or None for all.
         """
         until = self._loop.time() + AGREE_SECONDS_MAX
         while self._loop.time() < until:
@@ -125,14 +125,16 @@ class RsmCluster(Tester):
         return None
 
     async def inc(self, among: Sequence[int] | None = None) -> int:
-        """Increment; returns the counter after it."""
+        """Increment the counter and return its new value."""
         reply = await self.one(INC, among)
         if not isinstance(reply, int):
             raise LabFailure(f"no server completed an increment within {AGREE_SECONDS_MAX} s")
         return reply
 
     async def check_counter(self, value: int, servers: int) -> None:
-        """Wait until so many servers have counted to `value`; fails after some 30 s."""
+        """Wait until the counter is `value` on at least `servers` servers. Fail after about 30
+        s.
+        """
         pause = 0.01
         for _ in range(30):
             if self._counted(value) >= servers:

@@ -1,4 +1,4 @@
-"""What a lab test's run amounted to: the figures that the official testers print."""
+"""Statistics of a lab test run, as printed by the official testers."""
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
@@ -11,19 +11,19 @@ from simulator.page.record import RECORDER
 
 
 class RunStats(NamedTuple):
-    """Of one run."""
+    """The statistics of one run."""
 
     seed: str
     seconds: float
-    """On the run's clock: simulated ones, in virtual time."""
+    """The duration on the run's clock, which is simulated under virtual time."""
     peers: int
-    """Servers that there were, of all groups."""
+    """The number of servers in all groups."""
     rpcs: int
-    """Calls on the lab network, also those that failed."""
+    """The number of RPCs on the lab network, including failed ones."""
     bytes: int
-    """Of requests and answers."""
+    """The total size of requests and replies."""
     operations: int
-    """Agreements of the raft lab; calls of clerks elsewhere."""
+    """The number of agreements in the Raft lab, or of clerk calls in the other labs."""
 
 
 Sink = Callable[[RunStats], None]
@@ -34,7 +34,7 @@ _gauge: ContextVar["StatsCollector | None"] = ContextVar("figures_gauge", defaul
 
 @contextmanager
 def reporting_to(sink: Sink) -> Iterator[None]:
-    """Whoever runs the tests hears of each run that ends within, well or not."""
+    """Pass the statistics of each run that ends in this context to `sink`, even if it fails."""
     token = _sink.set(sink)
     try:
         yield
@@ -43,14 +43,14 @@ def reporting_to(sink: Sink) -> Iterator[None]:
 
 
 def note_operations(count: int) -> None:
-    """For clusters: so many agreements, or calls of clerks, were made."""
+    """Add `count` agreements or clerk calls to the current run's statistics."""
     gauge = _gauge.get()
     if gauge is not None:
         gauge.operations += count
 
 
 class StatsCollector:
-    """Counts in one run: run `timed(main)` within `counting`."""
+    """Collects the statistics of one run. Run `timed(main)` inside `counting()`."""
 
     def __init__(self, seed: str) -> None:
         self._seed = seed

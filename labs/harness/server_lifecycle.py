@@ -1,4 +1,4 @@
-"""Somebody else's servers: what is kept from one life to the next, and what went wrong in them."""
+"""Persistence across restarts, and reporting of task failures, for students' servers."""
 
 import asyncio
 from typing import Any
@@ -6,16 +6,17 @@ from weakref import ref
 
 
 class Persister:
-    """What a server finds when it starts again. A save is durable when it returns."""
+    """A server's persistent state. A save is durable as soon as it returns."""
 
     def __init__(self, state: bytes = b"", snapshot: bytes = b"") -> None:
         self.state, self.snapshot = state, snapshot
 
     def save(self, state: bytes, snapshot: bytes | None = None) -> None:
-        """Replace the state, and the snapshot with it if one is given.
+        """Replace the Raft state, and atomically the snapshot if one is given.
 
         Raises:
-            TypeError: for what is not bytes, such as a list, which would go on to change here.
+            TypeError: An argument is not bytes. A mutable object such as a list would keep changing
+                after it was saved.
         """
         for given in (state, b"" if snapshot is None else snapshot):
             if not isinstance(given, bytes):
@@ -26,14 +27,14 @@ class Persister:
 
 
 class ServerLifecycle:
-    """Of the servers of one run.
+    """Manages the persisters and tasks of one run's servers.
 
-    Each life has a persister of its own, and the next one begins with what it held *when this one
-    was killed*: what a server still saves in `kill`, or later, is lost, as in the labs.
+    Each incarnation has its own persister, and the next one starts with its contents *at the time
+    of the kill*. As in the labs, anything that a server saves during or after `kill` is lost.
 
-    A task that fails makes asyncio speak up only when it is dropped, and never once it was
-    cancelled: `kill` does just that to the tasks that a server keeps. So failures that nobody asked
-    about are told before it is called.
+    asyncio reports a task's unretrieved exception only when the task is garbage collected, and not
+    at all once the task has been canceled. `kill` usually cancels a server's tasks, so their
+    exceptions are reported before it is called.
     """
 
     def __init__(self) -> None:
@@ -42,7 +43,7 @@ class ServerLifecycle:
         self._failed: list[ref[asyncio.Task[Any]]] = []
 
     def begin(self, me: int) -> Persister:
-        """Server `me` starts: its persister."""
+        """Return the persister for server `me`, which is starting."""
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
             self._watch_tasks(self._loop)
@@ -50,7 +51,7 @@ class ServerLifecycle:
         return self._saved[me]
 
     def end(self, me: int) -> None:
-        """Server `me` is about to be killed."""
+        """Detach the persister of server `me`, which is about to be killed."""
         self._keep(me)
         self._tell_failures()
 
@@ -91,5 +92,5 @@ class ServerLifecycle:
 
 
 def _is_unasked(task: "asyncio.Task[Any]") -> bool:
-    """Whether a task that is done has failed, and nobody has asked for its exception."""
-    return not task.cancelled() and task._log_traceback  # asyncio's own word for it
+    """Return whether a finished task raised an exception that was never retrieved."""
+    return not task.cancelled() and task._log_traceback  # asyncio's internal flag for this

@@ -1,9 +1,10 @@
-"""The servers of one group on the lab network, and what a tester does to them.
+"""The servers of one group on the lab network, and the tester's operations on them.
 
-A server is shut down in the labs' order: its ends are disabled, its server deleted, its storage
-cut off (as the labs copy the persister), and only then is it killed. Storage is a simulated drive
-and a shutdown is a power cut, which is harder than the labs' persister: what was not synced is
-lost. A restarted server gets new outgoing ends and is connected to nobody.
+A server is shut down in the same order as in the labs: its endpoints are disabled, its RPC server
+is deleted, its storage is detached (where the labs copy the persister), and only then is it killed.
+Storage is a simulated drive and a shutdown is a power failure. This is stricter than the labs'
+persister, because unsynced writes are lost. A restarted server gets new outgoing endpoints and
+starts disconnected.
 """
 
 from collections.abc import Awaitable, Sequence
@@ -21,13 +22,13 @@ from simulator.checkers import RaftInvariants
 
 
 class ReplicatedServer(Protocol):
-    """What a tester asks of a server that it made."""
+    """The interface that a tester needs from a server."""
 
     @property
     def server(self) -> LabServer: ...
 
     def get_state(self) -> tuple[int, bool]:
-        """The current term, and whether this server believes that it leads."""
+        """Return the current term and whether this server believes it is the leader."""
         ...
 
     def persist_bytes(self) -> int: ...
@@ -42,7 +43,7 @@ S_co = TypeVar("S_co", bound=ReplicatedServer, covariant=True)
 
 
 class Make(Protocol[S_co]):
-    """Starts server `me` (from 0) of as many as there are `peers`, from what the drive holds."""
+    """Starts server `me`, an index into `peers`, from the contents of its drive."""
 
     def __call__(
         self,
@@ -57,11 +58,11 @@ class Make(Protocol[S_co]):
 
 
 class ServerGroup(Generic[S]):
-    """Servers `s0` to `s<count - 1>`, named so on the network; `start_all` makes them.
+    """The servers named `s0` to `s<count - 1>` on the network. `start_all` creates them.
 
     Args:
-        make: Starts one.
-        chance: Of drives and servers.
+        make: Starts one server.
+        chance: The source of randomness for drives and servers.
     """
 
     def __init__(
@@ -87,10 +88,10 @@ class ServerGroup(Generic[S]):
         for name, drive in zip(self.names, self._drives, strict=True):
             self.invariants.watch_drive(name, drive, log=LOG, data=DATA)
 
-    # Up and down
+    # Starting and stopping
 
     async def start(self, i: int) -> None:
-        """Start a server from its storage; connects nobody."""
+        """Start a server from its storage. It stays disconnected."""
         self.shutdown(i)
         self._lives[i] += 1
         ends = []
@@ -112,7 +113,7 @@ class ServerGroup(Generic[S]):
         self._network.add_server(self.names[i], server.server)
 
     def shutdown(self, i: int) -> None:
-        """Stop a server at once; what it had not synced is lost."""
+        """Stop a server immediately. Its unsynced writes are lost."""
         server = self.servers[i]
         if server is None:
             return
@@ -124,7 +125,7 @@ class ServerGroup(Generic[S]):
         self._witness.crashed(i)
 
     async def start_all(self) -> None:
-        """Start every server and connect all."""
+        """Start and connect every server."""
         for i in range(self.count):
             await self.start(i)
         self.connect_all()
@@ -134,7 +135,7 @@ class ServerGroup(Generic[S]):
             self.shutdown(i)
 
     def end(self) -> None:
-        """The run is over."""
+        """Stop recording and shut down all servers at the end of a run."""
         self._witness.ends()
         self.shutdown_all()
 
@@ -142,7 +143,7 @@ class ServerGroup(Generic[S]):
         return [server for server in self.servers if server is not None]
 
     def server(self, i: int) -> S:
-        """Server `i`, which must be up."""
+        """Return server `i`, which must be up."""
         server = self.servers[i]
         if server is None:
             raise LabFailure(f"server {i} is down")
@@ -156,7 +157,7 @@ class ServerGroup(Generic[S]):
                 self._enable(i, j, True)
 
     def isolate(self, i: int) -> None:
-        """Disable every link from and to `i`."""
+        """Disable every link to and from `i`."""
         for j in range(self.count):
             self._enable(i, j, False)
             self._enable(j, i, False)
@@ -168,7 +169,7 @@ class ServerGroup(Generic[S]):
             self._enable(j, i, True)
 
     def partition(self, one: Sequence[int], other: Sequence[int]) -> None:
-        """Cut the links between the sides, and mend those within each."""
+        """Cut the links between the two sides, and restore those within each side."""
         for side, far in ((one, other), (other, one)):
             for i in side:
                 for j in far:
@@ -177,7 +178,7 @@ class ServerGroup(Generic[S]):
                     self._enable(i, j, True)
 
     def make_partition(self, leader: int) -> tuple[list[int], list[int]]:
-        """A majority without the leader, and a minority that ends with it."""
+        """Return a majority without the leader, and a minority with the leader last."""
         others = [i for i in range(self.count) if i != leader]
         majority = self.count // 2 + 1
         return others[:majority], [*others[majority:], leader]
@@ -187,10 +188,10 @@ class ServerGroup(Generic[S]):
         if self._ends[i]:
             self._network.enable(self._ends[i][j], enabled)
 
-    # What there is to see
+    # Inspection
 
     def leader(self) -> int | None:
-        """The first server that claims to lead."""
+        """Return the first server that claims to be leader, or None."""
         for i, server in enumerate(self.servers):
             if server is not None and server.get_state()[1]:
                 return i
@@ -198,7 +199,7 @@ class ServerGroup(Generic[S]):
 
     @property
     def rpc_total(self) -> int:
-        """RPCs handed to the servers that are up."""
+        """The number of RPCs delivered to the running servers."""
         return sum(
             self._network.count(name)
             for name, server in zip(self.names, self.servers, strict=True)
@@ -206,9 +207,9 @@ class ServerGroup(Generic[S]):
         )
 
     def log_size(self) -> int:
-        """The largest raft state of any server, in bytes."""
+        """Return the size of the largest Raft state of any server, in bytes."""
         return max(server.persist_bytes() for server in self.alive())
 
     def snapshot_size(self) -> int:
-        """The largest snapshot of any server, in bytes."""
+        """Return the size of the largest snapshot of any server, in bytes."""
         return max(server.snapshot_bytes() for server in self.alive())

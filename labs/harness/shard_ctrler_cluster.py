@@ -1,4 +1,4 @@
-"""The tester of the 2024 shard controller: three servers, clerks, what it checks of a config."""
+"""The tester for the 2024 shard controller: three servers, clerks and configuration checks."""
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
@@ -22,11 +22,11 @@ QUERY_SECONDS: Final = 0.05
 
 
 class ShardCtrlerCluster(Tester):
-    """The tester's `config`: use it as an async context, which starts the servers.
+    """The Go tester's `config`: an async context manager that starts the servers.
 
     Args:
-        network: None: one of its own.
-        prefix: Of the servers' names, so that two controllers can live on one network.
+        network: The network to use. If None, a new one is created.
+        prefix: The prefix of the server names, so that two controllers can share a network.
     """
 
     def __init__(
@@ -57,14 +57,16 @@ class ShardCtrlerCluster(Tester):
         self.group.invariants.finish()
 
     def make_clerk(self) -> Clerk:
-        """A clerk that knows the servers in an order of its own."""
+        """Create a clerk that tries the servers in its own random order."""
         self._clerks += 1
         name = f"{self._prefix}-clerk{self._clerks}"
         rng = self._chance.rng(name)
         return _CountedClerk(Ends(self.network, name, shuffled(rng, self.group.names)), rng)
 
     async def await_leader(self) -> int:
-        """Who leads; looked at again and again (the original looked at one server for ever)."""
+        """Poll all servers until exactly one is the leader. The Go test polled only one,
+        forever.
+        """
         until = self._loop.time() + LEADER_SECONDS_MAX
         while self._loop.time() < until:
             leaders = [i for i, s in enumerate(self.group.servers) if s is not None and s.leads()]
@@ -93,7 +95,7 @@ class _CountedClerk(Clerk):
 
 
 async def check(clerk: Clerk, gids: Iterable[int]) -> Config:
-    """The newest config: exactly these groups, every shard on one of them, and balanced."""
+    """Query the latest configuration and check that it balances all shards over exactly `gids`."""
     config = await clerk.query(-1)
     check_config(config, gids)
     return config
@@ -116,13 +118,13 @@ def check_config(config: Config, gids: Iterable[int]) -> None:
 
 
 def check_same(first: Config, second: Config) -> None:
-    """Same number, shards, groups and names of servers, in order."""
+    """Check that two configurations have the same number, shards, groups and server order."""
     if first != second:
         raise LabFailure(f"two configs differ:\n  {first}\n  {second}")
 
 
 def check_stays(before: Config, after: Config, gids: Iterable[int]) -> None:
-    """No shard came to one of these groups from elsewhere."""
+    """Check that no shard moved into one of these groups."""
     for gid in gids:
         for shard, owner in enumerate(after.shards):
             if owner == gid and before.shards[shard] != gid:

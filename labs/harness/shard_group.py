@@ -1,8 +1,8 @@
-"""Groups of lab servers and their clients' ends, as the shard labs' testers have them.
+"""Groups of lab servers and client endpoints, for the testers of the sharding labs.
 
-A server is shut down in the tester's order: its own ends are disabled, the server deleted, its
-storage cut off, and only then is it killed. A drive's crash is a power cut, which is harder than
-the labs' persister: what was not synced is lost.
+A server is shut down in the same order as in the Go tester: its own endpoints are disabled, its RPC
+server is deleted, its storage is detached, and only then is it killed. A drive crash is a power
+failure. This is stricter than the labs' persister, because unsynced writes are lost.
 """
 
 from collections.abc import Awaitable, Iterator, Mapping, Sequence
@@ -38,11 +38,11 @@ S = TypeVar("S", bound=Serving)
 
 
 class Ends(Mapping[Address, LabEnd]):
-    """One process's ends, by the name of the server: each made when it is first asked for.
+    """One process's endpoints by server name, each created on first use.
 
     Args:
-        owner: Of these ends; no other process of the run has the name.
-        known: Servers whose ends are there from the beginning, in this order.
+        owner: The name of the process, which must be unique within the run.
+        known: The servers whose endpoints are created up front, in this order.
     """
 
     def __init__(self, network: LabNetwork, owner: str, known: Sequence[Address] = ()) -> None:
@@ -62,11 +62,11 @@ class Ends(Mapping[Address, LabEnd]):
         return len(self._ends)
 
     def connect(self) -> None:
-        """Let calls of this process through."""
+        """Enable this process's outgoing RPCs."""
         self._enable_all(True)
 
     def disconnect(self) -> None:
-        """Cut the process off: no call of it reaches anybody, also to servers yet to come."""
+        """Disable this process's outgoing RPCs, including on endpoints that are created later."""
         self._enable_all(False)
 
     def disable(self, names: Sequence[Address]) -> None:
@@ -74,7 +74,7 @@ class Ends(Mapping[Address, LabEnd]):
             self._network.enable(self[name].name, False)
 
     def delete(self) -> None:
-        """The process is gone for good."""
+        """Delete the endpoints of a process that has exited permanently."""
         for end in self._ends.values():
             self._network.delete_end(end.name)
 
@@ -91,7 +91,7 @@ class Ends(Mapping[Address, LabEnd]):
 
 
 class StartServer(Protocol[S_co]):
-    """Starts server `me` of a group from what its drive holds."""
+    """Starts server `me` of a group from the contents of its drive."""
 
     def __call__(
         self, ends: Ends, me: int, drive: SimDrive, rng: Random, watcher: Watcher
@@ -99,14 +99,14 @@ class StartServer(Protocol[S_co]):
 
 
 class Group(Generic[S]):
-    """The servers of one group: their drives, which outlive them, and who runs now.
+    """The servers of one group, and their drives, which survive restarts.
 
     Args:
-        names: Of the servers.
-        start: Starts one of them.
-        cut_off: Servers outside that one that is shut down cannot call any more. Others it could:
-            it must be silent by itself.
-        birth: Tells groups apart that have the same servers' names, one after the other.
+        names: The names of the servers.
+        start: Starts one server.
+        cut_off: Servers outside the group that a shut-down server can no longer call. It can still
+            reach any others, so it must stop sending by itself.
+        birth: Distinguishes successive groups that reuse the same server names.
     """
 
     def __init__(
@@ -132,13 +132,13 @@ class Group(Generic[S]):
             self.invariants.watch_drive(name, drive, log=LOG, data=DATA)
 
     async def start(self) -> None:
-        """Start every server that does not run."""
+        """Start every server that is not running."""
         for i, server in enumerate(self.servers):
             if server is None:
                 await self.start_server(i)
 
     async def start_server(self, i: int) -> None:
-        """Start a server from what its drive holds; it is connected at once."""
+        """Start a server from the contents of its drive, and connect it immediately."""
         assert self.servers[i] is None, f"{self.names[i]} is already running"
         self._lives[i] += 1
         life = f"{self.names[i]}.{self._birth}.{self._lives[i]}"
@@ -150,7 +150,7 @@ class Group(Generic[S]):
         self._network.add_server(self.names[i], server.server)
 
     def shutdown(self) -> None:
-        """Shut every server down that runs."""
+        """Shut down every running server."""
         for i in range(len(self.servers)):
             self.shutdown_server(i)
 
@@ -166,7 +166,7 @@ class Group(Generic[S]):
         self.servers[i] = self._ends[i] = None
 
     def _must_be_sound(self, server: S) -> None:
-        """A replica that met a broken invariant falls silent; here that fails the test."""
+        """Fail the test if the replica has stopped itself because of a violated invariant."""
         because = server.node.host.replicas[self.gid].stopped_because
         if because is not None:
             raise LabFailure(f"{server.node.name} has stopped: {because}")
@@ -175,10 +175,10 @@ class Group(Generic[S]):
         return [server for server in self.servers if server is not None]
 
     def leader(self) -> int:
-        """The server that claims to lead.
+        """Return the server that claims to be leader.
 
         Raises:
-            LabFailure: none does.
+            LabFailure: No server does.
         """
         for i, server in enumerate(self.servers):
             if server is not None and server.leads():
@@ -187,7 +187,7 @@ class Group(Generic[S]):
 
 
 def shuffled(rng: Random, names: Sequence[Address]) -> list[Address]:
-    """The order in which one clerk knows the servers."""
+    """Return the server names in a random order for one clerk."""
     order = list(names)
     rng.shuffle(order)
     return order

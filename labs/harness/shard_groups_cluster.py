@@ -1,6 +1,6 @@
-"""The tester of the 2025 sharded store: shard groups that come and go, controllers, clerks.
+"""The tester for the 2025 sharded store: groups that join and leave, controllers and clerks.
 
-Group 0 is the one `kvsrv` that holds the controllers' state; it never crashes.
+Group 0 is the single `kvsrv` that stores the controllers' state. It never crashes.
 """
 
 import asyncio
@@ -37,11 +37,11 @@ KEYS: Final = 5 * NSHARDS
 VALUE_BYTES: Final = 20
 BETWEEN_CHANGES_SECONDS: Final = 0.2
 QUIET_SECONDS: Final = 2.0
-"""After this long without a completion no more are expected."""
+"""If no Get completes for this long, no further completions are expected."""
 
 
 class Controller:
-    """A controller and its way to the servers, which can be cut."""
+    """A controller and its endpoints, which the tester can disconnect."""
 
     def __init__(self, ctrler: ShardCtrler, ends: Ends) -> None:
         self.ctrler, self._ends = ctrler, ends
@@ -54,11 +54,11 @@ class Controller:
 
 
 class ShardGroupsCluster(Tester):
-    """The tester's `Test`: use it as an async context, which starts the store and group 1.
+    """The Go tester's `Test`: an async context manager that starts the kvsrv and group 1.
 
     Args:
         maxraftstate: See `ShardGrp.start`.
-        with_group1: Whether group 1 runs, and has the first configuration.
+        with_group1: Whether to start group 1 and store the first configuration.
     """
 
     def __init__(
@@ -119,7 +119,7 @@ class ShardGroupsCluster(Tester):
         return self._gid
 
     async def start_group(self, gid: GroupId) -> Group[ShardGrp]:
-        """Make a group and start its servers."""
+        """Create a group and start its servers."""
         names = [Address(f"server-{gid}-{i}") for i in range(SERVERS)]
         assert gid not in self.groups, f"group {gid} already exists"
         self._births += 1
@@ -148,16 +148,16 @@ class ShardGroupsCluster(Tester):
         return start
 
     def exit_group(self, gid: GroupId) -> None:
-        """Shut a group down for ever."""
+        """Shut down a group permanently."""
         group = self.groups.pop(gid)
         group.shutdown()
         self.gone.append(group)
         self.watch.forget(gid)
 
-    # Controllers and changes
+    # Controllers and configuration changes
 
     def make_ends(self) -> Ends:
-        """The ends of a process of its own."""
+        """Create the endpoints for a new process."""
         return Ends(self.network, self._owner("process"))
 
     def make_controller(self) -> Controller:
@@ -180,7 +180,7 @@ class ShardGroupsCluster(Tester):
         return (await ctrler.query()).is_member(gid)
 
     async def join_groups(self, ctrler: ShardCtrler, gids: Sequence[GroupId]) -> bool:
-        """Start each group and let it join; False as soon as one is no member after that."""
+        """Start and join each group. Return False as soon as one is not a member afterward."""
         for gid in gids:
             await self.start_group(gid)
             await self.join(ctrler, gid)
@@ -190,7 +190,7 @@ class ShardGroupsCluster(Tester):
         return True
 
     async def leave_groups(self, ctrler: ShardCtrler, gids: Sequence[GroupId]) -> bool:
-        """Let each group leave and shut it down; False as soon as one is still a member."""
+        """Remove and shut down each group. Return False as soon as one is still a member."""
         for gid in gids:
             await self.leave(ctrler, gid)
             if await self.is_member(ctrler, gid):
@@ -200,12 +200,12 @@ class ShardGroupsCluster(Tester):
         return True
 
     async def partition_controller(self, values: "Values | None", *, reconnect: bool) -> None:
-        """A controller is cut off in the middle of a change, and a new one finishes it.
+        """Partition a controller in the middle of a change, and check that a new one finishes it.
 
-        Group 1 is down when it happens, so that the change is stuck in a move.
+        Group 1 is down at that moment, so the change is stuck in a shard move.
 
         Args:
-            reconnect: The old controller comes back (5C), and must do no harm.
+            reconnect: Whether the old controller reconnects (5C), in which case it must do no harm.
         """
         old = self.make_controller()
         await old.ctrler.init_controller()
@@ -246,7 +246,7 @@ class ShardGroupsCluster(Tester):
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
         old.cut_off()
-        await new.init_controller()  # the old one may have begun another change
+        await new.init_controller()  # the old controller may have started another change
         left = [gid for gid in self.groups if gid not in (await new.query()).groups]
         for gid in left:
             if gid != GID1:
@@ -255,7 +255,7 @@ class ShardGroupsCluster(Tester):
     # Clerks
 
     def make_clerk(self) -> RecordedVersionedClerk:
-        """A clerk whose calls are written down."""
+        """Create a clerk whose calls are recorded."""
         owner = self._owner("clerk")
         ends = Ends(self.network, owner)
         ctrler = ShardCtrler(VersionedClerk(ends[STORE]), ends)
@@ -270,7 +270,7 @@ class ShardGroupsCluster(Tester):
     async def spread_puts(
         self, clerk: RecordedVersionedClerk, length: int = VALUE_BYTES
     ) -> "Values":
-        """Put every key once, and get it back."""
+        """Put every key once and read it back."""
         values = Values(clerk)
         for key in (f"k{number}" for number in range(KEYS)):
             values.of[key] = "".join(self.rng.choices(string.ascii_letters, k=length))
@@ -281,7 +281,7 @@ class ShardGroupsCluster(Tester):
         return values
 
     async def check_shutdown_sharding(self, down: GroupId, values: "Values") -> None:
-        """With one group down some keys are not served, and the others are."""
+        """Check that with one group down, some keys are unavailable and the others are served."""
         self.groups[down].shutdown()
         last, done = self._loop.time(), 0
 
@@ -309,10 +309,10 @@ class ShardGroupsCluster(Tester):
     async def put_meanwhile(
         self, clients: int, meanwhile: Callable[[], Awaitable[T]], *, leisure: int = 1
     ) -> T:
-        """OneClientPut of so many clients on k0 while something else goes on; then judge all.
+        """Run OneClientPut on k0 from `clients` clients during `meanwhile`, then check the history.
 
         Args:
-            leisure: How many times longer than usual a client works between two calls.
+            leisure: A multiplier for the clients' think time.
         """
         putting = Clients(clients * leisure)
         bodies = [
@@ -329,7 +329,7 @@ class ShardGroupsCluster(Tester):
         return result
 
     def in_background(self, work: Awaitable[None]) -> "asyncio.Task[None]":
-        """Run until it ends, or the test does: then it is cancelled."""
+        """Run `work` in a task that is canceled at the end of the test."""
 
         async def run() -> None:
             await work
@@ -340,11 +340,11 @@ class ShardGroupsCluster(Tester):
 
 
 class _JoinLeaveLoop:
-    """Groups join and leave, one after the other, until a controller is deposed."""
+    """Joins and removes one group after another, until the controller is deposed."""
 
     def __init__(self, cluster: ShardGroupsCluster, ctrler: ShardCtrler) -> None:
         self.gid = GID1
-        self.joining = False  # the last change that was begun: a join, or a leave
+        self.joining = False  # whether the last change started was a join or a leave
         self._cluster, self._ctrler = cluster, ctrler
 
     async def run(self) -> None:
@@ -358,7 +358,7 @@ class _JoinLeaveLoop:
 
 
 class Values:
-    """What every key must hold, written once: at version 1."""
+    """The expected value of every key. Each is written once, so its version is 1."""
 
     def __init__(self, clerk: RecordedVersionedClerk) -> None:
         self.of: dict[str, str] = {}

@@ -1,4 +1,4 @@
-"""The tester of the 2024 sharded store: three groups of three servers, a controller, clerks."""
+"""The tester for the 2024 sharded store: three groups of three servers, a controller, clerks."""
 
 import string
 from collections.abc import Sequence
@@ -23,12 +23,12 @@ from raft.types import GroupId
 GIDS: Final = (100, 101, 102)
 SERVERS: Final = 3
 LOG_FACTOR_MAX: Final = 8
-"""A log may hold so many times `maxraftstate`."""
+"""A log may be at most this many times `maxraftstate`."""
 LETTERS: Final = string.ascii_letters + string.digits
 
 
 class ShardKVCluster(Tester):
-    """The tester's `config`: use it as an async context, which starts all servers.
+    """The Go tester's `config`: an async context manager that starts all servers.
 
     Args:
         maxraftstate: See `ShardKV.start`.
@@ -89,10 +89,10 @@ class ShardKVCluster(Tester):
         self.network.cleanup()
         self.watch.finish()
 
-    # What the tests do; groups are called 0, 1 and 2
+    # Operations used by the tests, which number the groups 0, 1 and 2
 
     async def join(self, *groups: int) -> None:
-        """Let groups join, in one call; returns when the controller has done it."""
+        """Join the groups in one call, and return once the controller has applied it."""
         await self._admin.join({GIDS[g]: self.groups[g].names for g in groups})
 
     async def leave(self, *groups: int) -> None:
@@ -102,7 +102,7 @@ class ShardKVCluster(Tester):
         return await self._admin.query(-1)
 
     def make_clerk(self, ctrler: ShardCtrlerCluster | None = None) -> Clerk:
-        """A clerk, of another controller if one is given."""
+        """Create a clerk, optionally for a different controller."""
         controllers = (ctrler or self.ctrler).group.names
         name = f"clerk{len(self._clerks) + 1}"
         rng = self._chance.rng(name)
@@ -114,7 +114,7 @@ class ShardKVCluster(Tester):
         return "".join(self.rng.choices(LETTERS, k=length))
 
     def check_logs(self) -> None:
-        """No log is longer than allowed; without a bound none was ever cut."""
+        """Check that no log is too large, or that none was trimmed if `maxraftstate` is -1."""
         for group in self.groups:
             for server in group.running():
                 name, size = server.node.name, server.persist_bytes()
@@ -131,7 +131,7 @@ class ShardKVCluster(Tester):
                     )
 
     def stored_bytes(self) -> int:
-        """Raft state and snapshots of all servers that run."""
+        """Return the total size of the Raft state and snapshots of all running servers."""
         return sum(
             server.persist_bytes() + server.snapshot_bytes()
             for group in self.groups
@@ -154,14 +154,14 @@ class _CountedClerk(Clerk):
 
 
 class Model:
-    """What one clerk has written: each key's value as it must be."""
+    """The expected value of each key, based on one clerk's writes."""
 
     def __init__(self, cluster: ShardKVCluster, clerk: Clerk) -> None:
         self.values: dict[str, str] = {}
         self._cluster, self._clerk = cluster, clerk
 
     async def put_all(self, count: int, length: int) -> None:
-        """Put keys "0" and on, each with a random string."""
+        """Put a random string to each of the keys "0" to `count - 1`."""
         for key in map(str, range(count)):
             await self.put(key, self._cluster.random_string(length))
 

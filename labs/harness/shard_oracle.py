@@ -1,4 +1,4 @@
-"""What must hold of shards at every command that any group applies, watched in the lab tests."""
+"""Shard invariants that the lab tests check after every command that a group applies."""
 
 import asyncio
 from typing import NoReturn
@@ -14,16 +14,17 @@ from shardkv.types import Answer
 
 
 class ShardInvariantChecker:
-    """At most one group serves a shard (S1), and configurations are taken one by one (S5).
+    """Checks that at most one group serves a shard (S1) and no configuration is skipped (S5).
 
-    A group's state is what the first of its replicas comes to that applies a command; the others
-    are behind, and what they show is past. A breach fails the run at once: raised in the machine it
-    would only stop that replica.
+    A group's state is that of the first replica to apply each command. The other replicas lag, so
+    their state is ignored. A violation is raised from the loop and fails the run immediately,
+    because raising it in the state machine would only stop that replica.
     """
 
     def __init__(self, nshards: int) -> None:
         self.hand_overs = 0
-        self._seen: dict[GroupId, tuple[Index, int]] = {}  # the newest command: entry, place in it
+        # the latest command, as (entry index, position in the entry)
+        self._seen: dict[GroupId, tuple[Index, int]] = {}
         self._numbers: dict[GroupId, int] = {}
         self._serving: list[GroupId | None] = [None] * nshards
         self._broken: list[LabFailure] = []
@@ -32,7 +33,7 @@ class ShardInvariantChecker:
         return _WatchedMachine(gid, nshards, self)
 
     def saw(self, machine: StoreMachine, index: Index, place: int) -> None:
-        """`machine` has just applied the command at `place` of the entry at `index`."""
+        """Check `machine` after it applied the command at position `place` of entry `index`."""
         gid = machine.gid
         if (index, place) <= self._seen.get(gid, (Index(0), 0)):
             return
@@ -52,14 +53,14 @@ class ShardInvariantChecker:
                 self._serving[shard] = None
 
     def served_by(self, gid: GroupId) -> int:
-        """How many shards the group serves now."""
+        """Return the number of shards that the group currently serves."""
         return self._serving.count(gid)
 
     def forget(self, gid: GroupId) -> None:
-        """A group is gone for ever, and another one may come under its gid.
+        """Forget a group that is permanently shut down, so that its gid can be reused.
 
         Raises:
-            LabFailure: it serves a shard, which is lost with it.
+            LabFailure: The group still serves a shard, which is lost with it.
         """
         served = [shard for shard, owner in enumerate(self._serving) if owner == gid]
         if served:
@@ -68,7 +69,7 @@ class ShardInvariantChecker:
         self._numbers.pop(gid, None)
 
     def finish(self) -> None:
-        """At the end of a run: raise what was broken, if it has not failed of it already."""
+        """Raise the first recorded violation at the end of a run, if there is one."""
         if self._broken:
             raise self._broken[0]
 

@@ -1,7 +1,7 @@
-"""Habits of ordinary programs that do harm in virtual time, found by reading the source. Pure.
+"""A linter for common calls that break under virtual time.
 
-The real clock stands still while a test runs, so a time-out that is measured by it never comes; and
-chance that nobody seeded makes of each replay another run. Neither raises anything.
+The real clock barely advances during a test, so a timeout that is measured with it never expires.
+An unseeded RNG makes every replay a different run. Neither mistake raises an error.
 """
 
 import ast
@@ -13,7 +13,7 @@ CLASSES: Final = ("Random", "SystemRandom")
 
 
 class LintWarning(NamedTuple):
-    """What is called, in which line, and what to call instead."""
+    """A problematic call, its line number, and what to use instead."""
 
     line: int
     called: str
@@ -24,7 +24,7 @@ class LintWarning(NamedTuple):
 
 
 def lint_source(source: str) -> list[LintWarning]:
-    """The first of each kind, by line. Of what is no Python there are none."""
+    """Return the first warning of each kind, by line. Invalid Python produces no warnings."""
     try:
         tree = ast.parse(source)
     except SyntaxError:
@@ -58,7 +58,7 @@ def _instead_of(called: str) -> str | None:
 
 
 def _imported(tree: ast.AST) -> Mapping[str, str]:
-    """By the name that the source uses: the full one."""
+    """Map each imported name to its fully qualified name."""
     return dict(_names(tree))
 
 

@@ -1,4 +1,4 @@
-"""Ends a run in which messages breed messages: it would fill two minutes and say nothing."""
+"""Detection of RPC storms, which would otherwise hit the 2-minute limit with no explanation."""
 
 import asyncio
 from collections import Counter
@@ -10,12 +10,14 @@ from labs.harness.edition import LabFailure
 
 WINDOW_SECONDS: Final = 0.1
 CALLS_MAX: Final = 1_000
-"""From one server to another, of one method, in a window of simulated time: ten thousand a second.
-A storm doubles every few milliseconds, so that it is over soon."""
+"""The limit per sender, receiver and method in one window, or 10,000 per simulated second.
+
+A storm doubles every few milliseconds, so it reaches the limit quickly.
+"""
 
 
 class StormGuard:
-    """Counts the calls of a network."""
+    """Counts the RPCs on a network and fails the run if there are too many."""
 
     def __init__(self, network: LabNetwork) -> None:
         self._loop = asyncio.get_running_loop()
@@ -38,12 +40,12 @@ class StormGuard:
                 f"RPC storm: {_name(source)} called {method!r} on {_name(target)} "
                 f"{CALLS_MAX:,} times within {WINDOW_SECONDS} s"
             )
-            # Raised into the loop, not into whoever calls: he might go on.
+            # Raise from the loop, because the caller might catch the error and continue.
             self._loop.call_soon(_throw, error)
 
 
 def _name(end: str) -> str:
-    """`1.2` is the second life of server 1."""
+    """Return a display name for an endpoint. `1.2` is the second incarnation of server 1."""
     number = end.partition(".")[0].removeprefix("s")
     return f"server {number}" if number.isdigit() else end
 

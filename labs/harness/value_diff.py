@@ -1,14 +1,14 @@
-"""How values are shown that should be equal and are not: where they differ."""
+"""Formatting of two unequal values that shows where they differ."""
 
 from typing import Final
 
 SHOWN_MAX: Final = 40
 BEFORE_MAX: Final = 12
-"""Signs shown before the first that differs, in values too long to be shown whole."""
+"""The number of characters shown before the first difference in a long value."""
 
 
 def format_difference(one: object, other: object) -> tuple[str, str]:
-    """Two values, short, but never alike: of long ones what stands around the first difference."""
+    """Return short, distinct reprs of two values, excerpted around their first difference."""
     left, right = repr(one), repr(other)
     if max(len(left), len(right)) <= SHOWN_MAX:
         return left, right

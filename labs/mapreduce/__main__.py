@@ -1,8 +1,8 @@
-"""The MapReduce lab as processes; each works in the current directory.
+"""Run the MapReduce lab as separate processes, all in the current directory.
 
 python -m labs.mapreduce texts
 python -m labs.mapreduce coordinator pg-*.txt &
-python -m labs.mapreduce worker wc            (as many as you like)
+python -m labs.mapreduce worker wc            (start as many as you like)
 cat mr-out-* | sort | head
 """
 

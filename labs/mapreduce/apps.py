@@ -1,8 +1,8 @@
-"""The lab's eight applications, and how another is named: `module:Class` or `path.py:Class`.
+"""The lab's eight MapReduce applications, and loading of `module:Class` or `path.py:Class`.
 
-An app is made once a worker, with the job's directory and chance of its own. It runs in the
-worker's process and may block, sleep and end it: three of them look at the other workers by their
-process ids, one ends its own on purpose.
+Each worker creates one app instance, with the job's directory and its own RNG. The app runs in the
+worker's process and may block, sleep or exit. Three of the apps observe other workers by PID, and
+one crashes its own process on purpose.
 """
 
 import os
@@ -23,11 +23,11 @@ DELAY_SECONDS_MAX: Final = 10.0
 
 class App(Protocol):
     def map(self, file: str, contents: str) -> Iterable[Pair]:
-        """The pairs of one input."""
+        """Return the intermediate key/value pairs for one input file."""
         ...
 
     def reduce(self, key: str, values: list[str]) -> str:
-        """What all values of one key amount to."""
+        """Combine all values of one key into its result."""
         ...
 
 
@@ -40,7 +40,7 @@ class _Base:
 
 
 class WordCount(_Base):
-    """How often each word occurs."""
+    """Counts the occurrences of each word."""
 
     def map(self, file: str, contents: str) -> Iterable[Pair]:
         return [Pair(word, "1") for word in words(contents)]
@@ -50,7 +50,7 @@ class WordCount(_Base):
 
 
 class Indexer(_Base):
-    """In which files each word occurs."""
+    """Lists the files in which each word occurs."""
 
     def map(self, file: str, contents: str) -> Iterable[Pair]:
         return [Pair(word, file) for word in dict.fromkeys(words(contents))]
@@ -60,7 +60,7 @@ class Indexer(_Base):
 
 
 class MapTiming(_Base):
-    """How many workers map at the same time."""
+    """Measures how many workers run map tasks in parallel."""
 
     def map(self, file: str, contents: str) -> Iterable[Pair]:
         began, own = time.time(), os.getpid()
@@ -72,7 +72,7 @@ class MapTiming(_Base):
 
 
 class ReduceTiming(_Base):
-    """How many workers reduce at the same time."""
+    """Measures how many workers run reduce tasks in parallel."""
 
     def map(self, file: str, contents: str) -> Iterable[Pair]:
         return [Pair(key, "1") for key in "abcdefghij"]
@@ -82,7 +82,7 @@ class ReduceTiming(_Base):
 
 
 class JobCount(_Base):
-    """How many times a Map was run, by the files that each leaves."""
+    """Counts the Map invocations, using a file that each one creates."""
 
     PREFIX: Final = "mr-worker-jobcount"
 
@@ -101,7 +101,7 @@ class JobCount(_Base):
 
 
 class EarlyExit(_Base):
-    """Two reduces take long: nobody may exit meanwhile."""
+    """Makes two reduce calls slow, to check that no process exits before the job finishes."""
 
     def map(self, file: str, contents: str) -> Iterable[Pair]:
         return [Pair(file, "1")]
@@ -113,7 +113,7 @@ class EarlyExit(_Base):
 
 
 class NoCrash(_Base):
-    """What `Crash` amounts to, without a fault."""
+    """Produces the output of `Crash` without any faults."""
 
     def map(self, file: str, contents: str) -> Iterable[Pair]:
         return [
@@ -128,7 +128,7 @@ class NoCrash(_Base):
 
 
 class Crash(NoCrash):
-    """One call in three ends the process, one in three takes up to ten seconds."""
+    """Crashes the process in a third of its calls, and stalls up to 10 s in another third."""
 
     def map(self, file: str, contents: str) -> Iterable[Pair]:
         self._maybe_crash()
@@ -141,7 +141,7 @@ class Crash(NoCrash):
     def _maybe_crash(self) -> None:
         drawn = self.rng.randrange(1000)
         if drawn < CRASHES_IN_1000:
-            os._exit(1)  # from this thread, and nothing is tidied up
+            os._exit(1)  # exit from this thread, without cleanup
         elif drawn < CRASHES_IN_1000 + DELAYS_IN_1000:
             time.sleep(self.rng.uniform(0, DELAY_SECONDS_MAX))
 
@@ -159,10 +159,10 @@ APPS: Final[Mapping[str, MakeApp]] = {
 
 
 def load_app(name: str) -> MakeApp:
-    """One of `APPS`, or another by `module:Class` or `path.py:Class`.
+    """Return an app from `APPS`, or load one from `module:Class` or `path.py:Class`.
 
     Raises:
-        LookupError: there is none of that name.
+        LookupError: No app has that name.
     """
     if name in APPS:
         return APPS[name]
@@ -174,12 +174,12 @@ def load_app(name: str) -> MakeApp:
 
 
 def words(contents: str) -> list[str]:
-    """The longest runs of letters, of any alphabet, in order."""
+    """Split text into maximal runs of letters in any alphabet."""
     return ["".join(run) for letters, run in groupby(contents, str.isalpha) if letters]
 
 
 def parallel(directory: Path, phase: str) -> int:
-    """How many live processes are in `phase` now; takes a second, in which others see this one."""
+    """Return how many live processes are in `phase`. Takes 1 s, so that others can see this one."""
     prefix = f"mr-worker-{phase}-"
     own = directory / f"{prefix}{os.getpid()}"
     own.write_text("x", encoding="ascii")
@@ -198,5 +198,5 @@ def _lives(pid: int) -> bool:
     except ProcessLookupError:
         return False
     except PermissionError:
-        return True  # it is another user's
+        return True  # it belongs to another user
     return True

@@ -1,4 +1,4 @@
-"""The coordinator: hands tasks out, and makes the first report of each the one that counts."""
+"""The MapReduce coordinator, which assigns tasks and accepts the first completion of each."""
 
 import asyncio
 import os
@@ -25,15 +25,17 @@ from labs.mapreduce.protocol import (
 from labs.mapreduce.schedule import Phase, Schedule
 
 LINGER_SECONDS: Final = 5.0
-"""How long a finished coordinator goes on telling workers that the job is over. A worker that comes
-later finds nobody, which says the same."""
+"""How long the coordinator keeps telling workers to exit after the job finishes.
+
+A worker that calls later finds no coordinator, and draws the same conclusion.
+"""
 
 
 class Coordinator:
-    """One job in one directory; `done` says when every result is final.
+    """The coordinator of one job in one directory. `done` is set when all output is final.
 
     Args:
-        inputs: One map task each; paths are from the directory.
+        inputs: The input files, one per map task, relative to the directory.
     """
 
     def __init__(self, inputs: Sequence[str], directory: Path, schedule: Schedule) -> None:
@@ -42,7 +44,7 @@ class Coordinator:
         self._end_if_finished()
 
     async def ask(self, body: bytes) -> bytes:
-        """A worker is free."""
+        """Handle an idle worker's request for a task."""
         return encode_work(self._next())
 
     def _next(self) -> Work:
@@ -56,7 +58,7 @@ class Coordinator:
         return ReduceWork(assignment, self._schedule.map_attempts)
 
     async def report(self, body: bytes) -> bytes:
-        """A worker has ended an attempt."""
+        """Handle a worker's report of a completed attempt."""
         try:
             ended = decode_done(body)
             counts = self._schedule.report(ended)
@@ -80,11 +82,11 @@ async def coordinate(
     schedule: Schedule,
     linger_seconds: float = LINGER_SECONDS,
 ) -> None:
-    """Serve a job at `socket` until its results are final, and a little longer.
+    """Serve a job on `socket` until its output is final, and then for `linger_seconds`.
 
     Raises:
-        AddressInUse, CannotListen: the socket cannot be had.
-        FileNotFoundError: an input is not there.
+        AddressInUse, CannotListen: The socket cannot be bound.
+        FileNotFoundError: An input file does not exist.
     """
     for name in inputs:
         (directory / name).stat()

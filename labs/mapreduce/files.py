@@ -1,12 +1,12 @@
-"""The files of a job, all in its one directory, and who writes which.
+"""The files of a MapReduce job, which are all in one directory.
 
-    mr-<map>-<reduce>.<attempt>   pairs of one map attempt for one reduce task, a JSON list a line
-    mr-reduced-<reduce>.<attempt> what one reduce attempt has put out
-    mr-out-<reduce>               the result; the coordinator's rename of the attempt that counts
+    mr-<map>-<reduce>.<attempt>   one map attempt's pairs for one reduce task, as JSON lines
+    mr-reduced-<reduce>.<attempt> the output of one reduce attempt
+    mr-out-<reduce>               the final output, renamed by the coordinator from the winner's
 
-A name with an attempt in it has one writer, and nobody reads it before that attempt was reported
-done *and* counted. So a worker that crashes leaves nothing that is read, and one that comes late
-changes nothing that was read: neither a partial file nor a mixture of two attempts is ever seen.
+A file with an attempt number has one writer, and is read only after the coordinator has accepted
+that attempt. A crashed worker therefore leaves nothing that is read, and a late worker changes
+nothing that was read. No reader ever sees a partial file or a mix of two attempts.
 """
 
 import json
@@ -15,21 +15,23 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 REDUCES: Final = 10
-"""Reduce tasks of a job."""
+"""The number of reduce tasks in a job."""
 
 _FNV_OFFSET: Final = 0x811C9DC5
 _FNV_PRIME: Final = 0x01000193
 
 
 class Pair(NamedTuple):
-    """What a Map makes and a Reduce gathers."""
+    """An intermediate key/value pair, emitted by Map and consumed by Reduce."""
 
     key: str
     value: str
 
 
 def ihash(key: str) -> int:
-    """31 bits of 32-bit FNV-1a over the key's bytes: the same in every process."""
+    """Return the low 31 bits of the key's 32-bit FNV-1a hash, which is the same in every
+    process.
+    """
     digest = _FNV_OFFSET
     for byte in encode(key):
         digest = (digest ^ byte) * _FNV_PRIME & 0xFFFFFFFF
@@ -37,12 +39,12 @@ def ihash(key: str) -> int:
 
 
 def decode(data: bytes) -> str:
-    """UTF-8 as text; any other byte survives as a lone surrogate, as in Python's file names."""
+    """Decode UTF-8, preserving invalid bytes as lone surrogates, as Python does for file names."""
     return data.decode("utf-8", "surrogateescape")
 
 
 def encode(text: str) -> bytes:
-    """The bytes that `decode` made `text` of."""
+    """Encode text as bytes. This is the inverse of `decode`."""
     return text.encode("utf-8", "surrogateescape")
 
 
@@ -65,9 +67,9 @@ def out_name(reduce_task: int) -> str:
 def write_pairs(
     directory: Path, map_task: int, attempt: int, pairs: Iterable[Pair], reduces: int = REDUCES
 ) -> None:
-    """Write one file for each reduce task, also when it has no pairs."""
+    """Write one file per reduce task, even if it has no pairs."""
     lines: list[list[str]] = [[] for _ in range(reduces)]
-    places: dict[str, list[str]] = {}  # a key's hash is worked out once
+    places: dict[str, list[str]] = {}  # hash each key only once
     for key, value in pairs:
         place = places.get(key)
         if place is None:
@@ -79,7 +81,7 @@ def write_pairs(
 
 
 def read_pairs(directory: Path, reduce_task: int, attempts: Sequence[int]) -> list[Pair]:
-    """All pairs for one reduce task: of each map task (from 0) the attempt that counts."""
+    """Read all pairs for one reduce task. `attempts[i]` is the accepted attempt of map task i."""
     pairs: list[Pair] = []
     for map_task, attempt in enumerate(attempts):
         text = (directory / pairs_name(map_task, attempt, reduce_task)).read_text(encoding="ascii")
@@ -88,11 +90,11 @@ def read_pairs(directory: Path, reduce_task: int, attempts: Sequence[int]) -> li
 
 
 def write_output(path: Path, lines: Iterable[Pair]) -> None:
-    """Key, space, value, newline: the form of every result."""
+    """Write an output file with one `key value` line per pair."""
     path.write_bytes(b"".join(encode(f"{key} {value}\n") for key, value in lines))
 
 
 def publish(directory: Path, reduce_task: int, attempt: int) -> None:
-    """Make an attempt's output the result, in one step."""
+    """Atomically rename an attempt's output to the final output."""
     source, target = reduced_name(reduce_task, attempt), out_name(reduce_task)
     (directory / source).replace(directory / target)

@@ -1,4 +1,4 @@
-"""What coordinator and workers say to each other: msgpack lists in calls of the transport.
+"""The RPC protocol between the coordinator and the workers, encoded as msgpack lists.
 
 mr.ask   []                       -> ["map", task, attempt, file] | ["reduce", task, attempt,
                                      [attempt of each map task]] | ["wait"] | ["exit"]
@@ -16,15 +16,15 @@ from labs.mapreduce.files import decode, encode
 from labs.mapreduce.schedule import Assignment, Phase
 
 CLUSTER: Final = b"a mapreduce lab."
-"""Both ends of a connection say it: nobody else's calls are taken for a worker's."""
+"""The cluster ID in the handshake, which keeps other programs from being taken for workers."""
 ASK, DONE = "mr.ask", "mr.done"
 SOCKET: Final = "mr-socket"
-"""The default, in the job's directory: so jobs side by side never meet."""
+"""The default socket. It is in the job's directory, so concurrent jobs do not collide."""
 
 
 @dataclass(frozen=True, slots=True)
 class MapWork:
-    """Map `file`."""
+    """A task to run Map on `file`."""
 
     assignment: Assignment
     file: str
@@ -32,7 +32,7 @@ class MapWork:
 
 @dataclass(frozen=True, slots=True)
 class ReduceWork:
-    """Reduce what these attempts of the map tasks, from task 0 on, have written."""
+    """A task to run Reduce on the output of the given attempt of each map task."""
 
     assignment: Assignment
     map_attempts: list[int]
@@ -40,12 +40,12 @@ class ReduceWork:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Nothing is due; ask again soon. A worker that dies while it waits costs nothing."""
+    """No task is ready, so ask again soon. A worker that crashes while waiting loses no work."""
 
 
 @dataclass(frozen=True, slots=True)
 class Exit:
-    """The job is over, its results are final."""
+    """The job has finished and its output is final."""
 
 
 Work = MapWork | ReduceWork | Wait | Exit
@@ -68,7 +68,7 @@ def encode_work(work: Work) -> bytes:
 
 
 def decode_work(body: bytes) -> Work:
-    """Raises ValueError for anything that `encode_work` does not make."""
+    """Decode a task. Raise `ValueError` for anything that `encode_work` does not produce."""
     match _unpack(body):
         case ["map", int(task), int(attempt), bytes(file)]:
             return MapWork(Assignment(Phase.MAP, task, attempt), decode(file))
@@ -86,7 +86,7 @@ def encode_done(done: Assignment) -> bytes:
 
 
 def decode_done(body: bytes) -> Assignment:
-    """Raises ValueError for anything that `encode_done` does not make."""
+    """Decode a report. Raise `ValueError` for anything that `encode_done` does not produce."""
     match _unpack(body):
         case [str(phase), int(task), int(attempt)]:
             return Assignment(Phase(phase), task, attempt)

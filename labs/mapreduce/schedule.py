@@ -1,8 +1,8 @@
-"""Which task goes to which worker, when: pure, and told the time.
+"""Task scheduling for MapReduce. This module performs no I/O and reads no clock.
 
-A task is handed out once. Only when it was not reported within `PATIENCE_SECONDS` it is handed out
-again, as another *attempt*; the first attempt that reports counts, whichever it is, and what any
-other says later changes nothing. Reduce tasks follow when the last map task has counted.
+A task is reassigned, as a new *attempt*, only if it is not reported complete within
+`PATIENCE_SECONDS`. The first attempt to report is accepted, whichever it is, and later reports are
+ignored. Reduce tasks start once every map task is complete.
 """
 
 from dataclasses import dataclass
@@ -19,7 +19,7 @@ class Phase(Enum):
 
 
 class Assignment(NamedTuple):
-    """One attempt at one task; both count from 0."""
+    """One attempt at one task. Both are numbered from 0."""
 
     phase: Phase
     task: int
@@ -30,17 +30,17 @@ class Assignment(NamedTuple):
 class _Task:
     attempts: int = 0
     expires: float = -inf
-    """When it may be handed out again; at once if nobody has it."""
+    """When the task may be reassigned. An unassigned task is available immediately."""
     counts: int | None = None
-    """The attempt that was reported first. None: it is not done."""
+    """The first attempt that was reported, or None if the task is not complete."""
 
 
 class Schedule:
-    """All tasks of one job.
+    """The state of all tasks in one job.
 
     Args:
-        maps: How many map tasks.
-        reduces: How many reduce tasks.
+        maps: The number of map tasks.
+        reduces: The number of reduce tasks.
     """
 
     def __init__(
@@ -55,18 +55,18 @@ class Schedule:
 
     @property
     def finished(self) -> bool:
-        """Whether every task is done."""
+        """Whether every task is complete."""
         return not any(self._left.values())
 
     @property
     def map_attempts(self) -> list[int]:
-        """The attempt that counts of each map task. Only when all are done."""
+        """The accepted attempt of each map task. Valid only once all of them are complete."""
         attempts = [task.counts for task in self._tasks[Phase.MAP] if task.counts is not None]
         assert self._left[Phase.MAP] == 0, "all map tasks must finish before a reduce task starts"
         return attempts
 
     def assign(self, now: float) -> Assignment | None:
-        """The next attempt for a worker that is free; None: nothing is due now."""
+        """Return the next attempt for an idle worker, or None if no task is ready."""
         phase = Phase.MAP if self._left[Phase.MAP] else Phase.REDUCE
         for number, task in enumerate(self._tasks[phase]):
             if task.counts is None and task.expires <= now:
@@ -76,10 +76,10 @@ class Schedule:
         return None
 
     def report(self, done: Assignment) -> bool:
-        """An attempt has ended well; whether it is the one that counts.
+        """Record a completed attempt, and return whether it is the accepted one.
 
         Raises:
-            ValueError: it was never handed out.
+            ValueError: The attempt was never assigned.
         """
         phase, number, attempt = done
         tasks = self._tasks[phase]

@@ -1,7 +1,7 @@
-"""Eight books of nobody's: inputs of the project's own making, drawn from a seed.
+"""Eight synthetic books, generated from a seed as input for MapReduce.
 
-As the course's books they mix upper and lower case, have letters beyond ASCII, hyphens, digits and
-blank lines, and a few words make up most of the text. Two of the names are those that the
+Like the course's books, they contain mixed case, non-ASCII letters, hyphens, digits and blank
+lines, and a few words make up most of the text. Two of the file names are those that the
 `early_exit` app looks for.
 """
 
@@ -26,7 +26,7 @@ NAMES: Final = tuple(
 )
 SEED: Final = "mapreduce"
 WORDS: Final = 20_000
-"""Of a book; about 130 kB."""
+"""The number of words per book, which is about 130 kB."""
 
 _VOCABULARY: Final = 4_000
 _SYLLABLES: Final = (
@@ -37,7 +37,7 @@ _ENDS: Final = (" ", " ", " ", " ", " ", ", ", ". ", "-", "'s ", "\n", "; 42 ", 
 
 
 def write_texts(directory: Path, seed: str = SEED, words: int = WORDS) -> list[str]:
-    """Write the eight; returns their names in order. One seed makes the same bytes everywhere."""
+    """Write the eight books and return their names. A seed gives the same bytes everywhere."""
     for name in NAMES:
         text = make_text(Random(f"{seed}/{name}"), words)
         (directory / name).write_bytes(text.encode())
@@ -45,7 +45,7 @@ def write_texts(directory: Path, seed: str = SEED, words: int = WORDS) -> list[s
 
 
 def make_text(rng: Random, words: int) -> str:
-    """A text of so many words, of which some come very often (as 1/rank)."""
+    """Return a text of `words` words with a Zipf (1/rank) distribution."""
     vocabulary = _vocabulary(rng)
     weights = list(accumulate(1 / rank for rank in range(1, len(vocabulary) + 1)))
     drawn = rng.choices(vocabulary, cum_weights=weights, k=words)

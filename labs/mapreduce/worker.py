@@ -1,4 +1,4 @@
-"""A worker: asks for work, does it, reports it, until the job is over."""
+"""The MapReduce worker, which requests, runs and reports tasks until the job finishes."""
 
 import asyncio
 import os
@@ -29,13 +29,13 @@ from labs.mapreduce.protocol import (
 
 CALL_SECONDS: Final = 5.0
 COORDINATOR_SECONDS: Final = 3.0
-"""A worker that comes first waits so long for somebody to work for."""
+"""How long a worker that starts first waits for the coordinator."""
 WAIT_SECONDS: Final = 0.1
-"""Between two questions of a worker that has nothing to do."""
+"""The polling interval of an idle worker."""
 
 
 class NoCoordinator(Exception):
-    """Nobody has ever answered: the job is over, or none has begun."""
+    """No coordinator ever responded, because the job has finished or was never started."""
 
 
 def run_map(app: App, work: MapWork, directory: Path) -> None:
@@ -52,18 +52,18 @@ def run_reduce(app: App, work: ReduceWork, directory: Path) -> None:
 
 
 def reduce_pairs(app: App, pairs: Iterable[Pair]) -> Iterator[Pair]:
-    """Reduce each distinct key once, in the order of the keys; its values keep their order."""
+    """Reduce each distinct key once, in key order. Each key's values keep their order."""
     for key, own in groupby(sorted(pairs, key=itemgetter(0)), key=itemgetter(0)):
         yield Pair(key, app.reduce(key, [value for _, value in own]))
 
 
 async def work_for(app: App, *, socket: Path, directory: Path) -> None:
-    """Work until the coordinator says that the job is over, or is gone.
+    """Run tasks until the coordinator reports that the job has finished, or exits.
 
-    The app runs in a thread, so that a long Map or Reduce leaves the connection alive.
+    The app runs in a thread, so that a long Map or Reduce does not block the connection.
 
     Raises:
-        NoCoordinator: there was none for some seconds.
+        NoCoordinator: No coordinator responded within `COORDINATOR_SECONDS`.
     """
     transport = GrpcTransport(CLUSTER, f"worker {os.getpid()}")
     address = address_of(socket)
@@ -84,7 +84,7 @@ async def work_for(app: App, *, socket: Path, directory: Path) -> None:
                 await transport.call(address, DONE, done, timeout=CALL_SECONDS)
             except Unreachable as error:
                 if met:
-                    return  # it ends only when the job is over
+                    return  # the coordinator exits only when the job has finished
                 if asyncio.get_running_loop().time() >= until:
                     raise NoCoordinator(
                         f"no coordinator at {socket}: the job has finished or was not started "
@@ -92,7 +92,7 @@ async def work_for(app: App, *, socket: Path, directory: Path) -> None:
                     ) from error
                 await asyncio.sleep(WAIT_SECONDS)
             except Unknown:
-                continue  # the next question finds out; a lost task is handed out again
+                continue  # the next request finds out, and a lost task is reassigned
     finally:
         await transport.close()
 

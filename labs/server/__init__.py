@@ -1,1 +1,1 @@
-"""What every server of the labs stands on."""
+"""Components shared by all lab servers."""

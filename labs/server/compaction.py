@@ -1,4 +1,4 @@
-"""The labs' `maxraftstate`: a log is cut as soon as it holds more bytes, not at the next round."""
+"""The labs' `maxraftstate`: log compaction as soon as the log exceeds a size, not periodically."""
 
 import asyncio
 from collections.abc import Sequence
@@ -11,12 +11,12 @@ from raft.types import Entry, Index
 
 NEVER: Final = -1
 KEPT_ENTRY_BYTES: Final = 250
-"""An entry for so many bytes of the bound is kept behind the applied one, for slow followers."""
+"""One applied entry is retained for slow followers per this many bytes of `maxraftstate`."""
 GARBAGE_ROWS_MAX: Final = 10_000
 
 
 def compaction(maxraftstate: int) -> CompactionConfig:
-    """What the host is told: its own round does the same, half a second later."""
+    """Return the host's compaction settings. Its periodic pass acts up to 0.5 s later."""
     if maxraftstate == NEVER:
         return CompactionConfig()
     return CompactionConfig(
@@ -25,9 +25,10 @@ def compaction(maxraftstate: int) -> CompactionConfig:
 
 
 class CompactingMachine:
-    """Stands between a replica and its state machine, and cuts the log when it has grown.
+    """A state machine wrapper that compacts the log when it exceeds `maxraftstate`.
 
-    The order is production's: what was applied is made durable, then the log is cut up to there.
+    As in production, the applied state is made durable first, and then the log is compacted up to
+    that index.
     """
 
     def __init__(self, inner: StateMachine, node: LabNode, maxraftstate: int) -> None:
@@ -71,16 +72,16 @@ class CompactingMachine:
 
 
 class Measured:
-    """A server of which a lab's test asks how much it has stored."""
+    """Base class of servers whose storage size the lab tests measure."""
 
     node: LabNode
 
     def persist_bytes(self) -> int:
-        """What the raft state holds, without the snapshot."""
+        """Return the size of the Raft state, excluding the snapshot."""
         return self.node.persist_bytes()
 
     def snapshot_bytes(self) -> int:
-        """What a follower that needs all of the state would be sent; 0 while the log is whole."""
+        """Return the size of a snapshot for a follower, or 0 if the log was never compacted."""
         replica = self.node.host.replicas[self.node.gid]
         if replica.core.log.start.last.index == 0:
             return 0

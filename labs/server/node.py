@@ -1,7 +1,7 @@
-"""A lab server below its service: a whole production node, its disk simulated, its peers lab ends.
+"""The node beneath a lab server: production code on a simulated disk and the lab network.
 
-What every lab on consensus starts from: the log and data databases on a drive, a host with one
-group whose voters are fixed at birth, and calls of the lab network as its courier.
+Every Raft-based lab builds on this. It has the log and data databases on a drive, a host with one
+group whose voters are fixed at bootstrap, and lab network RPCs as its transport.
 """
 
 from collections.abc import Sequence
@@ -36,7 +36,7 @@ LOG, DATA = "log", "data"
 
 
 class Watcher(Protocol):
-    """Looks at a node's parts while they run; see `simulator.checkers`."""
+    """Hooks that observe a running node; see `simulator.checkers`."""
 
     def machine(self, name: str, inner: StateMachine) -> StateMachine: ...
 
@@ -48,7 +48,7 @@ class Watcher(Protocol):
 
 
 class LabNode:
-    """Server `name` of a group. Made by `open`; `start` lets it take part."""
+    """One server of a group. Create it with `open`, then call `start`."""
 
     def __init__(
         self,
@@ -59,7 +59,6 @@ class LabNode:
         courier: CallSender,
         watcher: Watcher | None,
     ) -> None:
-        """Use `open`."""
         self.name, self.gid, self.host = name, gid, host
         self.dead = False
         self._store, self._courier, self._watcher = store, courier, watcher
@@ -79,13 +78,13 @@ class LabNode:
         compaction: CompactionConfig | None = None,
         watcher: Watcher | None = None,
     ) -> "LabNode":
-        """Open what the drive holds for server `me` (from 0) of as many as there are `peers`.
+        """Open the storage of server `me`, an index into `peers`.
 
         Args:
-            peers: An end to each server; the one to itself is not used.
-            drive: The persister. A blank one makes a new server.
-            rng: Draws the election time-outs.
-            names: Of all servers, in order.
+            peers: An endpoint for each server. The server's own is not used.
+            drive: The persister. An empty drive creates a new server.
+            rng: Randomizes the election timeouts.
+            names: The names of all servers, in order.
         """
         everybody = names or [f"s{peer}" for peer in range(len(peers))]
         name = everybody[me]
@@ -120,7 +119,7 @@ class LabNode:
         return cls(name, gid, host, store, courier, watcher)
 
     async def start(self, machine: StateMachine) -> Replica:
-        """Load the replica and let it take part, with `machine` on it."""
+        """Load and start the replica, with `machine` as its state machine."""
         watcher = self._watcher
         watched = watcher.machine(self.name, machine) if watcher is not None else machine
         replica = await self.host.start_replica(self.gid, watched)
@@ -130,15 +129,15 @@ class LabNode:
 
     @property
     def handlers(self) -> dict[str, Handler]:
-        """What answers this server's peers, by method."""
+        """The RPC handlers for this server's peers, by method name."""
         return {METHOD: self._courier.handle}
 
     def persist_bytes(self) -> int:
-        """Term, index and payload of the entries held, and the hard state; no framing."""
+        """Return the size of the hard state and the log entries, without framing."""
         return self._store.bytes(self.gid)
 
     def kill(self) -> None:
-        """Stop: nothing more is said, stored or applied."""
+        """Stop sending, storing and applying."""
         if self.dead:
             return
         self.dead = True

@@ -1,14 +1,15 @@
-"""Raft messages on the labs' network: a request and its answer are one call.
+"""Raft messages over the lab network, where a request and its reply form one RPC.
 
-The production courier sends frames one way and the answers come on the answering node's own
-channel. The labs count calls and lose requests and answers separately, so here each request is a
-call, and what the replica answers within the call goes back in it. A request carries a number that
-its answer repeats. The core does not know of numbers: an answer goes to the oldest request of its
-kind that the same peer waits for, which is right as long as every request is answered, and
-harmless otherwise, since each answer says by itself what it means.
+The production sender sends one-way frames, and replies travel on the replying node's own channel.
+The labs count RPCs and drop requests and replies separately. Each request is therefore an RPC here,
+and the replica's reply is returned as its result.
 
-An answer that nobody waits for (the acknowledgement of an installed snapshot, after the call that
-brought its last chunk has ended) is a call of its own.
+A request carries a number that its reply echoes, but the core is unaware of these numbers. A reply
+is matched to the oldest pending request of its type from the same peer. That is correct as long as
+every request gets a reply, and harmless otherwise, because each reply is self-describing.
+
+A reply with no pending request is sent as a separate RPC. An example is the acknowledgment of an
+installed snapshot, after the RPC with its last chunk has returned.
 """
 
 import asyncio
@@ -34,10 +35,10 @@ from raft.host.snapshot_stream import ChunkReply, SnapshotChunk
 
 METHOD: Final = "Raft.Step"
 ANSWER_SECONDS_MAX: Final = 2.0
-"""A request without an answer for so long gets none: the core had nothing to say to it."""
+"""A request that is pending for this long gets an empty reply, because the core ignored it."""
 NUMBER_BYTES: Final = 4
 CHUNK_CALLS_MAX: Final = 5
-"""A snapshot's chunk that was lost is sent again at once, as a connection would do by itself."""
+"""Attempts per snapshot chunk. A lost chunk is resent immediately, as TCP would do."""
 
 ANSWERS: Final[Mapping[type, type]] = {
     RequestVote: VoteReply,
@@ -50,7 +51,7 @@ ANSWER_KINDS: Final = tuple(ANSWERS.values())
 
 
 class _Waiting(NamedTuple):
-    """A request whose answer is awaited here."""
+    """An incoming request that is waiting for the replica's reply."""
 
     number: bytes
     since: float
@@ -58,12 +59,12 @@ class _Waiting(NamedTuple):
 
 
 class CallSender:
-    """Satisfies `raft.host.sender.Sender` with the calls of the lab network.
+    """A `raft.host.sender.Sender` that uses lab network RPCs.
 
     Args:
-        ends: The way to each peer, by its address.
-        codec: Packs what this node says and unpacks what it hears.
-        deliver: Takes a parcel and the address it came from.
+        ends: The endpoint for each peer, by address.
+        codec: Encodes outgoing frames and decodes incoming ones.
+        deliver: Called with each incoming message and its sender's address.
     """
 
     def __init__(
@@ -81,10 +82,10 @@ class CallSender:
         self._requests = 0
         self._closed = False
 
-    # What the replica says
+    # Outgoing messages
 
     def post(self, address: str, parcel: Envelope) -> None:
-        """Answer the request that waits for this, or ask with the next `flush`."""
+        """Send a message as the reply to a pending request, or queue it for the next `flush`."""
         if isinstance(parcel.content, ANSWER_KINDS):
             waiting = self._waiting.get((address, type(parcel.content)))
             if waiting:
@@ -100,7 +101,7 @@ class CallSender:
             self._ask(address, parcel, calls=1)
 
     def close(self) -> None:
-        """Say nothing more; requests that wait here are never answered."""
+        """Stop sending. Pending incoming requests never get a reply."""
         self._closed = True
         self._outgoing = []
         for waiting in self._waiting.values():
@@ -135,10 +136,10 @@ class CallSender:
         if len(body) > NUMBER_BYTES:
             self._unpack(body)
 
-    # What the replica hears
+    # Incoming messages
 
     def handle(self, body: bytes) -> "bytes | asyncio.Future[bytes]":
-        """Take a request of a peer; the future brings the answer."""
+        """Handle a peer's request, and return the reply or a future for it."""
         number = body[:NUMBER_BYTES]
         if self._closed:
             return number

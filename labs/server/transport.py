@@ -1,7 +1,8 @@
-"""The production transport's interface on the labs' network, so that clerk and server run on it.
+"""The production transport interface on the lab network, for running the real clerk and server.
 
-A lab call brings an answer or nothing. Nothing is `Unknown`: the handler may have run. A handler's
-`Refused` travels back in the answer, behind a byte that tells the two apart.
+A lab RPC returns either a reply or nothing. No reply raises `Unknown`, because the handler may have
+run. A handler's `Refused` is sent back in the reply, and a leading byte distinguishes it from a
+result.
 """
 
 import asyncio
@@ -20,10 +21,10 @@ REFUSED: Final = b"\1"
 
 
 class LabTransport:
-    """One process's end of the lab network. A `labrpc.transport.Transport` for calls only.
+    """One process's `labrpc.transport.Transport` on the lab network. It supports only RPCs.
 
     Args:
-        ends: The way to each server. What it does not name cannot be reached.
+        ends: The endpoint for each server. Other addresses are unreachable.
     """
 
     def __init__(self, ends: Mapping[Address, LabEnd]) -> None:
@@ -32,12 +33,12 @@ class LabTransport:
 
     @property
     def ends(self) -> Mapping[Address, LabEnd]:
-        """The way to each server, for who speaks a protocol of his own."""
+        """The endpoint for each server, for callers that use their own protocol."""
         return self._ends
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """What was given to `serve`, for a `LabServer`."""
+        """The handlers registered with `serve`, for use in a `LabServer`."""
         return self._handlers
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
@@ -59,7 +60,9 @@ class LabTransport:
         self._handlers[method] = partial(_answer, handler)
 
     def channel(self, to: Address, *, bulk: bool = False) -> NoReturn:
-        """Refused: the labs' servers speak to their peers by calls (`labs.courier`)."""
+        """Raise `NotImplementedError`, since lab servers use RPCs instead
+        (`labs.server.sender`).
+        """
         raise NotImplementedError("the lab network supports only RPCs")
 
     def listen(self, handler: FrameHandler) -> NoReturn:
@@ -69,7 +72,7 @@ class LabTransport:
         """Never call `handler`, because the labs' network has no connections that could close."""
 
     async def close(self) -> None:
-        """The ends are the tester's to delete."""
+        """Do nothing, because the tester owns the endpoints."""
 
 
 def _answer(handler: CallHandler, body: bytes) -> Coroutine[Any, Any, bytes]:

@@ -1,1 +1,1 @@
-"""Where the simulator was. Programs that import its cluster from here go on working."""
+"""The former location of the simulator, kept so that existing imports continue to work."""

@@ -1,1 +1,1 @@
-"""A run as a picture: what happened is kept (`record.py`), and drawn on a page (`page.py`)."""
+"""Visualization of a run: `record.py` records the events and `page.py` renders them as HTML."""

@@ -1,4 +1,4 @@
-"""Where the pages of runs lie."""
+"""File names and output for the HTML visualizations of runs."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -10,11 +10,11 @@ from simulator.page.page import page
 from simulator.page.record import Finding, Recorder
 
 FOLDER: Final = "labs-pages"
-"""Below the current directory."""
+"""The default output directory, relative to the current directory."""
 
 
 def path_of(*names: str) -> Path:
-    """Of the page of a run that nobody named: the same run has the same page."""
+    """Return the default path of a run's page. The same run always gets the same path."""
     name = "-".join(re.sub(r"[^A-Za-z0-9.]+", "_", name) for name in names)
     return Path(FOLDER) / f"{name}.html"
 
@@ -22,7 +22,7 @@ def path_of(*names: str) -> Path:
 def write(
     path: Path | str, recorder: Recorder, about: Mapping[str, str], findings: Sequence[Finding]
 ) -> str:
-    """Write a run's page; returns where it is, or why it is not there."""
+    """Write a run's page and return its path, or an error message if it cannot be written."""
     drawn = page(recorder.document(about, findings))
     try:
         Path(path).parent.mkdir(parents=True, exist_ok=True)

@@ -1,7 +1,7 @@
-"""Draws a record: one HTML file that needs nothing else, no network and no other file.
+"""Rendering of a recorded run as one self-contained HTML file that works offline.
 
-The script and the style are built from web/src/picture (`make web`) and lie beside this module. The
-record is put between them as JSON.
+The script and the stylesheet are built from web/src/picture (`make web`) and stored next to this
+module. The record is embedded as JSON.
 """
 
 import json
@@ -35,10 +35,10 @@ _PAGE: Final = """\
 
 
 def page(document: Mapping[str, Any]) -> str:
-    """The page of a record.
+    """Return the HTML page for a record.
 
     Args:
-        document: As `Recorder.document` gives it.
+        document: The result of `Recorder.document`.
     """
     record = json.dumps(document, separators=(",", ":"), ensure_ascii=False)
     return _PAGE.format(
@@ -46,7 +46,7 @@ def page(document: Mapping[str, Any]) -> str:
         title=escape(document["about"]["title"]),
         style=_built("picture.css"),
         script=_built("picture.js").replace("</script", "<\\/script"),
-        record=record.replace("<", "\\u003c"),  # or a command could end the element
+        record=record.replace("<", "\\u003c"),  # otherwise a command could close the script element
     )
 
 

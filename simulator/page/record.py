@@ -1,11 +1,13 @@
-"""What happened in a run, kept for a picture of it. Pure: it is told what, and when.
+"""Recording of a run's events for visualization.
 
-A run has *servers*, which are up or down and hear each other or not, and *groups*: in each, a
-server has a role, a term and a log, applies what is committed, and sends messages. Whatever is told
-again and has not changed takes no place.
+This module performs no I/O and reads no clock. Callers report each event with its time.
 
-Roles and crashes are kept from the beginning. Messages and logs are many: of those the last ones
-stay, and where the logs' record begins, each is there as it was.
+A run has *servers*, which are up or down and may be partitioned, and *groups*. In each group, a
+server has a role, a term and a log, applies committed entries, and sends messages. Reports of an
+unchanged state are not stored.
+
+Roles and crashes are kept for the whole run. Messages and log changes are too numerous, so only the
+most recent ones are kept, together with the contents of each log at the start of that period.
 """
 
 from collections import deque
@@ -18,23 +20,23 @@ from operator import eq
 from typing import Any, Final, NamedTuple
 
 MESSAGES_MAX: Final = 3_000
-"""Appends and their like; requests for a vote have as many places of their own."""
+"""The maximum number of appends and snapshots kept. Vote requests have their own equal limit."""
 CHANGES_MAX: Final = 6_000
-"""Of the logs of a group, and as many of what is applied."""
+"""The maximum number of log changes kept per group, and likewise of applied index changes."""
 NOTES_MAX: Final = 2_000
 OPERATIONS_MAX: Final = 1_500
 TEXT_MAX: Final = 24
 ANSWERED_MIN: Final = 8
 LACKS_MIN: Final = 20
 TICKS: Final = 10_000
-"""Times are whole numbers of 0.1 ms in a document."""
+"""Ticks per second. A document stores times as integer multiples of 0.1 ms."""
 
 RECORDER: ContextVar["Recorder | None"] = ContextVar("recorder", default=None)
-"""Who keeps what happens in the runs that begin in this context; None: nobody."""
+"""The recorder for runs that start in this context, or None if they are not recorded."""
 
 
 class Role(IntEnum):
-    """What a server is in a group."""
+    """The role of a server in a group."""
 
     FOLLOWER = 0
     CANDIDATE = 1
@@ -42,7 +44,7 @@ class Role(IntEnum):
 
 
 class Up(IntEnum):
-    """What a process does."""
+    """The state of a server's process."""
 
     DOWN = 0
     RUNS = 1
@@ -50,7 +52,7 @@ class Up(IntEnum):
 
 
 class Kind(IntEnum):
-    """Of a message."""
+    """The type of a message."""
 
     VOTE = 0
     APPEND = 1
@@ -58,7 +60,7 @@ class Kind(IntEnum):
 
 
 class End(IntEnum):
-    """What became of a message, as far as its sender knows."""
+    """The outcome of a message, as seen by its sender."""
 
     SILENCE = 0
     ANSWERED = 1
@@ -67,17 +69,17 @@ class End(IntEnum):
 
 
 class Blame(IntEnum):
-    """An operation's part in a history that no order explains."""
+    """The role of an operation in a linearizability violation."""
 
     NONE = 0
     CONTRADICTS = 1
-    """It is one of those that contradict each other."""
+    """The operation is one of those that conflict."""
     WITHOUT_PLACE = 2
-    """No order of the others has a place for it."""
+    """The operation cannot be placed in any order of the others."""
 
 
 class Slot(NamedTuple):
-    """A place in a log: its term, and a few signs of what stands there."""
+    """A log entry: its term and an abbreviation of its command."""
 
     term: int
     text: str
@@ -85,7 +87,7 @@ class Slot(NamedTuple):
 
 @dataclass(slots=True)
 class Message:
-    """From one server to another; `ended` is when its sender knew."""
+    """A message between two servers. `ended` is when the sender learned the outcome."""
 
     kind: Kind
     source: int
@@ -98,61 +100,61 @@ class Message:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Span:
-    """An operation of a client, from its call to its answer."""
+    """A client operation, from invocation to response."""
 
     client: str
     text: str
     began: float
     ended: float | None
-    """None: no answer came."""
+    """None if there was no response."""
     blame: Blame = Blame.NONE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """What is wrong, in one line, and what may help."""
+    """A one-line description of a failure, with an optional hint."""
 
     text: str
     at: float | None = None
-    """None: it has no moment of its own."""
+    """When it happened, or None if it has no specific time."""
     hint: str = ""
     source: str = ""
-    """Where to read on."""
+    """A reference for further reading."""
     group: str = ""
 
 
 @dataclass(slots=True)
 class _Log:
-    """As it was last told. `base`: the last index that only a snapshot holds."""
+    """A log as last reported. `base` is the last index that is covered only by a snapshot."""
 
     base: int = 0
     slots: list[Slot] = field(default_factory=list)
 
 
 class Behind(NamedTuple):
-    """See `Group.behind`."""
+    """A follower that is not catching up, as returned by `Group.behind`."""
 
     server: str
     leader: str
     answered: int
-    """Messages of the leader, in its term."""
+    """The number of the leader's messages in its current term that the follower replied to."""
     lacks: int
 
 
 class Group:
-    """One Raft group's part of a record."""
+    """The recorded events of one Raft group."""
 
     def __init__(self, recorder: "Recorder", name: str) -> None:
         self.name = name
         self.leaders: dict[int, str] = {}
-        """Who led each term first."""
+        """The first leader of each term."""
         self.rivals: list[tuple[float, int, str, str]] = []
-        """When a second server led a term: the term, the first one and the second."""
+        """(time, term, first leader, second leader) for each term that had two leaders."""
         self._recorder = recorder
         self._roles: list[tuple[float, int, Role, int]] = []
         self._role: dict[int, tuple[Role, int]] = {}
         self._logs: dict[int, _Log] = {}
-        self._begun: dict[int, _Log] = {}  # as they were before the changes that are kept
+        self._begun: dict[int, _Log] = {}  # each log before the oldest retained change
         self._changes: deque[tuple[float, int, int, int, list[Slot]]] = deque()
         self._applied: dict[int, int] = {}
         self._applied_before: dict[int, int] = {}
@@ -167,7 +169,7 @@ class Group:
         self._role[who] = (role, term)
         change = (self._recorder.since(at), who, role, term)
         if self._roles and self._roles[-1][:2] == change[:2]:
-            self._roles[-1] = change  # what lasted no time cannot be seen
+            self._roles[-1] = change  # a state that lasted no time cannot be displayed
         else:
             self._roles.append(change)
         if role is Role.LEADER:
@@ -176,15 +178,15 @@ class Group:
                 self.rivals.append((self._recorder.since(at), term, first, server))
 
     def role_of(self, server: str) -> tuple[Role, int]:
-        """The role and term that a server was last told to have."""
+        """Return the last reported role and term of a server."""
         return self._role.get(self._recorder.number(server), (Role.FOLLOWER, 0))
 
     def log(self, at: float, server: str, base: int, first: int, slots: Sequence[Slot]) -> None:
-        """A log is as before up to `first`, where these stand now, and nothing behind them.
+        """Record that a server's log now ends with `slots`, starting at index `first`.
 
         Args:
-            base: The last index that only a snapshot holds.
-            first: At least `base + 1`.
+            base: The last index that is covered only by a snapshot.
+            first: At least `base + 1`. Earlier entries are unchanged.
         """
         if self._recorder.over:
             return
@@ -196,12 +198,12 @@ class Group:
             _change(self._begun.setdefault(old, _Log()), old_base, old_first, old_slots)
 
     def held(self, server: str) -> tuple[int, Sequence[Slot]]:
-        """The base and the entries behind it, as last told."""
+        """Return the base of a server's log and the entries after it, as last reported."""
         log = self._logs.setdefault(self._recorder.number(server), _Log())
         return log.base, log.slots
 
     def applied(self, at: float, server: str, index: int) -> None:
-        """A server has applied everything up to an index; 0 when it begins anew."""
+        """Record a server's applied index, which is 0 after a restart."""
         who = self._recorder.number(server)
         if self._applied.get(who, 0) == index or self._recorder.over:
             return
@@ -212,7 +214,7 @@ class Group:
             self._applied_before[old] = before
 
     def campaigns(self, since: float) -> dict[int, set[int]]:
-        """Who has asked for votes from a moment of the run on, by term."""
+        """Return, by term, the servers that have requested votes since the given time."""
         found: dict[int, set[int]] = {}
         for vote in self._votes:
             if vote.began >= since:
@@ -220,7 +222,7 @@ class Group:
         return found
 
     def behind(self) -> "Behind | None":
-        """A server that runs, answers the leader, and still lacks much of its log."""
+        """Return a running follower that replies to the leader but still lacks much of its log."""
         leading = [(term, who) for who, (role, term) in self._role.items() if role is Role.LEADER]
         if not leading:
             return None
@@ -232,7 +234,8 @@ class Group:
                 (one.source, one.target, one.term) == (leader, who, term) and bool(one.end)
                 for one in self._messages
             )
-            same = sum(map(eq, _after(held, log.base), log.slots))  # both from the later base on
+            # compare from the later of the two bases
+            same = sum(map(eq, _after(held, log.base), log.slots))
             lacks = held.base + len(held.slots) - log.base - same
             if who != leader and self._recorder.runs(who) and answered >= ANSWERED_MIN:
                 found.append((lacks, answered, who))
@@ -241,7 +244,7 @@ class Group:
         return Behind(name(who), name(leader), answered, lacks) if lacks >= LACKS_MIN else None
 
     def sent(self, at: float, kind: Kind, source: str, target: str, term: int) -> Message:
-        """A message leaves; say by `Message.come_to` what becomes of it."""
+        """Record a sent message. The caller sets `ended` and `end` on the result later."""
         number, since = self._recorder.number, self._recorder.since
         message = Message(kind, number(source), number(target), term, since(at))
         (self._votes if kind is Kind.VOTE else self._messages).append(message)
@@ -277,24 +280,24 @@ class Group:
 
 
 class Recorder:
-    """Keeps one run. Servers and groups are known by their names, from when they are first told."""
+    """Recorder for one run. Servers and groups are registered by name on first use."""
 
     def __init__(self) -> None:
         self.begin(0.0)
 
     def begin(self, at: float) -> None:
-        """A run begins, and an earlier one is forgotten.
+        """Start recording a new run and discard the previous one.
 
         Args:
-            at: The time on its clock. Whatever is told later is told in the same clock's time.
+            at: The start time. All later times must come from the same clock.
         """
         self.groups: dict[str, Group] = {}
         self.seconds = 0.0
-        """How long the run took."""
+        """The duration of the run."""
         self.operations: Callable[[], Sequence[Span]] = list
-        """Asked at the end for what clients did, in the order in which it began."""
+        """Called at the end to get the client operations in order of invocation."""
         self.over = False
-        """Whether what follows is no more of the run: its servers are cleared away."""
+        """Whether the run is being torn down, in which case further events are ignored."""
         self._origin = at
         self._numbers: dict[str, int] = {}
         self._ups: list[tuple[float, int, Up]] = []
@@ -311,7 +314,7 @@ class Recorder:
         return found
 
     def since(self, at: float) -> float:
-        """Seconds since the run began."""
+        """Convert a clock time to seconds since the start of the run."""
         return at - self._origin
 
     def number(self, server: str) -> int:
@@ -324,18 +327,18 @@ class Recorder:
         return self._up.get(number) == Up.RUNS
 
     def text(self, text: str) -> int:
-        """The place of a text among all of them: most are there many times."""
+        """Intern a string and return its index, since most strings occur many times."""
         return self._texts.setdefault(text, len(self._texts))
 
     def up(self, at: float, server: str, up: Up) -> None:
-        """A process starts, ends, or stands still."""
+        """Record that a process started, stopped or paused."""
         who = self.number(server)
         if self._up.get(who, Up.DOWN) != up and not self.over:
             self._up[who] = up
             self._ups.append((self.since(at), who, up))
 
     def link(self, at: float, source: str, target: str, open_: bool) -> None:
-        """Whether what one server sends reaches another. Changes of one moment are one change."""
+        """Record that a link was opened or cut. Changes at the same instant are merged."""
         pair = (self.number(source), self.number(target))
         if pair[0] == pair[1] or (pair not in self._cut) == open_ or self.over:
             return
@@ -347,15 +350,15 @@ class Recorder:
             self._cuts.append((at, set(self._cut)))
 
     def note(self, at: float, text: str) -> None:
-        """What somebody outside did."""
+        """Record an external event, such as an injected fault."""
         self._notes.append((self.since(at), text))
 
     def document(self, about: Mapping[str, str], findings: Iterable[Finding]) -> dict[str, Any]:
-        """All of it as plain values, for `page.py`; web/src/picture/record.ts has the types.
+        """Return the record as plain values for `page.py`. See web/src/picture/record.ts.
 
         Args:
-            about: What the run was: `title`, `seed`, `again` (the command that plays it again).
-            findings: What was wrong with it, the most important first.
+            about: The run's `title`, `seed` and `again` (its replay command).
+            findings: The failures, most important first.
         """
         all_spans = self.operations()
         spans = _of_interest(all_spans)
@@ -393,7 +396,7 @@ class Recorder:
 
 @contextmanager
 def recording() -> Iterator[Recorder]:
-    """Runs that begin within are kept, each in place of the one before it."""
+    """Record the runs that start in this context. Each run replaces the previous one."""
     recorder = Recorder()
     token = RECORDER.set(recorder)
     try:
@@ -403,7 +406,7 @@ def recording() -> Iterator[Recorder]:
 
 
 def short(command: object) -> str:
-    """A few signs of a command, for a box."""
+    """Abbreviate a command to fit the box of a log entry."""
     text = command if isinstance(command, str) else repr(command)
     return text if len(text) <= TEXT_MAX else f"{text[: TEXT_MAX - 1]}…"
 
@@ -412,14 +415,14 @@ def _change(log: _Log, base: int, first: int, slots: Sequence[Slot]) -> None:
     if base != log.base:
         del log.slots[: max(base - log.base, 0)]
         if base < log.base:
-            log.slots.clear()  # a server that begins anew with less
+            log.slots.clear()  # the server restarted from an older snapshot
         log.base = base
     del log.slots[max(first - base - 1, 0) :]
     log.slots.extend(slots)
 
 
 def _after(log: _Log, base: int) -> Sequence[Slot]:
-    """What stands behind an index."""
+    """Return the entries after index `base`."""
     return log.slots[max(base - log.base, 0) :]
 
 
@@ -428,7 +431,7 @@ def _flat(slots: Iterable[Slot], text: Any) -> list[int]:
 
 
 def _changed_cuts(cuts: Iterable[tuple[float, set[tuple[int, int]]]]) -> list[Any]:
-    """A partition is made link by link: what is as it was before at the end is no change."""
+    """Encode the partition changes, omitting those that left the set of cut links unchanged."""
     kept: list[Any] = []
     before: list[tuple[int, int]] = []
     for at, cut in cuts:
@@ -439,7 +442,7 @@ def _changed_cuts(cuts: Iterable[tuple[float, set[tuple[int, int]]]]) -> list[An
 
 
 def _of_interest(spans: Sequence[Span]) -> Sequence[Span]:
-    """All, or the last ones and those that are wrong."""
+    """Return at most `OPERATIONS_MAX` operations, ending with the violation if there is one."""
     if len(spans) <= OPERATIONS_MAX:
         return spans
     wrong = [span.began for span in spans if span.blame]

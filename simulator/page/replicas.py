@@ -1,7 +1,7 @@
-"""What a replica of our own Raft shows of itself, told to a recorder.
+"""Recording of the project's own Raft replicas for visualization.
 
-`RaftInvariants` calls this at its seams. It looks at the core after each turn and changes nothing,
-so a run with a picture is the same run.
+`RaftInvariants` calls this module from its hooks. It reads the core's state after each iteration
+and modifies nothing, so recording does not change the run.
 """
 
 import re
@@ -23,17 +23,18 @@ _LAB_SERVER: Final = re.compile(r"s(\d+)")
 
 
 def server_name(node: str) -> str:
-    """As everybody calls it: the labs' tester speaks of server 0, and its node is `s0`."""
+    """Return a node's display name. The lab tester refers to node `s0` as server 0."""
     found = _LAB_SERVER.fullmatch(node)
     return f"server {found.group(1)}" if found else node
 
 
 class ReplicaRecorder:
-    """Of one group, on all nodes."""
+    """Recorder for one group's replicas on all nodes."""
 
     def __init__(self, recorder: Recorder, group: str) -> None:
         self._recorder, self._group = recorder, recorder.group(group)
-        self._lasts: dict[str, tuple[EntryId, EntryId]] = {}  # start and last entry, as last told
+        # log start and last entry, as last recorded
+        self._lasts: dict[str, tuple[EntryId, EntryId]] = {}
         self._asked: dict[tuple[str, str], Message] = {}
 
     def started(self, at: float, node: str, state: State) -> None:
@@ -46,7 +47,7 @@ class ReplicaRecorder:
         self._recorder.up(at, server_name(node), Up.DOWN)
 
     def turned(self, at: float, node: str, state: State) -> None:
-        """Tell what has changed."""
+        """Record any change to the replica's role, log or applied index."""
         name, group = server_name(node), self._group
         group.role(at, name, ROLES.get(state.role, Role.FOLLOWER), state.term)
         log = state.log
@@ -63,7 +64,7 @@ class ReplicaRecorder:
         message: AnyMessage | SnapshotChunk | ChunkReply,
         nodes: Mapping[ReplicaId, str],
     ) -> None:
-        """A message leaves a replica. Heartbeats are left out, and questions before an election."""
+        """Record an outgoing message. Heartbeats and pre-votes are omitted."""
         if message.target not in nodes:
             return
         source, target = server_name(node), server_name(nodes[message.target])
@@ -91,7 +92,7 @@ class ReplicaRecorder:
 
 
 def _tell_log(group: Group, at: float, name: str, log: Log) -> None:
-    """Only what has changed, found from the end: by R3 nothing differs before an equal entry."""
+    """Record the changed suffix of a log. By R3, entries before a matching one are equal."""
     base, last = log.start.last.index, log.last.index
     known_base, known = group.held(name)
     same = min(last, known_base + len(known))
@@ -101,14 +102,14 @@ def _tell_log(group: Group, at: float, name: str, log: Log) -> None:
         same -= 1
     first = max(base, min(same, last)) + 1
     slots = [Slot(log.term(Index(index)), "") for index in range(first, last + 1)]
-    # Only what is in memory: a read from the disk would be one that the run itself does not make.
+    # Use only cached entries, because an extra disk read would change the run.
     for entry in log._cache[max(first - log._cache_first, 0) :]:
         slots[entry.index - first] = Slot(entry.term, _text(entry))
     group.log(at, name, base, first, slots)
 
 
 def _text(entry: Entry) -> str:
-    """What the raft lab's commands say; other services have their own bytes."""
+    """Return the label of an entry. Only the Raft lab's commands can be decoded."""
     if entry.kind is not EntryKind.COMMAND:
         return "·"
     try:
