@@ -59,7 +59,7 @@ Examples:
     default=RATE_DEFAULT,
     show_default=True,
     metavar="MIB",
-    help="MiB a second to read at most, over all groups.",
+    help="Maximum read rate in MiB/s, across all groups.",
 )
 @click.option(
     "--wait",
@@ -67,22 +67,28 @@ Examples:
     default=WAIT_SECONDS,
     show_default=True,
     metavar="SECONDS",
-    help="How long to wait for shards that move to settle.",
+    help="How long to wait for shard migrations to finish.",
 )
 @cluster_options
 def backup(request: Request, words: tuple[str, ...], rate: int, wait: float) -> None:
-    """Make a backup of a running cluster in DIR, which must be new or empty.
+    """Back up a running cluster to DIR, which must be new or empty.
 
-    Clients go on reading and writing. What was acknowledged before the backup began is in it, but
-    for writes that a node still keeps, which it tells of. With `verify`, read a backup through and
-    say what is in it; no cluster is needed for that.
+    The cluster keeps serving reads and writes. The backup contains every write that was
+    acknowledged before it started, except undelivered hinted writes, which the command reports.
+
+    With `verify`, check the integrity of an existing backup and summarize its contents. This does
+    not need a cluster.
     """
     verifying = words[0] == VERIFY
     rest = words[1:] if verifying else words
     if len(rest) != 1 or not rest[0]:  # `./verify` is a directory of that name
-        raise click.UsageError("one DIR is needed: `shardkv backup DIR`, or `backup verify DIR`")
+        raise click.UsageError(
+            "expected exactly one DIR: `shardkv backup DIR` or `shardkv backup verify DIR`"
+        )
     if rest[0] == "-":
-        raise click.UsageError("a backup is a directory; `shardkv export '' -` writes to a pipe")
+        raise click.UsageError(
+            "a backup must be a directory; to write to a pipe, use `shardkv export '' -`"
+        )
     directory = PathType().convert(rest[0], None, None)
     if verifying:
         manifest, _ = files.verify(directory, _tell)
@@ -130,9 +136,15 @@ async def _settings_of(reached: ClusterConnection) -> Carried | None:
     partial = [one for _, one in answers if one is not None]
     if not full:
         recorded = "only keep_writes is" if partial else "no settings are"
-        _tell(f"{recorded} recorded: nodes report their other settings since version 0.4.0")
+        _tell(
+            f"{recorded} recorded: nodes older than version 0.4.0 do not report their other "
+            "settings"
+        )
     elif any(one != full[0] for one in full):
-        _tell("the nodes' settings differ; `backup verify --json` shows which are recorded")
+        _tell(
+            "the nodes have different settings; `backup verify --json` shows which ones were "
+            "recorded"
+        )
     if not full and not partial:
         return None
     # An older node contributes its prefixes, but has no say in the other settings.
@@ -176,7 +188,7 @@ def _print(request: Request, directory: Path, manifest: Manifest) -> None:
         )
         return
     lines = [
-        f"backup {directory}: cluster {manifest.cluster}, made {manifest.made}",
+        f"backup {directory}: cluster {manifest.cluster}, created {manifest.made}",
         f"configuration {manifest.config}, {manifest.nshards} shards, {keys} keys, {total} bytes",
     ]
     for group in manifest.groups:
@@ -198,27 +210,36 @@ Examples:
 """
 )
 @click.argument("directory", type=PathType(), metavar="DIR")
-@click.option("--data", type=PathType(), required=True, help="Where to make it; new or empty.")
 @click.option(
-    "--nodes", type=WholeNumber(1, NODES_MAX), help="Nodes. [default: as many as there were]"
+    "--data",
+    type=PathType(),
+    required=True,
+    help="Data directory of the new cluster; must be new or empty.",
+)
+@click.option(
+    "--nodes",
+    type=WholeNumber(1, NODES_MAX),
+    help="Number of nodes. [default: as in the old cluster]",
 )
 @click.option(
     "--names",
     metavar="NAME,...",
-    help="Names of the nodes, such as those of pods. [default: the old nodes' names, or n1, n2, "
-    "... if they were numbered like that or --nodes asks for more]",
+    help="Node names, such as pod names. [default: the old nodes' names, or n1, n2, ... if "
+    "they were numbered that way or --nodes adds more]",
 )
 @click.option(
     "--replicas",
     type=WholeNumber(1, REPLICAS_MAX),
-    help="Voters of each group. [default: as in the old cluster, or --nodes if that is less]",
+    help="Replication factor (voters per group). [default: as in the old cluster, or "
+    "--nodes if that is smaller]",
 )
 @click.option(
     "--base-port",
     type=WholeNumber(1024, 65000),
-    help=f"Node i listens at this + 10 (i - 1) and the two after. [default: {BASE_PORT_DEFAULT}]",
+    help="First port of the first node. Each node uses 3 consecutive ports, and nodes are "
+    f"10 ports apart. [default: {BASE_PORT_DEFAULT}]",
 )
-@click.option("--json", "as_json", is_flag=True, help="Answer in JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
 def restore(
     directory: Path,
     data: Path,
@@ -228,12 +249,12 @@ def restore(
     base_port: int | None,
     as_json: bool,
 ) -> None:
-    """Make the data of a new cluster from the backup in DIR; `shardkv up` then starts it.
+    """Restore the backup in DIR to a new cluster, which you then start with `shardkv up`.
 
-    Every byte of the backup is verified before anything is written. The new cluster has an id of
-    its own: nodes and clients of the old one are refused by it, and refuse it.
+    The whole backup is verified before anything is written. The new cluster has its own ID, so it
+    and the old cluster reject each other's nodes and clients.
 
-    The new cluster keeps the replication factor and the settings that the old one's guarantees
+    The new cluster keeps the replication factor and the settings that the old cluster's guarantees
     depended on, such as hinted_handoff_prefixes. To run it in containers or on several machines,
     copy each node's directory there and start `shardkv auto` as usual.
     """

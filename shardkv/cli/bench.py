@@ -222,7 +222,7 @@ LATE_SECONDS: Final = 60.0
 class FractionType(click.ParamType[float]):
     """A number from 0 to 1."""
 
-    name = "share"
+    name = "fraction"
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
@@ -249,15 +249,21 @@ Examples:
     type=WholeNumber(1, CLIENTS_MAX),
     multiple=True,
     metavar="N",
-    help="Operations in flight; may be given several times.  [default: 1, 10, 100]",
+    help="Number of concurrent operations; can be repeated.  [default: 1, 10, 100]",
 )
-@click.option("--seconds", type=Seconds(), default=3.0, show_default=True, help="For each figure.")
+@click.option(
+    "--seconds",
+    type=Seconds(),
+    default=3.0,
+    show_default=True,
+    help="Duration of each measurement.",
+)
 @click.option(
     "--gets",
     type=FractionType(),
     default=0.0,
     show_default=True,
-    help="Share of linearizable gets.",
+    help="Fraction of operations that are linearizable gets.",
 )
 @click.option("--keys", type=WholeNumber(1, KEYS_MAX), default=10_000, show_default=True)
 @click.option(
@@ -265,18 +271,22 @@ Examples:
     type=WholeNumber(0, VALUE_BYTES_MAX),
     default=256,
     show_default=True,
-    help="Bytes of a value.",
+    help="Value size in bytes.",
 )
 @click.option(
     "--processes",
     type=WholeNumber(1, PROCESSES_MAX),
     default=1,
     show_default=True,
-    help="Client processes that share the load.",
+    help="Number of client processes that generate the load.",
 )
-@single_option("--prefix", absent="bench/", help="Begin each key with this.  [default: bench/]")
-@click.option("--no-fill", is_flag=True, help="Do not first put the keys to get: they are there.")
-@click.option("--raw", is_flag=True, hidden=True, help="Print each operation's time, as JSON.")
+@single_option("--prefix", absent="bench/", help="Prefix for all keys.  [default: bench/]")
+@click.option(
+    "--no-fill", is_flag=True, help="Do not populate the keys first; assume that they exist."
+)
+@click.option(
+    "--raw", is_flag=True, hidden=True, help="Print the latency of every operation as JSON."
+)
 @cluster_options
 def bench(
     request: Request,
@@ -290,15 +300,15 @@ def bench(
     no_fill: bool,
     raw: bool,
 ) -> None:
-    """Put load on a cluster, and print operations a second and how long they took.
+    """Benchmark a cluster and print its throughput and latency.
 
-    Writes keys below --prefix, and leaves them there. Each client asks again as soon as it is
-    answered.
+    Each client sends its next request as soon as it receives a response. The benchmark writes keys
+    under --prefix and does not delete them afterward.
     """
     from shardkv.cli.failures import usage_error
 
     if len(os.fsencode(prefix)) > KEY_BYTES_MAX - len(str(keys)):
-        raise usage_error(f"--prefix: a key has at most {KEY_BYTES_MAX} bytes")
+        raise usage_error(f"--prefix is too long: keys are limited to {KEY_BYTES_MAX} bytes")
     loads = [
         Workload(
             clients=number,
@@ -416,16 +426,16 @@ async def _several(
                 child.stdin.write(b"\n")
             printed = await asyncio.gather(*(child.communicate() for child in children))
     except TimeoutError:
-        raise Unavailable(f"the client processes did not end within {patience:g} s") from None
+        raise Unavailable(f"the client processes did not finish within {patience:g} s") from None
     finally:
         for child in children:
             if child.returncode is None:
                 with contextlib.suppress(ProcessLookupError):
                     child.send_signal(signal.SIGKILL)
     if all(child.returncode == 1 for child in children):
-        raise ShardKVError("the client processes were refused; they said why")
+        raise ShardKVError("the cluster rejected the client processes; see their errors above")
     if any(child.returncode for child in children):
-        raise Unavailable("a client process failed; it said why")
+        raise Unavailable("a client process failed; see its error above")
     return Measurements.together([Measurements.read(out.decode()) for out, _ in printed])
 
 

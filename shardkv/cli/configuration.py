@@ -55,7 +55,7 @@ class _Group(click.ParamType[GroupSpec]):
 
 
 def _dry_run_option(command: Any) -> Any:
-    text = "Show which shards would move; change nothing."
+    text = "Show which shards would move, without changing anything."
     return click.option("--dry-run", is_flag=True, help=text)(command)
 
 
@@ -71,11 +71,13 @@ Examples:
 @few_copies_option
 @cluster_options
 def join(request: Request, groups: tuple[GroupSpec, ...], dry_run: bool, few_copies: bool) -> None:
-    """Let groups take part. One that does not exist is created on the nodes named: on three, so
-    that no single disk holds the only copy of its shards.
+    """Add groups to the configuration and rebalance shards onto them.
 
-    Shards move to it until all groups own equally many; `status` shows how far they are. Running it
-    again finishes what was cut off.
+    A group that does not exist yet is created on the given nodes. Use three nodes, so that no shard
+    depends on a single disk.
+
+    Shards migrate until they are spread evenly over all groups; `status` shows the progress. If the
+    command is interrupted, run it again to finish.
     """
     if dry_run:
         _preview(request, lambda view: configuration.joined(view, groups, few_copies=few_copies))
@@ -108,9 +110,9 @@ Examples:
 @_dry_run_option
 @cluster_options
 def leave(request: Request, gids: tuple[int, ...], dry_run: bool) -> None:
-    """Let groups take part no more; their shards move to those that stay.
+    """Remove groups from the configuration and migrate their shards to the remaining groups.
 
-    The nodes keep running the group until its shards have left; it may join again.
+    The nodes keep running a group until its shards have migrated. The group can join again later.
     """
     if dry_run:
         _preview(request, lambda view: Leave(tuple(configuration.remaining(gids, view))))
@@ -138,7 +140,7 @@ Examples:
 @_dry_run_option
 @cluster_options
 def move(request: Request, shard: int, gid: int, dry_run: bool) -> None:
-    """Give one shard to one group. The next join or leave may move it again."""
+    """Assign one shard to a group. The next join or leave may move it again."""
     if dry_run:
         change = Move(ShardId(shard), GroupId(gid))
         _preview(request, lambda _: change)
@@ -161,7 +163,7 @@ Examples:
 @click.argument("number", required=False, type=WholeNumber(0, 2**63 - 1))
 @cluster_options
 def query(request: Request, number: int | None) -> None:
-    """Show a configuration: which group owns which shard. The newest, unless NUMBER is given."""
+    """Show which group owns each shard, in the latest configuration or in configuration NUMBER."""
 
     async def work() -> ShardConfig:
         async with controller(request, "ctl") as (client, _):
@@ -199,7 +201,7 @@ def _preview(request: Request, change: Callable[[View], Change]) -> None:
         print_json({"dry_run": True, "config": after.number, "moves": pairs})
         return
     if after.number == before.number:
-        sys.stdout.write(f"config {before.number}: it is so already\n")
+        sys.stdout.write(f"config {before.number}: no changes needed\n")
         return
     lines = [f"config {after.number} would have {len(after.groups)} groups"]
     lines += [
@@ -261,21 +263,27 @@ def ranges(numbers: tuple[int, ...]) -> str:
 @click.command(
     epilog="""\b
 Examples:
-  shardkv ctl copies                 # how many there are, and are to be
-  shardkv ctl copies 3               # of every group, and of the controller
-  shardkv ctl copies 1 --group 5     # but of group 5 one
+  shardkv ctl copies                 # show current and desired replica counts
+  shardkv ctl copies 3               # set it for all groups and the controller
+  shardkv ctl copies 1 --group 5     # override it for group 5
 """
 )
 @click.argument("number", required=False, type=WholeNumber(1, VOTERS_MAX))
-@click.option("--group", type=WholeNumber(0, GID_MAX), metavar="GID", help="Only of this group.")
-@click.option("--dry-run", is_flag=True, help="Show what would be wished for; change nothing.")
+@click.option(
+    "--group", type=WholeNumber(0, GID_MAX), metavar="GID", help="Apply only to this group."
+)
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Show the resulting replication factors, without changing anything.",
+)
 @cluster_options
 def copies(request: Request, number: int | None, group: int | None, dry_run: bool) -> None:
-    """Show or set how many copies of everything the cluster keeps.
+    """Show or set the replication factor.
 
-    The cluster remembers NUMBER, and makes the copies by itself as soon as there are nodes for
-    them. Set without --group it holds for every group, whatever was said of one before. It never
-    takes a copy away: `remove-replica` does.
+    The cluster stores NUMBER and adds replicas automatically as soon as enough nodes are available.
+    Without --group, NUMBER applies to every group and replaces any per-group overrides. Lowering it
+    never removes a replica; use `remove-replica` for that.
     """
 
     async def work() -> tuple[ReplicationFactors, dict[int, int | None]]:
@@ -307,8 +315,8 @@ def copies(request: Request, number: int | None, group: int | None, dry_run: boo
         return
     for gid, count in there.items():
         wished = wishes.of(gid)
-        has = "has no leader" if count is None else f"has {count}"
-        words = f"{wished} are wished for" if wished else "nobody has said how many it is to have"
+        has = "has no leader" if count is None else f"has {count} replica{'s' * (count != 1)}"
+        words = f"replication factor {wished}" if wished else "replication factor not set"
         sys.stdout.write(f"{name_of(gid)} {has}, {words}\n")
 
 
@@ -324,20 +332,23 @@ def updated_replication_factors(
 @click.command(
     epilog="""\b
 Examples:
-  shardkv ctl growth            # how it is
-  shardkv ctl growth auto       # three nodes that join get a group, and their share
-  shardkv ctl growth off        # only `ctl join` gives them one
+  shardkv ctl growth            # show the current mode
+  shardkv ctl growth auto       # three new nodes get a new group and shards
+  shardkv ctl growth off        # new groups are created only by `ctl join`
 """
 )
 @click.argument("when", required=False, type=Switch(on="auto", off="off"))
-@click.option("--dry-run", is_flag=True, help="Show how it would be; change nothing.")
+@click.option("--dry-run", is_flag=True, help="Show the resulting mode, without changing anything.")
 @cluster_options
 def growth(request: Request, when: str | None, dry_run: bool) -> None:
-    """Show or set whether nodes that join get their share of the shards by themselves, and copies
-    of a group that are too close to each other move apart.
+    """Show or set the automatic rebalancing mode.
 
-    It is so in new clusters, and off in those that 0.1.0 founded. `ctl plan` says what comes next.
-    Cordoned, draining and drained nodes are given nothing.
+    In `auto` mode, new nodes automatically receive their share of the shards, and replicas of a
+    group that share a failure domain are moved apart. Cordoned, draining and drained nodes receive
+    nothing.
+
+    The default is `auto`, except in clusters bootstrapped by version 0.1.0. `ctl plan` shows the
+    next step.
     """
 
     async def work() -> bool:

@@ -95,7 +95,7 @@ def _as_node(request: Request, directory: Path) -> _ConnectionOptions:
     from shardkv.node.auth.node_tls import files_of
 
     if not node_directory.exists(directory):
-        raise ConfigError(f"--as-node: {directory} is not a node's directory, such as data/n1")
+        raise ConfigError(f"--as-node: {directory} is not a node directory, such as data/n1")
     file = directory / sources.SETTINGS_FILE
     settings = sources.load(environment=sources.environment(), file=file).config
     known = (settings.client, *node_directory.remembered_endpoints(directory))
@@ -181,7 +181,7 @@ async def connect_cluster(
         why = await reached.why()
         if not why:
             raise
-        raise type(error)(f"it may have been done: {why}") from error
+        raise type(error)(f"the change may have been applied: {why}") from error
     finally:
         await transport.close()
 

@@ -150,8 +150,8 @@ def check_total(rows: Sequence[Row]) -> None:
     balances = [int(row.value or 0) for row in rows]
     if sum(balances) != ACCOUNTS * OPENING or min(balances) < 0:
         raise SumChanged(
-            f"the accounts hold {sum(balances)} together, not {ACCOUNTS * OPENING}; the least has "
-            f"{min(balances)}"
+            f"the account balances sum to {sum(balances)} (expected {ACCOUNTS * OPENING}), and "
+            f"the lowest balance is {min(balances)}"
         )
 
 
@@ -254,7 +254,7 @@ class Cluster:
                     name, *_, pid = line.split()
                     if name != "page":
                         self._nodes[name] = int(pid)
-        raise DemoFailed("`shardkv up` did not get ready")
+        raise DemoFailed("`shardkv up` did not become ready")
 
     @property
     def clients(self) -> dict[str, str]:
@@ -272,7 +272,7 @@ class Cluster:
             )  # fmt: skip
             _, said = await made.communicate()  # how to run it, or what went wrong
             if made.returncode:
-                raise DemoFailed(f"`shardkv init` could not make {node}: {said.decode().strip()}")
+                raise DemoFailed(f"`shardkv init` failed for {node}: {said.decode().strip()}")
             self._joined.append(node)
             await self.restart(node)
 
@@ -449,9 +449,9 @@ class Demo:
         """
         contents = source_files()
         size = sum(map(len, contents.values()))
-        self._tell(f"{len(contents):,} source files of Python's library, {size:,} bytes")
+        self._tell(f"{len(contents):,} source files from Python's standard library, {size:,} bytes")
         await self._cluster.start()
-        self._tell(f"ready: {FOUNDERS} nodes, and one group on them that has all {SHARDS} shards")
+        self._tell(f"ready: {FOUNDERS} nodes, with one group that owns all {SHARDS} shards")
         file = self._cluster.file
         files = tls.of_environment(sources.environment())
         async with AsyncExitStack() as stack:
@@ -481,15 +481,16 @@ class Demo:
             "files": f"{len(contents):,}, {size:,} bytes",
             "written": f"{load.files.passes} passes, {written:,} bytes",
             "operations": f"{load.operations:,} writes, {rate:,.0f} per second",
-            "transfers": f"{load.accounts.transfers:,} between {ACCOUNTS} accounts, whose sum was "
-            f"the same in each of {load.accounts.snapshots} snapshots",
-            "without service": f"{outage:.2f} s after the kill of a leader",
-            "unavailable": f"{unavailable:.2f} s, the longest of any shard during the moves",
+            "transfers": f"{load.accounts.transfers:,} between {ACCOUNTS} accounts; the total was "
+            f"unchanged in all {load.accounts.snapshots} snapshots",
+            "failover": f"{outage:.2f} s of downtime after a leader was killed",
+            "unavailable": f"{unavailable:.2f} s at most for any shard during migration",
         }
         for name, figure in figures.items():
             self._say(f"{name:<16} {figure}")
         self._say(
-            f"verified {len(contents):,} files, {appends:,} appends: nothing lost, nothing doubled"
+            f"verified {len(contents):,} files, {appends:,} appends: nothing lost, nothing "
+            "duplicated"
         )
 
     async def _inject_faults(self, operator: Operator, load: Workload) -> tuple[float, float]:
@@ -500,22 +501,22 @@ class Demo:
             during the moves.
         """
         await self._wait_for_passes(load)
-        self._tell(f"the first pass is in, {load.operations / load.seconds:,.0f} writes per second")
+        self._tell(f"first pass complete, {load.operations / load.seconds:,.0f} writes per second")
         outage = await self._kill_a_leader(operator, load)
         began = asyncio.get_running_loop().time()
-        self._tell("three more nodes join, and nobody tells the cluster what to do with them")
+        self._tell("three more nodes join; the cluster rebalances automatically")
         await self._cluster.grow()
         await self._settled(operator, load, 2)
-        self._tell("it has founded group 2 on them, and given it half of the shards")
+        self._tell("the cluster created group 2 on them and migrated half of the shards to it")
         await self._ctl("leave", "1")
         await self._settled(operator, load, 3)
         unavailable = load.probes.longest(began)
-        self._tell("group 1 has left, and holds nothing")
+        self._tell("group 1 has left and holds no shards")
         await self._wait_for_passes(load)
         await self._cluster.kill_all()
-        self._tell("kill -9 of every process at once")
+        self._tell("kill -9 of all processes at the same time")
         await self._cluster.start()
-        self._tell("started again, and ready")
+        self._tell("the cluster has restarted and is ready")
         await self._wait_for_passes(load)
         return outage, unavailable
 
@@ -525,26 +526,26 @@ class Demo:
         async def led() -> tuple[str, ReplicaStatus] | None:  # perhaps between two leaders
             return leader_of(1, await operator.observe())
 
-        node, group = await self._until("a leader of group 1", led, load)
+        node, group = await self._until("group 1 to elect a leader", led, load)
         shards = frozenset(shard.shard for shard in group.shards if shard.phase == "serving")
         killed = asyncio.get_running_loop().time()
         self._cluster.kill(node)
-        self._tell(f"kill -9 of {node}, which leads group 1")
+        self._tell(f"kill -9 of {node}, the leader of group 1")
 
         async def served() -> bool:
             return shards <= {shard for shard, begun, _ in load.probes.done if begun > killed}
 
-        await self._until("service after the kill", served, load)
+        await self._until("failover to complete", served, load)
         outage = load.probes.longest(killed, shards)
-        self._tell(f"all its shards are served again, after {outage:.2f} s")
+        self._tell(f"all shards of group 1 are available again after {outage:.2f} s")
         await self._wait_for_passes(load)
         await self._cluster.restart(node)
 
         async def is_back() -> bool:
             return has_caught_up(node, await operator.observe())
 
-        await self._until(f"{node} to come back", is_back, load)
-        self._tell(f"{node} is started again, and has caught up")
+        await self._until(f"{node} to catch up", is_back, load)
+        self._tell(f"{node} has restarted and caught up")
         return outage
 
     async def _verify(self, clerk: Clerk, load: Workload) -> int:
@@ -567,13 +568,13 @@ class Demo:
                 return
             if status != Exit.UNKNOWN or time.monotonic() > deadline:
                 raise DemoFailed(f"`shardkv ctl {' '.join(arguments)}` failed")
-            self._tell("... no answer in time; once more, which is safe")
+            self._tell("... timed out; retrying, which is safe")
 
     async def _settled(self, operator: Operator, load: Workload, config: int) -> None:
         async def settled() -> bool:
             return has_settled(config, await operator.observe())
 
-        await self._until(f"configuration {config} to settle", settled, load)
+        await self._until(f"the migration to configuration {config} to finish", settled, load)
 
     async def _wait_for_passes(self, load: Workload) -> None:
         """Until the files have been written once more."""
@@ -591,7 +592,7 @@ class Demo:
             load.check()
             now = time.monotonic()
             if now - began > STEP_SECONDS:
-                raise DemoFailed(f"waited {STEP_SECONDS:g} s for {what}")
+                raise DemoFailed(f"timed out after {STEP_SECONDS:g} s waiting for {what}")
             if now - told > QUIET_SECONDS:
                 told = now
                 self._tell(f"... waiting for {what}")
@@ -648,12 +649,12 @@ async def check_files(
     for key, data in waiting:
         row = await retry_until_answered(partial(clerk.get_row, key), reads=True)
         if row.value != data:
-            raise DemoFailed(f"{os.fsdecode(key)} does not hold the bytes that were written")
+            raise DemoFailed(f"{os.fsdecode(key)} does not contain the bytes that were written")
         told = files.versions.get(key, 0)
         if row.version < told or (row.version > told and key not in files.unknown):
             raise DemoFailed(
-                f"{os.fsdecode(key)} is at version {row.version}, and its last write was answered "
-                f"{told}"
+                f"{os.fsdecode(key)} is at version {row.version}, but its last write returned "
+                f"version {told}"
             )
 
 
@@ -686,14 +687,17 @@ def check_counter(log: bytes, appended: list[int], unknown: set[tuple[int, int]]
 def run(*, base_port: int, keep: Path | None, say: Callable[[str], None]) -> int:
     """Tell the story; returns the exit status, 0 only if everything was so."""
     if keep is not None and keep.is_dir() and any(keep.iterdir()):
-        say(f"FAILED: {keep} is not empty, and the story begins with a new cluster")
+        say(f"FAILED: {keep} is not empty; the demo needs an empty directory for a new cluster")
         return 1
     directory = (keep or Path(tempfile.mkdtemp(prefix="shardkv-demo-"))).absolute()
     fate = "kept" if keep else "deleted at the end"
     say(f"{NODES} nodes in {directory}: up to {ROOM_BYTES / 1e9:g} GB, {fate}")
     disk = shutil.disk_usage(next(one for one in (directory, *directory.parents) if one.exists()))
     if disk.free < ROOM_BYTES + disk.total / 20:  # a fuller disk takes no writes
-        say(f"FAILED: {disk.free / 1e9:.1f} GB are free there; --keep DIR takes another place")
+        say(
+            f"FAILED: only {disk.free / 1e9:.1f} GB of disk space is free; choose another "
+            "location with --keep DIR"
+        )
         if keep is None:
             directory.rmdir()
         return 1
@@ -713,7 +717,7 @@ def run(*, base_port: int, keep: Path | None, say: Callable[[str], None]) -> int
         raise
     finally:
         if stays:
-            say(f"data and logs stay in {directory}: {_bytes_in(directory) / 1e9:.1f} GB")
+            say(f"data and logs are kept in {directory}: {_bytes_in(directory) / 1e9:.1f} GB")
         else:
             shutil.rmtree(directory)
     return status
@@ -730,7 +734,7 @@ async def _run(directory: Path, base_port: int, say: Callable[[str], None]) -> i
         await Demo(cluster, say).run()
         status = await cluster.stop()
         if status != 0:
-            raise DemoFailed(f"`shardkv up` ended with status {status}")
+            raise DemoFailed(f"`shardkv up` exited with status {status}")
     except (DemoFailed, SumChanged, ShardKVError) as error:
         say(f"FAILED: {error}")
         return 1
@@ -741,11 +745,18 @@ async def _run(directory: Path, base_port: int, say: Callable[[str], None]) -> i
 
 @click.command(epilog="Example: shardkv demo --keep ./demo-data")
 @click.option("--base-port", type=WholeNumber(1024, 65000), default=7900, show_default=True)
-@click.option("--keep", type=click.Path(path_type=Path), help="Keep the data, in this directory.")
+@click.option(
+    "--keep",
+    type=click.Path(path_type=Path),
+    help="Store the data in this directory and keep it afterward.",
+)
 def demo(base_port: int, keep: Path | None) -> int:
-    """Run 3 nodes that become 6 through kill -9 and a power cut; check every byte at the end.
+    """Run a fault tolerance demo on a local cluster and verify the data afterward.
 
-    Imports every source file of the running Python's standard library, pass after pass, while
-    several clerks append to one counter log. Exit status 0 only if nothing was lost or doubled.
+    The cluster grows from 3 nodes to 6. The demo kills a leader with kill -9, and later kills every
+    process to imitate a power failure. Meanwhile, it repeatedly writes every source file of
+    Python's standard library, and several clients append to a shared counter log.
+
+    Exits with status 0 only if no write was lost or duplicated.
     """
     return run(base_port=base_port, keep=keep, say=click.echo)

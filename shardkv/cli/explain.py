@@ -129,10 +129,10 @@ class Explainer:
         """The shard that the key lies in: whether there is such a key is not looked at."""
         key = os.fsencode(target.name)  # the bytes that `put` would write to
         if not key:
-            raise NoSuchThing("no key is empty: write key:NAME")
+            raise NoSuchThing("the key must not be empty; use key:NAME")
         shard = SlotRouting(self._nshards())(key)
         found = self._shard(Target("shard", str(shard)))
-        return found._replace(lines=(f"the key {quoted(key)} belongs to it", *found.lines))
+        return found._replace(lines=(f"the key {quoted(key)} belongs to this shard", *found.lines))
 
     def _nshards(self) -> int:
         """How many shards there are; every node knows, also while the controller is silent."""
@@ -140,7 +140,7 @@ class Explainer:
             return len(self._config.shards)
         known = next((status.nshards for status in self._seen.values() if status is not None), 0)
         if not known:
-            raise NoSuchThing("no node answers: how many shards there are is not known")
+            raise NoSuchThing("cannot determine the number of shards because no node is responding")
         return known
 
     def _shard(self, target: Target) -> Explanation:
@@ -148,7 +148,9 @@ class Explainer:
         if config is None:
             return self._without_config(target)
         if shard >= len(config.shards):
-            raise NoSuchThing(f"no shard {shard}: shards are 0 to {len(config.shards) - 1}")
+            raise NoSuchThing(
+                f"shard {shard} does not exist; valid shards are 0 to {len(config.shards) - 1}"
+            )
         gid, holder = config.shards[shard], config.holder(ShardId(shard))
         where: dict[str, object] = {
             "group": int(gid) or None,
@@ -156,14 +158,18 @@ class Explainer:
             "rows": int(holder),
         }
         if gid == NO_GROUP:
-            lines = [f"config {config.number} gives it to no group; nobody serves it"]
+            lines = [
+                f"config {config.number} does not assign the shard to a group, so it is unavailable"
+            ]
             if holder != NO_GROUP:
-                lines.append(f"its rows are parked at group {holder}: `ctl move` hands them on")
+                lines.append(
+                    f"its data is parked on group {holder}; use `ctl move` to assign it to a group"
+                )
             return Explanation(target, "parked", False, where, tuple(lines))
         found = leader_of(gid, self._seen)
-        lines = [f"config {config.number} gives it to group {gid}"]
+        lines = [f"config {config.number} assigns the shard to group {gid}"]
         if found is None:
-            lines.append(f"group {gid} has no leader: nobody serves it now")
+            lines.append(f"group {gid} has no leader, so the shard is unavailable")
             lines += self._outage(gid)
             return Explanation(target, "unserved", False, where, tuple(lines))
         leader, group = found
@@ -172,21 +178,23 @@ class Explainer:
         state = held.phase if held is not None else "absent"
         match state:
             case "serving":
-                lines.append(f"group {gid}, led by {leader}, serves it")
+                lines.append(f"group {gid}, led by {leader}, serves the shard")
             case "arriving":
                 assert held is not None
                 served = self._source_serves(held.other, shard)
                 lines.append(
-                    f"its copy from group {held.other} is {held.progress}; until it is in, "
-                    + (f"group {held.other} serves it" if served else "nobody serves it")
+                    f"the shard is migrating from group {held.other} (stage: {held.progress}); "
+                    "until the transfer completes, "
+                    + (f"group {held.other} serves it" if served else "it is unavailable")
                 )
             case "absent":
                 lines.append(
-                    f"group {gid} has applied config {group.config_number}, not yet "
-                    f"{config.number}: it waits until its shards of that one have settled"
+                    f"group {gid} has applied config {group.config_number} but not yet "
+                    f"{config.number}; it must first finish the migrations of its current "
+                    "config"
                 )
             case _:
-                lines.append(f"group {gid} has it as {state}")
+                lines.append(f"the shard's phase on group {gid} is {state}")
         troubles = self._group_troubles(gid, leader, group)
         healthy = state == "serving" and not troubles
         return Explanation(target, state, healthy, where, (*lines, *troubles))
@@ -206,8 +214,8 @@ class Explainer:
             for shard in found[1].shards
             if shard.shard == target.number
         }
-        lines = ["the controller does not answer: who shall own it is not known"]
-        lines += [f"group {gid} has it as {phase}" for gid, phase in holding.items()]
+        lines = ["the controller is not responding, so the shard's owner is unknown"]
+        lines += [f"the shard's phase on group {gid} is {phase}" for gid, phase in holding.items()]
         lines += self._outage(CONTROLLER)
         return Explanation(target, "unknown", False, {"groups": list(holding)}, tuple(lines))
 
@@ -222,16 +230,19 @@ class Explainer:
         gid = target.number
         holders = [node for node, status in self._seen.items() if status and status.replica(gid)]
         if gid not in self._gids():
-            raise NoSuchThing(f"no group {gid}: groups are {', '.join(map(str, self._gids()))}")
+            raise NoSuchThing(
+                f"group {gid} does not exist; known groups: {', '.join(map(str, self._gids()))}"
+            )
         found = leader_of(gid, self._seen)
         if found is None:
             where: dict[str, object] = {"leader": None, "nodes": holders}
-            lines = [f"replicas that answer are on {', '.join(holders) or 'no node'}"]
+            lines = [f"responding replicas: {', '.join(holders) or 'none'}"]
             silent = [node for node, status in self._seen.items() if status is None]
             if silent:
-                lines.append(named(silent, "does not answer", "do not answer"))
+                lines.append(named(silent, "is not responding", "are not responding"))
             lines.append(
-                "nobody leads it: a majority of its voters must be up and reach each other"
+                "the group has no leader; a majority of its voters must be up and able to "
+                "reach each other"
             )
             lines += self._outage(gid)
             return Explanation(target, "leaderless", False, where, tuple(lines))
@@ -248,7 +259,10 @@ class Explainer:
             lines.append(f"holds {len(group.shards)} shards, in config {group.config_number}")
             if self._config is not None and gid not in self._config.groups and not group.shards:
                 nodes = ",".join(member.node for member in group.voters)
-                lines.append(f"it rests: `shardkv ctl join {gid}={nodes}` gives it shards")
+                lines.append(
+                    f"the group is idle; run `shardkv ctl join {gid}={nodes}` to assign shards "
+                    "to it"
+                )
         lines += [f"next: {self._report.step}"] if self._concerns(gid) and self._report else []
         state = "degraded" if troubles else "whole"
         return Explanation(target, state, not troubles, where, (*lines, *troubles))
@@ -264,14 +278,14 @@ class Explainer:
         lines = []
         if group.outgoing:
             lines.append(
-                f"it changes its voters from {_named(group.outgoing)} to {_named(group.voters)}"
+                f"the voters are changing from {_named(group.outgoing)} to {_named(group.voters)}"
             )
         for member in group.learners:
             arriving = member.replica in group.promote
             lines.append(
-                f"{member.node} catches up and becomes a voter then"
+                f"{member.node} is catching up and will then be promoted to voter"
                 if arriving
-                else f"{member.node} is a learner: it does not vote"
+                else f"{member.node} is a learner and does not vote"
             )
         for member in group.voters:
             lines += self._member_troubles(gid, leader, group, member)
@@ -287,17 +301,20 @@ class Explainer:
     ) -> list[str]:
         status = self._seen.get(member.node)
         if member in group.lost:
-            return [f"{member.node} lost what it had acknowledged, and counts no more"]
+            return [
+                f"{member.node} lost acknowledged log entries and no longer counts toward the "
+                "quorum"
+            ]
         if status is None:
             return [self._silence(member.node)]
         replica = status.replica(gid)
         if replica is None or replica.replica != member.replica:
-            return [f"{member.node} does not run its replica"]
+            return [f"{member.node} is not running its replica"]
         if replica.stopped:
-            return [f"its replica on {member.node} stopped: {replica.stopped}"]
+            return [f"the replica on {member.node} stopped: {replica.stopped}"]
         lag = group.commit - replica.applied
         if lag > LAG_ENTRIES and member.node != leader:
-            return [f"{member.node} lags {lag} entries behind"]
+            return [f"{member.node} is {lag} entries behind the leader"]
         return []
 
     # Nodes
@@ -308,7 +325,7 @@ class Explainer:
         if node not in self._seen and health is None:
             known = ", ".join(self._seen) or "none"
             raise NoSuchThing(
-                f"no node {quoted(node)}: nodes are {known}; a key is written as key:NAME"
+                f"unknown node {quoted(node)}; known nodes: {known}. To explain a key, use key:NAME"
             )
         member_of = [gid for gid in self._gids() if node in self._members(gid)]
         state = health.health if health is not None else "unknown"
@@ -326,20 +343,26 @@ class Explainer:
             troubles.append(
                 "; ".join(
                     (
-                        "how the controller's leader sees it is not known: nobody leads it",
+                        "the node's health is unknown because the controller has no leader",
                         *self._outage(CONTROLLER),
                     )
                 )
                 if self._report is None
-                else "the controller does not know it: it is not registered, or was forgotten"
+                else "the node is unknown to the controller: it never registered or was forgotten"
             )
         else:
             if status is not None and health.health != "alive":
-                troubles.append("it answers here, and the controller's leader does not hear it")
+                troubles.append(
+                    "the node responds to this command, but the controller leader cannot reach it"
+                )
             if not health.roomy:
-                troubles.append("its disk is below free_percent_min: it takes no clients' writes")
+                troubles.append(
+                    "free disk space is below free_percent_min, so the node rejects client writes"
+                )
             if not health.quick:
-                troubles.append("its disk was slow lately: it is handed no leadership")
+                troubles.append(
+                    "the disk has recently been slow, so no leadership is transferred to this node"
+                )
         if self._report is not None:
             lines += [f"next: {self._report.step}"] if _names(self._report.step, node) else []
             troubles += [
@@ -369,28 +392,32 @@ class Explainer:
         for replica in status.replicas:
             if replica.superseded:
                 lines.append(
-                    f"it keeps a replica of the former group {replica.gid}; to delete it: "
-                    f"shardkv ctl retire {replica.gid} {status.node}"
+                    f"the node still has a replica of the former group {replica.gid}; to "
+                    f"delete it, run: shardkv ctl retire {replica.gid} {status.node}"
                 )
             elif replica.stopped:
                 lines.append(f"its replica of group {replica.gid} stopped: {replica.stopped}")
             elif replica.gid not in member_of and leader_of(replica.gid, self._seen) is not None:
-                lines.append(f"it holds a replica that group {replica.gid} has let go")
+                lines.append(
+                    f"the node still has a replica that was removed from group {replica.gid}"
+                )
         return lines
 
     def _silence(self, node: str) -> str:
         health = self._health.get(node)
         if health is None or self._report is None:
-            return f"{node} does not answer"
+            return f"{node} is not responding"
         seconds, grace = health.silent_ms // 1000, self._report.grace_ms // 1000
-        text = f"{node} is {health.health}: the controller's leader has not heard it for "
+        text = f"{node} is {health.health}: it has not responded to the controller leader for "
         text += f"{seconds} s"
         if not health.silent_ms:
-            return f"{node} does not answer here, and the controller's leader hears it"
+            return (
+                f"{node} is not responding to this command, but the controller leader can reach it"
+            )
         if not self._report.heal:
-            return f"{text}; healing is switched off (heal: false)"
+            return f"{text}; self-healing is disabled (heal: false)"
         if seconds < grace:
-            return f"{text}; after {grace} s its replicas are made anew elsewhere"
+            return f"{text}; after {grace} s, its replicas will be re-created on other nodes"
         return text
 
 
@@ -437,10 +464,12 @@ Examples:
 )
 @cluster_options
 def plan(request: Request) -> None:
-    """Show what the cluster would do next to mend itself, and why it does no more.
+    """Show the cluster's next self-healing step, and what prevents further steps.
 
-    The node that leads the controller's group does it, once a second, unless `heal: false` is set
-    there. Exit status 1 if nobody leads that group: then nothing is mended.
+    The controller leader plans and runs these steps once per second, unless `heal: false` is set on
+    that node.
+
+    Exits with status 1 if the controller has no leader, in which case self-healing is paused.
     """
 
     async def work() -> tuple[Survey, HealthReport | None, list[str]]:
@@ -472,33 +501,30 @@ def explain_missing_plan(found: Survey) -> str:
     """Why nobody tells what the cluster would do next."""
     outage = next((one for one in found.outages if one.gid == CONTROLLER), None)
     if outage is not None and not outage.leader:
-        return (
-            "nobody leads the controller's group: nothing is mended until somebody does; "
-            f"{found.why(CONTROLLER)}"
-        )
+        return f"the controller has no leader, so self-healing is paused; {found.why(CONTROLLER)}"
     leader = leader_of(CONTROLLER, found.seen)
     name = outage.leader if outage is not None else leader[0] if leader is not None else ""
     if not name:
-        return "no node that answers has a replica of the controller's group: ask another one"
+        return "none of the responding nodes has a controller replica; try another endpoint"
     why = f" ({found.silent[name]})" if name in found.silent else ""
-    return f"{name} leads the controller's group, and does not say what it plans{why}"
+    return f"{name} is the controller leader but did not report its plan{why}"
 
 
 @click.command(
     epilog="""\b
 Examples:
   shardkv ctl explain s12        # a shard
-  shardkv ctl explain 3          # a group; 0 is the controller's; g3 is the same
-  shardkv ctl explain n2         # a node; node:s1 if it is called like a shard
-  shardkv ctl explain key:user/7 # the shard of a key
+  shardkv ctl explain 3          # a group (or g3); 0 is the controller
+  shardkv ctl explain n2         # a node; use node:s1 if the name is ambiguous
+  shardkv ctl explain key:user/7 # the shard that owns a key
 """
 )
 @click.argument("target", metavar="SHARD|GID|NODE|key:KEY")
 @cluster_options
 def explain(request: Request, target: str) -> None:
-    """Say where a key, a shard, a group or a node is, how it is, and why it is not better.
+    """Show the location and health of a key, shard, group or node, and explain any problems.
 
-    Exit status 1 if there is no such thing, if it is not served, or if nobody knows.
+    Exits with status 1 if the target does not exist, is unavailable or is in an unknown state.
     """
     wanted = parse(target)
 
@@ -565,7 +591,7 @@ def format_health(report: HealthReport, node: str) -> str:
         return ""
     words = [found.health]
     if found.silent_ms >= 1000:
-        words.append(f"silent {found.silent_ms // 1000} s")
+        words.append(f"unresponsive for {found.silent_ms // 1000} s")
     return ", ".join([*words, *format_disk_problem(report, node)])
 
 

@@ -126,7 +126,7 @@ class ExportWriter:
 
     def add(self, row: Listed) -> None:
         """Write a key and its value."""
-        assert row.value is not None, "an export lists values"
+        assert row.value is not None, "exported rows must include values"
         fields = text_fields("key", row.key) | text_fields("value", row.value)
         self._write({**fields, "version": row.version})
         self.rows += 1
@@ -151,13 +151,13 @@ class ExportWriter:
 
     def flush_rows(self) -> None:
         """Write what is gathered. It may wait for a disk or a reader."""
-        assert self._out is not None, "within the block"
+        assert self._out is not None, "the writer must be used in a with block"
         gathered, self._gathered = self._gathered, bytearray()
         self._out.write(gathered)
 
     def finish(self) -> None:
         """Write the last line, and let the file appear. It may wait, as `apply_buffered_writes`."""
-        assert self._out is not None, "within the block"
+        assert self._out is not None, "the writer must be used in a with block"
         if not self._is_whole:
             self._write({"end": True, "rows": self.rows, "digest": self._digest.hexdigest()})
             self.flush_rows()
@@ -165,7 +165,7 @@ class ExportWriter:
             self._is_whole = True
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        assert self._out is not None, "within the block"
+        assert self._out is not None, "the writer must be used in a with block"
         try:
             if kind is None:
                 self.finish()
@@ -178,7 +178,7 @@ class _NewFile(Output):
 
     def __init__(self, directory: Path) -> None:
         if ".." in directory.parts:
-            raise usage_error(f"{shown(str(directory))}: a path with '..' is not written to")
+            raise usage_error(f"{shown(str(directory))}: the path must not contain '..'")
         self._path = directory.resolve()
         self._told = directory / NAME  # as the user named it: a whole path is cut where it is shown
         self._partial = PARTIAL + secrets.token_hex(4)
@@ -199,13 +199,13 @@ class _NewFile(Output):
             raise
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        assert self._file is not None, "it is not discarded"
+        assert self._file is not None, "the file was already discarded"
         rest = memoryview(data)
         while rest:
             rest = rest[self._file.write(rest) :]
 
     def finish(self) -> None:
-        assert self._file is not None, "it is not discarded"
+        assert self._file is not None, "the file was already discarded"
         os.fsync(self._file.fileno())
         here = self._directory
         try:
@@ -243,7 +243,7 @@ class _NewFile(Output):
                 self._path.rmdir()
 
     def _already(self) -> Exception:
-        return refused(f"{shown(str(self._told))} is there already: name another directory")
+        return refused(f"{shown(str(self._told))} already exists; choose another directory")
 
 
 def _line(fields: dict[str, Any]) -> bytes:
@@ -287,11 +287,11 @@ def read_export(file: BinaryIO) -> Iterator[ExportRow | FilePart]:
         if "end" in fields:
             if fields.get("rows") != rows or fields.get("digest") != digest.hexdigest():
                 raise BadExport(
-                    "the file was changed: its rows do not match the checksum in its last line; "
-                    "import the export unedited, and change keys afterwards"
+                    "the file was modified: its rows do not match the checksum in its last "
+                    "line; import the unedited export and change the keys afterward"
                 )
             if next(lines, None) is not None:
-                raise BadExport("something follows the last line")
+                raise BadExport("unexpected data after the last line of the export")
             return
         if "at" in fields:
             part = _part(fields, number, part)
@@ -305,7 +305,7 @@ def read_export(file: BinaryIO) -> Iterator[ExportRow | FilePart]:
             rows += 1
             yield _row(fields, number)
         digest.update(_line(fields))
-    raise BadExport("the file was cut: its last line is missing")
+    raise BadExport("the file is truncated: its last line is missing")
 
 
 def _lines(file: BinaryIO) -> Iterator[tuple[int, str]]:
@@ -338,7 +338,9 @@ def _header(first: tuple[int, str] | None) -> dict[str, Any]:
             'it lacks the header line {"shardkv":"export",...}; plain JSON rows cannot be imported'
         )
     if fields.get("format") != FORMAT:
-        raise BadExport(f"an export of format {fields.get('format')!r:.20}; this reads 1")
+        raise BadExport(
+            f"unsupported export format {fields.get('format')!r:.20}; this version reads format 1"
+        )
     return fields
 
 
@@ -367,7 +369,7 @@ def _fields(line: str, number: int) -> dict[str, Any]:
         raise BadExport(f"line {number} {text_files.BadEncoding('utf-8', number)}") from None
     except (ValueError, RecursionError) as error:
         why = f" ({error.msg}, column {error.colno})" if isinstance(error, JSONDecodeError) else ""
-        raise BadExport(f"line {number} is not JSON, or was cut{why}") from None
+        raise BadExport(f"line {number} is truncated or is not valid JSON{why}") from None
     if not isinstance(fields, dict):
         raise BadExport(f"line {number} is not a JSON object")
     return fields
@@ -376,9 +378,11 @@ def _fields(line: str, number: int) -> dict[str, Any]:
 def _row(fields: dict[str, Any], number: int) -> ExportRow:
     key, value = _octets(fields, "key", number), _octets(fields, "value", number)
     if not KEY_BYTES_MIN <= len(key) <= KEY_BYTES_MAX:
-        raise BadExport(f"line {number}: a key is {KEY_BYTES_MIN} to {KEY_BYTES_MAX} bytes")
+        raise BadExport(
+            f"line {number}: a key must be {KEY_BYTES_MIN} to {KEY_BYTES_MAX} bytes long"
+        )
     if len(value) > VALUE_BYTES_MAX:
-        raise BadExport(f"line {number}: a value is at most {VALUE_BYTES_MAX} bytes")
+        raise BadExport(f"line {number}: values are limited to {VALUE_BYTES_MAX} bytes")
     return ExportRow(key, value)
 
 
@@ -394,7 +398,7 @@ def _part(fields: dict[str, Any], number: int, before: FilePart | None) -> FileP
         or not (data or not size)
         or (before is not None and (before.key, before.size) != (key, size))
     ):
-        raise BadExport(f"line {number}: this part does not follow the one before it")
+        raise BadExport(f"line {number}: this file part does not continue the previous one")
     return FilePart(key, size, data, at)
 
 
@@ -407,7 +411,7 @@ def _octets(fields: dict[str, Any], name: str, number: int) -> bytes:
             return base64.b64decode(coded, validate=True)
     except (UnicodeEncodeError, binascii.Error, ValueError):
         pass
-    raise BadExport(f"line {number} has no {name}, or not one that can be read")
+    raise BadExport(f"line {number} has a missing or invalid {name}")
 
 
 _PROGRESS_SECONDS: Final = 0.5
@@ -429,16 +433,17 @@ Examples:
 @read_options
 @cluster_options
 def export(request: Request, prefix: str, place: str, how: ReadOptions) -> None:
-    """Write the keys that begin with PREFIX, with values and files, to DIRECTORY/keys.jsonl.
+    """Export the keys and files that start with PREFIX to DIRECTORY/keys.jsonl.
 
-    One JSON object a line; `shardkv import FILE` reads it back exactly. The directory is made when
-    it is missing; a file that is there already is not touched. The file appears when it is
-    complete. It is a list and no snapshot (see `shardkv list`); for one, use `shardkv backup`.
-    Instead of a directory, `-` or a named pipe gets the lines.
+    The export has one JSON object per line, and `shardkv import FILE` reads it back exactly.
+    DIRECTORY is created if necessary. The file appears only when it is complete and never
+    overwrites an existing file. To stream the export, pass `-` or a named pipe instead of a
+    directory.
 
-    The siblings of these keys (see `shardkv merge`) are included.
+    Like `shardkv list`, an export is not a consistent snapshot; use `shardkv backup` for that.
 
-    Keys that end by themselves are left out, and counted: imported, they would stay for ever.
+    The keys' siblings (see `shardkv merge`) are included. Keys with a TTL are skipped and counted,
+    because they would never expire after an import.
     """
     to = place if place == STANDARD_OUTPUT else PathType().convert(place, None, None)
     work = _export(request, os.fsencode(prefix), to, how)
@@ -462,7 +467,7 @@ def _tell(request: Request, rows: int, size: int, left_out: int, seconds: float)
     rate = rows / seconds if seconds else 0.0
     sys.stdout.write(f"{rows} keys, {size} bytes in {seconds:.1f} s ({rate:.0f}/s)\n")
     if left_out:
-        sys.stdout.write(f"{left_out} keys that have a ttl were left out\n")
+        sys.stdout.write(f"skipped {left_out} keys that have a TTL\n")
 
 
 async def _export(

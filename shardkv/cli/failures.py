@@ -75,14 +75,17 @@ def report_for(error: BaseException) -> ErrorReport:
             return ErrorReport(Exit.USAGE, name, str(error), "")
         case OutcomeUnknown() | ChangeUnknown() | SessionExpired() | Unknown():
             return ErrorReport(
-                Exit.UNKNOWN, name, f"outcome unknown: {error}", "read before repeating"
+                Exit.UNKNOWN,
+                name,
+                f"outcome unknown: {error}",
+                "read the current state before retrying",
             )
         case Unfinished():
             return ErrorReport(Exit.UNKNOWN, Unavailable.__name__, str(error), "")
         case Unavailable() if error.outage:
             return ErrorReport(Exit.UNKNOWN, name, f"unavailable: {error}", "")
         case Unavailable() if error.silent:
-            hint = "is the cluster running, and are these its nodes' client ports?"
+            hint = "check that the cluster is running and that these are its client ports"
             return ErrorReport(Exit.UNKNOWN, name, f"unavailable: {error}", hint)
         case Unavailable() | RpcError() if not isinstance(error, Refused):
             return ErrorReport(Exit.UNKNOWN, name, f"unavailable: {error}", "")
@@ -92,12 +95,13 @@ def report_for(error: BaseException) -> ErrorReport:
             return ErrorReport(Exit.IN_USE, name, str(error), "")
         case AddressInUse():
             return ErrorReport(
-                Exit.IN_USE, name, str(error), "stop what listens there, or choose another"
+                Exit.IN_USE,
+                name,
+                str(error),
+                "stop the process that uses the port, or choose another port",
             )
         case CannotListen():
-            hint = (
-                "if others reach this machine by that host, listen_host says where to listen here"
-            )
+            hint = "if this is the advertised address, set listen_host to a local address"
             return ErrorReport(Exit.IN_USE, name, str(error), f"{hint}, such as 0.0.0.0")
         case NoSuchConfig():  # a definite answer, although it may exist some day
             return ErrorReport(Exit.REFUSED, name, str(error), "")
@@ -107,12 +111,12 @@ def report_for(error: BaseException) -> ErrorReport:
         case KeyboardInterrupt():
             return ErrorReport(Exit.UNKNOWN, "interrupted", "interrupted", "")
         case BrokenPipeError():
-            return ErrorReport(Exit.REFUSED, name, "whoever read the output went away", "")
+            return ErrorReport(Exit.REFUSED, name, "broken pipe: the reader closed the output", "")
         case OSError():
             place = f"{shown(str(error.filename))}: " if error.filename else ""
             return ErrorReport(Exit.REFUSED, name, f"{place}{error.strerror or error}", "")
         case _:
-            hint = "this is a mistake in shardkv; SHARDKV_TRACEBACK=1 shows where"
+            hint = "this is a bug in shardkv; set SHARDKV_TRACEBACK=1 to see the traceback"
             return ErrorReport(Exit.REFUSED, name, f"{name}: {error}", hint)
 
 

@@ -49,7 +49,10 @@ def fenced_clerk(clerk: "Clerk", text: str) -> "FencedClerk":
     start, colon, claim = text.partition(":")
     token = start.removesuffix(ESCAPED)
     if not colon or not (token.isascii() and token.isdigit()) or not claim:
-        raise InvalidArgument(f"SHARDKV_LOCK is {quoted(text)}, and not what `shardkv lock` sets")
+        raise InvalidArgument(
+            f"invalid SHARDKV_LOCK value {quoted(text)}: only `shardkv lock` should set this "
+            "variable"
+        )
     key = os.fsencode(claim) if token == start else unescaped(claim)
     return FencedClerk(clerk, Fenced(clerk, key, int(token)))
 
@@ -157,4 +160,6 @@ class FencedClerk:
 
 def _unnamed(idempotency_key: bytes | None, once: bytes | None) -> None:
     if idempotency_key is not None or once is not None:
-        raise InvalidArgument("under `shardkv lock` a write takes no --request-id")
+        raise InvalidArgument(
+            "--idempotency-key (--request-id) cannot be used under `shardkv lock`"
+        )

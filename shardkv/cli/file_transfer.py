@@ -83,7 +83,7 @@ def walk(directory: Path, unread: Callable[[OSError], None]) -> Iterator[Path]:
             yield Path(base) / name
         for place in (Path(base) / name for name in below):
             if place.is_symlink():
-                unread(NothingToWrite(0, "a link to a directory", str(place)))
+                unread(NothingToWrite(0, "symbolic link to a directory", str(place)))
 
 
 async def run_workers(worker: Callable[[], Coroutine[Any, Any, None]], count: int) -> None:
@@ -139,7 +139,7 @@ async def copy_in(
     handle = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     with os.fdopen(handle, "rb", buffering=0) as stream:
         if not stat.S_ISREG(os.fstat(handle).st_mode):
-            raise NothingToWrite(0, "no regular file", str(path))
+            raise NothingToWrite(0, "not a regular file", str(path))
         async with files.open(key, "wb", timeout=seconds) as out:
             while piece := await asyncio.to_thread(stream.read, PIECE_BYTES):
                 await out.write(piece)

@@ -56,8 +56,8 @@ class Job(NamedTuple):
 
 
 COMMANDS: Final = {
-    "put": ("shardkv.cli.files:put", "Write a file, or all below a directory."),
-    "get": ("shardkv.cli.files:get", "Read a file, or all below a prefix."),
+    "put": ("shardkv.cli.files:put", "Upload a file or a directory tree."),
+    "get": ("shardkv.cli.files:get", "Download a file, or all files under a prefix."),
     "ls": ("shardkv.cli.files:ls", "List files."),
     "rm": ("shardkv.cli.files:rm", "Remove files."),
 }
@@ -82,9 +82,10 @@ Examples:
 """,
 )
 def files() -> None:
-    """Put, get, list and remove files of any size.
+    """Upload, download, list and remove files of any size.
 
-    A file is seen when it is whole. `shardkv get` and `put` are for values, which end at 1 MiB.
+    A file becomes visible only when its upload is complete. `shardkv get` and `put` work on values,
+    which are limited to 1 MiB.
     """
 
 
@@ -100,11 +101,13 @@ Examples:
 @click.argument("prefix", default="", type=click.UNPROCESSED)
 @cluster_options_with_timeout(STEP_SECONDS)
 def put(request: Request, source: str, prefix: str) -> None:
-    """Write a file, or every file below a directory.
+    """Upload a file, or every file in a directory tree.
 
-    A file's key is PREFIX and its name; below a directory, PREFIX and its path from there. Of `-`,
-    which is standard input, of a pipe and of a device PREFIX is the whole key. Below a directory
-    links to others are not followed, and what cannot be read is skipped: exit status 1.
+    The key is PREFIX followed by the file's name or, for a directory, by its relative path. For
+    standard input (`-`), a pipe or a device, PREFIX is the whole key.
+
+    Symbolic links to directories inside the tree are not followed. Unreadable files are skipped,
+    and the command then exits with status 1.
     """
     from shardkv.cli.failures import refused, usage_error
 
@@ -112,9 +115,11 @@ def put(request: Request, source: str, prefix: str) -> None:
     place, skipped = Path(source), list[Skipped]()
     if is_stream(source):
         if not start:
-            raise usage_error("a pipe or a device has no name: say by which key to write it")
+            raise usage_error(
+                "a key is required when uploading from a pipe or device; pass it as PREFIX"
+            )
         if source == "-" and sys.stdin is None:  # as after `<&-`
-            raise usage_error("standard input is closed, and `-` reads it")
+            raise usage_error("cannot read `-`: standard input is closed")
         handle = 0 if source == "-" else os.open(place, os.O_RDONLY | os.O_CLOEXEC | os.O_NOCTTY)
         size = run(_put_stream(request, handle, start), write=True)
         print_result(request, {"files": 1, "bytes": size, "skipped": []}, f"1 file, {size} bytes\n")
@@ -127,7 +132,7 @@ def put(request: Request, source: str, prefix: str) -> None:
         raise usage_error(f"{shown(source)}: no such file or directory")
     _tell(request, *run(_all(request, jobs, _put_one, skipped), write=True), skipped)
     if any(one.is_lost for one in skipped):
-        raise refused("not all is there")
+        raise refused("some files were not uploaded")
 
 
 def _below(directory: Path, start: bytes, skipped: list[Skipped]) -> list[Job]:
@@ -166,22 +171,25 @@ Examples:
 @escaped_option
 @cluster_options_with_timeout(STEP_SECONDS)
 def get(request: Request, key: str, to: str | None, escaped: bool) -> None:
-    """Read a file to PATH, or to standard output, which is also `-`.
+    """Download a file to PATH, or to standard output if PATH is `-` or omitted.
 
-    A file appears there when it is whole, and takes the place of the one that was there. Links are
-    followed. A device or a named pipe is written to.
+    The file appears at PATH only when it is complete, and replaces any existing file. Symbolic
+    links are followed. PATH can also be a device or a named pipe.
 
-    If KEY ends with a `/` every file below it is read, to its path below the directory PATH. A key
-    that is no path below PATH, such as `../x`, is skipped, and the exit status is then 1.
+    If KEY ends with `/`, download every file under that prefix into the directory PATH. Keys that
+    do not map to a path inside PATH, such as `../x`, are skipped, and the command then exits with
+    status 1.
     """
     from shardkv.cli.failures import refused, usage_error
 
     name = key_bytes(key, escaped=escaped)
     if to == "":
-        raise usage_error("PATH is empty")
+        raise usage_error("PATH must not be empty")
     if not name.endswith(b"/"):
         if to is None and sys.stdout.isatty():
-            raise usage_error("say to which PATH, or redirect the output: this is a terminal")
+            raise usage_error(
+                "standard output is a terminal; specify a PATH or redirect the output"
+            )
         if to is None or open_file(to) == 1:
             run(_get_stream(request, name))
             return
@@ -191,11 +199,11 @@ def get(request: Request, key: str, to: str | None, escaped: bool) -> None:
         _tell(request, *run(_all(request, [Job(name, path, 0)], _get_one, [])), [])
         return
     if to in (None, STANDARD_OUTPUT):
-        raise usage_error("say to which directory")
+        raise usage_error("a destination directory is required to download a prefix")
     skipped: list[Skipped] = []
     _tell(request, *run(_get_below(request, name, Path(to), skipped)), skipped)
     if skipped:
-        raise refused("not all is there")
+        raise refused("some files were not downloaded")
 
 
 async def _get_stream(request: Request, key: bytes) -> None:
@@ -214,7 +222,7 @@ async def _get_below(
         async for info in kv.files.list(prefix, timeout=request.timeout):
             parts = info.key[len(prefix) :].split(b"/")
             if any(part in (b"", b".", b"..") or b"\0" in part for part in parts):
-                why = "its key is no path"
+                why = "the key is not a valid relative path"
                 skipped.append(Skipped(shown(info.key), why, why))
             else:
                 path = directory.joinpath(*[os.fsdecode(part) for part in parts])
@@ -277,10 +285,10 @@ Examples:
 """
 )
 @click.argument("prefix", default="", type=click.UNPROCESSED)
-@click.option("-l", "long", is_flag=True, help="With size and time.")
+@click.option("-l", "long", is_flag=True, help="Also show the size and modification time.")
 @cluster_options_with_timeout(STEP_SECONDS)
 def ls(request: Request, prefix: str, long: bool) -> None:
-    """List the files whose keys begin with PREFIX, in order."""
+    """List the files whose keys start with PREFIX, in key order."""
 
     async def work() -> None:
         async with request.store() as kv:
@@ -310,7 +318,7 @@ Examples:
 @escaped_option
 @cluster_options_with_timeout(STEP_SECONDS)
 def rm(request: Request, keys: tuple[str, ...], escaped: bool) -> None:
-    """Remove files. Their room on the disks is free some twenty minutes later."""
+    """Remove files. Their disk space is reclaimed after about 20 minutes."""
     names = [key_bytes(key, escaped=escaped) for key in keys]
 
     async def work() -> None:
@@ -322,4 +330,6 @@ def rm(request: Request, keys: tuple[str, ...], escaped: bool) -> None:
     print_result(request, {"deleted": True}, "")
 
 
-assert AT_ONCE * 12 * PIECE_BYTES <= 48 * MIB, "a client takes no more at a time"
+assert AT_ONCE * 12 * PIECE_BYTES <= 48 * MIB, (
+    "concurrent uploads must fit in the client's in-flight limit"
+)

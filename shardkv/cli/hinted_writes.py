@@ -39,7 +39,8 @@ def prefix_mismatches(kept: Mapping[str, HintQueueStatus]) -> list[str]:
     """A sentence for each node that would not keep what another one would."""
     every = prefixes_of(kept.values())
     return [
-        f"keep_writes of {node} is [{', '.join(own)}], and others have [{', '.join(every)}]"
+        f"hinted_handoff_prefixes is [{', '.join(own)}] on {node}, but [{', '.join(every)}] "
+        "across all nodes"
         for node, about in kept.items()
         if (own := prefixes_of([about])) != every and EVERY_KEY not in own
     ]
@@ -50,8 +51,8 @@ def _unknown(node: str, kept: Mapping[str, HintQueueStatus]) -> list[str]:
     if not prefixes_of(kept.values()):
         return []
     return [
-        f"{node} does not answer: writes that it may keep are on its disk alone, and are handed "
-        "over if it is started once more"
+        f"{node} is not responding; any hinted writes that it holds exist only on its disk and "
+        "will be delivered if it restarts"
     ]
 
 
@@ -84,7 +85,8 @@ async def wait_for_handoff(
             break
         if loop.time() >= deadline:
             raise Unfinished(
-                f"{keeps.sentences[0]}: leave it running until their groups have a majority"
+                f"{keeps.sentences[0]}; leave the node running until the target groups have a "
+                "quorum"
             )
         if keeps.keys != said:
             said = keeps.keys
@@ -115,8 +117,8 @@ async def pending_on_disk(reached: ClusterConnection, node: str, say: Say) -> st
             break  # it is on another machine, or gone: said below
         if left.cluster == reached.cluster:
             keys = f"{left.kept:,} key" + "s" * (left.kept != 1)
-            how = f"`{home.command}` hands them over"
-            return f"{node} keeps writes to {keys} that no other disk has: {how}" * bool(left.kept)
+            how = f"run `{home.command}` to deliver them"
+            return f"{node} has the only copy of hinted writes to {keys}; {how}" * bool(left.kept)
     for line in _unknown(node, await hinted_writes_by_node(reached, found)):
         say(line)
     return ""

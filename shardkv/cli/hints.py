@@ -103,7 +103,7 @@ _OF_COMMAND: Final[Mapping[str, Mapping[str, str]]] = {
     | _each(("--nx", "--if-absent"), "`--if-version 0` writes only if the key does not exist"),
     "append": _from_a_file("append"),
     "merge": _from_a_file("merge"),
-    "list": _each(("--from", "--start"), "`--after KEY` starts after KEY, and leaves it out"),
+    "list": _each(("--from", "--start"), "`--after KEY` starts after KEY and excludes it"),
     "restore": _each(_DIRECTORY, "the backup is the argument DIR, and --data is the destination"),
     "redis": _each(
         (*_ADDRESS, "--port", "-p"),
@@ -236,10 +236,10 @@ def for_stray_words(error: click.ClickException, context: click.Context) -> str:
     ]
     if free and isinstance(error, click.NoSuchOption) and not error.option_name.startswith("--"):
         example = f"{context.command_path} -- {' '.join(free)}"
-        return f"a key or value that begins with - goes after --: `{example}`"
+        return f"put -- before a key or value that starts with a dash: `{example}`"
     if "VALUE" in free and "extra argument" in error.message:
         return (
-            "a value with blanks in it goes into quotes, a TTL needs --ttl, and `shardkv batch` "
-            "writes several keys"
+            "quote a value that contains spaces, use --ttl for a TTL, or use `shardkv batch` "
+            "to write several keys"
         )
     return ""

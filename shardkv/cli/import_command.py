@@ -71,26 +71,28 @@ Examples:
 """,
 )
 @click.argument("place", type=click.UNPROCESSED, metavar="DIRECTORY|FILE|-")
-@single_option("--prefix", absent="", type=click.UNPROCESSED, help="Begin each key with this.")
+@single_option("--prefix", absent="", type=click.UNPROCESSED, help="Prefix to add to every key.")
 @cluster_options
 def import_(request: Request, place: str, prefix: str) -> None:
-    """Write every regular file below DIRECTORY; its relative path is the key.
+    """Import a directory tree or an export file.
 
-    Links to directories are not followed, and what is no regular file is left out. What is above 1
-    MiB becomes a file, which `shardkv files get` reads; all else becomes a value. What cannot be
-    read is skipped, and the exit status is then 1: not all is there.
-    The last lines say how many, and name the first; --json names all. Running it again writes
-    everything again.
+    For a DIRECTORY, store every regular file under its relative path. Files up to 1 MiB become
+    values; larger ones become files, which you read with `shardkv files get`. Links to directories
+    and special files are ignored. Unreadable files are skipped, and the command then exits with
+    status 1.
 
-    Of a FILE that `shardkv export` wrote, or the DIRECTORY that holds nothing else, every key is
-    written with its value; versions are given anew. A file that was cut or changed is refused
-    before anything is written. `-` is standard input.
+    The summary counts the skipped files and names the first; --json lists all of them. Running the
+    command again rewrites every key.
+
+    For a FILE written by `shardkv export`, or a DIRECTORY that contains only that file, write every
+    exported key and value. The keys get new versions. A truncated or modified export is rejected
+    before anything is written. Use `-` to read from standard input.
     """
     from shardkv.cli.failures import refused, usage_error
 
     source = Path("/dev/stdin") if place == "-" else _written_by_export(Path(place))
     if place != "-" and not source.exists():
-        raise usage_error(f"{shown(place)}: no such directory, nor an export's file")
+        raise usage_error(f"{shown(place)}: no such directory or export file")
     if place != "-" and source.is_dir():
         what = "files"
         tally = run(_import(request, source, os.fsencode(prefix)), write=True)
@@ -115,7 +117,7 @@ def import_(request: Request, place: str, prefix: str) -> None:
     for line in summarize_skipped(tally.skipped):
         click.echo(f"shardkv import: {line}", err=True)
     if lost := sum(one.is_lost for one in tally.skipped):
-        raise refused(f"not all is there: {lost} {what} could not be written")
+        raise refused(f"import incomplete: {lost} {what} could not be written")
 
 
 def _written_by_export(source: Path) -> Path:
@@ -154,8 +156,8 @@ async def _import_export(
     except NotAnExport as error:
         name = shlex.quote(str(source))
         raise refused(
-            f"{shown(str(source))} is no file that `shardkv export` wrote: {error}; nothing "
-            f"was written. To store the file itself: shardkv put KEY - < {name}"
+            f"{shown(str(source))} is not a `shardkv export` file: {error}; nothing was "
+            f"written. To store the file itself, run: shardkv put KEY - < {name}"
         ) from None
     except BadExport as error:
         raise refused(f"{shown(str(source))}: {error}; nothing was written") from None
@@ -198,12 +200,14 @@ async def put_rows(
     whole = asyncio.Lock()  # the parts of a file follow each other, and go to one worker
 
     async def put_file(part: FilePart) -> None:
-        assert files is not None, "an export with files is imported with them"
+        assert files is not None, "importing an export that contains files requires `files`"
         async with files.open(prefix + part.key, "wb") as out:
             await out.write(part.data)
             while out.size < part.size:
                 following = next(rows)
-                assert isinstance(following, FilePart), "the export was read through before"
+                assert isinstance(following, FilePart), (
+                    "the export should have been validated already"
+                )
                 await out.write(following.data)
         tally.files += 1
         tally.bytes += part.size
@@ -249,12 +253,12 @@ def _counted(tally: ImportProgress) -> Iterator[None]:
     except ShardKVError as error:
         failure = report_for(error)
         message = (
-            f"not all is done: {tally.files} were written, and a few that were on their way may "
-            f"have been, before one was refused: {failure.message}"
+            f"import incomplete: {tally.files} keys were written, and possibly a few more that "
+            f"were in flight, before a write failed: {failure.message}"
         )
         if isinstance(error, NotAllowed):  # to run it again is of no use
             raise Failure(failure.status, message, failure.code) from error
-        raise Failure(Exit.UNKNOWN, message, failure.code, "run it again") from error
+        raise Failure(Exit.UNKNOWN, message, failure.code, "run the command again") from error
 
 
 async def put_files(
@@ -319,7 +323,7 @@ def read_file(file: Path) -> bytes:
     with os.fdopen(handle, "rb") as stream:
         facts = os.fstat(handle)
         if not stat.S_ISREG(facts.st_mode):
-            raise NothingToWrite(0, "no regular file", str(file))
+            raise NothingToWrite(0, "not a regular file", str(file))
         if facts.st_size > VALUE_BYTES_MAX:
             raise ValueTooLong(facts.st_size)
         data = stream.read(VALUE_BYTES_MAX + 1)
@@ -360,4 +364,4 @@ class _Reservation:
         await self._room.give_back(self._size)
 
 
-assert VALUE_BYTES_MAX <= BYTES_IN_FLIGHT_MAX, "the largest file has room"
+assert VALUE_BYTES_MAX <= BYTES_IN_FLIGHT_MAX, "the largest value must fit in the in-flight limit"

@@ -94,8 +94,8 @@ ttl_option = single_option(
     "--ttl",
     type=Ttl(),
     metavar="SECONDS",
-    help="Let KEY end by itself after so long: 60, 5m, 0.5. `keep`: when it would have ended. "
-    "Without it the key stays.",
+    help="Expire KEY after this time, such as 60, 5m or 0.5; `keep` preserves the current "
+    "TTL. By default, the key does not expire.",
 )
 
 
@@ -115,7 +115,7 @@ Examples:
     "--if-version",
     type=WholeNumber(0, INTEGER_MAX),
     metavar="N",
-    help="Write only if the key is at this version; 0: only if it is absent.",
+    help="Write only if the key is at version N; 0 means that the key must not exist.",
 )
 @ttl_option
 @_named
@@ -132,11 +132,13 @@ def put(
     escaped: bool,
     consistency: str | None,
 ) -> None:
-    """Write VALUE under KEY; `-` reads the value from standard input.
+    """Set KEY to VALUE. Use `-` to read the value from standard input.
 
-    Prints the key's new version. A version says whether the value has changed since; it is no count
-    of writes: the numbers of a key rise, and jump. An empty value is a value; it is not the same as
-    no value. A write that a node keeps has no version yet: then the node is printed.
+    Prints the key's new version. Versions increase with every write but are not consecutive, so use
+    them to detect changes, not to count writes. A hinted write has no version yet, so the command
+    prints the node that stored it instead.
+
+    An empty value is valid and is not the same as a missing key.
     """
     name, data = key_bytes(key, escaped=escaped), value_bytes(value)
     if allows_hinted_write(consistency, ttl, if_version, request_id):
@@ -181,9 +183,9 @@ def append(
     request_id: str | None,
     escaped: bool,
 ) -> None:
-    """Add VALUE to the end of KEY's value; an absent key counts as empty.
+    """Append VALUE to the value of KEY. A missing key is treated as empty.
 
-    Prints the key's new version. `-` reads the value from standard input.
+    Prints the key's new version. Use `-` to read the value from standard input.
     """
     name, data = key_bytes(key, escaped=escaped), value_bytes(value)
 
@@ -212,13 +214,13 @@ Examples:
     "--ttl",
     "shows_life",
     is_flag=True,
-    help="Say, too, how long KEY still lives: on standard error, or as `ttl` in JSON.",
+    help="Also print the remaining TTL, on standard error or as `ttl` in JSON.",
 )
 @click.option(
     "--all",
     "shows_all",
     is_flag=True,
-    help="Print KEY and its copies, a line each: what nodes kept while others wrote it.",
+    help="Print KEY and its siblings (conflicting values from hinted writes), one per line.",
 )
 @escaped_option
 @read_options
@@ -226,21 +228,26 @@ Examples:
 def get(
     request: Request, key: str, shows_life: bool, shows_all: bool, escaped: bool, how: ReadOptions
 ) -> None:
-    """Write KEY's value to standard output, exactly its bytes.
+    """Print the value of KEY to standard output, byte for byte.
 
-    On a terminal a newline follows. Of a value that is no text only its size is told, and of what
-    Redis clients keep, such as a hash, the commands that make it. An absent key: exit status 1. A
-    stale read that no replica is new enough for: exit status 3.
+    On a terminal, text is followed by a newline, a Redis structure such as a hash is shown as the
+    commands that create it, and for other binary values only the size is shown.
+
+    Exits with status 1 if KEY does not exist, and 3 if no replica is fresh enough for a stale read.
     """
     from shardkv.cli.failures import not_found
     from shardkv.types import Living, Row
 
     name = key_bytes(key, escaped=escaped)
     if shows_life and (how["consistency"] != "linearizable" or how["max_age"] is not None):
-        raise click.UsageError("--ttl asks the leader: it takes no --consistency")
+        raise click.UsageError(
+            "--ttl reads from the leader and cannot be combined with --consistency"
+        )
     if shows_all:
         if shows_life or how["consistency"] != "linearizable":
-            raise click.UsageError("--all asks the leader: it takes no --consistency, and no --ttl")
+            raise click.UsageError(
+                "--all reads from the leader and cannot be combined with --consistency or --ttl"
+            )
         _print_all(request, name, _as_typed(key, escaped))
         return
 
@@ -253,7 +260,7 @@ def get(
     if row.value is None:
         absent = not_found(name)
         if "\\" in key and not escaped:
-            absent.hint = "--escaped takes a key as `shardkv list` prints it"
+            absent.hint = "use --escaped to pass a key as `shardkv list` prints it"
         raise absent
     if request.as_json:
         fields = text_fields("key", name) | text_fields("value", row.value)
@@ -262,7 +269,7 @@ def get(
         return
     if isinstance(row, Living):
         left = row.remaining
-        click.echo("it stays" if left is None else f"it ends in {left:.1f} s", err=True)
+        click.echo("no TTL" if left is None else f"expires in {left:.1f} s", err=True)
     if not sys.stdout.isatty():
         sys.stdout.buffer.write(row.value)
     elif _is_text(row.value):
@@ -270,8 +277,11 @@ def get(
     elif (made_by := _redis_commands(row.value)) is not None:
         click.echo("\n".join(made_by))
     else:  # it could leave the terminal unusable
-        size = f"{len(row.value)} bytes that are no text"
-        click.echo(f"shardkv get: {size}: `shardkv get {_as_typed(key, escaped)} > FILE`", err=True)
+        size = f"{len(row.value)} bytes of binary data"
+        click.echo(
+            f"shardkv get: {size} not shown; use `shardkv get {_as_typed(key, escaped)} > FILE`",
+            err=True,
+        )
     sys.stdout.buffer.flush()
 
 
@@ -309,7 +319,7 @@ def _print_all(request: Request, name: bytes, typed: str) -> None:
                 click.echo(f"{shown(copy.key, _SHOWN_MAX)} {note}", err=True)
         seen = f"--seen {found.seen}"
         words = f"{seen} {typed} VALUE" if name.startswith(b"-") else f"{typed} VALUE {seen}"
-        click.echo(f"make one of them with: shardkv merge {words}", err=True)
+        click.echo(f"to resolve the conflict, run: shardkv merge {words}", err=True)
 
 
 def _as_typed(key: str, escaped: bool) -> str:
@@ -338,7 +348,7 @@ Examples:
     "--if-version",
     type=WholeNumber(0, INTEGER_MAX),
     metavar="N",
-    help="Delete only if the key is at this version; for one KEY.",
+    help="Delete only if the key is at version N. Requires a single KEY.",
 )
 @_named
 @escaped_option
@@ -352,15 +362,19 @@ def delete(
     escaped: bool,
     consistency: str | None,
 ) -> None:
-    """Make each KEY absent; done as well if it is absent already, unless a version is asked for.
+    """Delete each KEY.
 
-    Several keys are deleted one by one. If one cannot be, the others may be deleted; run it again.
-    (`shardkv batch --delete A --delete B` deletes all of them or none.)
+    Deleting a key that does not exist succeeds, unless --if-version requires a version.
+
+    Multiple keys are deleted independently. If one deletion fails, others may have succeeded; run
+    the command again. To delete keys atomically, use `shardkv batch --delete A --delete B`.
     """
     from shardkv.protocol.commands import check_key
 
     if if_version is not None and len(keys) > 1:
-        raise click.UsageError("--if-version is about one key; `shardkv batch` has one for each")
+        raise click.UsageError(
+            "--if-version requires a single key; use `shardkv batch` for per-key conditions"
+        )
     names = [key_bytes(key, escaped=escaped) for key in keys]
     for name in names:
         check_key(name)  # before anything is deleted
@@ -390,32 +404,38 @@ Examples:
 )
 @click.argument("key", type=click.UNPROCESSED)
 @click.argument("value", type=click.UNPROCESSED, required=False)
-@click.option("--as-it-is", is_flag=True, help="Instead of VALUE: KEY stays, and its copies go.")
+@click.option(
+    "--as-it-is",
+    is_flag=True,
+    help="Keep the current value of KEY and delete its siblings. Use instead of VALUE.",
+)
 @single_option(
     "--seen",
     metavar="WORD",
-    help="What `get --all` said: merge only if KEY and its copies are still those. Without it all "
-    "copies go that there are now.",
+    help="Token printed by `get --all`. Merge only if KEY and its siblings have not "
+    "changed since. By default, all current siblings are deleted.",
 )
 @escaped_option
 @cluster_options
 def merge(
     request: Request, key: str, value: str | None, as_it_is: bool, seen: str | None, escaped: bool
 ) -> None:
-    """Write VALUE under KEY and delete KEY's copies, in one step; `-` reads standard input.
+    """Resolve a conflict: atomically set KEY to VALUE and delete its siblings.
 
-    A copy is a value that one node kept while others wrote KEY, too. `get KEY --all` shows them,
-    and `list --copies` the keys that have any.
+    A sibling is the value of a hinted write that conflicted with another write to KEY. `get KEY
+    --all` shows the siblings of a key, and `list --copies` lists the keys that have any.
+
+    Use `-` to read the value from standard input.
     """
     from shardkv.client.siblings import merge_seen
 
     if as_it_is == (value is not None):
-        raise click.UsageError("either VALUE or --as-it-is is needed")
+        raise click.UsageError("specify exactly one of VALUE and --as-it-is")
     name, data = key_bytes(key, escaped=escaped), None if value is None else value_bytes(value)
     version, count = run(
         _with_store(request, lambda kv: merge_seen(kv, name, data, seen)), write=True
     )
-    text = f"version {version}, {count} {'copy' if count == 1 else 'copies'} merged\n"
+    text = f"version {version}, {count} {'sibling' if count == 1 else 'siblings'} merged\n"
     print_result(request, {"version": version, "merged": count}, text)
 
 
@@ -450,8 +470,8 @@ async def _each(names: Sequence[bytes], delete: Callable[[bytes], Awaitable[None
         raise failed[0][1]
     name, error = max(failed, key=lambda one: report_for(one[1]).status)
     end = report_for(error)
-    message = f"{len(done)} of {len(names)} keys are deleted; {quoted(name)}: {end.message}"
-    again = "" if isinstance(error, NotAllowed) else "run it again"
+    message = f"deleted {len(done)} of {len(names)} keys; {quoted(name)}: {end.message}"
+    again = "" if isinstance(error, NotAllowed) else "run the command again"
     raise Failure(end.status, message, end.code, end.hint or again)
 
 
@@ -473,11 +493,11 @@ def value_bytes(text: str) -> bytes:
     if text != "-":
         return os.fsencode(text)
     if sys.stdin is None:  # as after `<&-`
-        raise usage_error("standard input is closed, and `-` reads the value from it")
+        raise usage_error("cannot read the value from `-`: standard input is closed")
     try:
         data = sys.stdin.buffer.read(VALUE_BYTES_MAX + 1)
     except OSError as error:
-        raise refused(f"standard input cannot be read: {error.strerror}") from error
+        raise refused(f"cannot read standard input: {error.strerror}") from error
     if len(data) > VALUE_BYTES_MAX:
         raise ValueTooLong(max(len(data), _size_of_input()))
     return data
@@ -512,9 +532,13 @@ Examples:
 @click.option(
     "--limit", type=WholeNumber(1, INTEGER_MAX), metavar="N", help="Print at most N keys."
 )
-@click.option("--after", type=click.UNPROCESSED, metavar="KEY", help="Only keys above this one.")
-@click.option("--values", is_flag=True, help="Print the values too, after a tab.")
-@click.option("--copies", is_flag=True, help="Only keys that have copies: see `shardkv merge`.")
+@click.option(
+    "--after", type=click.UNPROCESSED, metavar="KEY", help="List only keys that sort after KEY."
+)
+@click.option("--values", is_flag=True, help="Also print each value, after a tab.")
+@click.option(
+    "--copies", is_flag=True, help="List only keys that have siblings; see `shardkv merge`."
+)
 @click.option("--all", "everything", is_flag=True, help="Also print the siblings of these keys.")
 @escaped_option
 @read_options
@@ -530,11 +554,13 @@ def list_(
     escaped: bool,
     how: ReadOptions,
 ) -> None:
-    """Print the keys that begin with PREFIX, in the order of their bytes; without one, all.
+    """List the keys that start with PREFIX, or all keys, in byte order.
 
-    A line each, what is not printable escaped: `get --escaped` takes such a key. --json prints
-    every byte, an object a line. A key that is there from begin to end is printed, none twice; but
-    the whole is no snapshot: keys that come or go meanwhile may be in it or not.
+    Prints one key per line and escapes unprintable characters; `get --escaped` accepts keys in that
+    form. --json prints one object per line and preserves every byte.
+
+    The listing is not a snapshot. A key that exists for the whole listing appears exactly once, but
+    keys created or deleted in the meantime may or may not appear.
     """
     begin = key_bytes(prefix, escaped=escaped)
     above = None if after is None else key_bytes(after, escaped=escaped)
@@ -543,7 +569,7 @@ def list_(
         raise click.UsageError("--all cannot be combined with --copies, --limit or --after")
     if copies:
         if values or how["consistency"] != "linearizable":
-            raise click.UsageError("--copies takes no --values, and no --consistency")
+            raise click.UsageError("--copies cannot be combined with --values or --consistency")
         keys = run(_with_store(request, lambda kv: kv.with_copies(begin)))
         for key in [key for key in keys if above is None or key > above][:limit]:
             print_result(request, {**text_fields("key", key)}, shown(key, _SHOWN_MAX) + "\n")
@@ -567,7 +593,9 @@ def list_(
         return count
 
     if not run(work()) and prefix.endswith("*"):
-        click.echo(f"shardkv list: no key begins with {quoted(prefix)}, star and all", err=True)
+        click.echo(
+            f"shardkv list: no key starts with {quoted(prefix)}; * is not a wildcard", err=True
+        )
 
 
 def _fields(row: Listed) -> dict[str, Any]:
@@ -592,8 +620,8 @@ def _print(row: Listed, as_json: bool) -> None:
 @click.command(
     epilog="""\b
 Examples:
-  shardkv expire session/ab12 3600      # it ends in an hour
-  shardkv expire session/ab12           # 3599.8: the seconds that are left
+  shardkv expire session/ab12 3600      # expire in an hour
+  shardkv expire session/ab12           # print the remaining seconds: 3599.8
 """
 )
 @click.argument("key", type=click.UNPROCESSED)
@@ -602,10 +630,13 @@ Examples:
 @write_options
 @cluster_options
 def expire(request: Request, key: str, seconds: float | None, escaped: bool) -> None:
-    """Let KEY end by itself after SECONDS, such as 60 or 5m, whatever life it had; without SECONDS
-    print how many are left, or `stays`.
+    """Set or show the TTL of KEY.
 
-    Its value and version stay as they are. An absent key: exit status 1.
+    With SECONDS (for example, 60 or 5m), set KEY to expire after that time, replacing any existing
+    TTL. The value and version do not change. Without SECONDS, print the remaining seconds, or
+    `stays` if KEY has no TTL.
+
+    Exits with status 1 if KEY does not exist.
     """
     name = key_bytes(key, escaped=escaped)
     if seconds is None:
@@ -625,9 +656,9 @@ Examples:
 @write_options
 @cluster_options
 def persist(request: Request, key: str, escaped: bool) -> None:
-    """Let KEY stay, if it was to end by itself.
+    """Remove the TTL of KEY, so that it does not expire.
 
-    Its value and version stay as they are. An absent key: exit status 1.
+    The value and version do not change. Exits with status 1 if KEY does not exist.
     """
     _give(request, key_bytes(key, escaped=escaped), None)
 

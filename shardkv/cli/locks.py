@@ -41,12 +41,12 @@ END: Final = 0.15
     cls=WrapperCommand,
     epilog="""\b
 Examples:
-  shardkv lock nightly --wait 0 -- ./report.sh       # skipped if it still runs elsewhere
-  shardkv lock nightly --wait 0 -E 0 -- ./report.sh  # and that is no failure
+  shardkv lock nightly --wait 0 -- ./report.sh       # skip if already running
+  shardkv lock nightly --wait 0 -E 0 -- ./report.sh  # skip with status 0
   shardkv lock stock -- sh -c 'n=$(shardkv get stock/7); shardkv put stock/7 $((n - 1))'
-  shardkv lock boss --value "$(hostname)" -- ./lead   # an election
-  shardkv lock boss                                   # who leads, and who waits
-  shardkv lock                                        # all locks, and how many wait for each
+  shardkv lock boss --value "$(hostname)" -- ./lead  # leader election
+  shardkv lock boss                                  # show holder and waiters
+  shardkv lock                                       # list all locks
 """,
 )
 @click.argument("name", type=click.UNPROCESSED, required=False)
@@ -55,7 +55,7 @@ Examples:
     "--wait",
     type=Seconds(WAIT_SECONDS_MAX, may_be_0=True),
     metavar="SECONDS",
-    help="Wait for it so long; 0: try once. [default: as long as it takes]",
+    help="How long to wait for the lock; 0 tries once. [default: no limit]",
 )
 @click.option(
     "--ttl",
@@ -63,7 +63,7 @@ Examples:
     default=15.0,
     show_default=True,
     metavar="SECONDS",
-    help="How long it stays locked if this machine dies; from 5.",
+    help="How long the lock remains held if this machine fails; at least 5.",
 )
 @click.option(
     "--conflict-exit-code",
@@ -71,9 +71,14 @@ Examples:
     "conflict",
     type=WholeNumber(0, 255),
     metavar="N",
-    help="If somebody else has it to the end, end with this status, and without a word.",
+    help="Exit silently with status N if another client still holds the lock after --wait.",
 )
-@click.option("--value", default="", type=click.UNPROCESSED, help="What others see of the holder.")
+@click.option(
+    "--value",
+    default="",
+    type=click.UNPROCESSED,
+    help="Value that identifies the holder to other clients.",
+)
 @escaped_option
 @cluster_options
 def lock(
@@ -86,16 +91,18 @@ def lock(
     value: str,
     escaped: bool,
 ) -> None:
-    """Run COMMAND while this process holds the lock NAME; without one, show who holds it. Without
-    NAME, show all locks that are held.
+    """Run COMMAND while holding the distributed lock NAME.
 
-    Whoever came first has it first. What `shardkv` commands write within COMMAND is written only if
-    the lock is still held at that instant. If it may be lost, COMMAND and all that came from it are
-    ended, by SIGTERM, and by SIGKILL before another can have the lock. Signals that come to
-    `shardkv lock` go to COMMAND.
+    Without COMMAND, show the lock's holder and waiters. Without NAME, list all held locks.
 
-    The exit status is COMMAND's; 1 if the lock was not got, or was lost; 128 and a signal's number
-    if that ended it. Without COMMAND it is 1 if nobody holds the lock.
+    The lock is granted in FIFO order. Writes by `shardkv` commands inside COMMAND are fenced: they
+    are applied only if the lock is still held. If the lock may have been lost, COMMAND and its
+    descendants receive SIGTERM, and then SIGKILL before another client can acquire the lock.
+    Signals sent to `shardkv lock` are forwarded to COMMAND.
+
+    Exits with the status of COMMAND, with 1 if the lock was not acquired or was lost, or with 128
+    plus the signal number if terminated by a signal. Without COMMAND, exits with status 1 if the
+    lock is not held.
     """
     if name is None:
         run(_list(request))
@@ -103,7 +110,7 @@ def lock(
     place = key_bytes(name, escaped=escaped)
     if not command:
         if not run(_show(request, place)):
-            click.echo(f"shardkv lock: nobody holds {quoted(place)}", err=True)
+            click.echo(f"shardkv lock: {quoted(place)} is not held", err=True)
             raise click.exceptions.Exit(1)
         return
     from shardkv.errors import LockTimeout
@@ -139,7 +146,9 @@ async def _list(request: Request) -> None:
     if more := sum(one.held for one in answers) - len(found):
         click.echo(f"shardkv lock: and {more} more", err=True)
     if mute := len(told) - len(answers):
-        click.echo(f"shardkv lock: {mute} of {len(told)} nodes did not say which", err=True)
+        click.echo(
+            f"shardkv lock: {mute} of {len(told)} nodes did not report their locks", err=True
+        )
 
 
 async def _show(request: Request, name: bytes) -> int:
@@ -210,7 +219,7 @@ AGAIN_SECONDS: Final = 1.0
     epilog="""\b
 Examples:
   shardkv lease service/web/7 10.0.0.7:80 -- ./serve
-  shardkv list service/web/                  # who is there
+  shardkv list service/web/                  # list the running instances
 """,
 )
 @click.argument("key", type=click.UNPROCESSED)
@@ -222,18 +231,19 @@ Examples:
     default=float(LEASE_SECONDS),
     show_default=True,
     metavar="SECONDS",
-    help="How long KEY stays if this machine dies; from 5.",
+    help="How long KEY remains if this machine fails; at least 5.",
 )
 @escaped_option
 @cluster_options
 def lease(
     request: Request, key: str, value: str, command: tuple[str, ...], ttl: float, escaped: bool
 ) -> None:
-    """Keep VALUE under KEY for as long as COMMAND runs, so that others see that it does.
+    """Keep KEY set to VALUE while COMMAND runs, for example for service discovery.
 
-    Signals that come to `shardkv lease` go to COMMAND, and the exit status is COMMAND's. If KEY
-    ended, since nobody could be reached for a whole ttl, it is written again; not if somebody else
-    has written it.
+    If KEY expires because the cluster was unreachable for a whole TTL, it is written again, unless
+    another client has written it in the meantime.
+
+    Signals sent to `shardkv lease` are forwarded to COMMAND. Exits with the status of COMMAND.
     """
     name = key_bytes(key, escaped=escaped)
     exit_like_child(run(_leased(request, name, os.fsencode(value), command, ttl)))
@@ -249,14 +259,14 @@ async def _leased(
                 await lease.put(key, value)
                 signals.wait()  # from here on they are for the command
                 keeping = start_background_task(
-                    _keep(store, lease, key, value), "a lost key stays away"
+                    _keep(store, lease, key, value), "an expired lease key will not be rewritten"
                 )
                 code = await run_while(
                     wait_forever, command, request.for_commands(), signals, patience=ttl / 4
                 )
                 signals.cancel()  # nobody has to wait until a silent cluster answers
                 await cancel_and_wait(keeping)
-                assert code is not None, "it may go on for ever"
+                assert code is not None, "a command without a deadline cannot time out"
                 return code
         except asyncio.CancelledError:
             if signals.ended_by is None:
@@ -274,7 +284,9 @@ async def _keep(store: "Clerk", lease: "Lease", key: bytes, value: bytes) -> Non
         try:
             row = await store.get_row(key)
             if row.version and not (may_be_ours and row.value == value):
-                click.echo(f"shardkv lease: {quoted(key)} is somebody else's now", err=True)
+                click.echo(
+                    f"shardkv lease: {quoted(key)} was taken over by another client", err=True
+                )
                 return
             may_be_ours = True
             await lease.put(key, value)

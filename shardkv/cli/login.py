@@ -27,7 +27,9 @@ from shardkv.settings.secret_files import StdinSecret, path_of, read_stream
 from shardkv.util.text import shown
 from shardkv.util.text_files import BOM
 
-NO_USERS: Final = "this cluster has no users: `shardkv user add NAME --operate --password`"
+NO_USERS: Final = (
+    "this cluster has no users; create one with `shardkv user add NAME --operate --password`"
+)
 
 
 class PasswordCommand(click.Command):
@@ -38,8 +40,8 @@ class PasswordCommand(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if super().parse_args(ctx, args) and not ctx.resilient_parsing:
             raise click.UsageError(
-                "there is a word too many; a password is typed when it is asked for, or comes on "
-                "standard input, since others can read command lines",
+                "unexpected extra argument; enter the password at the prompt or on standard "
+                "input, because other users can see command lines",
                 ctx,
             )
         return []
@@ -49,7 +51,7 @@ class PasswordCommand(click.Command):
     cls=PasswordCommand,
     epilog="""\b
 Examples:
-  shardkv login ops                      # asks for the password
+  shardkv login ops                      # prompts for the password
   shardkv login ops < password.txt
   shardkv login --token-file web.token
 """,
@@ -57,13 +59,16 @@ Examples:
 @click.argument("name", required=False)
 @cluster_options
 def login(request: Request, name: str | None) -> None:
-    """Say who you are, once for all later commands of this account on this cluster.
+    """Log in to the cluster and save the credentials for later commands.
 
-    What is kept is a token, in a file that only you can read: ~/.config/shardkv/CLUSTER. It holds
-    until the password is changed. --token-file and the environment come before it.
+    The login is saved as a token in ~/.config/shardkv/CLUSTER, which only you can read. The token
+    is valid until the password changes. --token-file and credentials in the environment take
+    precedence over it.
     """
     if name is None and request.token_file is None:
-        raise usage_error("as whom? `shardkv login NAME`, or `shardkv login --token-file FILE`")
+        raise usage_error(
+            "specify a user: `shardkv login NAME` or `shardkv login --token-file FILE`"
+        )
     found = run(find(request))
     if not found.salt:
         raise refused(NO_USERS)
@@ -71,7 +76,7 @@ def login(request: Request, name: str | None) -> None:
         tokens = [credentials.read_file(path_of(request.token_file, "--token-file"))]
     else:
         assert name is not None
-        typed = read_password(f"Password of {check_name(name)}: ")
+        typed = read_password(f"Password for {check_name(name)}: ")
         if (token := read_token(typed.text)) is not None:
             tokens = [token]
         else:
@@ -79,7 +84,7 @@ def login(request: Request, name: str | None) -> None:
                 derive_credential(name, spelling, found.salt) for spelling in dict.fromkeys(typed)
             ]
     if name not in (None, tokens[0].name):
-        raise usage_error(f"that is a token of {tokens[0].name}")
+        raise usage_error(f"the token belongs to another user, {tokens[0].name}")
     token, who = _accepted(request, tokens)
     if token != tokens[0]:
         click.echo(f"warning: {credentials.STORED_WITH_BOM.format(name=name)}", err=True)
@@ -104,9 +109,9 @@ def _accepted(request: Request, tokens: Sequence[Credential]) -> tuple[Credentia
 @click.command(epilog="Example: shardkv logout")
 @cluster_options
 def logout(request: Request) -> None:
-    """Forget the login that is kept for this cluster.
+    """Delete the saved login for this cluster.
 
-    A copy of its file would still hold: `shardkv user password` ends that.
+    Copies of the token file remain valid. To revoke them, run `shardkv user password`.
     """
     file = token_file(run(find(request)).cluster)
     was_there = file.exists()
@@ -120,7 +125,7 @@ def logout(request: Request) -> None:
 @click.command(epilog="Example: shardkv whoami --token-file web.token")
 @cluster_options
 def whoami(request: Request) -> None:
-    """Show whom the cluster takes you for, and what you may do."""
+    """Show the authenticated user and its permissions."""
     who = run(who_asks(request))
     why = " (not logged in)" if who.name == ANYBODY else ""
     print_result(request, user_json(who), f"{who.name}{why} may {format_permissions(who)}\n")
@@ -133,7 +138,9 @@ async def who_asks(request: Request, login: Login | None = None) -> Identity:
             reached.transport, reached.addresses, request.timeout
         )
     if who is None:
-        raise Unavailable("the node does not say who you are: it starts, or is of an older version")
+        raise Unavailable(
+            "the node did not report your identity; it is still starting or runs an older version"
+        )
     return who
 
 
@@ -153,7 +160,7 @@ def read_password(prompt: str) -> StdinSecret:
     typed = None if sys.stdin is None else read_stream(sys.stdin.buffer, sys.stdin.encoding)
     if typed is None:
         raise usage_error(
-            "no password: type it at a terminal, or give it as a line of standard input"
+            "no password given; enter it at a terminal or pass it as a line on standard input"
         )
     return typed
 
@@ -173,7 +180,7 @@ def _warn_of_environment() -> None:
     environment = sources.environment()
     names = (credentials.TOKEN_FILE, credentials.TOKEN, credentials.USER)
     if name := next((name for name in names if environment.get(name)), None):
-        click.echo(f"warning: {name} is set, and says who you are instead", err=True)
+        click.echo(f"warning: {name} is set and takes precedence over the saved login", err=True)
 
 
 def format_permissions(user: User | Identity) -> str:
@@ -187,7 +194,7 @@ def format_permissions(user: User | Identity) -> str:
     ]
     if parts:
         return " and ".join(parts)
-    return "do nothing" if user.name == ANYBODY else "see how the cluster is, and no key"
+    return "do nothing" if user.name == ANYBODY else "view the cluster status, but no keys"
 
 
 def user_json(user: User | Identity) -> dict[str, object]:

@@ -72,45 +72,45 @@ class LazyGroup(click.Group):
 
 
 COMMANDS: Final = {
-    "put": ("shardkv.cli.keys:put", "Write a key."),
-    "get": ("shardkv.cli.keys:get", "Print a key's value."),
-    "append": ("shardkv.cli.keys:append", "Add to the end of a key's value."),
-    "delete": ("shardkv.cli.keys:delete", "Make a key absent."),
-    "merge": ("shardkv.cli.keys:merge", "Make one value of a key and its copies."),
-    "add": ("shardkv.cli.transactions:add", "Add to the number that a key's value is."),
-    "expire": ("shardkv.cli.keys:expire", "Let a key end by itself, or see when it does."),
-    "persist": ("shardkv.cli.keys:persist", "Let a key stay that was to end."),
-    "batch": ("shardkv.cli.transactions:batch", "Write several keys: all of them, or none."),
-    "txn": ("shardkv.cli.transactions:txn", "Check keys, and write others if all is true."),
-    "snapshot": ("shardkv.cli.transactions:snapshot", "Print keys as they are at one instant."),
-    "list": ("shardkv.cli.keys:list_", "Print keys in order."),
+    "put": ("shardkv.cli.keys:put", "Set the value of a key."),
+    "get": ("shardkv.cli.keys:get", "Print the value of a key."),
+    "append": ("shardkv.cli.keys:append", "Append to the value of a key."),
+    "delete": ("shardkv.cli.keys:delete", "Delete keys."),
+    "merge": ("shardkv.cli.keys:merge", "Resolve a conflict between a key and its siblings."),
+    "add": ("shardkv.cli.transactions:add", "Increment or decrement an integer value."),
+    "expire": ("shardkv.cli.keys:expire", "Set or show the TTL of a key."),
+    "persist": ("shardkv.cli.keys:persist", "Remove the TTL of a key."),
+    "batch": ("shardkv.cli.transactions:batch", "Write several keys atomically."),
+    "txn": ("shardkv.cli.transactions:txn", "Run a conditional transaction."),
+    "snapshot": ("shardkv.cli.transactions:snapshot", "Read several keys at one point in time."),
+    "list": ("shardkv.cli.keys:list_", "List keys in order."),
     "lock": ("shardkv.cli.locks:lock", "Run a command while holding a lock."),
-    "lease": ("shardkv.cli.locks:lease", "Keep a key for as long as a command runs."),
-    "watch": ("shardkv.cli.watch:watch", "Print changes, or run a command for each."),
-    "files": ("shardkv.cli.files:files", "Put, get and list files of any size."),
-    "import": ("shardkv.cli.import_command:import_", "Write files to keys, or an export back."),
-    "export": ("shardkv.cli.export_command:export", "Write keys and values to a file."),
-    "status": ("shardkv.cli.status:status", "Show nodes, groups, members and shards."),
-    "top": ("shardkv.cli.top:top", "Watch nodes, leaders, rates, latencies and moves."),
-    "ctl": ("shardkv.cli.main:ctl", "Join and leave groups, move shards, see configurations."),
-    "backup": ("shardkv.cli.backup:backup", "Make a backup of a running cluster, or verify one."),
-    "restore": ("shardkv.cli.backup:restore", "Make a new cluster's data from a backup."),
-    "user": ("shardkv.cli.users:user", "Add users, and say what each may do."),
-    "access": ("shardkv.cli.users:access", "Ask everybody who they are, or stop asking."),
-    "login": ("shardkv.cli.login:login", "Say who you are, for all later commands."),
-    "logout": ("shardkv.cli.login:logout", "Forget the login."),
-    "whoami": ("shardkv.cli.login:whoami", "Show who you are here, and what you may do."),
+    "lease": ("shardkv.cli.locks:lease", "Keep a key alive while a command runs."),
+    "watch": ("shardkv.cli.watch:watch", "Watch keys for changes."),
+    "files": ("shardkv.cli.files:files", "Upload, download and list files of any size."),
+    "import": ("shardkv.cli.import_command:import_", "Import a directory tree or an export file."),
+    "export": ("shardkv.cli.export_command:export", "Export keys and values to a file."),
+    "status": ("shardkv.cli.status:status", "Show the status of nodes, groups and shards."),
+    "top": ("shardkv.cli.top:top", "Monitor throughput, latency and migrations live."),
+    "ctl": ("shardkv.cli.main:ctl", "Manage groups, shards, replicas and nodes."),
+    "backup": ("shardkv.cli.backup:backup", "Back up a running cluster, or verify a backup."),
+    "restore": ("shardkv.cli.backup:restore", "Restore a backup to a new cluster."),
+    "user": ("shardkv.cli.users:user", "Manage users and their permissions."),
+    "access": ("shardkv.cli.users:access", "Enable or disable authentication."),
+    "login": ("shardkv.cli.login:login", "Log in and save the credentials."),
+    "logout": ("shardkv.cli.login:logout", "Delete the saved login."),
+    "whoami": ("shardkv.cli.login:whoami", "Show the current user and its permissions."),
     "up": ("shardkv.cli.nodes:up", "Run a whole cluster on this machine."),
-    "node": ("shardkv.cli.nodes:node", "Run one node on its directory."),
-    "auto": ("shardkv.cli.nodes:auto", "Run a node that forms its cluster with others."),
-    "server": ("shardkv.cli.server:server", "The same, with the flags of other stores."),
-    "redis": ("shardkv.cli.redis:redis", "Serve programs that speak the Redis protocol."),
-    "probe": ("shardkv.cli.probe:probe", "Ask a node whether it is live or ready."),
-    "init": ("shardkv.cli.nodes:init", "Make a node's directory."),
-    "demo": ("shardkv.cli.demo:demo", "See a cluster survive; every byte is checked."),
-    "bench": ("shardkv.cli.bench:bench", "Put load on a cluster, and print figures."),
+    "node": ("shardkv.cli.nodes:node", "Run a node from an existing data directory."),
+    "auto": ("shardkv.cli.nodes:auto", "Run a node that bootstraps or joins a cluster."),
+    "server": ("shardkv.cli.server:server", "Run a node with Dynamo-style flags."),
+    "redis": ("shardkv.cli.redis:redis", "Run a gateway for Redis clients."),
+    "probe": ("shardkv.cli.probe:probe", "Check the liveness or readiness of a node."),
+    "init": ("shardkv.cli.nodes:init", "Create the data directory for a new node."),
+    "demo": ("shardkv.cli.demo:demo", "Run a fault tolerance demo."),
+    "bench": ("shardkv.cli.bench:bench", "Measure throughput and latency."),
     "version": ("shardkv.cli.main:version", "Print the version."),
-    "help": ("shardkv.cli.main:help_", "Show this, or a command's help."),
+    "help": ("shardkv.cli.main:help_", "Show help for a command."),
 }
 """For each command where it is, and its line in the list: so nothing is imported to print that."""
 
@@ -132,61 +132,63 @@ SERVERS: Final = ("up", "node", "auto", "server", "redis")
 MAKERS: Final = (*SERVERS, "init", "export", "backup", "restore")
 """Commands that make something on this machine, and whose output tells of it."""
 
-HELP: Final = """A sharded, replicated key/value store: linearizable, each write exactly once.
+HELP: Final = """A sharded, replicated key/value store with linearizable reads and exactly-once
+writes.
 
 \b
-  shardkv up                        a cluster of 3 nodes, data in ./data
-  shardkv put greeting hello        in another terminal
+  shardkv up                        start a 3-node cluster in ./data
+  shardkv put greeting hello        write a key (in another terminal)
   shardkv get greeting
-  shardkv put -- temperature -5     after -- nothing is an option
+  shardkv put -- temperature -5     -- ends option parsing
   shardkv status --watch
 
-The cluster is found by --endpoints, else SHARDKV_ENDPOINTS, else ./data/cluster.yaml, else
-SHARDKV_SEEDS, else by the directories of its nodes, if they are here.
+Commands locate the cluster from the first of these that is available: --endpoints,
+SHARDKV_ENDPOINTS, ./data/cluster.yaml, SHARDKV_SEEDS, or node directories under the current
+directory.
 
-Exit status: 0 done, 1 refused or not found, 2 usage or configuration, 3 no answer in time (the
-outcome of a write is then unknown), 4 data unusable, 5 in use.
+Exit status: 0 success, 1 rejected or not found, 2 usage or configuration error, 3 timeout (the
+outcome of a write is unknown), 4 data unusable, 5 resource in use.
 
 Shell completion: eval "$(_SHARDKV_COMPLETE=bash_source shardkv)" (or zsh_source, fish_source).
 """
 
 CTL_COMMANDS: Final = {
-    "query": ("shardkv.cli.configuration:query", "Show a configuration."),
-    "join": ("shardkv.cli.configuration:join", "Let groups take part."),
-    "leave": ("shardkv.cli.configuration:leave", "Let groups take part no more."),
-    "move": ("shardkv.cli.configuration:move", "Give one shard to one group."),
+    "query": ("shardkv.cli.configuration:query", "Show a shard configuration."),
+    "join": ("shardkv.cli.configuration:join", "Add groups to the configuration."),
+    "leave": ("shardkv.cli.configuration:leave", "Remove groups from the configuration."),
+    "move": ("shardkv.cli.configuration:move", "Assign a shard to a group."),
     "replace": ("shardkv.cli.replicas:replace", "Move a node's replicas to another node."),
     "cordon": ("shardkv.cli.node_states:cordon", "Place no new replicas on nodes."),
     "uncordon": (
         "shardkv.cli.node_states:uncordon",
         "Return cordoned or drained nodes to service.",
     ),
-    "drain": ("shardkv.cli.node_states:drain", "Move all replicas off nodes, to stop them."),
-    "add-replica": ("shardkv.cli.replicas:add_replica", "Give a group one replica more."),
-    "remove-replica": ("shardkv.cli.replicas:remove_replica", "Take a replica out of a group."),
+    "drain": ("shardkv.cli.node_states:drain", "Move all replicas off nodes to decommission them."),
+    "add-replica": ("shardkv.cli.replicas:add_replica", "Add a replica to a group."),
+    "remove-replica": ("shardkv.cli.replicas:remove_replica", "Remove a replica from a group."),
     "copies": (
         "shardkv.cli.configuration:copies",
-        "Show or set how many copies of all there are to be.",
+        "Show or set the replication factor.",
     ),
     "growth": (
         "shardkv.cli.configuration:growth",
-        "Show or set whether new nodes get their share.",
+        "Show or set the automatic rebalancing mode.",
     ),
     "plan": (
         "shardkv.cli.explain:plan",
-        "Show what the cluster does next to mend itself, and why.",
+        "Show the next self-healing step.",
     ),
-    "verify": ("shardkv.cli.verify:verify", "Compare the replicas of each group, shard by shard."),
-    "explain": ("shardkv.cli.explain:explain", "Say where a key, shard, group or node is."),
-    "transfer": ("shardkv.cli.replicas:transfer", "Let a node lead a group."),
-    "wait": ("shardkv.cli.replicas:wait", "Wait until every group has all its voters."),
-    "forget": ("shardkv.cli.replicas:forget", "Forget a node that is gone for good."),
+    "verify": ("shardkv.cli.verify:verify", "Check that the replicas of each group are identical."),
+    "explain": ("shardkv.cli.explain:explain", "Diagnose a key, shard, group or node."),
+    "transfer": ("shardkv.cli.replicas:transfer", "Transfer the leadership of a group to a node."),
+    "wait": ("shardkv.cli.replicas:wait", "Wait until every group is healthy."),
+    "forget": ("shardkv.cli.replicas:forget", "Unregister a permanently removed node."),
     "pre-rollout": ("shardkv.cli.rollout:pre_rollout", "Check a Kubernetes rollout for safety."),
     "post-rollout": ("shardkv.cli.rollout:post_rollout", "Forget the pods that a rollout removed."),
-    "recover": ("shardkv.cli.recover:recover", "Go on where a majority is lost: plan, apply."),
-    "abandon": ("shardkv.cli.recover:abandon", "Give up a group of which nothing is left."),
+    "recover": ("shardkv.cli.recover:recover", "Recover a group that has lost its quorum."),
+    "abandon": ("shardkv.cli.recover:abandon", "Abandon a group that has no surviving replica."),
     "salvage": ("shardkv.cli.salvage:salvage", "Deliver the hinted writes of a damaged node."),
-    "retire": ("shardkv.cli.recover:retire", "Delete what a node holds of a former group."),
+    "retire": ("shardkv.cli.recover:retire", "Delete a node's replica of a former group."),
 }
 """For each command where it is, and its line in the list: so nothing is imported to print that."""
 
@@ -218,25 +220,25 @@ Examples:
 """,
 )
 def ctl() -> None:
-    """Change which groups take part, which shards they own, and which nodes hold them.
+    """Manage groups, shard assignments and replica placement.
 
-    Each change of groups or shards makes one numbered configuration; `ctl query` shows them.
-    Every command may be cut off anywhere, and finished by running it again.
+    Every change to groups or shards creates a numbered configuration, which `ctl query` shows. Any
+    command can be interrupted safely; run it again to finish.
     """
 
 
 USER_COMMANDS: Final = {
-    "add": ("shardkv.cli.users:add", "Make a user."),
-    "set": ("shardkv.cli.users:set_", "Give a user other rights."),
-    "token": ("shardkv.cli.users:token", "Give a user a new token, or end the old ones."),
-    "password": ("shardkv.cli.users:password", "Give a user a new password."),
-    "remove": ("shardkv.cli.users:remove", "Remove a user, also where it is connected."),
-    "list": ("shardkv.cli.users:list_", "Show all users, and what each may do."),
+    "add": ("shardkv.cli.users:add", "Create a user."),
+    "set": ("shardkv.cli.users:set_", "Replace a user's permissions."),
+    "token": ("shardkv.cli.users:token", "Issue a new token or revoke old ones."),
+    "password": ("shardkv.cli.users:password", "Change a user's password."),
+    "remove": ("shardkv.cli.users:remove", "Remove a user and close its connections."),
+    "list": ("shardkv.cli.users:list_", "List users and their permissions."),
 }
 ACCESS_COMMANDS: Final = {
-    "on": ("shardkv.cli.users:on", "Refuse whoever is no user."),
-    "off": ("shardkv.cli.users:off", "Let everybody do everything again."),
-    "who": ("shardkv.cli.users:who", "Show who is connected, and who would be refused."),
+    "on": ("shardkv.cli.users:on", "Require authentication."),
+    "off": ("shardkv.cli.users:off", "Allow full access without authentication."),
+    "who": ("shardkv.cli.users:who", "List connected clients and which would be rejected."),
 }
 
 
@@ -275,8 +277,8 @@ def run(arguments: Sequence[str]) -> int:
         if lost.nobody_reads and not lost.is_report:
             return output.NOBODY_READS
         if not lost.nobody_reads:
-            done = "done, but " if lost.is_report and end.status == 0 else ""
-            _tell_lost(f"{done}the answer could not be written: {lost.why}", arguments)
+            done = "the command succeeded, but " if lost.is_report and end.status == 0 else ""
+            _tell_lost(f"{done}the output could not be written: {lost.why}", arguments)
         if not lost.is_report:
             return 1
     if end.failure is not None:
@@ -383,12 +385,12 @@ Examples:
 @click.argument("command", nargs=-1)
 @click.pass_context
 def help_(context: click.Context, command: tuple[str, ...]) -> None:
-    """Show the list of commands, or one command's help."""
+    """Show the list of commands, or the help for one command."""
     shown = context.parent
     assert shown is not None
     for word in command:
         if not isinstance(shown.command, click.Group):
-            raise click.UsageError(f"`{shown.command_path}` has no commands of its own", context)
+            raise click.UsageError(f"`{shown.command_path}` has no subcommands", context)
         _, found, _ = shown.command.resolve_command(shown, [word])
         assert found is not None
         shown = click.Context(found, info_name=word, parent=shown)

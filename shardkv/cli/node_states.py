@@ -39,10 +39,10 @@ Examples:
 @dry_run_option
 @cluster_options_with_timeout(TIMEOUT_SECONDS)
 def cordon(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
-    """Stop placing new replicas and leaderships on each NODE.
+    """Stop placing new replicas and leaders on each NODE.
 
-    A cordoned node keeps its replicas and continues to serve and vote. The state lasts until
-    `uncordon` or `forget`, across restarts. A node that is draining or drained stays so.
+    A cordoned node keeps its replicas and continues to serve and vote. The state persists across
+    restarts until you run `uncordon` or `forget`. A draining or drained node keeps its state.
     """
     _set_states(request, partial(cordoning, nodes=nodes), dry_run)
 
@@ -60,8 +60,8 @@ Examples:
 def uncordon(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
     """Return each cordoned, draining or drained NODE to service.
 
-    This cancels a drain. A move that has already begun still finishes, and replicas that have left
-    are not moved back.
+    This cancels a drain. A replica move that has already started still finishes, and replicas that
+    were moved away are not moved back.
     """
     _set_states(request, partial(uncordoning, nodes=nodes), dry_run)
 
@@ -71,7 +71,7 @@ def uncordon(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
 Examples:
   shardkv ctl drain n4 n5 --dry-run
   shardkv ctl drain n4 && kill $(cat data/n4/LOCK)
-  flock data/n4/LOCK true && shardkv ctl forget n4      # once it has ended
+  flock data/n4/LOCK true && shardkv ctl forget n4      # after it has exited
 """
 )
 @_nodes_argument
@@ -80,12 +80,12 @@ Examples:
 def drain(request: Request, nodes: Sequence[str], dry_run: bool) -> None:
     """Move all replicas off each NODE and keep it empty, so that it can be decommissioned.
 
-    Replicas move only to active nodes, and no group has fewer replicas at any time. If a replica
-    has nowhere to go, the command refuses to start and changes nothing. Once it has started, the
-    cluster finishes the drain even if the command is interrupted; `uncordon` cancels it.
+    Replicas move only to active nodes, and no group's replica count drops at any time. If a replica
+    has no possible target, the command fails without changing anything. Once the drain has started,
+    the cluster finishes it even if the command is interrupted; `uncordon` cancels it.
 
     The command succeeds when the nodes are empty and have delivered their hinted writes. The hinted
-    writes of a node that does not answer can be checked only if its directory is on this machine.
+    writes of an unresponsive node can be checked only if its directory is on this machine.
     """
 
     async def work() -> dict[str, dict[int, str]]:

@@ -55,7 +55,7 @@ INIT_ONLY = ("node", "shards")
 """Settings that are fixed when the directory is made."""
 OWN_ADDRESSES = ("client", "peer", "http")
 """Each node has its own, in its `node.yaml`, so the defaults help nobody."""
-BY_FLAGS = "by --client, --peer or --http"
+BY_FLAGS = "with --client, --peer or --http"
 
 
 def with_settings(*, but: Sequence[str]) -> Callable[[Any], Any]:
@@ -100,23 +100,27 @@ def _metavar(row: table.Key) -> str:
 
 
 @click.command(epilog="Example: shardkv node --data ./data/n1")
-@click.option("--data", type=PathType(), required=True, help="Its directory.")
+@click.option("--data", type=PathType(), required=True, help="The node's data directory.")
 @click.option(
     "--config",
     "file",
     type=PathType(),
-    help="Settings, perhaps for many nodes: this one's name, addresses, seeds and shards are those "
-    "of DIR/node.yaml where the file has none. [default: DIR/node.yaml]",
+    help="Configuration file, which nodes can share. The node's name, and any addresses, "
+    "seeds or shard count that the file omits, come from DIR/node.yaml. [default: "
+    "DIR/node.yaml]",
 )
 @click.option(
-    "--lifeline", type=WholeNumber(0, 2**20), hidden=True, help="Stop when this pipe ends."
+    "--lifeline", type=WholeNumber(0, 2**20), hidden=True, help="Stop when this pipe is closed."
 )
 @with_settings(but=INIT_ONLY)
 def node(data: Path, file: Path | None, lifeline: int | None, **flags: str | None) -> int:
-    """Run one node until SIGINT or SIGTERM. It never creates anything: `shardkv init` does.
+    """Run one node until SIGINT or SIGTERM.
 
-    Settings come from flags, else SHARDKV_... in the environment, else DIR/node.yaml, else their
-    defaults. The log goes to DIR/node.log.
+    The data directory must already exist; create it with `shardkv init`. The log is written to
+    DIR/node.log.
+
+    Settings are read from flags, SHARDKV_* environment variables, DIR/node.yaml and the defaults,
+    in that order of precedence.
     """
     from shardkv.process.run import run
 
@@ -145,14 +149,14 @@ Example, on each of three machines, with its own name and address:
     type=PathType(),
     envvar="SHARDKV_DATA",
     required=True,
-    help="Its directory (else SHARDKV_DATA); made in the first start.",
+    help="The node's data directory, created on first start (env: SHARDKV_DATA).",
 )
 @click.option(
     "--groups",
     type=WholeNumber(1, GROUPS_MAX),
     envvar="SHARDKV_GROUPS",
-    help="Groups that a new cluster is founded with (else SHARDKV_GROUPS). [default: as many as "
-    "have nodes of their own]",
+    help="Number of groups in a new cluster (env: SHARDKV_GROUPS). [default: as many as "
+    "fit without sharing nodes]",
 )
 @click.option(
     "--replicas",
@@ -160,7 +164,7 @@ Example, on each of three machines, with its own name and address:
     envvar="SHARDKV_REPLICAS",
     default=REPLICAS_DEFAULT,
     show_default=True,
-    help="Copies that the new cluster keeps of everything; made as nodes come (else "
+    help="Replication factor of a new cluster; replicas are added as nodes join (env: "
     "SHARDKV_REPLICAS).",
 )
 @click.option(
@@ -168,7 +172,8 @@ Example, on each of three machines, with its own name and address:
     "file",
     type=PathType(),
     envvar="SHARDKV_CONFIG",
-    help="Settings, perhaps for many nodes (else SHARDKV_CONFIG). [default: DIR/node.yaml]",
+    help="Configuration file, which nodes can share (env: SHARDKV_CONFIG). [default: "
+    "DIR/node.yaml]",
 )
 @click.option(
     "--processes",
@@ -176,11 +181,12 @@ Example, on each of three machines, with its own name and address:
     envvar="SHARDKV_PROCESSES",
     default=1,
     show_default=True,
-    help="Nodes that this machine runs, since one uses one core (else SHARDKV_PROCESSES): NAME, "
-    "NAME-2, ..., with directories beside DIR, and ports 10 further up each.",
+    help="Number of nodes to run on this machine, since each uses one CPU core (env: "
+    "SHARDKV_PROCESSES). They are named NAME, NAME-2, ..., with directories next to "
+    "DIR and ports 10 apart.",
 )
 @click.option(
-    "--lifeline", type=WholeNumber(0, 2**20), hidden=True, help="Stop when this pipe ends."
+    "--lifeline", type=WholeNumber(0, 2**20), hidden=True, help="Stop when this pipe is closed."
 )
 @with_settings(but=())
 def auto(
@@ -192,18 +198,19 @@ def auto(
     lifeline: int | None,
     **flags: str | None,
 ) -> int:
-    """Run a node that forms a cluster with others which run the same command.
+    """Run a node that bootstraps or joins a cluster automatically.
 
-    Each node is given its own name (SHARDKV_NODE) and the address where others reach it
-    (SHARDKV_CLIENT). All are given the same list of addresses (SHARDKV_SEEDS): those of the nodes
-    that the cluster is founded with. Once all of these have come up, the first one founds it. A
-    node that comes later joins, and gets copies of what has too few. Run again, a node resumes.
+    Give each node its own name (SHARDKV_NODE) and advertised address (SHARDKV_CLIENT), and give all
+    nodes the same list of bootstrap node addresses (SHARDKV_SEEDS). Once all seeds are up, the
+    first one bootstraps the cluster. A node that starts later joins the cluster and receives
+    replicas of under-replicated groups. A restarted node resumes from its data directory.
 
-    Settings come from flags, else SHARDKV_... in the environment, else the file of --config or
-    DIR/node.yaml, which the first start writes, else their defaults. The name, addresses, seeds and
-    TLS must be given by flags, the environment or --config at each start, and may change from one
-    to the next, but for the name.
-    The peer's port is the client's + 1 and HTTP's + 2, unless they are set.
+    Settings are read from flags, SHARDKV_* environment variables, the configuration file and the
+    defaults, in that order of precedence. The file is --config or DIR/node.yaml, which is written
+    on first start. The name, addresses, seeds and TLS settings must be given by flags, the
+    environment or --config on every start. All of them except the name can change between starts.
+
+    By default, the peer port is the client port + 1, and the HTTP port is the client port + 2.
     """
     from shardkv.process.auto import BootstrapOptions, run
 
@@ -240,39 +247,46 @@ Examples:
 """
 )
 @click.option(
-    "--nodes", type=WholeNumber(1, NODES_MAX), help=f"Processes. [default: {NODES_DEFAULT}]"
+    "--nodes",
+    type=WholeNumber(1, NODES_MAX),
+    help=f"Number of node processes. [default: {NODES_DEFAULT}]",
 )
 @click.option(
     "--groups",
     type=WholeNumber(0, GROUPS_MAX),
-    help="Groups. [default: as many as have nodes of their own]",
+    help="Number of groups. [default: as many as fit without sharing nodes]",
 )
 @click.option(
     "--replicas",
     type=WholeNumber(1, REPLICAS_MAX),
-    help=f"Voters of each group. [default: {REPLICAS_DEFAULT}, or --nodes if that is less]",
+    help=f"Replication factor (voters per group). [default: {REPLICAS_DEFAULT}, or --nodes "
+    "if that is smaller]",
 )
 @click.option(
-    "--shards", type=WholeNumber(1, SHARDS_MAX), help=f"Fixed for ever. [default: {SHARDS_DEFAULT}]"
+    "--shards",
+    type=WholeNumber(1, SHARDS_MAX),
+    help=f"Number of shards; cannot be changed later. [default: {SHARDS_DEFAULT}]",
 )
 @click.option(
     "--base-port",
     type=WholeNumber(1024, 65000),
-    help=f"Node i listens at this + 10 (i - 1) and the two after. [default: {BASE_PORT_DEFAULT}]",
+    help="First port of the first node. Each node uses 3 consecutive ports, and nodes are "
+    f"10 ports apart. [default: {BASE_PORT_DEFAULT}]",
 )
 @click.option(
     "--data",
     type=PathType(),
     default=Path("data"),
-    help="Where everything is kept. [default: ./data]",
+    help="The cluster's data directory. [default: ./data]",
 )
-@click.option("--config", "file", type=PathType(), help="Settings for all nodes.")
-@click.option("--redis", is_flag=True, help="Serve Redis clients, too, at the base port + 3.")
+@click.option("--config", "file", type=PathType(), help="Configuration file for all nodes.")
+@click.option("--redis", is_flag=True, help="Also run a Redis gateway on the base port + 3.")
 @click.option(
     "--hinted-handoff-prefixes",
     metavar="PREFIX,...",
-    help="Without a quorum, a single node accepts writes with `--consistency one` to these keys "
-    "(*: all). Until it has delivered them, they are lost if its disk fails.",
+    help="Key prefixes for hinted handoff (* for all keys). Without a quorum, a single "
+    "node accepts `--consistency one` writes to these keys. They are lost if its disk "
+    "fails before it delivers them.",
 )
 @click.option("--keep-writes", hidden=True, help="The older name of --hinted-handoff-prefixes.")
 def up(
@@ -286,15 +300,17 @@ def up(
     redis: bool,
     **flags: str | None,
 ) -> int:
-    """Run a cluster of node processes; Ctrl-C stops it, and `up` again finds everything.
+    """Run a local cluster of node processes until Ctrl-C.
 
-    Founds a cluster in an empty directory, resumes the one in a directory that holds one. Says on
-    standard error what it starts, and what it waits for if that takes long. Prints a line a node,
-    then the address of its web page (every node has one) and `ready` once every group
-    leads and has all its voters, and every node knows of them. A node that ends stays ended: the
-    command that starts it again is printed. One that runs already, started by hand, takes part and
-    is not stopped with the others. Where other commands would not find the cluster, the line for
-    the shell that lets them is printed on standard error.
+    Bootstraps a new cluster in an empty data directory, or resumes the cluster stored there.
+
+    Prints one line per node and the address of the web UI, which every node serves. Then prints
+    `ready` once every group has a leader and all its voters, and every node knows about the groups.
+    Progress is reported on standard error, along with an `export` line if other commands would not
+    find the cluster without it.
+
+    A node that exits is not restarted; the command to restart it is printed instead. A node that
+    you already started manually is part of the cluster but is not stopped with the others.
     """
     wished = None if file is None else check_for_all(file)
     given = {name: text for name, text in flags.items() if text is not None}
@@ -332,7 +348,7 @@ def up(
     def warn(line: str) -> None:
         click.echo(f"shardkv up: {line}", err=True)
 
-    way = "by --base-port" if is_new else f"in the node's directory, in {SETTINGS_FILE}"
+    way = "with --base-port" if is_new else f"in {SETTINGS_FILE} in the node's directory"
     with port_conflict_hint(way):
         return launch(plan, say=say, warn=warn, redis=redis)
 
@@ -367,17 +383,22 @@ Examples:
   shardkv ctl join 3=n4,n5,n6
 """
 )
-@click.option("--data", type=PathType(), required=True, help="The directory to make.")
-@click.option("--node", required=True, help="Its name, such as n4; unique in the cluster.")
-@click.option("--join", required=True, metavar="HOST:PORT,...", help="Nodes to ask.")
-@click.option("--client", help="Where clients connect. [default: by the number in its name]")
-@click.option("--peer", help="Where nodes connect. [default: client's port + 1]")
-@click.option("--http", help="Where HTTP is served, or off. [default: client's port + 2]")
+@click.option("--data", type=PathType(), required=True, help="The data directory to create.")
+@click.option("--node", required=True, help="Node name, such as n4; must be unique in the cluster.")
+@click.option(
+    "--join", required=True, metavar="HOST:PORT,...", help="Client addresses of existing nodes."
+)
+@click.option(
+    "--client",
+    help="Address for client connections. [default: derived from the number in the node name]",
+)
+@click.option("--peer", help="Address for peer connections. [default: client port + 1]")
+@click.option("--http", help="Address for HTTP, or off. [default: client port + 2]")
 @click.option(
     "--node-secret-file",
     type=PathType(),
-    help="What the nodes share, where the cluster has users (else SHARDKV_NODE_SECRET_FILE). "
-    "[default: node.secret of a node beside DIR]",
+    help="File with the shared node secret, for clusters with users (env: "
+    "SHARDKV_NODE_SECRET_FILE). [default: node.secret of a node directory next to DIR]",
 )
 @click.option("--timeout", type=Seconds(), default=10.0, show_default=True, metavar="SECONDS")
 def init(
@@ -390,10 +411,10 @@ def init(
     node_secret_file: Path | None,
     timeout: float,
 ) -> None:
-    """Make a node's directory, for a node that joins a running cluster.
+    """Create the data directory for a node that will join a running cluster.
 
-    The directory must be new or empty. `shardkv node` then runs it; it holds nothing until a group
-    is given to it. The node may take over the address of a node that is down for good.
+    The directory must be new or empty. Start the node with `shardkv node`; it holds no data until
+    it is assigned a replica. The node can reuse the address of a permanently lost node.
     """
     addresses = _addresses(node, client, peer, http)
     given = {"node": node, **addresses}
@@ -425,9 +446,9 @@ def init(
     click.echo(f"run it with: shardkv node --data {data}", err=True)
     for old in found.displaced:
         click.echo(
-            f"{addresses['client']} was the address of node {old}, which does not answer. Once "
-            f"{node} runs, restore full replication with `shardkv ctl replace {old} {node}`, then "
-            f"run `shardkv ctl forget {old}`",
+            f"{addresses['client']} was the address of node {old}, which is not responding. "
+            f"Once {node} is running, restore full replication with `shardkv ctl replace {old} "
+            f"{node}`, then run `shardkv ctl forget {old}`",
             err=True,
         )
 
@@ -436,7 +457,7 @@ def _addresses(node: str, client: str | None, peer: str | None, http: str | None
     if client is None:
         number = NUMBERED.fullmatch(node)
         if number is None:
-            raise ConfigError(f"--client is needed: {node!r} has no number to derive a port from")
+            raise ConfigError(f"--client is required: {node!r} has no number to derive a port from")
         client = f"{HOST}:{BASE_PORT_DEFAULT + PORT_STEP * (int(number[1]) - 1)}"
     try:
         host, _, port = values.address(client).rpartition(":")
@@ -461,8 +482,8 @@ def default_address(node: str, known: Mapping[str, str]) -> str | None:
     far = [there for there in known.values() if not values.is_loopback(values.host_of(there))]
     if place is None and far:
         raise ConfigError(
-            f"--client is needed, HOST:PORT where others reach {node}: they are on machines of "
-            f"their own, such as {far[0]}"
+            "--client is required because the other nodes are on separate machines, such as "
+            f"{far[0]}; pass the HOST:PORT at which they can reach {node}"
         )
     return place
 
@@ -526,7 +547,9 @@ async def _ask(
         if node in known:
             living = (await statuses(transport, [known[node]]))[known[node]]
             if isinstance(living, NodeStatus) and living.node == node:
-                raise refused(f"node {node} runs already, at {known[node]}: choose another name")
+                raise refused(
+                    f"node {node} is already running at {known[node]}; choose another name"
+                )
         addresses = placed(known)
         client = addresses["client"]
         displaced = tuple(name for name, at in known.items() if name != node and at == client)
@@ -535,7 +558,7 @@ async def _ask(
             if isinstance(there, NodeStatus | Refused):
                 name = there.node if isinstance(there, NodeStatus) else displaced[0]
                 raise refused(
-                    f"{client} is the address of node {name}, which is running: choose another "
+                    f"{client} is the address of node {name}, which is running; choose another "
                     "--client"
                 )
     finally:
@@ -543,7 +566,7 @@ async def _ask(
     answered = [status for status in seen.values() if isinstance(status, NodeStatus)]
     shards = agreed(answered)
     if shards is None:
-        raise refused("no node that runs said how it is; try again")
+        raise refused("no running node reported its status; try again")
     seeds = tuple(dict.fromkeys((*known.values(), *endpoints)))
     keeps = prefixes_of(about for about in kept.values() if isinstance(about, HintQueueStatus))
     return DiscoveredCluster(

@@ -23,7 +23,8 @@ C = TypeVar("C", bound=Callable[..., Any] | click.Command)
 escaped_option: Final = click.option(
     "--escaped",
     is_flag=True,
-    help="Read keys as `shardkv list` prints them, with \\n, \\x1b, \\u202e and \\\\.",
+    help="Interpret keys as `shardkv list` prints them, with escapes such as \\n, \\x1b, "
+    "\\u202e and \\\\.",
 )
 
 
@@ -49,7 +50,9 @@ def single_option(*names: str, absent: Any = None, **attributes: Any) -> Callabl
     def only(context: click.Context, option: click.Parameter, given: tuple[Any, ...]) -> Any:
         if len(given) > 1:
             flags = " or ".join(option.opts)
-            raise click.UsageError(f"{flags} is given {len(given)} times", context)
+            raise click.UsageError(
+                f"{flags} was given {len(given)} times but is allowed only once", context
+            )
         return given[0] if given else absent
 
     return click.option(*names, multiple=True, callback=only, **attributes)
@@ -63,7 +66,7 @@ def port_conflict_hint(way: str) -> Iterator[None]:
     except AddressInUse as error:
         from shardkv.cli.failures import Exit, Failure
 
-        hint = f"stop what listens there, or choose another port {way}"
+        hint = f"stop the process that uses the port, or choose another port {way}"
         raise Failure(Exit.IN_USE, str(error), type(error).__name__, hint) from error
 
 
@@ -80,7 +83,10 @@ class WrapperCommand(click.Command):
                 raise
             raise click.UsageError(f"{error.format_message()} {_BEHIND}", ctx) from None
         if taken:
-            click.echo(f"{ctx.command_path}: took {', '.join(taken)} itself; {_BEHIND}", err=True)
+            click.echo(
+                f"{ctx.command_path}: interpreted {', '.join(taken)} as its own option; {_BEHIND}",
+                err=True,
+            )
         return rest
 
     @property
@@ -108,7 +114,7 @@ class WrapperCommand(click.Command):
         return taken
 
 
-_BEHIND: Final = "what belongs to the command goes behind --"
+_BEHIND: Final = "put -- before COMMAND to pass options to it"
 
 
 def key_bytes(text: str, *, escaped: bool = False) -> bytes:
@@ -133,19 +139,21 @@ REPLICAS: Final[dict[str, str]] = {"one": "stale", "quorum": "linearizable", "al
 """Words of stores where one says how many replicas must answer, and the read of ours that promises
 the same."""
 READS_HELP: Final = (
-    "Who answers: linearizable: the leader, with all that was acknowledged before; spread: the "
-    "same, from any replica; stale: any replica by itself, perhaps --max-age old. Words of other "
-    "stores: one is stale; quorum and all are linearizable. For keys under the setting "
-    "hinted_handoff_prefixes, one reads what a single node has, however old."
+    "Read consistency. linearizable reads from the leader and sees every acknowledged write. "
+    "spread gives the same guarantee from any replica. stale reads any replica's local state, "
+    "up to --max-age old. one is an alias for stale; quorum and all are aliases for "
+    "linearizable. For keys under hinted_handoff_prefixes, one reads from a single node with "
+    "no age limit."
 )
 KEEPS_HELP: Final = (
-    "one: if a majority is away one node keeps the write on its disk, and hands it over later; for "
-    "keys under the setting hinted_handoff_prefixes, and without other options. Else it changes "
-    "nothing: a write is acknowledged once a majority has it on disk, not more for all."
+    "With one, a single node stores the write as a hinted write if the quorum is unavailable, "
+    "and delivers it later. This applies only to keys under hinted_handoff_prefixes and to "
+    "writes without other options. In all other cases, including all, a write is acknowledged "
+    "once a majority of replicas has it on disk."
 )
 WRITES_HELP: Final = (
-    "Accepted, and changes nothing: every write is acknowledged once a majority of the replicas "
-    "has it on disk, not fewer for one, not more for all. Every linearizable read sees it then."
+    "Accepted for compatibility and ignored. Every write is acknowledged once a majority of "
+    "replicas has it on disk, and is then visible to every linearizable read."
 )
 
 
@@ -170,13 +178,13 @@ def read_options(command: Callable[..., Any]) -> Callable[..., Any]:
         "--max-age",
         type=Seconds(STALE_SECONDS_MAX, may_be_0=True),
         metavar="SECONDS",
-        help="With stale or one: how old the answer may be (10 where not given).",
+        help="Maximum staleness with --consistency stale or one.  [default: 10]",
     )
     @wraps(command)
     def reading(*args: Any, consistency: str, max_age: float | None, **kwargs: Any) -> Any:
         chosen = REPLICAS.get(consistency, consistency)
         if max_age is not None and chosen != "stale":
-            raise click.UsageError("--max-age needs --consistency stale (or one)")
+            raise click.UsageError("--max-age requires --consistency stale (or one)")
         how = ReadOptions(consistency=ONE if consistency == ONE else chosen, max_age=max_age)
         return command(*args, how=how, **kwargs)
 

@@ -28,13 +28,15 @@ Examples:
 """
 )
 @click.argument("what", type=click.Choice(tuple(PATHS), case_sensitive=False))
-@click.option("--http", metavar="HOST:PORT", help="Whom to ask. [default: see above]")
+@click.option("--http", metavar="HOST:PORT", help="HTTP address of the node. [default: see above]")
 @click.option("--timeout", type=Seconds(), default=PROBE_SECONDS, show_default=True)
 def probe(what: str, http: str | None, timeout: float) -> None:
-    """Ask a node whether it is live or ready: 0 if so, 1 and the reasons if not.
+    """Check whether a node is live or ready.
 
-    Without --http it asks the node whose environment it shares (SHARDKV_HTTP, or the port behind
-    the one after SHARDKV_CLIENT's), on this machine.
+    Exits with status 0 if it is. Otherwise prints the reasons and exits with status 1.
+
+    Without --http, probes the local node described by the environment: SHARDKV_HTTP, or the port of
+    SHARDKV_CLIENT + 2.
     """
     environment = sources.environment()
     address = _address(http)
@@ -43,7 +45,7 @@ def probe(what: str, http: str | None, timeout: float) -> None:
         status, body = _ask(address, PATHS[what], timeout, tls=tls)
     except (OSError, HTTPException) as error:
         why = getattr(error, "strerror", None) or str(error)
-        raise Failure(Exit.REFUSED, f"{address} does not answer: {why}", "NotReady") from error
+        raise Failure(Exit.REFUSED, f"{address} is not responding: {why}", "NotReady") from error
     text = body.decode("utf-8", "replace").strip()
     if status != 200:
         raise Failure(Exit.REFUSED, f"{address} is not {what}: {status} {text}", "NotReady")
@@ -56,7 +58,7 @@ def _address(given: str | None) -> str:
     client = environment.get(variable("client"))
     listen = environment.get(variable("listen_host"), values.OFF)
     if text is not None and values.is_off(text):
-        raise ConfigError(f"{variable('http')} is off, and probes are answered over HTTP alone")
+        raise ConfigError(f"{variable('http')} is off, but probes require HTTP")
     try:
         if text is None and client is not None:
             host, _, port = values.address(client).rpartition(":")

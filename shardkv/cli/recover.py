@@ -78,20 +78,20 @@ class ReachableCluster(NamedTuple):
         if self.view is None:
             raise Failure(
                 Exit.UNKNOWN,
-                "unavailable: the controller does not answer: recover it first "
-                "(`shardkv ctl recover plan 0`)",
+                "unavailable: the controller is not responding; recover it first (`shardkv "
+                "ctl recover plan 0`)",
                 "Unavailable",
             )
         record = self.view.directory.groups.get(GroupId(gid))
         if record is None or record.uuid == RETIRED:
             groups = self.view.directory.groups.items()
             known = ", ".join(str(known) for known, there in groups if there.uuid != RETIRED)
-            raise refused(f"no group {gid}; the controller knows {known or 'none'}")
+            raise refused(f"group {gid} does not exist; known groups: {known or 'none'}")
         return record
 
 
 _dry_run_option = click.option(
-    "--dry-run", is_flag=True, help="Show what would be done; change nothing."
+    "--dry-run", is_flag=True, help="Show what would be done, without changing anything."
 )
 
 
@@ -100,7 +100,7 @@ def _cluster_option(command: Any) -> Any:
         "--cluster",
         metavar="ID",
         required=True,
-        help="The cluster's id, as `shardkv status` shows it: a check that you mean this one.",
+        help="Cluster ID, as shown by `shardkv status`. Guards against changing the wrong cluster.",
     )(command)
 
 
@@ -110,7 +110,7 @@ def _directories_option(command: Any) -> Any:
         "directories",
         type=PathType(),
         multiple=True,
-        help="Directory of a node that does not run; only read. May be given several times.",
+        help="Data directory of a stopped node; it is only read. Can be repeated.",
     )(command)
 
 
@@ -122,7 +122,7 @@ Examples:
 """
 )
 def recover() -> None:
-    """See what is left of a group that lost its majority, and go on from it."""
+    """Recover a group that has lost its quorum from its surviving replicas."""
 
 
 @recover.command(
@@ -136,10 +136,10 @@ Examples:
 @_directories_option
 @cluster_options
 def plan(request: Request, gid: int, directories: tuple[Path, ...]) -> None:
-    """Show what is left of group GID (0: the controller); changes nothing.
+    """Show the recovery plan for group GID (0 for the controller), without changing anything.
 
-    It says which entries are certain, which are kept, which acknowledged writes may be gone, and
-    which shards would begin anew, empty.
+    The plan shows which log entries are known to be committed, which would be kept, which
+    acknowledged writes may be lost, and which shards would be reset to empty.
     """
     left = _read(directories)
 
@@ -165,11 +165,16 @@ Examples:
 @click.argument("gid", type=WholeNumber(0, GID_MAX))
 @_cluster_option
 @_directories_option
-@click.option("--nodes", metavar="NODE,...", help="Nodes that shall hold it then; they must run.")
+@click.option(
+    "--nodes",
+    metavar="NODE,...",
+    help="Nodes that should host the recovered group; they must be running.",
+)
 @click.option(
     "--although-former",
     is_flag=True,
-    help="Also go on from a group that was recovered before, and lose what was written since.",
+    help="Allow recovery from a replica that an earlier recovery superseded, losing all "
+    "writes since then.",
 )
 @_dry_run_option
 @cluster_options
@@ -182,10 +187,10 @@ def apply(
     although_former: bool,
     dry_run: bool,
 ) -> None:
-    """Make a new group of what the longest survivor of group GID holds.
+    """Re-create group GID from the surviving replica with the longest log.
 
-    Writes that only the lost replicas held are gone for good: look at `plan` first. The old
-    replicas never come back into the group. Cut off anywhere, it is finished by running it again.
+    Writes that only the lost replicas held are lost permanently, so review `plan` first. The old
+    replicas can never rejoin the group. If the command is interrupted, run it again to finish.
     """
     left = _read(directories)
     names = () if nodes is None else tuple(nodes.split(","))
@@ -225,13 +230,13 @@ def apply(
     if request.as_json:
         print_json({"gid": gid, "node": node, "config": number, "nodes": list(names)})
         return
-    text = f"group {gid} goes on from {node}"
+    text = f"group {gid} recovered from {node}"
     text += f", in configuration {number}" if number else ""
     sys.stdout.write(text + (f", on {','.join(names)}" if names else "") + "\n")
     if not names:
         click.echo(
-            f"it has one voter; give it more: shardkv ctl recover apply {gid} --cluster {cluster} "
-            "--nodes NODE,...",
+            f"the group has only one voter; to add more, run: shardkv ctl recover apply {gid} "
+            f"--cluster {cluster} --nodes NODE,...",
             err=True,
         )
 
@@ -246,7 +251,7 @@ def _beside(node: str, names: Sequence[str]) -> tuple[str, ...]:
 
 
 def _growth(gid: int, node: str, names: Sequence[str]) -> str:
-    return f"group {gid}: grow it to {','.join(_beside(node, names))}"
+    return f"group {gid}: expand to {','.join(_beside(node, names))}"
 
 
 def _foretell(
@@ -271,7 +276,7 @@ def _foretell(
             grown = [_growth(gid, choice.node, names)] if names else []
             if gid == CONTROLLER:
                 check_history(choice, planned.missed)
-            return [*_lines(planned)[:-1], f"group {gid}: go on from {choice.node}", *grown]
+            return [*_lines(planned)[:-1], f"group {gid}: recover from {choice.node}", *grown]
 
     lines = run(work())
     if request.as_json:
@@ -293,15 +298,15 @@ Examples:
 @click.option(
     "--although-held",
     is_flag=True,
-    help="Also lose what is still on a disk and cannot be kept: rows of a shard that a former "
-    "owner has, a replica that stops whenever it is started.",
+    help="Also discard data that is still on disk but cannot be kept: shard data on a "
+    "former owner, or a replica that fails on every start.",
 )
 @click.option(
     "--lost-too",
     metavar="GID",
     type=WholeNumber(1, GID_MAX),
     multiple=True,
-    help="Another group of which nothing is left, to be given up next. May be given several times.",
+    help="Another group with no surviving replica, which you will abandon next. Can be repeated.",
 )
 @_dry_run_option
 @cluster_options
@@ -313,10 +318,10 @@ def abandon(
     lost_too: tuple[int, ...],
     dry_run: bool,
 ) -> None:
-    """Give up group GID, of which nothing is left: its shards begin anew, empty, in other groups.
+    """Abandon group GID, which has no surviving replica.
 
-    Shards that were on their way to it stay with the group that still has them. The gid never means
-    a group again.
+    Its shards are reassigned to other groups and reset to empty. Shards that were migrating to it
+    stay with the group that still has their data. The GID can never be reused.
     """
 
     async def work() -> tuple[int, Losses | None]:
@@ -348,17 +353,17 @@ def abandon(
         if request.as_json:
             print_json({"config": number})
         else:
-            sys.stdout.write(f"nothing to do: group {gid} was given up\n")
+            sys.stdout.write(f"nothing to do: group {gid} was already abandoned\n")
         return
     if request.as_json:
         head = {"dry_run": True} if dry_run else {}
         print_json({**head, "config": number, **_losses_as_json(lost)})
         return
-    title = f"config {number} would give group {gid} up" if dry_run else f"config {number}"
+    title = f"config {number} would abandon group {gid}" if dry_run else f"config {number}"
     lines = [title, *_losses_in_words(gid, lost)]
     sys.stdout.write("\n".join(lines) + "\n")
     for other in lost_too:
-        _tell(f"shards may wait for group {other} until it is given up, too")
+        _tell(f"shards may be blocked on group {other} until it is also abandoned")
 
 
 @click.command(
@@ -374,10 +379,11 @@ Examples:
 @_dry_run_option
 @cluster_options
 def retire(request: Request, gid: int, node: str, cluster: str, dry_run: bool) -> None:
-    """Delete what NODE still holds of a former group GID, which was recovered or abandoned.
+    """Delete NODE's replica of a former group GID that was recovered or abandoned.
 
-    Such a replica is silent, and nobody counts on it; what only it holds is gone for good then.
-    Refused, with no effect, if it is one of the group that lives.
+    Such a replica is inactive and belongs to no quorum. Any data that only it holds is lost
+    permanently. The command fails without changing anything if the replica belongs to the current
+    group.
     """
 
     async def work() -> bool:
@@ -392,7 +398,7 @@ def retire(request: Request, gid: int, node: str, cluster: str, dry_run: bool) -
     elif held and dry_run:
         sys.stdout.write(f"delete the replica of the former group {gid} on {node}\n")
     elif held:
-        sys.stdout.write(f"{node} holds nothing of the former group {gid} any more\n")
+        sys.stdout.write(f"deleted the replica of the former group {gid} on {node}\n")
     else:
         sys.stdout.write(f"nothing to do: {node} has no replica of group {gid}\n")
 
@@ -415,8 +421,8 @@ async def _reached(
         for found in left:
             if found.cluster != reached.cluster:
                 raise RecoveryRefused(
-                    f"{quoted(str(found.directory))} is a node's of another cluster "
-                    f"({found.cluster.hex()}): leave that --data-dir out"
+                    f"{quoted(str(found.directory))} belongs to another cluster "
+                    f"({found.cluster.hex()}); omit that --data-dir"
                 )
         seen = await statuses(reached.transport, reached.addresses)
         answered = [status for status in seen.values() if isinstance(status, NodeStatus)]
@@ -426,7 +432,7 @@ async def _reached(
         try:
             view = await client.newest(timeout=min(request.timeout, LOOK_SECONDS))
         except Unavailable:  # it may be what is lost
-            _tell("the controller does not answer")
+            _tell("the controller is not responding")
         if view is not None:
             nodes |= {str(node): found.client for node, found in view.directory.nodes.items()}
         recoverer = Recoverer(reached.transport, nodes, SystemRandom(), _tell)
@@ -448,17 +454,19 @@ def _check_cluster(typed: str, cluster: bytes) -> None:
 
     if typed != cluster.hex():
         raise refused(
-            "--cluster is not the id of the cluster at these endpoints; nothing was changed. "
-            "`shardkv status` shows the id"
+            "--cluster is not the ID of the cluster at these endpoints; nothing was changed. "
+            "`shardkv status` shows the ID"
         )
 
 
 def _check_nodes(names: Sequence[str], known: dict[str, str]) -> None:
     if len(set(names)) < len(names):
-        raise RecoveryRefused("--nodes names one twice")
+        raise RecoveryRefused("--nodes must not contain duplicates")
     for name in names:
         if name not in known:
-            raise RecoveryRefused(f"no node '{name:.64}'; known are {', '.join(sorted(known))}")
+            raise RecoveryRefused(
+                f"unknown node '{name:.64}'; known nodes: {', '.join(sorted(known))}"
+            )
 
 
 def _tell(line: str) -> None:
@@ -480,7 +488,7 @@ async def _lost_with(reached: ReachableCluster, gid: int) -> Losses | None:
     try:
         return await reached.abandoner.losses(reached.client, reached.view, gid)
     except GroupUnavailable as error:
-        _tell(f"what would be lost is not known: {error}")
+        _tell(f"cannot determine what would be lost: {error}")
         return None
 
 
@@ -495,8 +503,8 @@ def _lines(planned: RecoveryPreview) -> list[str]:
         lines[-1:-1] = lost_shards.describe_shard_outcomes(fates)
     elif choice is not None and not found.alive and found.gid != CONTROLLER:
         lines[-1:-1] = [
-            f"NOT KNOWN: {choice.node} does not say how its shards stand; some may begin anew, "
-            "empty"
+            f"UNKNOWN: {choice.node} did not report the state of its shards; some may be reset "
+            "to empty"
         ]
     if lost is not None:
         lines[-1:-1] = _losses_in_words(found.gid, lost)
@@ -529,14 +537,15 @@ def _losses_in_words(gid: int, lost: Losses) -> list[str]:
     """What is lost with a group that is given up, and what is kept."""
     from shardkv.cli.configuration import ranges
 
-    lines = [f"lost, begun anew empty: shards {ranges(lost.lost)}"]
-    lines += [f"kept: shard {shard} with group {holder}" for shard, holder in lost.kept]
+    lines = [f"lost and reset to empty: shards {ranges(lost.lost)}"]
+    lines += [f"kept: shard {shard} on group {holder}" for shard, holder in lost.kept]
     lines += [
-        f"MAY BE GONE: what group {gid} was written to shard {shard} since group {holder} froze it"
+        f"MAY BE LOST: writes that group {gid} accepted for shard {shard} after group {holder} "
+        "froze it"
         for shard, holder in lost.stale
     ]
     lines += [
-        f"still held by group {holder}, and cannot be kept: shard {shard}"
+        f"still held by group {holder} but cannot be kept: shard {shard}"
         for shard, holder in lost.given_on
     ]
     return lines

@@ -34,24 +34,29 @@ Examples:
     default=LISTEN,
     show_default=True,
     metavar="HOST:PORT",
-    help="Where Redis clients connect.",
+    help="Address to listen on for Redis clients.",
 )
-@click.option("--listen-tls", is_flag=True, help="Speak TLS there, with --tls-cert.")
+@click.option("--listen-tls", is_flag=True, help="Serve TLS on --listen, using --tls-cert.")
 @click.option(
     "--tls-client-auth/--no-tls-client-auth",
     default=True,
-    help="With --listen-tls: clients need a certificate of the CA, or a login. [default: yes]",
+    help="With --listen-tls, require a client certificate signed by the CA, or a login. "
+    "[default: yes]",
 )
-@click.option("--insecure-listen", is_flag=True, help="Listen for other machines without TLS.")
-@click.option("--http", metavar="HOST:PORT", help="Serve /metrics, /livez and /readyz there.")
-@click.option("--no-scripts", is_flag=True, help="Refuse Lua scripts (EVAL, EVALSHA, SCRIPT).")
+@click.option(
+    "--insecure-listen", is_flag=True, help="Allow listening on a non-loopback address without TLS."
+)
+@click.option(
+    "--http", metavar="HOST:PORT", help="Serve /metrics, /livez and /readyz on this address."
+)
+@click.option("--no-scripts", is_flag=True, help="Disable Lua scripts (EVAL, EVALSHA, SCRIPT).")
 @click.option(
     "--commands",
     is_flag=True,
     is_eager=True,
     expose_value=False,
     callback=_print_commands,
-    help="Print the commands that are served.",
+    help="List the supported Redis commands and exit.",
 )
 @click.option("--lifeline", type=int, hidden=True)
 @cluster_options
@@ -65,10 +70,11 @@ def redis(
     no_scripts: bool,
     lifeline: int | None,
 ) -> int:
-    """Serve the store to programs that speak the Redis protocol, until SIGINT or SIGTERM.
+    """Run a Redis protocol gateway until SIGINT or SIGTERM.
 
-    It keeps nothing, so any number may run; best one beside each program. It has no login of its
-    own: clients say by AUTH who they are. Until there is a cluster they are told LOADING.
+    The gateway is stateless, so you can run any number of them, ideally one next to each
+    application. It has no credentials of its own; clients authenticate with AUTH. Clients receive
+    LOADING errors until the cluster is available.
     """
     from shardkv.client.credentials import allows_cleartext_login
     from shardkv.process import gateway, logs
@@ -76,13 +82,16 @@ def redis(
     host, port = _address("--listen", listen)
     files = request.tls()
     if request.token_file is not None:
-        raise ConfigError("--token-file: a gateway has no rights; its clients show tokens by AUTH")
+        raise ConfigError(
+            "--token-file is not supported: the gateway has no credentials of its own, and "
+            "its clients authenticate with AUTH"
+        )
     if listen_tls and (files is None or files.certificate is None):
-        raise ConfigError("--listen-tls needs --tls-cert, --tls-key and --tls-ca")
+        raise ConfigError("--listen-tls requires --tls-cert, --tls-key and --tls-ca")
     if not (listen_tls or insecure_listen or values.is_loopback(host)):
         raise ConfigError(
-            f"--listen {listen}: other machines reach this port, and all that is said there; "
-            "use a loopback address, or give --listen-tls or --insecure-listen"
+            f"--listen {listen} would expose unencrypted traffic to other machines; use a "
+            "loopback address, --listen-tls or --insecure-listen"
         )
     config = gateway.GatewayConfig(
         endpoints=request.addresses(),
@@ -97,7 +106,7 @@ def redis(
         scripts=not no_scripts,
     )
     logs.to_stream()
-    with port_conflict_hint("by --listen" if http is None else "by --listen or --http"):
+    with port_conflict_hint("with --listen" if http is None else "with --listen or --http"):
         gateway.run(config, click.echo)
     return 0
 

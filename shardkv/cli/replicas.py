@@ -38,7 +38,9 @@ LOOK_AGAIN_SECONDS: Final = 0.2
 GID = WholeNumber(0, GID_MAX)
 
 
-dry_run_option = click.option("--dry-run", is_flag=True, help="Show the steps; change nothing.")
+dry_run_option = click.option(
+    "--dry-run", is_flag=True, help="Show the steps, without changing anything."
+)
 
 
 class Source(NamedTuple):
@@ -78,12 +80,15 @@ Examples:
 @dry_run_option
 @cluster_options_with_timeout(MOVE_SECONDS)
 def replace(request: Request, old: Source, new: str, dry_run: bool) -> None:
-    """Move every replica of node OLD to node NEW, the controller's too, group by group.
+    """Move every replica of node OLD, including the controller's, to node NEW.
 
-    OLD may be dead. Each group takes NEW in as a learner, and once it has caught up exchanges the
-    two in one joint change: at no moment does it depend on one node more. Refused, with no effect,
-    where it would leave fewer than a majority alive. OLD and NEW may be one node, which came back
-    under its name without its data: it gets new replicas for those that it has lost.
+    OLD may be dead. One group at a time, NEW is added as a learner and, once it has caught up,
+    swapped for OLD in a single joint consensus change, so the group never depends on an additional
+    node. The command fails without changing anything if it would leave a group without a live
+    majority.
+
+    OLD and NEW can be the same node if it restarted under the same name without its data. It then
+    gets new replicas in place of those that it lost.
 
     If all replicas are moved off a running node, it is marked as implicitly drained, so that the
     cluster does not refill it before you stop it. `shardkv ctl uncordon OLD` makes it a spare.
@@ -108,7 +113,7 @@ def replace(request: Request, old: Source, new: str, dry_run: bool) -> None:
         print_json({"old": old.node, "new": new, "groups": gids})
     elif not gids:
         where = "any group" if old.gid is None else f"group {old.gid}"
-        why = f"holds no replica of {where}" if old.node != new else "holds what it should"
+        why = f"holds no replica of {where}" if old.node != new else "has all its replicas"
         sys.stdout.write(f"nothing to do: {old.node} {why}\n")
     else:
         names = ", ".join(map(str, gids))
@@ -128,12 +133,17 @@ Examples:
 @dry_run_option
 @cluster_options_with_timeout(MOVE_SECONDS)
 def add_replica(request: Request, gid: int, node: str, dry_run: bool) -> None:
-    """Give group GID (0: the controller) one replica more, on NODE.
+    """Add a replica on NODE to group GID (0 for the controller).
 
-    It comes in as a learner and votes once it has caught up. Nothing, if it votes already.
+    The replica joins as a learner and is promoted to voter once it has caught up. Does nothing if
+    NODE is already a voter.
     """
     _change(
-        request, "add-replica", MemberChange(gid, (node,)), dry_run, f"{node} votes in group {gid}"
+        request,
+        "add-replica",
+        MemberChange(gid, (node,)),
+        dry_run,
+        f"{node} is a voter in group {gid}",
     )
 
 
@@ -151,10 +161,11 @@ Examples:
 @few_copies_option
 @cluster_options_with_timeout(MOVE_SECONDS)
 def remove_replica(request: Request, gid: int, node: str, dry_run: bool, few_copies: bool) -> None:
-    """Take NODE's replica out of group GID (0: the controller); the node then drops it.
+    """Remove NODE's replica from group GID (0 for the controller).
 
-    A leader hands its leadership on first. Of a node that still catches up the change that takes
-    it in is given up. Refused, with no effect, where it would leave fewer than a majority alive.
+    A leader first transfers its leadership. If the replica is still catching up, its pending
+    addition is canceled. The node then deletes the replica. The command fails without changing
+    anything if it would leave the group without a live majority.
     """
     done = f"{node} holds no replica of group {gid}"
     change = MemberChange(gid, (), (node,), few_copies=few_copies)
@@ -173,7 +184,10 @@ Examples:
 @dry_run_option
 @cluster_options_with_timeout(TIMEOUT_SECONDS)
 def transfer(request: Request, gid: int, node: str, dry_run: bool) -> None:
-    """Let NODE lead group GID (0: the controller). Nothing, if it does."""
+    """Transfer the leadership of group GID (0 for the controller) to NODE.
+
+    Does nothing if NODE is already the leader.
+    """
 
     async def work() -> None:
         async with _relocation(request, "transfer") as relocation:
@@ -194,11 +208,11 @@ def transfer(request: Request, gid: int, node: str, dry_run: bool) -> None:
 @click.command(epilog="Example: shardkv ctl wait && kill $(cat data/n1/LOCK)")
 @cluster_options_with_timeout(WAIT_SECONDS)
 def wait(request: Request) -> None:
-    """Wait until every node answers, every group has all its voters, caught up, and every shard is
-    served.
+    """Wait until the cluster is fully healthy.
 
-    Then any one node may be stopped, and nothing but its leaderships moves. Groups of one or two
-    replicas, for which that is not so, are named.
+    The cluster is healthy when every node responds, every group has all its voters and they are
+    caught up, and every shard is served. Stopping any single node then causes only leader changes.
+    Groups with one or two replicas cannot tolerate that, and are listed.
     """
 
     async def work() -> tuple[int, ...]:
@@ -224,9 +238,11 @@ def wait(request: Request) -> None:
         print_json({"whole": True, "fragile": list(fragile)})
     elif fragile:
         names = ", ".join(map(title, fragile))
-        sys.stdout.write(f"every group is whole; too small to lose a node: {names}\n")
+        sys.stdout.write(
+            f"every group is healthy; too few replicas to tolerate a node failure: {names}\n"
+        )
     else:
-        sys.stdout.write("every group is whole\n")
+        sys.stdout.write("every group is healthy\n")
 
 
 async def _whole(request: Request, deadline: float) -> tuple[int, ...]:
@@ -246,7 +262,7 @@ async def _all_served(reached: ClusterConnection, deadline: float) -> None:
         if not faults:
             return
         if asyncio.get_running_loop().time() > deadline:
-            raise Unfinished(f"not in time: {'; '.join(faults)}")
+            raise Unfinished(f"timed out: {'; '.join(faults)}")
         await asyncio.sleep(LOOK_AGAIN_SECONDS)
 
 
@@ -268,10 +284,11 @@ Examples:
 )
 @cluster_options_with_timeout(TIMEOUT_SECONDS)
 def forget(request: Request, node: str, dry_run: bool, lose_kept: bool) -> None:
-    """Let the cluster forget NODE, which is gone for good. Nothing, if it is not known.
+    """Unregister NODE, which has been permanently removed.
 
-    Refused, with no effect, while it answers or a group has a replica there; or if its directory is
-    on this machine, and has kept writes that were not handed over.
+    Does nothing if NODE is not registered. The command fails without changing anything if the node
+    still responds, if a group still has a replica on it, or if its directory is on this machine and
+    contains undelivered hinted writes.
     """
     from shardkv.cli.failures import refused
 
@@ -282,7 +299,7 @@ def forget(request: Request, node: str, dry_run: bool, lose_kept: bool) -> None:
             async with connect_cluster(request, "ctl") as reached:
                 left = await pending_on_disk(reached, node, partial(tell, "forget"))
             if left and not lose_kept:
-                raise refused(f"{left}; --lose-kept does without them")
+                raise refused(f"{left}, or pass --discard-hinted-writes to discard them")
             if left:
                 tell("forget", left)
             return dry_run or await relocation.forgotten(node)
@@ -293,7 +310,7 @@ def forget(request: Request, node: str, dry_run: bool, lose_kept: bool) -> None:
     elif request.as_json:
         print_json({"forgotten": node, "was_known": known})
     elif known:
-        sys.stdout.write(f"{node} is forgotten\n")
+        sys.stdout.write(f"forgot {node}\n")
     else:
         sys.stdout.write(f"nothing to do: no node {quoted(node)} is registered\n")
 

@@ -174,8 +174,8 @@ class Request:
         if here := nodes_here():
             return here
         raise ConfigError(
-            f"no cluster: give --endpoints or {ENDPOINTS_VARIABLE}, or run where "
-            f"{DEFAULT_FILE} is (`shardkv up` writes it)"
+            f"no cluster found: pass --endpoints, set {ENDPOINTS_VARIABLE}, or run from the "
+            f"directory that contains {DEFAULT_FILE} (created by `shardkv up`)"
         )
 
     def for_commands(self) -> dict[str, str]:
@@ -351,7 +351,7 @@ class WholeNumber(click.ParamType[int]):
 few_copies_option = click.option(
     "--few-copies",
     is_flag=True,
-    help="Let the group have fewer than three copies, though there are nodes for more.",
+    help="Allow the group to have fewer than three replicas even if more nodes are available.",
 )
 
 
@@ -368,7 +368,7 @@ def cluster_options_with_timeout(seconds: float) -> Callable[[Callable[..., R]],
             "--endpoints",
             "--server",
             metavar="HOST:PORT,...",
-            help=f"Nodes to ask (else {ENDPOINTS_VARIABLE}).",
+            help=f"Client addresses of cluster nodes (env: {ENDPOINTS_VARIABLE}).",
         )
         @click.option(
             "--timeout",
@@ -376,13 +376,18 @@ def cluster_options_with_timeout(seconds: float) -> Callable[[Callable[..., R]],
             default=seconds,
             show_default=True,
             metavar="SECONDS",
-            help="How long to wait for an answer; if given, also for nodes to start.",
+            help="How long to wait for a response. If set explicitly, also wait for nodes "
+            "to start.",
         )
-        @click.option("--tls-ca", metavar="FILE", help="The nodes' CA: speak TLS.")
-        @click.option("--tls-cert", metavar="FILE", help="This client's certificate.")
-        @click.option("--tls-key", metavar="FILE", help="The key of --tls-cert.")
-        @click.option("--token-file", metavar="FILE", help="A token: who asks.")
-        @click.option("--json", "as_json", is_flag=True, help="Answer in JSON.")
+        @click.option(
+            "--tls-ca", metavar="FILE", help="CA certificate for verifying nodes; enables TLS."
+        )
+        @click.option("--tls-cert", metavar="FILE", help="Client certificate.")
+        @click.option("--tls-key", metavar="FILE", help="Private key for --tls-cert.")
+        @click.option(
+            "--token-file", metavar="FILE", help="Authenticate with the token in this file."
+        )
+        @click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
         @wraps(command)
         def asking(
             *args: Any,
@@ -416,7 +421,8 @@ def run(work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
         return asyncio.run(work)
     except KeyboardInterrupt:
         message = (
-            "interrupted; the outcome is unknown: the write may have been done, or may yet be"
+            "interrupted; the outcome is unknown: the write may have been applied or may "
+            "still be applied"
             if write
             else "interrupted"
         )

@@ -112,7 +112,7 @@ def _pods_of(request: Request, count: int) -> _Pods:
 @_pods_option
 @click.option("--no-wait", is_flag=True, help="Check only the pods that would be removed.")
 @click.option("--cordon", is_flag=True, help="Keep the pods that will be removed empty.")
-@click.option("--dry-run", is_flag=True, help="Run the checks, but cordon nothing.")
+@click.option("--dry-run", is_flag=True, help="Run the checks without cordoning any pod.")
 @cluster_options_with_timeout(PRE_SECONDS)
 def pre_rollout(request: Request, pods: int, no_wait: bool, cordon: bool, dry_run: bool) -> None:
     """Check that the cluster's Kubernetes StatefulSet can safely be resized and updated.
@@ -219,7 +219,11 @@ async def _observe(reached: ClusterConnection) -> Observation:
 
 @click.command("post-rollout", epilog="Example, in a pod: shardkv ctl post-rollout --pods 3")
 @_pods_option
-@click.option("--dry-run", is_flag=True, help="Check that they can be forgotten; change nothing.")
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Check that the nodes can be forgotten, without changing anything.",
+)
 @cluster_options_with_timeout(POST_SECONDS)
 def post_rollout(request: Request, pods: int, dry_run: bool) -> None:
     """Forget the nodes whose pods were removed from the cluster's Kubernetes StatefulSet.

@@ -86,7 +86,7 @@ async def run_while(
     if said[0] == b"refused":
         number = int(said[1])
         why = os.strerror(number)
-        click.echo(f"shardkv: {shown(os.fsencode(command[0]))} cannot be run: {why}", err=True)
+        click.echo(f"shardkv: cannot run {shown(os.fsencode(command[0]))}: {why}", err=True)
         return NOT_THERE if number == errno.ENOENT else NOT_RUN
     return int(said[1]) if said[0] == b"ended" else None
 
@@ -208,6 +208,6 @@ class Signals:
         if number == signal.SIGTSTP:
             os.kill(os.getpid(), signal.SIGSTOP)
             return
-        assert self._task is not None, "a coroutine runs in a task"
+        assert self._task is not None, "Signals must be used inside a task"
         self.ended_by = number
         self._task.cancel()

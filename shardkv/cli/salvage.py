@@ -33,7 +33,7 @@ Examples:
 """
 )
 @click.argument("directory", type=PathType())
-@click.option("--dry-run", is_flag=True, help="Only count the hinted writes; change nothing.")
+@click.option("--dry-run", is_flag=True, help="Count the hinted writes, without changing anything.")
 @cluster_options_with_timeout(SALVAGE_SECONDS)
 def salvage(request: Request, directory: Path, dry_run: bool) -> None:
     """Deliver the hinted writes stored in the DIRECTORY of a stopped node.
@@ -73,8 +73,8 @@ async def _salvage(request: Request, directory: Path) -> HintedWriteQueue:
             reached.needs_operator()
             if identity.cluster != reached.cluster:
                 raise refused(
-                    f"{quoted(str(directory))} belongs to another cluster; nothing was delivered. "
-                    "Name its cluster with --endpoints"
+                    f"{quoted(str(directory))} belongs to another cluster; nothing was "
+                    "delivered. Specify its cluster with --endpoints"
                 )
             rng = SystemRandom()
             deliveries = Deliveries(reached.transport, client, rng=rng)

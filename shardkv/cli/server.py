@@ -31,55 +31,60 @@ VIRTUAL_NODES_MAX: Final = 1_000_000
 
 @click.command(
     epilog="""\b
-Examples, three nodes on this machine, each in a terminal of its own:
+Example with three nodes on this machine, each in its own terminal:
   shardkv server -node-id=node1 -address=localhost:8080 -data-dir=./data1
   shardkv server -node-id=node2 -address=localhost:8081 -data-dir=./data2 -seed-nodes=localhost:8080
   shardkv server -node-id=node3 -address=localhost:8082 -data-dir=./data3 -seed-nodes=localhost:8080
 """,
 )
-@click.option("--node-id", required=True, metavar="NAME", help="Its name, unique in its cluster.")
+@click.option(
+    "--node-id", required=True, metavar="NAME", help="Node name; must be unique in the cluster."
+)
 @click.option(
     "--address",
     default=ADDRESS_DEFAULT,
     show_default=True,
     metavar="HOST:PORT",
-    help="Where clients and other nodes reach it. Its port for peers is 10000 further up, and that "
-    "for HTTP 20000 (else SHARDKV_PEER, SHARDKV_HTTP).",
+    help="Address advertised to clients and other nodes. The peer port is this port + "
+    "10000, and the HTTP port is this port + 20000, unless SHARDKV_PEER or "
+    "SHARDKV_HTTP is set.",
 )
 @click.option(
     "--data-dir",
     type=PathType(),
     default=Path("data"),
-    help="Its directory, made in the first start. [default: ./data]",
+    help="The node's data directory, created on first start. [default: ./data]",
 )
 @click.option(
     "--seed-nodes",
     metavar="HOST:PORT,...",
-    help="Nodes of the cluster that it joins. Without them it founds one, to which others come.",
+    help="Nodes of the cluster to join. If omitted, the node bootstraps a new cluster.",
 )
 @click.option(
     "--replicas",
     type=WholeNumber(1, REPLICAS_MAX),
     default=REPLICAS_DEFAULT,
     show_default=True,
-    help="N: copies that a new cluster keeps of everything; made as nodes come.",
+    help="Replication factor N of a new cluster; replicas are added as nodes join.",
 )
 @click.option(
     "--read-quorum",
     type=WholeNumber(1, REPLICAS_MAX),
-    help="R: up to a majority of N. A read sees every write that was acknowledged, whatever R is.",
+    help="Read quorum R, at most a majority of N. Reads see every acknowledged write "
+    "regardless of R.",
 )
 @click.option(
     "--write-quorum",
     type=WholeNumber(1, REPLICAS_MAX),
-    help="W: up to a majority of N, and that is what has a write before it is acknowledged. With R "
-    "and W of 1 this node keeps writes with `--consistency one` while a majority is away.",
+    help="Write quorum W, at most a majority of N. Writes are acknowledged by a majority "
+    "regardless of W. If R and W are both 1, this node accepts `--consistency one` "
+    "writes as hinted writes while the quorum is unavailable.",
 )
 @click.option(
     "--virtual-nodes",
     type=WholeNumber(1, VIRTUAL_NODES_MAX),
-    help="Accepted, and changes nothing: keys are spread over shards, and these evenly over nodes "
-    "(SHARDKV_SHARDS).",
+    help="Accepted for compatibility and ignored. Keys are hashed to shards "
+    "(SHARDKV_SHARDS), which are spread evenly over the nodes.",
 )
 def server(
     node_id: str,
@@ -91,27 +96,29 @@ def server(
     write_quorum: int | None,
     virtual_nodes: int | None,
 ) -> int:
-    """Run a node as the server of a Dynamo-like store is run: `shardkv auto` by other names.
+    """Run a node with the flags of a Dynamo-style store.
 
-    Each flag may have one dash or two. All other settings of `auto` are taken from the environment.
+    This is `shardkv auto` with different flag names. Flags can have one or two dashes. All other
+    settings of `auto` are read from the environment.
     """
     place = own_addresses(address)
     notes = quorum_notes(replicas, read_quorum, write_quorum)
     if virtual_nodes is not None:
         notes.append(
-            "--virtual-nodes changes nothing: keys are spread over shards, these evenly over nodes"
+            "--virtual-nodes is ignored: keys are hashed to shards, which are spread evenly "
+            "over the nodes"
         )
     seeds = (address,) if not seed_nodes else parse_endpoints(seed_nodes, "--seed-nodes")
     if address not in seeds:
         notes.append(
-            f"joins the cluster of {', '.join(seeds)}; a cluster's first node is started without "
+            f"joining the cluster at {', '.join(seeds)}; to bootstrap a new cluster, omit "
             "--seed-nodes"
         )
     location_check.check(data_dir, new=not node_directory.exists(data_dir))
     if (data_dir / cluster_file.NAME).exists() and not node_directory.exists(data_dir):
         raise DataUnusable(
-            f"{data_dir}: holds a cluster that `shardkv up` created. Give this node a directory of "
-            "its own with --data-dir=NEW_DIRECTORY"
+            f"{data_dir}: contains a cluster created by `shardkv up`. Give this node its own "
+            "directory with --data-dir=NEW_DIRECTORY"
         )
 
     from shardkv.process.auto import (  # it takes a moment: mistakes are told first
@@ -120,14 +127,14 @@ def server(
     )
 
     make_streams_nonblocking()
-    at = "" if values.is_off(place["http"]) else f", page http://{place['http']}/"
+    at = "" if values.is_off(place["http"]) else f", web UI at http://{place['http']}/"
     for line in (f"clients at {address}{at}, data and log in {short(str(data_dir))}", *notes):
         click.echo(f"{node_id}: {line}", err=True)
     flags = {"node": node_id, "seeds": ",".join(seeds), **place}
     is_set = any(sources.variable(name) in sources.environment() for name in names_of(KEEPS))
     if read_quorum == write_quorum == 1 and not is_set:
         flags[KEEPS] = values.EVERY_KEY
-    with port_conflict_hint("by --address"):
+    with port_conflict_hint("with --address"):
         return run(
             data_dir.absolute(),
             flags=flags,
@@ -147,16 +154,16 @@ def own_addresses(client: str) -> dict[str, str]:
         raise ConfigError(f"--address {error}") from error
     if host in EVERYWHERE:
         raise ConfigError(
-            f"--address {client}: others reach it by a name or address of its own; "
-            f"{sources.variable('listen_host')}={host} opens its ports for all networks"
+            f"--address {client}: other nodes need a routable host name or address; to listen "
+            f"on all interfaces, set {sources.variable('listen_host')}={host}"
         )
     found, given = {"client": client}, sources.environment()
     for key, further in PORTS_BESIDE.items():
         own = given.get(sources.variable(key))
         if own is None and int(port) + further > PORT_MAX:
             raise ConfigError(
-                f"--address {client}: with a port above {PORT_MAX - further} "
-                f"{sources.variable(key)} is needed, too"
+                f"--address {client}: a port above {PORT_MAX - further} requires "
+                f"{sources.variable(key)} to be set"
             )
         found[key] = own if own is not None else f"{host}:{int(port) + further}"
     return found
@@ -172,14 +179,16 @@ def quorum_notes(copies: int, read: int | None, write: int | None) -> list[str]:
     for flag, asked in (("--read-quorum", read), ("--write-quorum", write)):
         if asked is not None and asked > majority:
             raise ConfigError(
-                f"{flag} {asked}: of {copies} copies {majority} are enough, and every read sees "
-                "what they have; to wait for more would only stop the cluster when one node does"
+                f"{flag} {asked} exceeds the majority: {majority} of {copies} replicas are "
+                "enough for every read to see every write, and waiting for more would only "
+                "reduce fault tolerance"
             )
     if read == write == 1:
         return [
-            f"{majority} of {copies} copies have each write; while they are away this node keeps "
-            "those with `--consistency one`, which until then are lost with its disk"
+            f"each write is stored on {majority} of {copies} replicas; without a quorum, this "
+            "node accepts `--consistency one` writes as hinted writes, which are lost if its "
+            "disk fails before delivery"
         ]
     if (read or majority) == (write or majority) == majority:
         return []
-    return [f"{majority} of {copies} copies have each write before it is acknowledged"]
+    return [f"each write is stored on {majority} of {copies} replicas before it is acknowledged"]

@@ -102,7 +102,7 @@ async def show_events(request: Request, *, watch: bool) -> None:
         while True:
             logs = await _logs(reached)
             if not logs and not told:
-                raise refused("the nodes that answer are older, and keep no log of events")
+                raise refused("the responding nodes run an older version that has no event log")
             fresh = [
                 [event for event in log if event["number"] > last.get(node, 0)]
                 for node, log in logs.items()
@@ -190,25 +190,26 @@ Examples:
   shardkv status --events
 """
 )
-@click.option("--watch", is_flag=True, help="Show it again every second, until Ctrl-C.")
-@click.option("--events", is_flag=True, help="Show what has happened instead, the newest last.")
+@click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
+@click.option("--events", is_flag=True, help="Show the event log instead, oldest first.")
 @click.option("--consistency", hidden=True, expose_value=False)  # it may precede any command
 @cluster_options
 def status(request: Request, watch: bool, events: bool) -> None:
-    """Show every node, ALIVE, SUSPECT or DEAD, and when it was heard last; what was asked of the
-    cluster and how long it took; and every group: leaders, terms, applied indexes and lags, shards
-    with their phase, copies under way.
+    """Show the status of the cluster's nodes, groups and shards.
 
-    A node that is cordoned, draining or drained is marked so beside its health.
+    For each node, shows its health, when it was last seen, and whether it is cordoned, draining or
+    drained. For each group, shows the leader, term, applied indexes, replication lag, shard phases
+    and migrations in progress. Request counts and latency cover the time since each node started.
 
-    ALIVE is who answers; who does not is SUSPECT, and DEAD after 30 seconds, by the controller's
-    leader, who asks every node each second. Requests are counted by the nodes since they started.
-    "disk" is what the node's files take; "hits" is how many of the rows that it read were in
-    memory, where the latest writes gather, and not in LevelDB's tables.
+    A node is ALIVE if it responds and SUSPECT if it does not. The controller leader polls every
+    node once per second and declares it DEAD after 30 seconds without a response.
 
-    Exit status 1 if shards are not served, a node does not answer or has too little free on its
-    disk, or a replica stopped or lost entries. A key of each group is read to find that out.
-    With --events it is 0.
+    "disk" is the size of the node's files. "hits" is the percentage of records that were read from
+    memory, which holds the latest writes, instead of from LevelDB's tables.
+
+    Exits with status 1 if a shard is not served, a node is unresponsive or low on disk space, or a
+    replica has stopped or lost log entries. The command reads one key from each group to check
+    this. With --events, it exits with status 0.
     """
     from shardkv.cli.failures import Failure, refused
 
@@ -375,13 +376,13 @@ class StatusView:
     def troubles(self) -> list[str]:
         """What an operator should know, a sentence each."""
         found = [
-            f"{name} does not take this command: {self.refusing[name]}"
+            f"{name} rejected this command: {self.refusing[name]}"
             if name in self.refusing
-            else f"{name} does not answer{self._remedy(name)}"
+            else f"{name} is not responding{self._remedy(name)}"
             for name in self.silent
         ]
         found += [
-            f"the disk of {node.node} is below free_percent_min: it takes no clients' writes"
+            f"free disk space on {node.node} is below free_percent_min, so it rejects client writes"
             for node in (self.report.nodes if self.report is not None else ())
             if not node.roomy
         ]
@@ -391,8 +392,9 @@ class StatusView:
             if gid in leaderless:
                 found.append(f"group {gid} has no leader")
             found += [
-                f"group {gid} on {member.node} lost entries that it had acknowledged and counts no "
-                "more: was an old copy of its directory put back? Give the cluster a new node"
+                f"group {gid} on {member.node} lost acknowledged log entries and no longer "
+                "counts toward the quorum, possibly because an old copy of its directory was "
+                "restored; add a new node to the cluster"
                 for member in (leader[1].lost if leader is not None else ())
             ]
             for node, replica in self.replicas(gid):
@@ -498,7 +500,7 @@ class StatusView:
         if (locks := self._locks()) != (0, 0):
             lines = (*lines, f"{_many(locks[0], 'lock')} held, {_many(locks[1], 'client')} waiting")
         if prefixes := prefixes_of(self.kept.values()):
-            lines = (*lines, f"writes are kept while a majority is away: {', '.join(prefixes)}")
+            lines = (*lines, f"hinted handoff prefixes: {', '.join(prefixes)}")
         wrong = [
             WrappedLine(line, "red") for line in (self.why, *self.faults, *self.differences) if line
         ]
@@ -600,7 +602,7 @@ class StatusView:
         there = {node.node for node, _ in self.replicas(gid)}
         named = (*leader.voters, *leader.learners) if leader is not None else ()
         words += [
-            f"{member.node} {'silent' if member.node in self.silent else 'not there'}"
+            f"{member.node} {'unresponsive' if member.node in self.silent else 'missing'}"
             for member in named
             if member.node not in there
         ]
@@ -624,7 +626,7 @@ def _shard_words(leader: ReplicaStatus | None, *, rests: bool) -> str:
     if leader is None or leader.gid == 0:
         return ""
     if rests and not leader.shards:
-        return "rests"
+        return "idle"
     counts = Counter(shard.phase for shard in leader.shards)
     words = [f"{counts[phase]} {phase}" for phase in sorted(counts, key=lambda p: -counts[p])]
     moving = [
@@ -632,7 +634,7 @@ def _shard_words(leader: ReplicaStatus | None, *, rests: bool) -> str:
         for shard in leader.shards
         if shard.phase == "arriving"
     ]
-    return ", ".join(words or ["none"]) + (f"; copying {', '.join(moving[:4])}" if moving else "")
+    return ", ".join(words or ["none"]) + (f"; migrating {', '.join(moving[:4])}" if moving else "")
 
 
 def _copy_words(shard: ShardStatus) -> str:

@@ -141,7 +141,9 @@ def terminate_descendants(patience: float) -> None:
         time.sleep(LOOK_SECONDS)
     reap()
     for pid in left:
-        sys.stderr.write(f"shardkv: process {pid} is another user's, and could not be ended\n")
+        sys.stderr.write(
+            f"shardkv: cannot terminate process {pid}, which belongs to another user\n"
+        )
 
 
 class Supervisor:

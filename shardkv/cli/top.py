@@ -95,11 +95,11 @@ def _head(document: dict[str, Any], moves: Sequence[dict[str, Any]]) -> list[str
         f"configuration {number or 'unknown'}  {at:%H:%M:%SZ}",
         f"nodes {standing.count(ALIVE)}/{len(nodes)} alive  "
         f"groups {sum(group['leader'] is not None for group in groups)}/{len(groups)} led  "
-        + (f"shards {served}/{len(shards)} served, {len(moves)} on the way" if shards
-           else "shards not known"),
-        f"per second: reads {rates['reads_per_second']:,.0f}  "
-        f"writes {rates['writes_per_second']:,.0f}  "
-        f"turned away {rates['rejected_per_second']:,.0f}  in flight {waiting}",
+        + (f"shards {served}/{len(shards)} served, {len(moves)} migrating" if shards
+           else "shards unknown"),
+        f"per second: reads {rates['reads_per_second']:,.0f}  writes "
+        f"{rates['writes_per_second']:,.0f}  rejected {rates['rejected_per_second']:,.0f}  in "
+        f"flight {waiting}",
         "p50/p99 ms: " + "  ".join(
             f"{what} {_pair(rates[name])}"
             for what, name in (("reads", "read_ms"), ("writes", "write_ms"), ("fsync", "fsync_ms"))
@@ -199,8 +199,8 @@ def _moves(shards: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def _move_table(moves: Sequence[dict[str, Any]], rows: int) -> Table:
-    table = _table("SHARD", "FROM", "TO", "SOURCE IS", "COPY", "LEFT", "RATE", "ABOUT",
-                   right=("LEFT", "RATE", "ABOUT"))  # fmt: skip
+    table = _table("SHARD", "FROM", "TO", "SOURCE", "STAGE", "LEFT", "RATE", "ETA",
+                   right=("LEFT", "RATE", "ETA"))  # fmt: skip
     for move in moves[: _room(len(moves), rows)]:
         arriving, leaving = move["arriving"], move["leaving"]
         source = arriving["other"] if arriving is not None else leaving["gid"]
@@ -259,16 +259,18 @@ Examples:
 )
 @click.option(
     "--interval", type=Seconds(), default=INTERVAL_SECONDS, show_default=True, metavar="SECONDS",
-    help="Between two looks; rates are of the time between.",
+    help="Time between samples; rates are computed over this interval.",
 )  # fmt: skip
-@click.option("--once", is_flag=True, help="Print one picture, after one interval, and end.")
+@click.option("--once", is_flag=True, help="Print one sample after one interval, and exit.")
 @cluster_options
 def top(request: Request, interval: float, once: bool) -> None:
-    """Watch a cluster: nodes, leaders, operations a second, latencies of reads, writes and syncs,
-    how far replicas are behind, and shards on their way with their rate and what is left.
+    """Monitor a cluster live.
 
-    `q` or Ctrl-C ends it. Where the output is no terminal, one picture is printed. Latencies are
-    upper bounds of buckets, of the last interval; a dash where nothing was asked.
+    Shows nodes, leaders, operations per second, read, write and fsync latencies, replication lag,
+    and shard migrations with their rate and remaining size. Latencies are histogram bucket upper
+    bounds for the last interval; a dash means that there were no requests.
+
+    Press `q` or Ctrl-C to quit. If the output is not a terminal, prints one sample and exits.
     """
     from shardkv.cli.failures import Failure
 
@@ -301,7 +303,7 @@ async def _live(request: Request, interval: float) -> None:
             _keys(),
             Live(console=console, screen=True, auto_refresh=False) as live,
         ):
-            live.update("looking ...", refresh=True)
+            live.update("loading ...", refresh=True)
             async for document in pictures:
                 picture = render(document, height=console.height, width=console.width)
                 live.update(picture, refresh=True)

@@ -72,24 +72,27 @@ Examples:
   shardkv txn --if-there leader            # only checks
 """
 )
-@_several("if-version", (_WORD, WholeNumber(0, INTEGER_MAX)), "KEY N", "KEY is at version N.")
-@_several("if-value", (_WORD, _WORD), "KEY VALUE", "KEY has this value.")
-@_several("if-at-least", (_WORD, Number()), "KEY N", "KEY is a number, and not below N.")
-@_several("if-absent", (_WORD,), "KEY", "KEY is absent.")
-@_several("if-there", (_WORD,), "KEY", "KEY is there.")
-@_several("put", (_WORD, _WORD), "KEY VALUE", "Write VALUE under KEY.")
-@_several("append", (_WORD, _WORD), "KEY VALUE", "Add VALUE to the end of KEY's.")
-@_several("add", (_WORD, Number()), "KEY N", "Add N to the number that KEY's value is.")
-@_several("delete", (_WORD,), "KEY", "Make KEY absent.")
+@_several(
+    "if-version", (_WORD, WholeNumber(0, INTEGER_MAX)), "KEY N", "Require KEY to be at version N."
+)
+@_several("if-value", (_WORD, _WORD), "KEY VALUE", "Require KEY to have this value.")
+@_several("if-at-least", (_WORD, Number()), "KEY N", "Require KEY to be an integer of at least N.")
+@_several("if-absent", (_WORD,), "KEY", "Require that KEY does not exist.")
+@_several("if-there", (_WORD,), "KEY", "Require that KEY exists.")
+@_several("put", (_WORD, _WORD), "KEY VALUE", "Set KEY to VALUE.")
+@_several("append", (_WORD, _WORD), "KEY VALUE", "Append VALUE to the value of KEY.")
+@_several("add", (_WORD, Number()), "KEY N", "Add N to the integer value of KEY.")
+@_several("delete", (_WORD,), "KEY", "Delete KEY.")
 @write_options
 @cluster_options
 def txn(request: Request, **given: Any) -> None:
-    """Do all writes if all checks (--if-...) are true, else nothing; of any keys.
+    """Atomically apply all writes if all checks (--if-...) pass. The keys can be in any shards.
 
-    Writes are done in the order put, append, add, delete. Each option may be given again. At most
-    512 checks and writes, with 960 KiB of keys and values. `-` reads one value from standard input.
+    Writes are applied in the order put, append, add, delete. Every option can be repeated. A
+    transaction is limited to 512 checks and writes and to 960 KiB of keys and values. One value can
+    be `-`, which reads it from standard input.
 
-    Exit status 1 if a check is not true, 3 if the outcome is unknown.
+    Exits with status 1 if a check fails, and 3 if the outcome is unknown.
     """
     checks: list[Checked] = [
         *[Version(key_bytes(key), version) for key, version in given["if_version"]],
@@ -105,9 +108,9 @@ def txn(request: Request, **given: Any) -> None:
         *[Delete(key_bytes(key)) for key in given["delete"]],
     ]
     if not checks and not changes:
-        raise click.UsageError("nothing to do: give --put, --append, --add, --delete or a check")
+        raise click.UsageError("nothing to do: specify --put, --append, --add, --delete or a check")
     if [value for _, value in (*given["if_value"], *given["put"], *given["append"])].count("-") > 1:
-        raise click.UsageError("standard input can be one value only")
+        raise click.UsageError("only one value can be read from standard input")
 
     async def work() -> Done:
         from shardkv.errors import ShardKVError
@@ -130,7 +133,7 @@ def txn(request: Request, **given: Any) -> None:
         + (f"  version {version}" if version else "")
         for one, version, number in zip(changes, done.versions, done.numbers, strict=True)
     ]
-    text = "".join(f"{line}\n" for line in (lines or ["all checks are true"]))
+    text = "".join(f"{line}\n" for line in (lines or ["all checks passed"]))
     print_result(request, {"done": True, "operations": rows}, text)
 
 
@@ -144,7 +147,7 @@ def _named(
     if isinstance(error, CheckFailed):
         at = f"at version {error.version}" if error.version else "absent"
         key = checks[error.check].key
-        message = f"nothing was done: the check of {quoted(key)} is not true; the key is {at}"
+        message = f"nothing was written: the check on {quoted(key)} failed; the key is {at}"
     elif error.operation is not None:
         message = f"{quoted(changes[error.operation].key)}: {Exception.__str__(error)}"
     else:
@@ -168,9 +171,9 @@ Examples:
 @write_options
 @cluster_options
 def add(request: Request, key: str, number: int, ttl: "float | Keep | None", escaped: bool) -> None:
-    """Add N, or 1, to the whole number that KEY's value is, as text; prints the sum.
+    """Add N (default 1) to the decimal integer stored in KEY, and print the result.
 
-    An absent key counts as 0.
+    A missing key is treated as 0.
     """
     name = key_bytes(key, escaped=escaped)
 
@@ -199,10 +202,10 @@ Examples:
 @escaped_option
 @cluster_options
 def snapshot(request: Request, keys: tuple[str, ...], escaped: bool) -> None:
-    """Print up to 512 keys and their values, all as they are at one instant.
+    """Print a consistent snapshot of up to 512 keys and their values.
 
-    A line each, the value after a tab; an absent key has none. What is not printable is escaped;
-    --json prints every byte, an object a line.
+    Prints one key per line, followed by a tab and the value if the key exists. Unprintable
+    characters are escaped. --json prints one object per line and preserves every byte.
     """
     names = [key_bytes(key, escaped=escaped) for key in keys]
 
@@ -220,11 +223,11 @@ def snapshot(request: Request, keys: tuple[str, ...], escaped: bool) -> None:
 
 
 def _octets(write: Written) -> bytes:
-    assert isinstance(write.key, bytes), "arguments are bytes by now"
+    assert isinstance(write.key, bytes), "keys must already be encoded as bytes"
     return write.key
 
 
-TAG_HINT: Final = "keys with the same {tag} lie in one shard: {user:7}name, {user:7}mail"
+TAG_HINT: Final = "keys with the same {tag} are in the same shard: {user:7}name, {user:7}mail"
 
 
 class ShardBatch(NamedTuple):
@@ -250,18 +253,19 @@ Examples:
 @click.argument("pairs", nargs=-1, metavar="[KEY VALUE]...", type=click.UNPROCESSED)
 @click.option(
     "--append", "appends", nargs=2, multiple=True, metavar="KEY VALUE",
-    type=click.UNPROCESSED, help="Add VALUE to the end of KEY's, after the writes before.",
+    type=click.UNPROCESSED, help="Append VALUE to the value of KEY, after the preceding writes.",
 )  # fmt: skip
 @click.option(
     "--delete", "deletes", multiple=True, metavar="KEY",
-    type=click.UNPROCESSED, help="Make KEY absent, after all writes.",
+    type=click.UNPROCESSED, help="Delete KEY, after all other writes.",
 )  # fmt: skip
 @click.option(
     "--if-version", "conditions", nargs=2, multiple=True, metavar="KEY N",
     type=(str, WholeNumber(0, INTEGER_MAX)),
-    help="Do all of it only if KEY is at version N when its turn comes; 0: if it is absent.",
+    help="Apply the batch only if KEY is at version N before its first operation; 0 means "
+    "that KEY must not exist.",
 )  # fmt: skip
-@click.option("--atomic", is_flag=True, help="Refuse what cannot be done as one.")
+@click.option("--atomic", is_flag=True, help="Fail if the batch cannot be applied atomically.")
 @write_options
 @cluster_options
 def batch(
@@ -272,17 +276,19 @@ def batch(
     conditions: tuple[tuple[str, int], ...],
     atomic: bool,
 ) -> None:
-    """Write each VALUE under the KEY before it: all of them or none.
+    """Set each KEY to its VALUE atomically.
 
-    Up to 128 operations with 1 MiB of keys and values are done as one. More are done shard by
-    shard, each shard's together or not at all, and the output says so; --atomic refuses them. The
-    same goes for keys of several shards while a node runs an older version. `-` reads one value
-    from standard input.
+    A batch of up to 128 operations and 1 MiB of keys and values is atomic. A larger batch is
+    applied shard by shard, atomically within each shard, and the output says so. The same applies
+    to a multi-shard batch while any node runs an older version. --atomic rejects such batches
+    instead.
 
-    Exit status 1 if it was refused, 3 if what became of it is unknown.
+    One value can be `-`, which reads it from standard input.
+
+    Exits with status 1 if the batch was rejected, and 3 if the outcome is unknown.
     """
     if twice := [key for key, count in Counter(key for key, _ in conditions).items() if count > 1]:
-        raise click.UsageError(f"--if-version is given twice for {quoted(twice[0])}")
+        raise click.UsageError(f"--if-version was given twice for {quoted(twice[0])}")
     operations = _operations(pairs, appends, deletes, dict(conditions))
 
     async def work() -> tuple[ShardBatch, ...]:
@@ -306,7 +312,7 @@ def _operations(
         raise click.UsageError(f"the last key, {quoted(pairs[-1])}, has no value")
     values = [*pairs[1::2], *(value for _, value in appends)]
     if values.count("-") > 1:
-        raise click.UsageError("standard input can be one value only")
+        raise click.UsageError("only one value can be read from standard input")
     left = dict(conditions)
     found: list[BatchOperation] = [
         Put(key_bytes(key), value_bytes(value), left.pop(key, None))
@@ -317,9 +323,11 @@ def _operations(
     ]
     found += [Delete(key_bytes(key), left.pop(key, None)) for key in deletes]
     if not found:
-        raise click.UsageError("nothing to do: give KEY VALUE pairs, --append or --delete")
+        raise click.UsageError("nothing to do: specify KEY VALUE pairs, --append or --delete")
     if left:
-        raise click.UsageError(f"--if-version {quoted(next(iter(left)))} is about no key written")
+        raise click.UsageError(
+            f"--if-version {quoted(next(iter(left)))} refers to a key that the batch does not write"
+        )
     return found
 
 
@@ -377,9 +385,9 @@ def _as_text(parts: Sequence[ShardBatch]) -> str:
     """What became of each shard's operations, for people."""
     lines = []
     if len(parts) > 1 and not parts[0].is_all:
-        lines.append(f"not atomic as a whole: the keys lie in {len(parts)} shards ({TAG_HINT})")
+        lines.append(f"not atomic as a whole: the keys span {len(parts)} shards ({TAG_HINT})")
     elif len(parts) > 1:
-        lines.append(f"{len(parts)} shards, all of it {_outcome(parts[0])}")
+        lines.append(f"{len(parts)} shards, whole batch: {_outcome(parts[0])}")
     for part in parts:
         count = len(part.operations)
         many = f"{count} operation" + ("s" if count > 1 else "")
@@ -390,7 +398,7 @@ def _as_text(parts: Sequence[ShardBatch]) -> str:
 
 
 def _outcome(part: ShardBatch) -> str:
-    return "done as one" if part.error is None else _fate(part.error)
+    return "applied atomically" if part.error is None else _fate(part.error)
 
 
 def _told(part: ShardBatch) -> list[tuple[str, BatchOperation, int | None]]:
@@ -417,7 +425,7 @@ def _why(part: ShardBatch) -> str:
 
 
 def _fate(error: "ShardKVError") -> str:
-    return "outcome unknown, all of it or none" if _is_unknown(error) else "none of it done"
+    return "outcome unknown (all or nothing)" if _is_unknown(error) else "not applied"
 
 
 def _is_unknown(error: "ShardKVError") -> bool:
@@ -448,7 +456,7 @@ def _as_json(parts: Sequence[ShardBatch]) -> dict[str, Any]:
 
 
 def _json_octets(operation: BatchOperation) -> bytes:
-    assert isinstance(operation.key, bytes), "arguments are bytes by now"
+    assert isinstance(operation.key, bytes), "keys must already be encoded as bytes"
     return operation.key
 
 
@@ -464,8 +472,8 @@ def _judge(parts: Sequence[ShardBatch]) -> None:
     message = end.message if part.error is None or part.error.operation is None else _why(part)
     if len(parts) > 1 and not part.is_all:
         message = (
-            f"of {len(parts)} shards {len(parts) - len(failed)} are done and stay so, "
-            f"{len(failed)} failed: {message}"
+            f"{len(parts) - len(failed)} of {len(parts)} shards succeeded and were not rolled "
+            f"back, {len(failed)} failed: {message}"
         )
     raise Failure(end.status, message, end.code, end.hint)
 

@@ -48,7 +48,7 @@ from shardkv.util.text import quoted, shown
 
 SENDER: Final = "shardkv-user"
 """What these commands call themselves, so that they do not count themselves among the programs."""
-_FATE: Final = ("refused", "stays")
+_FATE: Final = ("rejected", "allowed")
 
 
 @click.group(
@@ -69,10 +69,13 @@ Examples:
 """,
 )
 def user() -> None:
-    """Add users, and say what each may do.
+    """Manage users and their permissions.
 
-    Whoever shows nothing is the user `anybody`, who may do everything until `shardkv access on`.
-    A change waits until all nodes have it, and names those that do not: exit status 3.
+    Unauthenticated clients act as the user `anybody`, which has full access until you run `shardkv
+    access on`.
+
+    Each command waits until all nodes have applied the change. If some have not, it lists them and
+    exits with status 3.
     """
 
 
@@ -82,13 +85,13 @@ def user() -> None:
     meant={"enable": "on", "disable": "off", "status": "'who', or `shardkv user list`"},
     epilog="""\b
 Examples:
-  shardkv access on --keep-keys    # only operators operate; keys stay open
-  shardkv access who               # who has no token yet?
+  shardkv access on --keep-keys    # protect administration; keys stay open
+  shardkv access who               # find clients that have no token yet
   shardkv access on
 """,
 )
 def access() -> None:
-    """Ask everybody who they are, or stop asking. The cluster goes on meanwhile."""
+    """Enable or disable authentication without downtime."""
 
 
 def operator_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -98,7 +101,8 @@ def operator_options(command: Callable[..., None]) -> Callable[..., None]:
         "--as-node",
         type=PathType(),
         metavar="DIR",
-        help="Ask as the node with this directory: for an operator whose password is lost.",
+        help="Authenticate as the node with this data directory, for example to reset a "
+        "lost operator password.",
     )
     @cluster_options
     @wraps(command)
@@ -112,18 +116,31 @@ def permission_options(command: Callable[..., None]) -> Callable[..., None]:
     """Give a command the options for rights, and hand it `rights`."""
 
     @click.option(
-        "--read", multiple=True, metavar="PREFIX", help="May get, list and watch these keys."
+        "--read",
+        multiple=True,
+        metavar="PREFIX",
+        help="Allow getting, listing and watching keys with this prefix.",
     )
-    @click.option("--write", multiple=True, metavar="PREFIX", help="May also change them.")
-    @click.option("--read-all", is_flag=True, help="May read every key.")
-    @click.option("--write-all", is_flag=True, help="May read and change every key.")
-    @click.option("--operate", is_flag=True, help="May do everything: users, nodes, backups.")
+    @click.option(
+        "--write",
+        multiple=True,
+        metavar="PREFIX",
+        help="Allow reading and writing keys with this prefix.",
+    )
+    @click.option("--read-all", is_flag=True, help="Allow reading every key.")
+    @click.option("--write-all", is_flag=True, help="Allow reading and writing every key.")
+    @click.option(
+        "--operate",
+        is_flag=True,
+        help="Allow everything, including managing users, nodes and backups.",
+    )
     @click.option(
         "--cert",
         "certificates",
         multiple=True,
         metavar="NAME",
-        help="Is whoever shows a certificate with this subject alternative name.",
+        help="Authenticate as this user any client whose certificate has this subject "
+        "alternative name.",
     )
     @escaped_option
     @wraps(command)
@@ -138,9 +155,11 @@ def permission_options(command: Callable[..., None]) -> Callable[..., None]:
         **kwargs: Any,
     ) -> None:
         if operate and (read or write or read_all or write_all):
-            raise usage_error("--operate allows everything: no prefix would limit it")
+            raise usage_error(
+                "--operate grants full access and cannot be combined with read or write permissions"
+            )
         if "" in kwargs["certificates"]:
-            raise usage_error("--cert: a name in a certificate is not empty")
+            raise usage_error("--cert: the name must not be empty")
         reads = _prefixes("--read", read, read_all, escaped)
         writes = _prefixes("--write", write, write_all, escaped)
         command(*args, rights=UserPermissions(operate, reads, writes), **kwargs)
@@ -151,12 +170,15 @@ def permission_options(command: Callable[..., None]) -> Callable[..., None]:
 def _prefixes(option: str, given: Sequence[str], every: bool, escaped: bool) -> tuple[bytes, ...]:
     if "" in given:  # a variable that is not set, as a rule
         raise usage_error(
-            f"{option}: an empty prefix would cover every key: say {option}-all for that"
+            f"{option}: an empty prefix would cover every key; use {option}-all if you intend that"
         )
     prefixes = tuple(key_bytes(prefix, escaped=escaped) for prefix in given)
     for prefix in map(os.fsdecode, prefixes):
         if prefix.endswith("*"):
-            _warn(f"{option} {quoted(prefix)}: a prefix is no pattern, and its * is a plain *")
+            _warn(
+                f"{option} {quoted(prefix)}: prefixes are not patterns, so * matches only a "
+                "literal *"
+            )
         elif prefix[-1].isalnum():
             longer, closed = quoted(prefix + "site"), quoted(prefix + "/")
             _warn(f"{option} {quoted(prefix)} also covers {longer}; did you mean {closed}?")
@@ -174,15 +196,22 @@ Examples:
   shardkv user add ops --operate --password
   shardkv user add web --write web/ --read shared/ --token web.token
   shardkv user add nightly --read-all --cert nightly.example
-  shardkv user add prometheus --token prometheus.token     # sees metrics, and no key
+  shardkv user add prometheus --token prometheus.token     # metrics, no keys
 """,
 )
 @click.argument("name")
 @click.option(
-    "--password", "asks", is_flag=True, help="Ask for a password, or read it from standard input."
+    "--password",
+    "asks",
+    is_flag=True,
+    help="Prompt for a password, or read it from standard input.",
 )
 @single_option(
-    "--token", "file", type=PathType(), metavar="FILE", help="Write a token into this new file."
+    "--token",
+    "file",
+    type=PathType(),
+    metavar="FILE",
+    help="Generate a token and write it to this new file.",
 )
 @permission_options
 @operator_options
@@ -194,15 +223,15 @@ def add(
     rights: UserPermissions,
     certificates: Sequence[str],
 ) -> None:
-    """Make a user, who is known by a password, a token or a certificate.
+    """Create a user that authenticates with a password, token or certificate.
 
-    Without any right a user sees how the cluster is, and no key. Who is not logged in, and makes an
-    operator with a password, is logged in as that one.
+    A user without permissions can view the cluster status but no keys. If you are not logged in and
+    create an operator with a password, you are logged in as that operator.
     """
     if not (asks or file or certificates):
         raise usage_error(
-            "how does this user log in? Say --password for a person, --token FILE for a program, "
-            "or --cert NAME"
+            "an authentication method is required: --password for a person, --token FILE for "
+            "a program, or --cert NAME"
         )
     token, typed = _new_token(name), None
 
@@ -226,13 +255,15 @@ def add(
     epilog="""\b
 Examples:
   shardkv user set web --write web/ --read shared/ --read public/
-  shardkv user set anybody --read public/      # a part stays open
+  shardkv user set anybody --read public/      # allow anonymous reads
   shardkv user set nightly --cert nightly.example.org
 """,
 )
 @click.argument("name")
-@click.option("--no-rights", is_flag=True, help="May only see how the cluster is.")
-@click.option("--no-cert", is_flag=True, help="Is known by no certificate any more.")
+@click.option(
+    "--no-rights", is_flag=True, help="Revoke all permissions except viewing the cluster status."
+)
+@click.option("--no-cert", is_flag=True, help="Remove all certificate names from the user.")
 @permission_options
 @operator_options
 def set_(
@@ -243,14 +274,16 @@ def set_(
     rights: UserPermissions,
     certificates: Sequence[str],
 ) -> None:
-    """Give a user these rights instead of all former ones. They hold for open connections, too.
+    """Replace a user's permissions. The change also applies to open connections.
 
-    --cert stands instead of the former names in the same way. Secrets stay as they are.
+    --cert likewise replaces the user's certificate names. Passwords and tokens do not change.
     """
     if (no_rights and any(rights)) or (no_cert and certificates):
-        raise usage_error("--no-rights goes with no right, and --no-cert with no --cert")
+        raise usage_error(
+            "--no-rights cannot be combined with permissions, nor --no-cert with --cert"
+        )
     if not (any(rights) or no_rights or certificates or no_cert):
-        raise usage_error("what may this user do? Say --read, --write, --operate, or --no-rights")
+        raise usage_error("nothing to set: specify --read, --write, --operate or --no-rights")
 
     def edit(table: UserTable) -> UserTable:
         if any(rights) or no_rights:
@@ -265,21 +298,27 @@ def set_(
 @click.command(
     epilog="""\b
 Examples:
-  shardkv user token web --to web.new               # both hold
-  shardkv user token web --drop-old                 # once all programs have the new one
-  shardkv user token web --to web.new --drop-old    # the old one was stolen
+  shardkv user token web --to web.new               # both tokens are valid
+  shardkv user token web --drop-old                 # finish the rotation
+  shardkv user token web --to web.new --drop-old    # replace a stolen token
 """
 )
 @click.argument("name")
 @single_option(
-    "--to", "file", type=PathType(), metavar="FILE", help="Write a token into this new file."
+    "--to",
+    "file",
+    type=PathType(),
+    metavar="FILE",
+    help="Generate a token and write it to this new file.",
 )
-@click.option("--drop-old", is_flag=True, help="End all tokens but the newest.")
+@click.option("--drop-old", is_flag=True, help="Revoke all tokens except the newest.")
 @operator_options
 def token(request: Request, name: str, file: Path | None, drop_old: bool) -> None:
-    """Give a user a new token, or end the old ones."""
+    """Issue a new token for a user, or revoke the old ones."""
     if file is None and not drop_old:
-        raise usage_error("say --to FILE for a new token, or --drop-old to end the old ones")
+        raise usage_error(
+            "specify --to FILE to issue a new token, or --drop-old to revoke the old ones"
+        )
     new = _new_token(name)
 
     def edit(table: UserTable) -> UserTable:
@@ -298,16 +337,16 @@ def token(request: Request, name: str, file: Path | None, drop_old: bool) -> Non
     epilog="""\b
 Examples:
   shardkv user password ops
-  shardkv user password ops --as-node data/n1    # it is lost: on a node's machine
+  shardkv user password ops --as-node data/n1    # reset it on a node's machine
 """,
 )
 @click.argument("name")
-@click.option("--drop", is_flag=True, help="Leave the user without a password.")
+@click.option("--drop", is_flag=True, help="Remove the user's password.")
 @operator_options
 def password(request: Request, name: str, drop: bool) -> None:
-    """Give a user a new password. The former one ends, and all logins by it.
+    """Change a user's password, which revokes the old password and all logins made with it.
 
-    It is asked for twice at a terminal; else it is a line of standard input.
+    On a terminal, prompts for the password twice. Otherwise reads one line from standard input.
     """
     typed = None
     if not drop:
@@ -322,15 +361,15 @@ def password(request: Request, name: str, drop: bool) -> None:
 @click.argument("name")
 @operator_options
 def remove(request: Request, name: str) -> None:
-    """Remove a user. Its connections, watches and downloads end. Its keys stay."""
+    """Remove a user and close its connections, watches and downloads. Its keys are not deleted."""
     done = _change(request, lambda table: edits.with_user_removed(table, name))
-    _finish(request, done, {"user": name, "removed": True}, [f"{name} is removed"])
+    _finish(request, done, {"user": name, "removed": True}, [f"removed user {name}"])
 
 
 @click.command("list", epilog="Example: shardkv user list")
 @operator_options
 def list_(request: Request) -> None:
-    """Show all users, what each may do, and by what each is known."""
+    """List all users with their permissions and authentication methods."""
 
     async def work() -> UserIndex:
         async with controller(request, SENDER) as (client, reached):
@@ -341,7 +380,7 @@ def list_(request: Request) -> None:
         print_json({"version": known.version, "users": [*map(_facts, known.table.users)]})
         return
     rows = [(one.name, format_permissions(one), _known_by(one)) for one in known.table.users]
-    _print_table(("USER", "MAY", "KNOWN BY"), rows)
+    _print_table(("USER", "PERMISSIONS", "AUTHENTICATION"), rows)
 
 
 @click.command(
@@ -351,14 +390,19 @@ Examples:
   shardkv access on --keep-keys --yes
 """
 )
-@click.option("--keep-keys", is_flag=True, help="Only operators operate; all keys stay open.")
-@click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+@click.option(
+    "--keep-keys",
+    is_flag=True,
+    help="Restrict administration to operators, but leave all keys open.",
+)
+@click.option("--yes", "-y", is_flag=True, help="Do not prompt for confirmation.")
 @operator_options
 def on(request: Request, keep_keys: bool, yes: bool) -> None:
-    """Take all rights from `anybody`: from here on everybody is asked who they are.
+    """Require authentication by revoking all permissions of the user `anybody`.
 
-    It needs an operator who can log in, and an answer from every node. It shows who may operate,
-    since until now anybody could have made a user, and asks for a yes.
+    At least one operator must be able to log in, and every node must respond. Because any client
+    could have created a user until now, the command lists the operators and prompts for
+    confirmation.
     """
     rights = edits.ALL_KEYS if keep_keys else edits.NO_PERMISSIONS
 
@@ -372,46 +416,64 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
 
     seen, programs = run(look())
     if closed(seen) != seen:
-        click.echo(f"may operate: {', '.join(_operators(seen))}", err=True)
+        click.echo(f"operators: {', '.join(_operators(seen))}", err=True)
         if strangers := sum(not one.stays for _, one in programs):
-            fate = "may not operate any more" if keep_keys else "will be refused"
-            _warn(f"{strangers} connections show nothing, and {fate}: see `shardkv access who`")
+            fate = "will lose administrative access" if keep_keys else "will be rejected"
+            _warn(
+                f"{strangers} connections are unauthenticated and {fate}; see `shardkv access who`"
+            )
         if not yes:
-            _confirm("Let only them operate?" if keep_keys else "Refuse whoever is no user?")
+            _confirm(
+                "Restrict administration to these operators?"
+                if keep_keys
+                else "Reject all unauthenticated clients?"
+            )
 
     def edit(table: UserTable) -> UserTable:
         if _operators(table) != _operators(seen):
-            raise InvalidArgument("the operators have changed meanwhile: run it again")
+            raise InvalidArgument(
+                "the set of operators changed in the meantime; run the command again"
+            )
         return closed(table)
 
     done = _change(request, edit)
     said = (
-        "only operators operate; keys stay open" if keep_keys else "everybody is asked who they are"
+        "administration is restricted to operators; keys stay open"
+        if keep_keys
+        else "authentication is required"
     )
     lines = [f"access is on: {said}"]
     if done.by_anybody:
-        lines.append(f"you are not logged in: `shardkv login {_operators(seen)[0]}`")
+        lines.append(f"you are not logged in; run `shardkv login {_operators(seen)[0]}`")
     _finish(request, done, {"access": "keep-keys" if keep_keys else "on"}, lines)
 
 
 @click.command(epilog="Example: shardkv access off")
 @operator_options
 def off(request: Request) -> None:
-    """Let `anybody` do everything again. The users stay, and their tokens hold."""
+    """Give unauthenticated clients (`anybody`) full access again.
+
+    Existing users and their tokens remain valid.
+    """
     done = _change(
         request, lambda table: edits.with_permissions(table, ANYBODY, edits.ALL_PERMISSIONS)
     )
-    _finish(request, done, {"access": "off"}, ["access is off: everybody may do everything"])
+    _finish(
+        request,
+        done,
+        {"access": "off"},
+        ["access is off: unauthenticated clients have full access"],
+    )
 
 
 @click.command(epilog="Example: shardkv access who")
 @operator_options
 def who(request: Request) -> None:
-    """Show which programs are connected, and which of them `access on` would refuse.
+    """List connected clients, and show which of them `access on` would reject.
 
-    It sees clients in Python and commands. After `access on --keep-keys` it also shows who was
-    served without a login by HTTP or typed gRPC within the last two minutes. Redis clients are
-    shown as their gateway, `redis-gateway`.
+    The list covers Python clients and CLI commands. After `access on --keep-keys`, it also includes
+    unauthenticated HTTP and typed gRPC clients from the last two minutes. Redis clients appear as
+    their gateway, `redis-gateway`.
     """
 
     async def work() -> dict[str, ConnectedClients | RpcError]:
@@ -438,12 +500,12 @@ def who(request: Request) -> None:
         ]
         _print_table(("NODE", "USER", "FROM", "PROGRAM", "FOR", "WITH ACCESS ON"), rows)
     else:
-        sys.stdout.write("no program is connected\n")
+        sys.stdout.write("no clients are connected\n")
     for node, said in answers.items():
         if isinstance(said, ConnectedClients) and said.total > len(said.callers):
             _warn(f"{node} has {said.total - len(said.callers)} more connections")
     if silent := [node for node, said in answers.items() if isinstance(said, RpcError)]:
-        raise Failure(Exit.UNKNOWN, f"no answer from {', '.join(silent)}", "Unavailable")
+        raise Failure(Exit.UNKNOWN, f"no response from {', '.join(silent)}", "Unavailable")
 
 
 def _programs(
@@ -485,7 +547,9 @@ def _confirm(question: str) -> None:
     if not line or not sys.stdin.isatty():
         click.echo(line.strip(), err=True)
     if not line:
-        raise usage_error("nothing was changed: there is no answer; in a script say --yes")
+        raise usage_error(
+            "nothing was changed: no confirmation on standard input; in a script, pass --yes"
+        )
     if line.strip().lower() not in ("y", "yes"):
         raise refused("nothing was changed")
 
@@ -533,13 +597,15 @@ def _report(
     known = done.changed.users
     one = edits.require_user(known.table, name)
     first = (
-        f"{name} is known by {_known_by(one)}"
+        f"{name} authenticates with {_known_by(one)}"
         if of_secrets
         else f"{name} may {format_permissions(one)}"
     )
     lines = [first, *more]
     if known.is_open and name != ANYBODY:
-        lines.append("whoever shows nothing may still do everything, until `shardkv access on`")
+        lines.append(
+            "unauthenticated clients still have full access until you run `shardkv access on`"
+        )
     _finish(request, done, _facts(one), lines)
 
 
@@ -552,8 +618,8 @@ def _finish(
     if lagging:
         raise Failure(
             Exit.UNKNOWN,
-            f"done, but not yet at {', '.join(lagging)}: the former rights hold there until the "
-            "controller is heard",
+            f"the change is committed but has not reached {', '.join(lagging)}; the old "
+            "permissions apply there until contact with the controller is restored",
             "Lagging",
         )
 
@@ -570,15 +636,15 @@ def _new_token(name: str) -> Credential:
 
 def _new_password(name: str) -> str:
     if name == ANYBODY:
-        raise refused(f"{ANYBODY} is who shows nothing, and so has no secret")
+        raise refused(f"{ANYBODY} represents unauthenticated clients and cannot have credentials")
     least = tokens.PASSWORD_CHARACTERS_MIN
-    typed = read_password(f"New password of {name} ({least} characters or more): ").text
+    typed = read_password(f"New password for {name} (at least {least} characters): ").text
     try:
         tokens.check_password(typed)
     except InvalidArgument as error:
         raise usage_error(f"nothing was changed: {error}") from None
-    if sys.stdin.isatty() and read_password("Once more: ").text != typed:
-        raise usage_error("nothing was changed: the two passwords differ")
+    if sys.stdin.isatty() and read_password("Retype password: ").text != typed:
+        raise usage_error("nothing was changed: the passwords do not match")
     if invisible := invisible_part(typed):
         _warn(invisible)
     return typed
@@ -609,10 +675,10 @@ def _token_file(file: Path | None, token: Credential) -> Iterator[Callable[[], N
     holds that nobody has. The file goes again if the change was certainly not made."""
     if file is not None and has_token(str(file)):
         raise usage_error(
-            "give the name of a new file, not a token; the token is generated for you"
+            "specify the name of a new file, not a token; the token is generated for you"
         )
     if file is not None and (str(file) == "-" or os.path.lexists(file)):
-        raise usage_error(f"{shown(str(file))}: a token goes into a new file, and nowhere else")
+        raise usage_error(f"{shown(str(file))}: a token can only be written to a new file")
     made: list[Path] = []
 
     def write() -> None:
@@ -635,7 +701,11 @@ def _token_file(file: Path | None, token: Credential) -> Iterator[Callable[[], N
 
 
 def _token_lines(file: Path | None) -> list[str]:
-    return [] if file is None else [f"its token is in {shown(str(file))}, and nowhere else"]
+    return (
+        []
+        if file is None
+        else [f"the token was written to {shown(str(file))}; this is the only copy"]
+    )
 
 
 # Showing
@@ -647,7 +717,7 @@ def _count(one: User, kind: SecretKind) -> int:
 
 def _known_by(one: User) -> str:
     if one.name == ANYBODY:
-        return "showing nothing"
+        return "no credentials"
     held = _count(one, SecretKind.TOKEN)
     ways = ["a password"] * _count(one, SecretKind.PASSWORD)
     ways += [] if not held else ["a token" if held == 1 else f"{held} tokens"]

@@ -30,11 +30,13 @@ Examples:
 @click.argument("gids", nargs=-1, type=WholeNumber(0, GID_MAX), metavar="[GID]...")
 @cluster_options_with_timeout(VERIFY_SECONDS)
 def verify(request: Request, gids: tuple[int, ...]) -> None:
-    """Compare the replicas of all groups, or of those named (0: the controller).
+    """Check that the replicas of each group, or of the given groups, are identical.
 
-    All of a group hold their state at one entry of its log, and are compared shard by shard, while
-    clients write and shards move. Exit status 1 if one differs: the output names it and says how
-    to replace it. 3 if some could not be compared.
+    The replicas of a group are compared shard by shard at the same log index, while writes and
+    migrations continue. Group 0 is the controller.
+
+    Exits with status 1 if a replica differs; the output names it and shows how to replace it. Exits
+    with status 3 if some replicas could not be compared.
     """
 
     async def work() -> list[Comparison]:
@@ -76,7 +78,9 @@ async def compare(transport: Any, gid: int, survey: Survey, deadline: float) -> 
     leads = leader_of(gid, seen)
     if leads is None:
         known = gid in groups_of(seen)
-        why = "it has no leader" if known else "no node that answers has a replica of it"
+        why = (
+            "the group has no leader" if known else "no responding node has a replica of the group"
+        )
         if needs := survey.why(gid):
             why = f"{why}: {needs}"
         return Comparison(group=Group(gid, b"", "", ()), trouble=why)
@@ -102,7 +106,7 @@ def lines(found: Comparison) -> list[str]:
     what = "" if gid == 0 else f"{found.shards} shards "
     told = []
     if not _differs(found) and (len(alike) > 1 or not found.skipped):
-        how = "alike on" if len(alike) > 1 else "only on"
+        how = "identical on" if len(alike) > 1 else "only on"
         told.append(f"{name}: {what}{how} {', '.join(alike)} at entry {found.index}")
     for one in verdict.odd:
         told.append(
@@ -111,10 +115,10 @@ def lines(found: Comparison) -> list[str]:
         )
     if verdict.undecided:
         told.append(
-            f"{name}: {', '.join(found.held)} differ at entry {found.index}"
-            f"{_where(gid, verdict.undecided)}, and no majority says which is right. Clients have "
-            f"read what {found.group.leader} has, which leads: back up first (`shardkv backup`), "
-            "then replace another"
+            f"{name}: {', '.join(found.held)} differ at entry "
+            f"{found.index}{_where(gid, verdict.undecided)}, and no majority agrees. Clients "
+            f"have been reading from the leader, {found.group.leader}, so take a backup first "
+            "(`shardkv backup`), then replace one of the other replicas"
         )
     return told + [f"{name}: {node} not compared: {why}" for node, why in found.skipped.items()]
 

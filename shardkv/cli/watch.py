@@ -31,15 +31,17 @@ _SHOWN_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX
 Examples:
   shardkv watch config/
   shardkv watch config/ --existing --json | jq -r .key
-  shardkv watch boss --key --limit 1               # waits until it changes
+  shardkv watch boss --key --limit 1               # wait for one change
   shardkv watch nginx.conf --key -- sh -c 'cat > nginx.conf && nginx -s reload'
 """,
 )
 @click.argument("prefix", type=click.UNPROCESSED)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
-@click.option("--key", "whole", is_flag=True, help="Watch PREFIX itself, as a key.")
-@click.option("--existing", is_flag=True, help="Begin with the keys that are there.")
-@click.option("--limit", type=WholeNumber(1, INTEGER_MAX), metavar="N", help="End after N changes.")
+@click.option("--key", "whole", is_flag=True, help="Treat PREFIX as an exact key.")
+@click.option("--existing", is_flag=True, help="Report the existing keys first.")
+@click.option(
+    "--limit", type=WholeNumber(1, INTEGER_MAX), metavar="N", help="Exit after N changes."
+)
 @escaped_option
 @cluster_options
 def watch(
@@ -51,14 +53,15 @@ def watch(
     limit: int | None,
     escaped: bool,
 ) -> None:
-    """Print each key that changes below PREFIX, as it changes, until Ctrl-C.
+    """Watch the keys that start with PREFIX and print their changes until Ctrl-C.
 
-    A line each: `put`, the key and its newest value with tabs between, or `gone` and the key. What
-    is not printable is escaped, as `list` does. States in between may be skipped; no key is.
+    Each line has tab-separated fields: `put`, the key and its latest value, or `gone` and the key.
+    Unprintable characters are escaped as in `list`. Intermediate values may be skipped, but every
+    changed key is reported.
 
-    With COMMAND it is run for each change, one after the other: the value is its standard input,
-    the key is in SHARDKV_KEY, the version in SHARDKV_VERSION (0: it is gone). If it fails, the
-    watch ends with its status.
+    With COMMAND, run it for each change, one at a time. It receives the value on standard input,
+    the key in SHARDKV_KEY and the version in SHARDKV_VERSION (0 if the key was deleted). If COMMAND
+    fails, the watch exits with its status.
     """
     from shardkv.cli.failures import Failure
 
@@ -130,5 +133,5 @@ async def _run(
         wait_forever, command, {**cluster, **named}, signals, END_SECONDS, change.value or b""
     )
     signals.cancel()
-    assert code is not None, "it may go on for ever"
+    assert code is not None, "a command without a deadline cannot time out"
     return code if signals.came is None else -signals.came

@@ -85,9 +85,9 @@ def read_bytes(file: Path, label: str, *, is_public: bool = False) -> bytes:
     except (OSError, ValueError) as error:
         why = f"cannot be read: {getattr(error, 'strerror', None) or 'the path is not valid'}"
         if isinstance(error, PermissionError):
-            why += f"; make it readable for the user who runs this (UID {os.geteuid()})"
+            why += f"; make it readable by the current user (UID {os.geteuid()})"
         elif not is_public and name_of(file) == HIDDEN_NAME:
-            why += "; give the path of a file that contains the secret"
+            why += "; specify the path of a file that contains the secret"
     else:
         if len(data) <= FILE_BYTES_MAX:
             return data

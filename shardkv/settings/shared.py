@@ -55,18 +55,22 @@ def check_for_all(shared: Path) -> int | None:
         ConfigError: it says something that each node must have for itself, or that is wrong.
     """
     if is_stream(shared):
-        raise ConfigError(f"{shared}: each node reads it at each start: name a file that stays")
+        raise ConfigError(
+            f"{shared}: the configuration must be a regular file, because every node reads it "
+            "on every start"
+        )
     given = sources.read_file(shared)
     for key in OF_ONE:
         if key in given:
             raise ConfigError(
-                f"{given[key].where} is of one node, and `up` runs several: leave it out; "
-                "--base-port says where they listen"
+                f"{given[key].where} is a per-node setting, but `up` runs several nodes; "
+                "remove it and choose the ports with --base-port"
             )
     for key in IN_ENVIRONMENT:
         if key in given:
             raise ConfigError(
-                f"{given[key].where}: `up` needs it, too: leave it out, and set {variable(key)}"
+                f"{given[key].where}: `up` itself also needs this setting; remove it from the "
+                f"file and set {variable(key)}"
             )
     found = sources.load(flags={"node": "n1"}, file=shared).config
     return found.shards if "shards" in given else None

@@ -42,8 +42,9 @@ from shardkv.util.pem import HIDDEN, Pem, is_text, source_of
 from shardkv.util.text import quoted
 
 PROTECT: Final = (
-    "rules the store until it is protected: `shardkv user add ops --operate --password`, `shardkv "
-    "user add NAME --write PREFIX --token FILE` for each program, `shardkv access on`"
+    "has full access until you enable authentication: `shardkv user add ops --operate "
+    "--password`, `shardkv user add NAME --write PREFIX --token FILE` for each program, "
+    "`shardkv access on`"
 )
 """Ends the warnings that hold only while the cluster is open."""
 NO_COMPRESSION: Final = "none"
@@ -77,7 +78,7 @@ class Key(NamedTuple):
             items = text if isinstance(text, list) else text.split(",") if text else []
             values = tuple(self.kind.read(item) for item in items)
             if len(dict.fromkeys(values)) != len(values):
-                raise ValueError("must not name one twice")
+                raise ValueError("must not contain duplicates")
             return values
         if isinstance(text, list):
             raise ValueError(f"must be one {self.kind.name}, not a list")
@@ -114,170 +115,187 @@ RIGHTS_AGE_SECONDS_MIN: Final = 5
 class NodeConfig:
     """The settings of one node process. `load` makes it, and checks what must fit together."""
 
-    node: str = _key(Key(NAME, "this node's name, unique in its cluster", required=True))
+    node: str = _key(Key(NAME, "name of this node; must be unique in the cluster", required=True))
     location: str = _key(
-        Key(LOCATION_OR_OFF, "where this node is, from general to particular, such as "
-            "eu/zone-a/host-7: copies of a group are kept as far apart as the nodes allow; off: "
-            "nobody says", default=OFF)
+        Key(LOCATION_OR_OFF, "failure domain of this node, from most general to most specific, "
+        "such as eu/zone-a/host-7, or off if unspecified. The replicas of a group are "
+        "spread as widely as the nodes allow", default=OFF)
     )  # fmt: skip
-    client: str = _key(Key(ADDRESS, "where clients connect", default="127.0.0.1:7400"))
-    peer: str = _key(Key(ADDRESS, "where other nodes connect", default="127.0.0.1:7401"))
+    client: str = _key(Key(ADDRESS, "address for client connections", default="127.0.0.1:7400"))
+    peer: str = _key(
+        Key(ADDRESS, "address for connections from other nodes", default="127.0.0.1:7401")
+    )
     http: str = _key(
-        Key(ADDRESS_OR_OFF, "where HTTP is served: keys, status, metrics; off: nowhere",
+        Key(ADDRESS_OR_OFF, "address of the HTTP server (keys, status, metrics), or off to "
+        "disable it",
             default="127.0.0.1:7402")
     )  # fmt: skip
     listen_host: str = _key(
-        Key(HOST_OR_OFF, "where all ports are opened, with the port numbers of the addresses, such "
-            "as 0.0.0.0: client, peer and http are then only what others are told; off: there",
+        Key(HOST_OR_OFF, "host to bind all ports to, such as 0.0.0.0. The client, peer and http "
+        "addresses then supply the port numbers and are only advertised. If off, bind to "
+        "those addresses",
             default=OFF)
     )  # fmt: skip
     direct_connections: bool = _key(
-        Key(TRUTH, "whether partners may connect directly too, at ports that the system chooses: "
-            "much quicker than gRPC, which they take where such a port cannot be reached",
+        Key(TRUTH, "allow peers and clients to use direct connections on ephemeral ports. These "
+        "are much faster than gRPC, which remains the fallback if such a port is "
+        "unreachable",
             default=True)
     )  # fmt: skip
     http_get_writes: bool = _key(
-        Key(TRUTH, "whether GET /set may write for everybody, and not only for curl, wget and "
-            "HTTPie on the node's own machine: whatever follows links then writes, too",
+        Key(TRUTH, "allow any client to write with GET /set, not only curl, wget and HTTPie on "
+        "the node's own machine. Any program that follows links can then trigger writes",
             default=False)
     )  # fmt: skip
     http_actions: str = _key(
-        Key(WORD, "from where operators' actions are taken over HTTP: from this machine only, from "
-            "whoever reaches the port, or from nowhere", default="loopback",
+        Key(WORD, "where to accept administrative HTTP requests from: this machine only "
+        "(loopback), any host (any) or nowhere (off)", default="loopback",
             choices=("loopback", "any", "off"))
     )  # fmt: skip
     seeds: tuple[str, ...] = _key(
-        Key(ADDRESSES, "client addresses of nodes by which this one finds the cluster", default=())
+        Key(ADDRESSES, "client addresses of the nodes used to discover the cluster", default=())
     )
     insecure_listen: bool = _key(
-        Key(TRUTH, "allow addresses that other machines reach without TLS: whoever reaches them "
-            "then rules the store", default=False)
+        Key(TRUTH, "allow listening on non-loopback addresses without TLS. Anyone who can reach "
+        "them can then take control of the store", default=False)
     )  # fmt: skip
     # Paths are immutable, which the linter does not know.
     tls_cert: Path | Pem | None = _key(  # noqa: RUF009
-        Key(PEM_OR_OFF, "this node's certificate and those between it and the CA, in PEM, which "
-            "names the hosts of client, peer and http; with it all ports speak TLS")
+        Key(PEM_OR_OFF, "certificate of this node, followed by any intermediates, in PEM format. "
+        "It must cover the hosts of client, peer and http. Enables TLS on all ports")
     )  # fmt: skip
     tls_key: Path | Pem | None = _key(  # noqa: RUF009
-        Key(PEM_OR_OFF, "the certificate's key, in PEM, which only its owner and group may read")
+        Key(
+            PEM_OR_OFF,
+            "private key for tls_cert, in PEM format. The file must be readable only by its "
+            "owner and group",
+        )
     )
     tls_ca: Path | Pem | None = _key(  # noqa: RUF009
-        Key(PEM_OR_OFF, "of the CA that signed the certificates of all nodes and clients, in PEM")
+        Key(
+            PEM_OR_OFF,
+            "certificate of the CA that signed all node and client certificates, in PEM format",
+        )
     )
     tls_client_auth: bool = _key(
-        Key(TRUTH, "with TLS: whether clients must show a certificate of tls_ca too, over gRPC and "
-            "HTTP (there only /livez and /readyz answer without); peers always must", default=True)
+        Key(TRUTH, "with TLS, require gRPC and HTTP clients to present a certificate signed by "
+        "tls_ca, except for /livez and /readyz. Peers must always present one", default=True)
     )  # fmt: skip
     rights_age_max_seconds: int = _key(
-        Key(WHOLE, "where there are users: how long this node may be cut off from the controller, "
-            "and so miss that somebody's rights were taken away, before it lets nobody but nodes "
-            "in; at least 5, or 0: for ever", default=0, low=0, high=31_536_000, unit="s")
+        Key(WHOLE, "if the cluster has users, how long this node may be cut off from the "
+        "controller, and so miss revoked permissions, before it rejects all callers "
+        "except nodes. Must be at least 5, or 0 for no limit",
+        default=0, low=0, high=31_536_000, unit="s")
     )  # fmt: skip
     node_secret_file: Path | None = _key(  # noqa: RUF009
-        Key(SECRET_FILE, "a file with what the nodes of the cluster share, by which they know each "
-            "other where no certificate is asked for: the same 32 characters or more for all; off: "
-            "node.secret in the node's directory")
+        Key(SECRET_FILE, "file with the shared secret that nodes use to authenticate each other "
+        "when certificates are not required. It must have at least 32 characters and be "
+        "the same on all nodes. If off, use node.secret in the node's directory")
     )  # fmt: skip
     admin_password_file: Path | None = _key(  # noqa: RUF009
-        Key(SECRET_FILE, "a file with a password of 12 characters or more: a new cluster then asks "
-            "everybody who they are from its first moment, and has the operator admin; it changes "
-            "nothing once the cluster is founded")
+        Key(SECRET_FILE, "file with a password of at least 12 characters. A new cluster then "
+        "requires authentication from the start and has an operator named admin. Has no "
+        "effect after bootstrap")
     )  # fmt: skip
     shards: int = _key(
-        Key(WHOLE, "shards of the cluster, fixed when it is made. Each node remembers it: another "
-            "number is refused, and none is fine",
+        Key(WHOLE, "number of shards, fixed when the cluster is created. Each node stores it and "
+        "rejects a different value, so it can be omitted afterward",
             default=SHARDS_DEFAULT, low=1, high=SHARDS_MAX)
     )  # fmt: skip
     heartbeat_ms: int = _key(
-        Key(WHOLE, "how often a leader tells its group that it lives", default=100, low=10,
+        Key(WHOLE, "interval between Raft leader heartbeats", default=100, low=10,
             high=60_000, unit="ms")
     )  # fmt: skip
     election_min_ms: int = _key(
-        Key(WHOLE, "the least time without a leader before a node stands for election; at least "
-            "3 x heartbeat_ms, better 5 x", default=500, low=30, high=600_000, unit="ms")
+        Key(WHOLE, "minimum Raft election timeout. Must be at least 3 x heartbeat_ms; 5 x is "
+        "recommended", default=500, low=30, high=600_000, unit="ms")
     )  # fmt: skip
     election_max_ms: int = _key(
-        Key(WHOLE, "the longest such time; above election_min_ms, so that two rarely stand at "
-            "once", default=1000, low=31, high=1_200_000, unit="ms")
+        Key(WHOLE, "maximum Raft election timeout. Must be greater than election_min_ms, so that "
+        "split votes are rare", default=1000, low=31, high=1_200_000, unit="ms")
     )  # fmt: skip
     raft_log_bytes_max: int = _key(
-        Key(WHOLE, "a group's log is cut to what its snapshot lacks when it grows past this; where "
-            "its entries have 128 KiB or more, past eight times this",
+        Key(WHOLE, "size at which a group's Raft log is compacted up to its snapshot. The "
+        "threshold is 8 times higher if the entries are 128 KiB or larger",
             default=32 * 1024 * 1024, low=64 * 1024, high=2**40, unit="bytes")
     )  # fmt: skip
     raft_log_keep_entries: int = _key(
-        Key(WHOLE, "entries kept behind the snapshot, so that a slow follower needs none; at most "
-            "what fits in half of raft_log_bytes_max",
+        Key(WHOLE, "number of log entries to retain after compaction, so that a slow follower "
+        "does not need a snapshot. Limited to what fits in half of raft_log_bytes_max",
             default=2_000, low=0, high=10_000_000)
     )  # fmt: skip
     # Users know this setting as hinted_handoff_prefixes; see `RENAMED`.
     keep_writes: tuple[str, ...] = _key(
-        Key(PREFIXES, "key prefixes for hinted handoff; * is every key. Without a quorum, this "
-            "node stores writes with consistency one on its own disk and delivers them later. "
-            "Until then, they are lost if that disk fails", default=())
+        Key(PREFIXES, "key prefixes for hinted handoff (* for all keys). Without a quorum, this "
+        "node stores writes with consistency one on its own disk and delivers them later. "
+        "Until then, they are lost if that disk fails", default=())
     )  # fmt: skip
     heal: bool = _key(
-        Key(TRUTH, "whether the cluster mends itself: replicas of dead nodes are made anew "
-            "elsewhere, leaderships go where they cost least", default=True)
+        Key(TRUTH, "enable self-healing: re-create the replicas of dead nodes on other nodes, "
+        "and move leaders to the best-suited nodes", default=True)
     )  # fmt: skip
     heal_grace_seconds: int = _key(
-        Key(WHOLE, "how long a node must be silent before its replicas are made anew elsewhere",
+        Key(WHOLE, "how long a node must be unresponsive before its replicas are re-created on "
+        "other nodes",
             default=600, low=1, high=31_536_000, unit="s")
     )  # fmt: skip
     heal_suspect_seconds: int = _key(
-        Key(WHOLE, "how long a node must be silent before it counts as suspect: it is handed no "
-            "leadership and no replica then; the node that leads the controller's group judges, "
-            "so set it alike on all", default=3, low=1, high=86_400, unit="s")
+        Key(WHOLE, "how long a node must be unresponsive before it is marked suspect and "
+        "receives no new leaders or replicas. The controller leader's value applies, so "
+        "use the same value on all nodes", default=3, low=1, high=86_400, unit="s")
     )  # fmt: skip
     heal_dead_seconds: int = _key(
-        Key(WHOLE, "how long a node must be silent before it counts as dead; heal_grace_seconds, "
-            "if that is less", default=30, low=1, high=31_536_000, unit="s")
+        Key(WHOLE, "how long a node must be unresponsive before it is marked dead; capped at "
+        "heal_grace_seconds", default=30, low=1, high=31_536_000, unit="s")
     )  # fmt: skip
     free_percent_min: int = _key(
-        Key(WHOLE, "with less of its disk free a node takes no clients' writes but deletes, and "
-            "gives up leaderships; 0: it does not look", default=5, low=0, high=50, unit="%")
+        Key(WHOLE, "minimum free disk space. Below it, a node rejects client writes other than "
+        "deletes and transfers its leaderships away; 0 disables the check",
+        default=5, low=0, high=50, unit="%")
     )  # fmt: skip
     ballast_bytes: int = _key(
-        Key(WHOLE, "a file that takes room, given up so that a node can start on a full disk; at "
-            "most 5 % of the disk; 0: none", default=72 * 1024 * 1024, low=0, high=2**40,
+        Key(WHOLE, "size of a ballast file that is released so that the node can start on a full "
+        "disk. Capped at 5% of the disk; 0 disables it",
+        default=72 * 1024 * 1024, low=0, high=2**40,
             unit="bytes")
     )  # fmt: skip
     compression: str = _key(
-        Key(WORD, "how values are kept on disk: snappy takes less of it where they shrink, and up "
-            "to a third more of the processor; what is there already stays as it is until it is "
-            "rewritten", default=NO_COMPRESSION, choices=(NO_COMPRESSION, "snappy"))
+        Key(WORD, "on-disk compression. snappy saves space for compressible values but uses up "
+        "to a third more CPU time. Existing data is unaffected until it is rewritten",
+        default=NO_COMPRESSION, choices=(NO_COMPRESSION, "snappy"))
     )  # fmt: skip
     bloom_filter_bits: int = _key(
-        Key(WHOLE, "for each key on disk, so that LevelDB looks up keys that are not there without "
-            "reading its tables: 10 tell for 99 in 100, in half of the time; 0: none",
+        Key(WHOLE, "bits per key in LevelDB's Bloom filters, which avoid table reads for missing "
+        "keys. 10 bits filter out 99% of such lookups and halve their time; 0 disables "
+        "the filters",
             default=0, low=0, high=64, unit="bits")
     )  # fmt: skip
     trace_endpoint: str = _key(
-        Key(URL_OR_OFF, "where spans of traced writes go, by OTLP over HTTP, such as "
-            "http://127.0.0.1:4318; needs the packages opentelemetry-sdk and "
-            "opentelemetry-exporter-otlp-proto-http; off: nothing is traced", default=OFF)
+        Key(URL_OR_OFF, "endpoint that receives the spans of traced writes by OTLP over HTTP, "
+        "such as http://127.0.0.1:4318, or off to disable tracing. Requires the packages "
+        "opentelemetry-sdk and opentelemetry-exporter-otlp-proto-http", default=OFF)
     )  # fmt: skip
     trace_per_million: int = _key(
-        Key(WHOLE, "of a million requests over HTTP that name no trace of their own, so many are "
-            "traced", default=1_000, low=0, high=1_000_000)
+        Key(WHOLE, "trace sampling rate, per million HTTP requests that carry no trace context",
+        default=1_000, low=0, high=1_000_000)
     )  # fmt: skip
     log_level: str = _key(
-        Key(WORD, "the least urgent lines that are written", default="info",
+        Key(WORD, "minimum severity of logged messages", default="info",
             choices=("debug", "info", "warning", "error"))
     )  # fmt: skip
     log_to: str = _key(
-        Key(WORD, "where the log goes: to DIR/node.log, or to standard error", default="file",
+        Key(WORD, "log destination: DIR/node.log (file) or standard error (stderr)", default="file",
             choices=("file", "stderr"))
     )  # fmt: skip
     log_format: str = _key(
-        Key(WORD, "how a line of the log is written", default="text", choices=("text", "json"))
+        Key(WORD, "format of log lines", default="text", choices=("text", "json"))
     )
     log_bytes_max: int = _key(
-        Key(WHOLE, "the log file is set aside as .1 when it grows past this",
+        Key(WHOLE, "size at which the log file is rotated to node.log.1",
             default=16 * 1024 * 1024, low=64 * 1024, high=2**40, unit="bytes")
     )  # fmt: skip
     log_files: int = _key(
-        Key(WHOLE, "log files kept beside the current one", default=3, low=1, high=100)
+        Key(WHOLE, "number of rotated log files to keep", default=3, low=1, high=100)
     )
 
     def check(self) -> list[str]:
@@ -293,45 +311,49 @@ class NodeConfig:
             )
         if self.election_max_ms <= self.election_min_ms:
             raise ConfigError(
-                f"election_max_ms ({self.election_max_ms}) must be above election_min_ms "
-                f"({self.election_min_ms}): equal time-outs split every vote"
+                f"election_max_ms ({self.election_max_ms}) must be greater than "
+                f"election_min_ms ({self.election_min_ms}): equal timeouts cause repeated "
+                "split votes"
             )
         if self.heal_suspect_seconds > self.heal_dead_seconds:
             raise ConfigError(
-                f"heal_suspect_seconds ({self.heal_suspect_seconds}) must not be above "
-                f"heal_dead_seconds ({self.heal_dead_seconds}): who is dead was suspect before"
+                f"heal_suspect_seconds ({self.heal_suspect_seconds}) must not exceed "
+                f"heal_dead_seconds ({self.heal_dead_seconds}): a node is marked suspect "
+                "before it is marked dead"
             )
         if 0 < self.rights_age_max_seconds < RIGHTS_AGE_SECONDS_MIN:
             raise ConfigError(
-                f"rights_age_max_seconds ({self.rights_age_max_seconds}) must be 0, or at least "
-                f"{RIGHTS_AGE_SECONDS_MIN}: a healthy node hears the controller every 2 s"
+                f"rights_age_max_seconds ({self.rights_age_max_seconds}) must be 0 or at least "
+                f"{RIGHTS_AGE_SECONDS_MIN}: a healthy node is in contact with the controller "
+                "only every 2 s"
             )
         own = [self.bound(one) for one in (self.client, self.peer, self.http)]
         if len(dict.fromkeys(own)) < len(own):
             raise ConfigError("client, peer and http must be three different addresses")
         warnings = []
         if self.tls and self.insecure_listen:
-            warnings.append("insecure_listen is set and changes nothing: the ports speak TLS")
+            warnings.append("insecure_listen is set but has no effect because TLS is enabled")
         elif self.insecure_listen:
             warnings.append(
-                "insecure_listen is set and there is no TLS: whoever sees the traffic reads it, "
-                "tokens too"
+                "insecure_listen is set and TLS is disabled: all traffic, including tokens, "
+                "is sent in cleartext"
             )
-            warnings.append(f"insecure_listen is set: whoever reaches the ports {PROTECT}")
+            warnings.append(f"insecure_listen is set: anyone who can reach the ports {PROTECT}")
         elif self.open_to and not self.tls:
             key, value = self.open_to
             raise ConfigError(
-                f"{key} {quoted(value)} can be reached by other machines, and there is no TLS: "
-                "refusing to listen on a public address without TLS. Set tls_cert, tls_key and "
-                "tls_ca, use a loopback address, or set insecure_listen: true"
+                f"{key} {quoted(value)} is reachable from other machines: refusing to listen "
+                "on a public address without TLS. Set tls_cert, tls_key and tls_ca, use a "
+                "loopback address, or set insecure_listen: true"
             )
         if self.tls and self.open_to and not self.tls_client_auth:
             warnings.append(
-                f"tls_client_auth is off: whoever reaches the client or HTTP port {PROTECT}"
+                f"tls_client_auth is off: anyone who can reach the client or HTTP port {PROTECT}"
             )
         warnings += [
-            f"keep_writes takes key prefixes, so {quoted(prefix)} selects the keys that begin with "
-            "that text. Use * for every key, or remove the setting for none"
+            f"hinted_handoff_prefixes (keep_writes) takes key prefixes, so {quoted(prefix)} "
+            "selects the keys that start with that text. Use * for every key, or remove the "
+            "setting for none"
             for prefix in self.keep_writes
             if len(prefix) > 1 and boolean(prefix) is not None
         ]
@@ -353,7 +375,7 @@ class NodeConfig:
         lacking = [key for key, file in files.items() if file is None]
         if lacking and len(lacking) < len(files):
             raise ConfigError(
-                f"{', '.join(lacking)} must be set too: TLS takes tls_cert, tls_key and tls_ca"
+                f"{', '.join(lacking)} must also be set: TLS requires tls_cert, tls_key and tls_ca"
             )
         return not lacking
 

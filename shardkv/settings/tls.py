@@ -109,7 +109,7 @@ class TlsFiles(NamedTuple):
 def _absolute(source: Source) -> Source:
     if pem.text_of(source) is not None:
         return source
-    assert not isinstance(source, pem.Pem | bytes), "these are texts"
+    assert not isinstance(source, pem.Pem | bytes), "PEM text has no path"
     return Path(source).absolute()
 
 
@@ -143,7 +143,9 @@ def of_texts(given: Mapping[str, str | None], named: Callable[[str], str]) -> Tl
     ca, certificate, key_file = (paths[key] for key in ("tls_ca", "tls_cert", "tls_key"))
     if ca is None:
         if certificate is not None or key_file is not None:
-            raise ConfigError(f"{named('tls_ca')} is needed too: by it the nodes are known")
+            raise ConfigError(
+                f"{named('tls_ca')} is also required, to verify the nodes' certificates"
+            )
         return None
     return TlsFiles(ca, certificate, key_file)
 
@@ -162,9 +164,9 @@ def check_names(files: TlsFiles | None, addresses: Iterable[str]) -> None:
     lacking = [host for host in hosts if not any(tls_contexts.covers(name, host) for name in named)]
     if lacking:
         raise ConfigError(
-            f"tls_cert: {tls_reading.place(files.certificate)}: the nodes are at "
-            f"{', '.join(lacking)}, and the certificate names "
-            f"{shown(', '.join(named) or 'no host')}: nobody could connect to them"
+            f"tls_cert: {tls_reading.place(files.certificate)}: the certificate does not cover "
+            f"the node hosts {', '.join(lacking)}, so connections to them would fail; it "
+            f"covers {shown(', '.join(named) or 'no host')}"
         )
 
 
@@ -218,11 +220,11 @@ class CertificateReloader:
         except ConfigError as error:
             found, reason = self._material, str(error)
         if reason and reason != self.not_used:
-            log.error("the new certificates are not used: %s", reason)
+            log.error("failed to reload certificates: %s", reason)
         self.not_used = reason
         if found != self._material:
             self._material = found
-            log.info("certificates were exchanged", extra={"ca": tls_reading.place(self._files.ca)})
+            log.info("reloaded certificates", extra={"ca": tls_reading.place(self._files.ca)})
 
     def _better(self, found: Material) -> tuple[Material, str]:
         """What is to be used, and why that is not all that was found."""
@@ -233,7 +235,9 @@ class CertificateReloader:
         if not flaw or tls_contexts.flaw(before):
             return found, ""
         place = tls_reading.place(self._files.certificate or "")
-        return before, f"tls_cert: {place}: {flaw}; the one before it stays in use while it is good"
+        return before, (
+            f"tls_cert: {place}: {flaw}; the previous certificate stays in use while it is valid"
+        )
 
 
 def _stamp(files: TlsFiles) -> tuple[tuple[int, int, int, int] | None, ...]:
@@ -242,7 +246,7 @@ def _stamp(files: TlsFiles) -> tuple[tuple[int, int, int, int] | None, ...]:
     for source in files:
         status = None
         if source is not None and pem.text_of(source) is None:
-            assert not isinstance(source, pem.Pem | bytes), "these are texts"
+            assert not isinstance(source, pem.Pem | bytes), "PEM text has no path"
             try:
                 status = Path(source).stat()
             except OSError:

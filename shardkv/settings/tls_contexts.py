@@ -54,15 +54,15 @@ def flaw(material: Material) -> str:
     """What others who trust the same CA will find wrong with this end's certificate; "" if nothing.
     It is found out by a handshake of this end with itself, in memory."""
     if not material.certificate:
-        return "it asks for a certificate, and this end shows none"
+        return "the server requires a client certificate, but none is configured"
     judge = client_context(material)
     judge.check_hostname = False
     try:
         _shown_to(judge, material)
     except ssl.SSLCertVerificationError as error:
-        return f"the certificate that this end shows {certificate_problem(error)}"
+        return f"the local certificate {certificate_problem(error)}"
     except ssl.SSLError as error:
-        return f"the certificate that this end shows cannot be used: {error.reason}"
+        return f"the local certificate cannot be used: {error.reason}"
     return ""
 
 

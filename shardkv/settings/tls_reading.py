@@ -36,7 +36,7 @@ def read(ca: Source, certificate: Source | None, key: Source | None) -> Material
     """
     if (certificate is None) != (key is None):
         there, lacks = ("certificate", "key") if key is None else ("key", "certificate")
-        raise ConfigError(f"TLS: a {there} without its {lacks}: give both, or neither")
+        raise ConfigError(f"TLS: a {there} was given without its {lacks}; specify both or neither")
     trusted = _certificates("tls_ca", ca)
     _check_ca(ca, trusted)
     if certificate is None or key is None:
@@ -44,8 +44,8 @@ def read(ca: Source, certificate: Source | None, key: Source | None) -> Material
     shown, secret = _read("tls_cert", certificate), _read("tls_key", key)
     if _holds_key(shown) and not _holds_certificate(shown) and _holds_certificate(secret):
         raise ConfigError(
-            f"tls_cert and tls_key are swapped: {place(certificate)} holds the key, and "
-            f"{place(key)} the certificate"
+            f"tls_cert and tls_key are swapped: {place(certificate)} contains the key and "
+            f"{place(key)} contains the certificate"
         )
     _check_mode(key)
     chain = _certificates("tls_cert", certificate, shown)
@@ -62,7 +62,7 @@ def place(source: Source) -> str:
 
 
 def _path(source: Source) -> str | PathLike[str]:
-    assert not isinstance(source, pem.Pem | bytes), "these are texts"
+    assert not isinstance(source, pem.Pem | bytes), "PEM text has no path"
     return source
 
 
@@ -102,8 +102,8 @@ def _key(source: Source, data: bytes) -> bytes:
             return block.encode()
     if any(label == pem.ENCRYPTED for label, _ in found):
         raise ConfigError(
-            f"tls_key: {place(source)}: the key has a passphrase, and nobody is here to type it: "
-            f"store it without one, `openssl pkey -in {_file(source)} -out plain.key`"
+            f"tls_key: {place(source)}: passphrase-protected keys are not supported; decrypt "
+            f"it with `openssl pkey -in {_file(source)} -out plain.key`"
         )
     raise _refusal("tls_key", source, data, "key", "openssl pkey")
 
@@ -113,17 +113,21 @@ def _refusal(setting: str, source: Source, data: bytes, wanted: str, tool: str) 
     held = [label.lower() for label, _ in _found(data)]
     file = _file(source)
     if held:
-        reason = f"holds no {wanted} but: {', '.join(dict.fromkeys(held))}"
+        reason = f"contains no {wanted}; found: {', '.join(dict.fromkeys(held))}"
         if "certificate request" in held:
-            reason += ". A request becomes a certificate when the CA signs it"
+            reason += ". Have the CA sign the request to obtain a certificate"
     elif not text_files.decode_leniently(data).strip():
         reason = "is empty"
     elif data[:1] == b"\x30" and PKCS12 in data[:8]:
-        reason = f"is PKCS #12, not PEM: `openssl pkcs12 -in {file} -nodes -out all.pem`"
+        reason = (
+            f"is PKCS #12, not PEM; convert it with `openssl pkcs12 -in {file} -nodes -out all.pem`"
+        )
     elif data[:1] == b"\x30":
-        reason = f"is DER, not PEM: `{tool} -inform der -in {file} -out {wanted}.pem`"
+        reason = (
+            f"is DER, not PEM; convert it with `{tool} -inform der -in {file} -out {wanted}.pem`"
+        )
     else:
-        reason = f"holds no {wanted} in PEM, or only a part of it"
+        reason = f"does not contain a complete PEM {wanted}"
     return ConfigError(f"{setting}: {place(source)}: {reason}")
 
 
@@ -140,7 +144,7 @@ def _check_ca(source: Source, certificates: list[str]) -> None:
         try:
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=certificate)
         except ssl.SSLError as error:
-            which = f"certificate {number} of {len(certificates)} in it is damaged"
+            which = f"certificate {number} of {len(certificates)} is corrupt"
             raise ConfigError(f"tls_ca: {place(source)}: {which} ({error.reason})") from error
 
 
@@ -154,10 +158,10 @@ def _check_pair(material: Material, chain: list[str], certificate: Source, key: 
     for at, own in enumerate(chain[1:], 2):
         if _fault(material._replace(certificate=own.encode())) is None:
             raise ConfigError(
-                f"tls_cert: {place(certificate)}: the certificate of this key is number {at} in "
-                "it, and must come first, before those between it and the CA"
+                f"tls_cert: {place(certificate)}: the certificate that matches the key is at "
+                f"position {at}, but must come first, before any intermediates"
             )
-    raise ConfigError(f"tls_key: {place(key)}: is not the key of {place(certificate)}")
+    raise ConfigError(f"tls_key: {place(key)}: does not match the certificate {place(certificate)}")
 
 
 def _fault(material: Material) -> ssl.SSLError | None:
@@ -174,6 +178,6 @@ def _check_mode(key: Source) -> None:
     mode = S_IMODE(Path(_path(key)).stat().st_mode)
     if mode & OTHERS:
         raise ConfigError(
-            f"tls_key: {place(key)}: has mode {mode:04o}, so anybody on this machine can read it: "
+            f"tls_key: {place(key)}: has mode {mode:04o}, which gives other users access; run "
             f"`chmod 600 {place(key)}`"
         )

@@ -44,16 +44,18 @@ class ValueType(NamedTuple):
 def whole_number(text: str) -> int:
     """The one form that a number may have: digits, with a sign only if it is below 0."""
     if not _WHOLE.fullmatch(text):
-        raise ValueError("must be a whole number, in digits, such as 5")
+        raise ValueError("must be a decimal integer, such as 5")
     if len(text.removeprefix("-")) > _DIGITS_MAX:
-        raise ValueError(f"must be a whole number of at most {_DIGITS_MAX} digits")
+        raise ValueError(f"must be an integer of at most {_DIGITS_MAX} digits")
     return int(text)
 
 
 def name(text: str) -> str:
     """A node's name."""
     if not _NAME.fullmatch(text):
-        raise ValueError("must be 1 to 63 of a-z, 0-9 and -, and not begin with -")
+        raise ValueError(
+            "must be 1 to 63 characters from a-z, 0-9 and -, and must not start with -"
+        )
     return text
 
 
@@ -63,7 +65,10 @@ def location_or_off(text: str) -> str:
     if not text or (is_off(text) and text.lower() != "no"):  # `no` is also a country code
         return OFF
     if not _LOCATION.fullmatch(text):
-        raise ValueError("must be up to 7 names, the most general first, such as eu/zone-a/host-7")
+        raise ValueError(
+            "must be up to 7 slash-separated names, the most general first, such as "
+            "eu/zone-a/host-7"
+        )
     return text
 
 
@@ -79,9 +84,11 @@ def address(text: str) -> str:
         if not (host.startswith("[") and host.endswith("]") and _V6.fullmatch(host[1:-1])):
             raise ValueError(form)
     elif ":" in host:
-        raise ValueError(f"{form}; an IPv6 address goes into brackets")
+        raise ValueError(f"{form}; enclose an IPv6 address in brackets")
     elif not _HOST.fullmatch(host) or len(host) > HOST_CHARACTERS_MAX:
-        raise ValueError(f"{form}; the host is a name of at most {HOST_CHARACTERS_MAX} characters")
+        raise ValueError(
+            f"{form}; the host must be a valid name of at most {HOST_CHARACTERS_MAX} characters"
+        )
     try:
         number = whole_number(port)
     except ValueError:
@@ -179,11 +186,11 @@ def key_prefix(text: str) -> str:
         return ""
     if not 1 <= len(text) <= PREFIX_CHARACTERS_MAX or not text.isprintable() or text[0] == " ":
         raise ValueError(
-            f"must be prefixes of 1 to {PREFIX_CHARACTERS_MAX} printable characters with commas "
-            f"between, such as cart/,draft/; or {EVERY_KEY} for every key"
+            f"must be comma-separated prefixes of 1 to {PREFIX_CHARACTERS_MAX} printable "
+            f"characters, such as cart/,draft/, or {EVERY_KEY} for every key"
         )
     if text.endswith(EVERY_KEY):
-        raise ValueError(f"must be prefixes, which need no {EVERY_KEY} at their end")
+        raise ValueError(f"must be plain prefixes, without a trailing {EVERY_KEY}")
     return text
 
 
@@ -191,7 +198,7 @@ def _word(text: str) -> str:
     return text
 
 
-WHOLE: Final = ValueType("whole number", whole_number)
+WHOLE: Final = ValueType("integer", whole_number)
 NAME: Final = ValueType("name", name)
 LOCATION_OR_OFF: Final = ValueType("location or off", location_or_off)
 ADDRESS: Final = ValueType("address", address)

@@ -28,7 +28,7 @@ _ACCIDENTS: Final = (
     (re.compile(r"[^#'\"]*\xa0"), "contains a no-break space (U+00A0): replace it with a space"),
 )
 _NULLS: Final = ("null", "Null", "NULL", "~")
-_TEMPLATE: Final = "; is `{{ ... }}` a place in a template that nobody filled in?"
+_TEMPLATE: Final = "; is `{{ ... }}` an unrendered template placeholder?"
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,8 +108,8 @@ class YamlValue:
                 raise ConfigError(f"{self.file} line {line}: a key must be a plain word{_TEMPLATE}")
             if (before := found.get(key.value)) is not None:
                 raise ConfigError(
-                    f"{self.file}: key {quoted(key.value)} is set twice, in lines {before.line} "
-                    f"and {line}"
+                    f"{self.file}: key {quoted(key.value)} is set twice, on lines "
+                    f"{before.line} and {line}"
                 )
             found[key.value] = YamlValue(self.file, node, line, (*self.keys, key.value))
         return found
@@ -118,7 +118,7 @@ class YamlValue:
         """A value of a mapping that must have it. Raises ConfigError."""
         found = self.fields().get(key)
         if found is None:
-            raise self.wrong(f"has no key {key}")
+            raise self.wrong(f"is missing the key {key}")
         return found
 
 
@@ -134,7 +134,7 @@ def read(file: Path) -> YamlValue:
     """
     try:
         if file.is_dir():
-            raise ConfigError(f"{file}: is a directory, not a file of settings")
+            raise ConfigError(f"{file}: is a directory, not a configuration file")
         data = _piped.get(file)
         if data is None:
             with file.open("rb") as stream:
@@ -149,19 +149,21 @@ def read(file: Path) -> YamlValue:
     try:
         return YamlValue(file, YAML(typ="safe", pure=True).compose(text))
     except RecursionError:
-        raise ConfigError(f"{file}: no settings: brackets or indents are nested too deep") from None
+        raise ConfigError(
+            f"{file}: invalid configuration: brackets or indentation are nested too deeply"
+        ) from None
     except MarkedYAMLError as error:
         problem, mark = error.problem or error.context, error.problem_mark or error.context_mark
         last = max(1, len(text.rstrip().splitlines()))
         if mark is not None and mark.line >= last - 1 and error.context_mark is not None:
             mark = error.context_mark  # something does not end: say where it begins
         line = f" line {min(mark.line + 1, last)}" if mark else ""
-        raise ConfigError(f"{file}{line}: no YAML: {problem}{_likely_cause(text)}") from error
+        raise ConfigError(f"{file}{line}: invalid YAML: {problem}{_likely_cause(text)}") from error
     except ReaderError as error:
         line = f" line {text.count(chr(10), 0, error.position) + 1}"
-        raise ConfigError(f"{file}{line}: no YAML: {error.reason}") from error
+        raise ConfigError(f"{file}{line}: invalid YAML: {error.reason}") from error
     except YAMLError as error:
-        raise ConfigError(f"{file}: no YAML: {quoted(str(error))}") from error
+        raise ConfigError(f"{file}: invalid YAML: {quoted(str(error))}") from error
 
 
 def _likely_cause(text: str) -> str:
