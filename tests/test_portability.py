@@ -170,7 +170,7 @@ def test_certificates_load_and_leave_no_key_behind(
         monkeypatch.setattr(portable, missing, tmp_path / "absent")
 
     assert files.flaw() == ""  # makes a handshake
-    with pytest.raises(ConfigError, match="is not the key of"):
+    with pytest.raises(ConfigError, match="does not match the certificate"):
         files._replace(key=other.key).context()
     assert list(scratch.iterdir()) == []
 

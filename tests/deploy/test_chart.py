@@ -60,7 +60,7 @@ def install(release: Release, given: dict[str, Any], chart: Path = CHART) -> Non
 def assert_serves(release: Release) -> None:
     """Every group is healthy, every key is there, and writes succeed."""
     release.wait_ready()
-    assert release.shardkv("ctl", "wait") == "every group is whole\n"
+    assert release.shardkv("ctl", "wait") == "every group is healthy\n"
     release.exec(0, sys.executable, "-c", CLIENT, "check")
 
 

@@ -158,7 +158,7 @@ def test_what_the_readme_example_wrote_is_restored_into_new_volumes(
 
         log = tmp_path / "kv-0.log"
         wait_for(lambda: "the restore is complete" in log.read_text(), "the restore", 120)
-        assert project.run("kv-1", "shardkv", "ctl", "wait") == b"every group is whole\n"
+        assert project.run("kv-1", "shardkv", "ctl", "wait") == b"every group is healthy\n"
         assert project.run("kv-1", "shardkv", "get", "greeting").strip() == b"bye"
         recorded = project.run("kv-2", "shardkv", "backup", "backup-2", "--json")
         assert b'"settings": {"heal": ["false"], "keep_writes": ["cart/"]}' in recorded

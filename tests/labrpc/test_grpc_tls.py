@@ -169,7 +169,7 @@ def test_a_port_that_asks_for_no_certificate_takes_who_knows_its_ca(pki: Pki) ->
     [
         pytest.param("node", None, SPEAKS_TLS, id="in the clear to a port that speaks TLS"),
         pytest.param(None, "client", SPEAKS_PLAIN, id="TLS to a port that does not"),
-        pytest.param("node", "ca_only", "asks for a certificate", id="no certificate"),
+        pytest.param("node", "ca_only", "requires a client certificate", id="no certificate"),
         pytest.param("node", "stranger", "this end shows was not signed", id="of another CA"),
         pytest.param("node", "expired", "end shows has expired", id="one that has expired"),
         pytest.param(
@@ -232,7 +232,7 @@ def test_a_channel_that_is_kept_out_says_why_in_the_log(
 
             await until(told)
             await asyncio.sleep(0.1)  # looked at several times, and told once
-            expected = f"cannot connect to {peer.address}: the certificate that this end shows"
+            expected = f"cannot connect to {peer.address}: the local certificate"
             assert told() == [f"{expected} was not signed by the trusted CA"]
 
     run(scenario())
@@ -399,7 +399,8 @@ def test_certificates_that_were_half_exchanged_keep_nobody_out_for_ever(
             kept_out = f"cannot connect to {peer.address}: "
             await until(
                 lambda: any(
-                    m.startswith(kept_out) and "is not the key of" in m for m in caplog.messages
+                    m.startswith(kept_out) and "does not match the certificate" in m
+                    for m in caplog.messages
                 )
             )
 

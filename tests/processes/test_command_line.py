@@ -95,7 +95,7 @@ def test_a_terminal_is_shown_text_and_no_photo(cluster: Cluster) -> None:
             return terminal.output
 
     assert shown("letter") == "süß\r\n".encode()
-    assert b"13 bytes that are no text: `shardkv get photo > FILE`" in shown("photo")
+    assert b"13 bytes of binary data not shown; use `shardkv get photo > FILE`" in shown("photo")
     assert b"JFIF" not in shown("photo")
     assert cluster.cli("get", "photo").out == photo
 

@@ -48,7 +48,7 @@ def test_a_folder_with_odd_names_goes_in_and_comes_out(cluster: Cluster, tmp_pat
     put = cluster.cli("files", "put", str(source), "odd/")
     assert put.status == 0, put.err
     assert put.out.startswith(b"16 files, ")
-    assert "no regular file" in put.err
+    assert "not a regular file" in put.err
     assert cluster.cli("files", "get", "odd/", str(back)).status == 0
 
     (source / "pipe").unlink()

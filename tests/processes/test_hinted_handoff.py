@@ -120,7 +120,7 @@ async def is_waited_for(cluster: Cluster, keeper: str) -> None:
     transport, said = GrpcTransport(cluster.cluster, "test"), list[str]()
     reached = ClusterConnection(transport, tuple(cluster.endpoints), cluster.cluster)
     try:
-        with pytest.raises(Unfinished, match="leave it running"):
+        with pytest.raises(Unfinished, match="leave the node running"):
             await wait_for_handoff(
                 reached, keeper, asyncio.get_running_loop().time() + 1, said.append
             )
@@ -161,7 +161,7 @@ def test_a_kept_write_whose_node_is_killed_comes_back_and_is_drained(tmp_path: P
             and f"{keeper} holds undelivered hinted writes to 1 key" in drained.err
         )
         backup = cluster.cli("backup", str(tmp_path / "backup"))
-        assert f"{keeper} does not answer: writes that" in backup.err
+        assert f"{keeper} is not responding; any hinted writes that" in backup.err
         refused = cluster.cli("ctl", "forget", keeper)
         assert (
             refused.status == 1

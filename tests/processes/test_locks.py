@@ -66,7 +66,7 @@ def test_a_script_that_was_stopped_for_too_long_changes_nothing(cluster: Cluster
 
 def test_who_holds_it_and_who_waits_can_be_seen(cluster: Cluster) -> None:
     free = cluster.cli("lock", "boss")
-    assert (free.status, free.out, free.err) == (1, b"", "shardkv lock: nobody holds 'boss'\n")
+    assert (free.status, free.out, free.err) == (1, b"", "shardkv lock: 'boss' is not held\n")
     with locked(cluster, "boss", "--value", "n1", "--", "sleep", "60") as leads:
         wait_for(lambda: cluster.cli("lock", "boss").out.startswith(b"holds\tn1\t"), "a holder")
         with locked(cluster, "boss", "--value", "n2", "--", "true") as waits:
@@ -89,15 +89,17 @@ def test_what_belongs_to_the_command_goes_behind_two_dashes(cluster: Cluster) ->
     """Whoever left them out lost an option of the command, without a word."""
     taken = cluster.cli("lock", "dashes", "echo", "--json", "x")
     assert (taken.status, taken.out) == (0, b"x\n")
-    assert "took --json itself" in taken.err and "behind --" in taken.err
+    assert (
+        "interpreted --json as its own option" in taken.err and "put -- before COMMAND" in taken.err
+    )
     assert cluster.cli("lock", "dashes", "--", "echo", "--json").out == b"--json\n"
     unknown = cluster.cli("lock", "dashes", "--ttl", "9", "echo", "-n")
-    assert unknown.status == 2 and "'-n'" in unknown.err and "behind --" in unknown.err
+    assert unknown.status == 2 and "'-n'" in unknown.err and "put -- before COMMAND" in unknown.err
     mistyped = cluster.cli("watch", "--exist")
-    assert mistyped.status == 2 and "behind" not in mistyped.err
+    assert mistyped.status == 2 and "before COMMAND" not in mistyped.err
     said = [cluster.cli("lock", "dashes", "--", what) for what in ("no such thing", "/etc/passwd")]
     assert [one.status for one in said] == [127, 126]
-    assert "no such thing cannot be run: No such file" in said[0].err
+    assert "cannot run no such thing: No such file" in said[0].err
 
 
 @pytest.mark.parametrize(("script", "status"), some([("exit 7", 7), ("kill -9 $$", 137)]))
@@ -305,7 +307,9 @@ def test_a_key_is_there_for_as_long_as_a_command_runs(cluster: Cluster) -> None:
     with subprocess.Popen(command, env=named, stderr=subprocess.PIPE, text=True) as serves:
         wait_for(lambda: cluster.cli("get", "web/7").out == b"here", "the key")
         cluster.cli("put", "web/7", "there")
-        assert serves.stderr is not None and "somebody else's" in serves.stderr.readline()
+        assert (
+            serves.stderr is not None and "taken over by another client" in serves.stderr.readline()
+        )
         serves.terminate()
     assert cluster.cli("get", "web/7").out == b"there"
 

@@ -39,7 +39,7 @@ def test_keys_go_out_and_come_back_exactly(cluster: Cluster, tmp_path: Path) -> 
     assert exported.out.startswith(b"301 keys, ")
     again = cluster.cli("export", "site/", str(out))
     assert (again.status, again.out) == (1, b"")
-    assert "is there already" in again.err
+    assert "already exists" in again.err
 
     imported = cluster.cli("import", str(out / NAME), "--prefix", "copy/")
     assert imported.status == 0

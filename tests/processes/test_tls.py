@@ -108,7 +108,7 @@ def test_a_command_that_is_not_let_in_says_why(
     other = Authority(tmp_path, "other").sign("stranger", ("someone",))
     env, reason = {
         "nothing": ({}, "the peer uses TLS but this process does not"),
-        "only the CA": ({"SHARDKV_TLS_CA": str(client.ca)}, "this end shows none"),
+        "only the CA": ({"SHARDKV_TLS_CA": str(client.ca)}, "but none is configured"),
         "another CA": (variables(other), "was not signed by the trusted CA"),
     }[kind]
 
@@ -195,7 +195,7 @@ def test_a_clients_certificate_opens_no_channel_of_raft(
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        pytest.param({"SHARDKV_TLS_KEY": "off"}, "tls_key must be set too", id="no key"),
+        pytest.param({"SHARDKV_TLS_KEY": "off"}, "tls_key must also be set", id="no key"),
         pytest.param(
             {"SHARDKV_TLS_CA": "/nowhere"},
             "/nowhere: cannot be read",
@@ -210,7 +210,7 @@ def test_a_clients_certificate_opens_no_channel_of_raft(
         ),
         pytest.param(
             {"key": "client.key"},
-            "is not the key of",
+            "does not match the certificate",
             id="another certificate's key",
             marks=pytest.mark.release,
         ),
@@ -259,4 +259,4 @@ def test_up_refuses_a_certificate_by_which_nobody_could_connect(
     done = run_program("up", "--data", str(tmp_path / "data"), **variables(elsewhere))
 
     assert done.status == 2
-    assert "the nodes are at 127.0.0.1, and the certificate names kv-1" in done.err
+    assert "node hosts 127.0.0.1, so connections to them would fail; it covers kv-1" in done.err

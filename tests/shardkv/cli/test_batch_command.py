@@ -57,8 +57,12 @@ def test_pairs_then_appends_then_deletes_each_with_its_condition() -> None:
     [
         (("a", "1", "b"), {}, "the last key, 'b', has no value"),
         ((), {}, "nothing to do"),
-        (("a", "1"), {"if_version": {"b": 1}}, "--if-version 'b' is about no key written"),
-        (("a", "-", "b", "-"), {}, "standard input can be one value only"),
+        (
+            ("a", "1"),
+            {"if_version": {"b": 1}},
+            "--if-version 'b' refers to a key that the batch does not write",
+        ),
+        (("a", "-", "b", "-"), {}, "only one value can be read from standard input"),
     ],
 )
 def test_what_makes_no_batch_is_wrong_usage(
@@ -74,7 +78,7 @@ def test_keys_of_one_shard_are_one_batch() -> None:
     (part,) = parts
     assert part.versions == (1, 2, 0)
     said = transactions._as_text(parts)
-    assert said.splitlines()[0].endswith(": 3 operations, done as one")
+    assert said.splitlines()[0].endswith(": 3 operations, applied atomically")
     assert "not atomic" not in said
     assert "put '{u}b'  version 2" in said
     document = transactions._as_json(parts)
@@ -94,15 +98,15 @@ def test_keys_of_several_shards_are_done_shard_by_shard_and_it_is_said_which_fai
     assert isinstance(refused.error, VersionMismatch)
     assert done.versions == (1,)
     said = transactions._as_text(parts).splitlines()
-    assert said[0].startswith("not atomic as a whole: the keys lie in 2 shards (keys with the same")
-    assert said[1].endswith("2 operations, none of it done: '{u}b': the key is absent (version 0)")
+    assert said[0].startswith("not atomic as a whole: the keys span 2 shards (keys with the same")
+    assert said[1].endswith("2 operations, not applied: '{u}b': the key is absent (version 0)")
     assert "  put '{u}a'" in said, "without a version"
-    assert said[-2].endswith("1 operation, done as one")
+    assert said[-2].endswith("1 operation, applied atomically")
     document = transactions._as_json(parts)
     assert (document["atomic"], document["done"]) == (False, False)
     assert [shard["done"] for shard in document["shards"]] == [False, True]
     with pytest.raises(
-        Failure, match=r"of 2 shards 1 are done and stay so, 1 failed: '\{u\}b'"
+        Failure, match=r"1 of 2 shards succeeded and were not rolled back, 1 failed: '\{u\}b'"
     ) as end:
         transactions._judge(parts)
     assert (end.value.status, end.value.code) == (Exit.REFUSED, "VersionMismatch")
@@ -122,7 +126,7 @@ def test_what_nobody_knows_weighs_most_and_ends_with_3() -> None:
     parts = carried_out(operations("{u}a", "1", "{u}b", "2"), before=before)
 
     assert isinstance(parts[0].error, OutcomeUnknown)
-    assert "2 operations, outcome unknown, all of it or none" in transactions._as_text(parts)
+    assert "2 operations, outcome unknown (all or nothing)" in transactions._as_text(parts)
     assert transactions._as_json(parts)["shards"][0]["done"] is None
     with pytest.raises(Failure) as end:
         transactions._judge(parts)
@@ -132,7 +136,7 @@ def test_what_nobody_knows_weighs_most_and_ends_with_3() -> None:
     errors: list[ShardKVError] = [VersionMismatch(Version(1)), OutcomeUnknown("lost")]
     for error in errors:
         some.append(ShardBatch(1, (Put(b"k", b"v"),), error=error))
-    with pytest.raises(Failure, match="of 2 shards 0 are done") as end:
+    with pytest.raises(Failure, match="0 of 2 shards succeeded") as end:
         transactions._judge(some)
     assert (end.value.status, end.value.code) == (Exit.UNKNOWN, "OutcomeUnknown")
 

@@ -54,9 +54,9 @@ class Held:
     [
         (b"data", 3, None),
         (b"data", 4, None),  # the one of unknown outcome was done
-        (b"data", 2, "is at version 2, and its last write was answered 3"),
-        (b"dat", 3, "does not hold the bytes"),
-        (None, 0, "does not hold the bytes"),
+        (b"data", 2, "is at version 2, but its last write returned version 3"),
+        (b"dat", 3, "does not contain the bytes"),
+        (None, 0, "does not contain the bytes"),
     ],
 )
 def test_each_file_is_compared(value: bytes | None, version: int, said: str | None) -> None:
@@ -72,7 +72,7 @@ def test_each_file_is_compared(value: bytes | None, version: int, said: str | No
 def test_a_write_that_was_done_twice_is_found() -> None:
     files = Files({b"lib/a": b"data"}, {b"lib/a": 3})
 
-    with pytest.raises(DemoFailed, match="is at version 4, and its last write was answered 3"):
+    with pytest.raises(DemoFailed, match="is at version 4, but its last write returned version 3"):
         asyncio.run(check_files(Held(b"data", 4), files, iter(files.contents.items())))
 
 

@@ -28,7 +28,7 @@ def test_money_that_is_lost_or_owed_is_found() -> None:
 
     with pytest.raises(SumChanged, match="hold 9995 together, not 10000"):
         check_total(rows(OPENING - 5))
-    with pytest.raises(SumChanged, match="the least has -1"):
+    with pytest.raises(SumChanged, match="the lowest balance is -1"):
         check_total(rows(-1, 2 * OPENING + 1))
 
 

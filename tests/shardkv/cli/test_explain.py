@@ -97,16 +97,17 @@ def test_what_is_asked_about(text: str, target: Target) -> None:
 @pytest.mark.parametrize(
     ("text", "seen", "state", "healthy", "says"),
     [
-        ("s0", SEEN, "serving", True, "group 1, led by n1, serves it"),
+        ("s0", SEEN, "serving", True, "group 1, led by n1, serves the shard"),
         (
             "s1",
             SEEN,
             "arriving",
             False,
-            "its copy from group 2 is copying; until it is in, nobody serves it",
+            "the shard is migrating from group 2 (stage: copying); until the transfer completes, "
+            "it is unavailable",
         ),
-        ("s2", SEEN, "parked", False, "its rows are parked at group 1: `ctl move` hands them on"),
-        ("s3", SEEN, "unserved", False, "group 2 has no leader: nobody serves it now"),
+        ("s2", SEEN, "parked", False, "its data is parked on group 1; use `ctl move` to assign it to a group"),
+        ("s3", SEEN, "unserved", False, "group 2 has no leader, so the shard is unavailable"),
         ("1", SEEN, "whole", True, "led by n1 in term 7; voters on n1, n2, n3"),
         ("g0", SEEN, "whole", True, "led by n1 in term 7; voters on n1, n2, n3"),
         (
@@ -114,23 +115,23 @@ def test_what_is_asked_about(text: str, target: Target) -> None:
             SEEN | {"n3": None},
             "degraded",
             False,
-            "n3 is dead: the controller's leader has not heard it for 40 s; after 60 s its "
-            "replicas are made anew elsewhere",
+            "n3 is dead: it has not responded to the controller leader for 40 s; after 60 s, its "
+            "replicas will be re-created on other nodes",
         ),
-        ("1", SEEN | {"n3": node("n3")}, "degraded", False, "n3 does not run its replica"),
+        ("1", SEEN | {"n3": node("n3")}, "degraded", False, "n3 is not running its replica"),
         (
             "1",
             SEEN | {"n3": node("n3", replica(1, 3, stopped="AssertionError"))},
             "degraded",
             False,
-            "its replica on n3 stopped: AssertionError",
+            "the replica on n3 stopped: AssertionError",
         ),
         (
             "1",
             SEEN | {"n3": node("n3", replica(1, 3, applied=300))},
             "degraded",
             False,
-            "n3 lags 200 entries behind",
+            "n3 is 200 entries behind the leader",
         ),
         (
             "1",
@@ -138,14 +139,15 @@ def test_what_is_asked_about(text: str, target: Target) -> None:
                                              promote=(4,)))},
             "degraded",
             False,
-            "n4 catches up and becomes a voter then",
+            "n4 is catching up and will then be promoted to voter",
         ),
         (
             "1",
             SEEN | {"n1": None},
             "leaderless",
             False,
-            "nobody leads it: a majority of its voters must be up and reach each other",
+            "the group has no leader; a majority of its voters must be up and able to reach "
+            "each other",
         ),
         ("n1", SEEN, "alive", True, "leads groups 0, 1"),
         ("n4", SEEN, "alive", True, "member of groups none"),
@@ -154,15 +156,15 @@ def test_what_is_asked_about(text: str, target: Target) -> None:
             SEEN | {"n3": None},
             "dead",
             False,
-            "n3 is dead: the controller's leader has not heard it for 40 s; after 60 s its "
-            "replicas are made anew elsewhere",
+            "n3 is dead: it has not responded to the controller leader for 40 s; after 60 s, its "
+            "replicas will be re-created on other nodes",
         ),
         (
             "n4",
             SEEN | {"n4": node("n4", replica(1, 9))},
             "alive",
             False,
-            "it holds a replica that group 1 has let go",
+            "the node still has a replica that was removed from group 1",
         ),
     ],
 )  # fmt: skip
@@ -184,7 +186,7 @@ def test_a_key_is_explained_by_its_shard(key: str) -> None:
 
     assert found.target == without.target == Target("shard", str(shard))
     assert found.state == explain(f"s{shard}").state
-    assert found.lines[0] == f"the key {quoted(os.fsencode(key))} belongs to it"
+    assert found.lines[0] == f"the key {quoted(os.fsencode(key))} belongs to this shard"
     assert found.lines[1:] == explain(f"s{shard}").lines
 
 
@@ -198,7 +200,7 @@ def test_a_node_is_a_member_also_of_groups_that_nobody_leads() -> None:
 
 
 def test_a_keys_shard_is_unknown_where_nobody_answers() -> None:
-    with pytest.raises(NoSuchThing, match="how many shards there are is not known"):
+    with pytest.raises(NoSuchThing, match="cannot determine the number of shards"):
         explain("key:greeting", dict.fromkeys(SEEN), config=False)
 
 
@@ -217,10 +219,10 @@ def test_without_a_controller_it_says_what_it_does_not_know() -> None:
 
     assert shard.state == node_.state == "unknown"
     assert shard.lines == (
-        "the controller does not answer: who shall own it is not known",
-        "group 1 has it as serving",
+        "the controller is not responding, so the shard's owner is unknown",
+        "the shard's phase on group 1 is serving",
     )
-    assert "how the controller's leader sees it is not known: nobody leads it" in node_.lines
+    assert "the node's health is unknown because the controller has no leader" in node_.lines
     silent = Explainer(SEEN, None, None, gids=(1, 5)).explain(parse("5"))
     assert silent.state == "leaderless", "a node still knows that there is such a group"
 
@@ -228,10 +230,10 @@ def test_without_a_controller_it_says_what_it_does_not_know() -> None:
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("s4", "no shard 4: shards are 0 to 3"),
-        ("7", "no group 7: groups are 0, 1, 2"),
-        ("key:", "no key is empty: write key:NAME"),
-        ("n9", "no node 'n9': nodes are n1, n2, n3, n4; a key is written as key:NAME"),
+        ("s4", "shard 4 does not exist; valid shards are 0 to 3"),
+        ("7", "group 7 does not exist; known groups: 0, 1, 2"),
+        ("key:", "the key must not be empty; use key:NAME"),
+        ("n9", "unknown node 'n9'; known nodes: n1, n2, n3, n4. To explain a key, use key:NAME"),
     ],
 )
 def test_what_is_not_there(text: str, says: str) -> None:

@@ -107,7 +107,7 @@ def touched(file: Path) -> list[tuple[str, bytes]]:
         ("a row comes twice", b"".join([*lines[:2], lines[1], *lines[2:]])),
         ("two rows changed places", b"".join([lines[0], lines[2], lines[1], *lines[3:]])),
         ("a value changed", data.replace(b"value 1", b"value 7")),
-        ("something follows", data + b"{}\n"),
+        ("unexpected data after", data + b"{}\n"),
         ("the first line is gone", b"".join(lines[1:])),
         ("it is of another format", data.replace(b'"format":1', b'"format":2')),
         ("it is empty", b""),
@@ -137,7 +137,9 @@ def test_an_import_that_stops_half_way_says_how_far_it_was() -> None:
             return Version(1)
 
     rows = iter([(b"%d" % number, b"") for number in range(1000)])
-    with pytest.raises(Failure, match="not all is done: 300 were written, and a few") as failed:
+    with pytest.raises(
+        Failure, match="incomplete: 300 keys were written, and possibly a few"
+    ) as failed:
         asyncio.run(put_rows(Full(), rows))
     assert failed.value.status == Exit.UNKNOWN
 
@@ -204,14 +206,14 @@ def test_a_file_that_is_no_export_can_be_stored_as_a_value(
     photo.write_bytes(data)
 
     assert run(["import", str(photo), "--endpoints", "localhost:1"]) == 1
-    assert f"To store the file itself: shardkv put KEY - < '{photo}'" in capsys.readouterr().err
+    assert f"the file itself, run: shardkv put KEY - < '{photo}'" in capsys.readouterr().err
 
 
 def test_a_file_that_is_there_is_not_touched(tmp_path: Path) -> None:
     file = write(tmp_path / "out", [(b"a", b"1")])
     before = file.read_bytes()
 
-    with pytest.raises(Failure, match="is there already") as caught:
+    with pytest.raises(Failure, match="already exists") as caught:
         write(tmp_path / "out", [(b"b", b"2")])
 
     assert caught.value.status == Exit.REFUSED
@@ -221,7 +223,7 @@ def test_a_file_that_is_there_is_not_touched(tmp_path: Path) -> None:
 
 def test_a_file_that_appears_meanwhile_is_not_replaced(tmp_path: Path) -> None:
     directory = tmp_path / "out"
-    with pytest.raises(Failure, match="is there already"), ExportWriter(directory, b""):
+    with pytest.raises(Failure, match="already exists"), ExportWriter(directory, b""):
         (directory / NAME).write_bytes(b"somebody else's")
 
     assert (directory / NAME).read_bytes() == b"somebody else's"
@@ -282,7 +284,7 @@ def test_a_disk_without_hard_links_is_as_good(
     monkeypatch.setattr(os, "link", link)
 
     file = write(tmp_path / "out", [(b"a", b"1")])
-    with pytest.raises(Failure, match="is there already"):
+    with pytest.raises(Failure, match="already exists"):
         write(tmp_path / "out", [(b"a", b"2")])
 
     assert read(file) == [(b"a", b"1")]
@@ -301,7 +303,7 @@ def test_a_link_in_the_place_of_the_file_is_not_followed(tmp_path: Path) -> None
     directory.mkdir()
     (directory / NAME).symlink_to(tmp_path / "elsewhere")
 
-    with pytest.raises(Failure, match="is there already"):
+    with pytest.raises(Failure, match="already exists"):
         write(directory, [(b"a", b"1")])
 
     assert not (tmp_path / "elsewhere").exists()

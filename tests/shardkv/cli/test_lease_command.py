@@ -44,4 +44,4 @@ def test_a_key_whose_writer_heard_no_answer_is_its_own(
                 await keeping
 
     asyncio.run(main())
-    assert "somebody else's" in capsys.readouterr().err
+    assert "taken over by another client" in capsys.readouterr().err

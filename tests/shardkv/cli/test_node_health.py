@@ -95,11 +95,11 @@ def test_totals_are_of_all_nodes_that_tell() -> None:
     found = totals([one, two])
 
     assert format_requests(found, 3) == (
-        "1,500 requests (1,400 reads, 100 writes), 3 turned away, average latency 2.5 ms; "
-        "2 of 3 nodes told"
+        "1,500 requests (1,400 reads, 100 writes), 3 rejected, average latency 2.5 ms; "
+        "2 of 3 nodes reporting"
     )
     assert totals_json(found)["average_ms"] == 2.5
-    assert format_requests(totals([]), 0) == "0 requests (0 reads, 0 writes), 0 turned away"
+    assert format_requests(totals([]), 0) == "0 requests (0 reads, 0 writes), 0 rejected"
 
 
 # The live view
@@ -200,8 +200,8 @@ def test_a_small_cluster_is_whole_in_80_by_24() -> None:
     assert max(map(len, lines)) <= 80
     text = "\n".join(lines)
     for wanted in (
-        "nodes 2/3 alive  groups 2/3 led  shards 64/64 served, 2 on the way",
-        "reads 24,690  writes 24,690  turned away 0  in flight 6",
+        "nodes 2/3 alive  groups 2/3 led  shards 64/64 served, 2 migrating",
+        "reads 24,690  writes 24,690  rejected 0  in flight 6",
         "reads 0.5/2  writes 0.5/2  fsync 0.5/2",
         "DEAD 12s",
         "ALIVE slow",
@@ -259,7 +259,7 @@ def test_a_cluster_of_which_nothing_is_known_is_drawn_too() -> None:
     text = "\n".join(drawn(found, 80, 24))
 
     assert "configuration unknown" in text
-    assert "nodes 0/1 alive  groups 0/0 led  shards not known" in text
+    assert "nodes 0/1 alive  groups 0/0 led  shards unknown" in text
     assert "SUSPECT" in text
     assert "reads -/-" in text
 
@@ -301,13 +301,13 @@ def test_a_groups_row_names_its_voters_that_are_silent_too() -> None:
     homes = (NodeLocation("n2", "n2:0", "./data/n2"),)
     found = Survey({"n1": n1, "n2": None, "n3": n3}, {"n2": Unreachable("refused")}, None, homes)
     assert StatusView(found, None, [], at=NOW).troubles() == [
-        "n2 does not answer: if it is down, start it with `shardkv node --data ./data/n2`"
+        "n2 is not responding: if it is down, start it with `shardkv node --data ./data/n2`"
     ]
     out = io.StringIO()
 
     Console(file=out, width=120).print(StatusView(found, None, [], at=NOW).render())
 
-    assert "n1 7, n2 silent, n3 not there" in out.getvalue()
+    assert "n1 7, n2 unresponsive, n3 missing" in out.getvalue()
 
 
 def test_what_nodes_found_wrong_is_shown_once_and_counts_as_trouble() -> None:

@@ -51,7 +51,8 @@ def closed_pipe() -> Iterator[int]:
 def test_a_write_that_was_done_is_done_though_the_disk_is_full_for_its_answer() -> None:
     """By status 1, which is *definitely not done*, a script would append a second time."""
     assert ended(DONE, *APPEND, to=FULL) == (
-        0, "shardkv append: done, but the answer could not be written: No space left on device\n"
+        0, "shardkv append: the command succeeded, but the output could not be written: "
+        "No space left on device\n"
     )  # fmt: skip
     status, said = ended(DONE, *APPEND, "--json", to=FULL)
     assert (status, json.loads(said)["code"]) == (0, "AnswerLost")
@@ -68,7 +69,7 @@ def test_a_command_that_only_tells_ends_as_shells_expect_when_nobody_reads(
     assert NOBODY_READS == 141
     assert ended(DONE, "help", to=closed_pipe) == (NOBODY_READS, "")
     assert ended(DONE, "help", to=FULL) == (
-        1, "shardkv help: the answer could not be written: No space left on device\n"
+        1, "shardkv help: the output could not be written: No space left on device\n"
     )  # fmt: skip
 
 

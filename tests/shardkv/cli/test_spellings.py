@@ -158,7 +158,7 @@ def test_no_hint_is_better_than_one_with_another_meaning(
     capsys: pytest.CaptureFixture[str], line: str
 ) -> None:
     said = error_of(capsys, line).lower()
-    assert not any(hint in said for hint in ("you mean", "without a name", "after --"))
+    assert not any(hint in said for hint in ("you mean", "without a name", "put -- before"))
 
 
 @pytest.mark.parametrize("verb", sorted(CTL_COMMANDS.keys() - COMMANDS.keys()))

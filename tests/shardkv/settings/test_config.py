@@ -55,44 +55,44 @@ def test_a_flag_wins_over_the_environment_that_over_the_file_that_over_the_defau
     [
         pytest.param("electon_min_ms: 1", "line 2: unknown key 'electon_min_ms'; did you mean "
                      "'election_min_ms'?", id="a key with a letter missing"),
-        pytest.param("shards: 1\nshards: 2", "'shards' is set twice, in lines 2 and 3", id="twice"),
-        pytest.param("node: n2", "'node' is set twice, in lines 1 and 2", id="the required twice"),
+        pytest.param("shards: 1\nshards: 2", "'shards' is set twice, on lines 2 and 3", id="twice"),
+        pytest.param("node: n2", "'node' is set twice, on lines 1 and 2", id="the required twice"),
         pytest.param("heartbeat_ms: 0", "must be from 10 to 60000 ms", id="zero"),
-        pytest.param("heartbeat_ms: 1e3", "must be a whole number", id="exponent"),
-        pytest.param("heartbeat_ms: +100", "must be a whole number", id="plus sign"),
-        pytest.param("heartbeat_ms: 1_00", "must be a whole number", id="underscore"),
-        pytest.param("heartbeat_ms: 0x64", "must be a whole number", id="hexadecimal"),
-        pytest.param("heartbeat_ms: .nan", "must be a whole number", id="not a number"),
-        pytest.param("heartbeat_ms: \uff11\uff10", "must be a whole number", id="full-width"),
-        pytest.param("heartbeat_ms: " + "9" * 400, "must be a whole number", id="400 digits"),
+        pytest.param("heartbeat_ms: 1e3", "must be a decimal integer", id="exponent"),
+        pytest.param("heartbeat_ms: +100", "must be a decimal integer", id="plus sign"),
+        pytest.param("heartbeat_ms: 1_00", "must be a decimal integer", id="underscore"),
+        pytest.param("heartbeat_ms: 0x64", "must be a decimal integer", id="hexadecimal"),
+        pytest.param("heartbeat_ms: .nan", "must be a decimal integer", id="not a number"),
+        pytest.param("heartbeat_ms: \uff11\uff10", "must be a decimal integer", id="full-width"),
+        pytest.param("heartbeat_ms: " + "9" * 400, "must be an integer", id="400 digits"),
         pytest.param("heartbeat_ms: [1]", "must be one whole number, not a list", id="a list"),
         pytest.param("heartbeat_ms: {a: 1}", "must be whole number, 10 to 60000", id="a mapping"),
         pytest.param("heartbeat_ms: 200", "at least 3 x heartbeat_ms", id="too near"),
-        pytest.param("election_max_ms: 500", "must be above election_min_ms", id="no spread"),
-        pytest.param("heal_suspect_seconds: 31", "must not be above heal_dead_seconds (30)",
+        pytest.param("election_max_ms: 500", "must be greater than election_min_ms", id="no spread"),
+        pytest.param("heal_suspect_seconds: 31", "must not exceed heal_dead_seconds (30)",
                      id="dead before it is suspect"),
         pytest.param("log_level: loud", "must be one of debug, info", id="no such level"),
         pytest.param("insecure_listen: maybe", "must be true or false", id="no boolean"),
         pytest.param("client: 127.0.0.1:7401", "three different addresses", id="peer's port"),
-        pytest.param("client: 0.0.0.0:7400", "no TLS", id="public without TLS"),
+        pytest.param("client: 0.0.0.0:7400", "without TLS", id="public without TLS"),
         pytest.param("peer: 10.0.0.1:7401", "without TLS", id="a public peer port"),
         pytest.param("http: '[::]:7402'", "without TLS", id="a public HTTP port"),
         pytest.param("listen_host: 0.0.0.0", "without TLS", id="public ports"),
         pytest.param("client: localhost.example:7400", "without TLS", id="localhost of others"),
         pytest.param("client: 127.0.0.1.example:7400", "without TLS", id="no literal address"),
         pytest.param("listen_host: a b", "a host or an address", id="no host"),
-        pytest.param("tls_cert: /c\ntls_key: /k", "tls_ca must be set too", id="no CA"),
-        pytest.param("seeds: ['a:1', 'a:1']", "must not name one twice", id="a seed twice"),
+        pytest.param("tls_cert: /c\ntls_key: /k", "tls_ca must also be set", id="no CA"),
+        pytest.param("seeds: ['a:1', 'a:1']", "must not contain duplicates", id="a seed twice"),
         pytest.param("seeds: [[a]]", "a list of plain values", id="a list of lists"),
-        pytest.param("a: [", "line 2: no YAML", id="cut short"),
-        pytest.param("client: \"127.0.0.1:1\nseeds: []\nheal: true", "line 2: no YAML",
+        pytest.param("a: [", "line 2: invalid YAML", id="cut short"),
+        pytest.param("client: \"127.0.0.1:1\nseeds: []\nheal: true", "line 2: invalid YAML",
                      id="a quote that does not end is where it begins"),
         pytest.param("a: " + "[" * 500, "nested too deep", id="brackets without end"),
-        pytest.param("{{ extra }}: 5", "line 2: a key must be a plain word; is `{{ ... }}` a place "
-                     "in a template that nobody filled in?", id="a key of a template"),
-        pytest.param("client: {{ client }}", "line 2: client must be address; is `{{ ... }}` a "
-                     "place in a template", id="a value of a template"),
-        pytest.param("\x1b[31mred: 1", "no YAML", id="an escape in the file"),
+        pytest.param("{{ extra }}: 5", "line 2: a key must be a plain word; is `{{ ... }}` an "
+                     "unrendered template placeholder?", id="a key of a template"),
+        pytest.param("client: {{ client }}", "line 2: client must be address; is `{{ ... }}` an "
+                     "unrendered template", id="a value of a template"),
+        pytest.param("\x1b[31mred: 1", "invalid YAML", id="an escape in the file"),
     ],
 )  # fmt: skip
 def test_what_is_wrong_in_a_file_is_named(tmp_path: Path, text: str, said: str) -> None:
@@ -147,7 +147,7 @@ def test_a_syntax_error_from_pasting_names_its_cause(tmp_path: Path, text: str, 
 
 
 def test_a_wrong_flag_and_a_wrong_variable_are_named_as_they_were_given() -> None:
-    with pytest.raises(ConfigError, match=r"^--heartbeat-ms: 'x' must be a whole number"):
+    with pytest.raises(ConfigError, match=r"^--heartbeat-ms: 'x' must be a decimal integer"):
         load(flags={"node": "n1", "heartbeat_ms": "x"})
     with pytest.raises(ConfigError, match=r"^SHARDKV_NODE: '\\x1b\[1mn1' must be 1 to 63"):
         load(environment={"SHARDKV_NODE": "\x1b[1mn1"})
@@ -202,8 +202,8 @@ def test_a_name_in_the_environment_that_is_nearly_a_key_is_a_warning() -> None:
     ).warnings
 
     assert said == (
-        "SHARDKV_HEAL_GRACE_SECOND is no setting and changes nothing; was "
-        "SHARDKV_HEAL_GRACE_SECONDS meant?",
+        "SHARDKV_HEAL_GRACE_SECOND is not a setting and is ignored; did you mean "
+        "SHARDKV_HEAL_GRACE_SECONDS?",
     )
 
 
@@ -265,9 +265,9 @@ def test_open_ports_are_named_at_each_start_with_what_they_lack() -> None:
     public = {"listen_host": "0.0.0.0"}
     assert warned() == warned(**tls) == warned(**tls, **public) == ()
     seen, reached = warned(insecure_listen="true", **public)
-    assert "there is no TLS: whoever sees" in seen
-    assert "whoever reaches the ports" in reached and "`shardkv access on`" in reached
-    assert "changes nothing" in warned(insecure_listen="true", **tls)[0]
+    assert "TLS is disabled: all traffic" in seen
+    assert "anyone who can reach the ports" in reached and "`shardkv access on`" in reached
+    assert "has no effect" in warned(insecure_listen="true", **tls)[0]
     assert "tls_client_auth is off" in warned(tls_client_auth="false", **tls, **public)[0]
 
 

@@ -190,7 +190,7 @@ def test_a_secret_in_place_of_a_file_name_is_not_shown(secret: str, tmp_path: Pa
     for file in (Path(secret), Path(secret).absolute()):
         assert secret not in repr(Login(file=file))
         for read in readers:
-            with pytest.raises(ConfigError, match="give the path of a file") as caught:
+            with pytest.raises(ConfigError, match="specify the path of a file") as caught:
                 read(file)
             assert secret not in "".join(traceback.format_exception(caught.value))
 

@@ -64,9 +64,7 @@ def copy(source: TlsFiles, target: TlsFiles, *, ca: bool = False) -> None:
             Path(str(other)).chmod(0o600)
 
 
-@pytest.mark.parametrize(
-    ("days", "flaw"), [(1, ""), (-1, "the certificate that this end shows has expired")]
-)
+@pytest.mark.parametrize(("days", "flaw"), [(1, ""), (-1, "the local certificate has expired")])
 def test_a_certificate_that_others_will_refuse_is_seen_at_home(
     days: int, flaw: str, tmp_path: Path
 ) -> None:
@@ -83,7 +81,7 @@ def test_a_certificate_of_another_ca_than_the_one_trusted_is_seen_at_home(tmp_pa
 def test_a_clients_certificates_come_from_the_environment(tmp_path: Path) -> None:
     assert of_environment({}) is None
     assert of_environment({"SHARDKV_TLS_CA": "/ca"}) == TlsFiles(Path("/ca"))
-    with pytest.raises(ConfigError, match="SHARDKV_TLS_CA is needed too"):
+    with pytest.raises(ConfigError, match="SHARDKV_TLS_CA is also required"):
         of_environment({"SHARDKV_TLS_CERT": "/cert", "SHARDKV_TLS_KEY": "/key"})
 
 
@@ -219,7 +217,7 @@ def test_a_certificate_out_of_its_time_does_not_take_the_place_of_a_good_one(
 
     assert node.peers.current() is good
     (warning,) = node.warnings(time.time())
-    assert f"{fault}; the one before it stays in use" in warning
+    assert f"{fault}; the previous certificate stays in use" in warning
     assert warning in caplog.text
     assert node.peers.flaw() == ""
 
