@@ -118,7 +118,10 @@ async def pending_on_disk(reached: ClusterConnection, node: str, say: Say) -> st
         if left.cluster == reached.cluster:
             keys = f"{left.kept:,} key" + "s" * (left.kept != 1)
             how = f"run `{home.command}` to deliver them"
-            return f"{node} has the only copy of hinted writes to {keys}; {how}" * bool(left.kept)
+            return (
+                f"{node} holds undelivered hinted writes to {keys}, stored on no other disk; {how}"
+                * bool(left.kept)
+            )
     for line in _unknown(node, await hinted_writes_by_node(reached, found)):
         say(line)
     return ""

@@ -26,7 +26,7 @@ def rows(*balances: int) -> list[Row]:
 def test_money_that_is_lost_or_owed_is_found() -> None:
     check_total(rows(OPENING - 5, OPENING + 5))
 
-    with pytest.raises(SumChanged, match="hold 9995 together, not 10000"):
+    with pytest.raises(SumChanged, match=r"sum to 9995 \(expected 10000\)"):
         check_total(rows(OPENING - 5))
     with pytest.raises(SumChanged, match="the lowest balance is -1"):
         check_total(rows(-1, 2 * OPENING + 1))

@@ -106,7 +106,8 @@ def test_what_is_asked_about(text: str, target: Target) -> None:
             "the shard is migrating from group 2 (stage: copying); until the transfer completes, "
             "it is unavailable",
         ),
-        ("s2", SEEN, "parked", False, "its data is parked on group 1; use `ctl move` to assign it to a group"),
+        ("s2", SEEN, "parked", False, "its data is parked on group 1; use `ctl move` to assign "
+            "it to a group"),
         ("s3", SEEN, "unserved", False, "group 2 has no leader, so the shard is unavailable"),
         ("1", SEEN, "whole", True, "led by n1 in term 7; voters on n1, n2, n3"),
         ("g0", SEEN, "whole", True, "led by n1 in term 7; voters on n1, n2, n3"),

@@ -78,7 +78,7 @@ def test_a_certificate_with_a_foreign_character_is_called_damaged(tmp_path: Path
     text = Authority(tmp_path).certificate.read_text()
 
     assert TlsFiles(text.replace("MII", "M\u200bII", 1)).read() == TlsFiles(text).read()
-    with pytest.raises(ConfigError, match="damaged"):
+    with pytest.raises(ConfigError, match="is corrupt"):
         TlsFiles(text.replace("MII", "M\xe4I", 1)).read()
 
 
@@ -130,7 +130,7 @@ def test_a_bad_file_is_refused_with_the_cause(
         (WEB.token[:-3], "truncated"),
         (f'"{WEB.token}"', "other text before"),
         (f"Bearer {WEB.token}", "other text before"),
-        ("a password", "begins with skv1"),
+        ("a password", "starts with skv1"),
     ],
     ids=range(4),
 )

@@ -175,5 +175,5 @@ def test_what_cannot_be_used_is_told_with_what_to_do(
 
 def test_a_certificate_must_name_where_the_nodes_are(good: TlsFiles) -> None:
     check_names(good, ["n1:7400", "n1:7401"])
-    with pytest.raises(ConfigError, match=r"at 127\.0\.0\.1, 127\.0\.0\.2, and the .* names n1:"):
+    with pytest.raises(ConfigError, match=r"hosts 127\.0\.0\.1, 127\.0\.0\.2, so .* covers n1$"):
         check_names(good, ["n1:7400", "127.0.0.1:7400", "127.0.0.1:7401", "127.0.0.2:7400"])
