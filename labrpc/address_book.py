@@ -1,11 +1,11 @@
-"""Decide whether the process that answered at an address is the node that was meant.
+"""Peer identity checks: whether the process that answered at an address is the intended node.
 
-A host name can lead to the wrong node while DNS is stale and IP addresses are reused. A connection
-made then would otherwise last as long as that node does, so the transports check every connection
-when it opens and again when the book changes.
+A host name can resolve to the wrong node while DNS is stale and IP addresses are reused. A
+connection made at that time would otherwise last as long as that node does, so the transports check
+every connection when it opens and again when the address book changes.
 
 The book itself can be out of date, and it must never lock a node out. A peer that advertises the
-dialled address as its own is therefore accepted whatever the book says.
+dialed address as its own is therefore accepted regardless of the book.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -16,7 +16,7 @@ _SHOWN_CHARACTERS_MAX: Final = 64
 
 
 class Peer(NamedTuple):
-    """What the process that answered says about itself."""
+    """The identity that a process reports in the handshake."""
 
     name: str
     address: str
@@ -55,13 +55,13 @@ class AddressBook:
         self._listeners.remove(listener)
 
     def mismatch(self, address: str, peer: Peer) -> str:
-        """Explain why `peer` is the wrong node for `address`; "" if it may be the right one."""
+        """Explain why `peer` is the wrong node for `address`, or return "" if it may be right."""
         expected = self._expected(address)
         if peer.address == address or not expected or peer.name in expected:
             return ""
         if not peer.address and not is_host_name(address):
-            # No name resolution is involved, so this older node has probably taken the address
-            # over. It cannot say so, and it may be the only source of a newer list.
+            # No name resolution is involved, so this older node has probably taken over the
+            # address. It cannot report that, and it may be the only source of a newer list.
             return ""
         # Wire format: this text must not contain "mismatch", which callers take to mean another
         # cluster or protocol version.

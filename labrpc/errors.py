@@ -1,30 +1,31 @@
-"""What can go wrong with a call.
+"""RPC errors, classified by whether the request may have been executed.
 
 RpcError
-├── Unreachable   the request was certainly not handed to the peer: safe to repeat anywhere
-├── Refused       the peer answered, and the answer is no (a code and a text)
-└── Unknown       sent, no answer in time: it may have happened; repeat only within a session
+├── Unreachable   the peer definitely did not receive the request; safe to retry anywhere
+├── Refused       the peer rejected the request with a status code and a message
+└── Unknown       sent, but no response in time; retry only with session deduplication
 
 CannotListen      a port could not be opened
-└── AddressInUse  because somebody listens there
+└── AddressInUse  the address is already in use
 """
 
 from typing import Final
 
 
 class RpcError(Exception):
-    """A call did not bring an answer."""
+    """The base class of errors from a failed call."""
 
 
 class Unreachable(RpcError):
-    """The request never left, or no connection could be made before the deadline."""
+    """The request was never sent, or no connection could be made before the deadline."""
 
 
 class Refused(RpcError):
-    """The peer turned the request down.
+    """The peer rejected the request.
 
-    `code` is one of gRPC's names, such as `RESOURCE_EXHAUSTED` or `FAILED_PRECONDITION`. Nothing
-    was done, unless it is `INTERNAL`: then the peer failed, perhaps after it had done the work.
+    `code` is a gRPC status name, such as `RESOURCE_EXHAUSTED` or `FAILED_PRECONDITION`. The request
+    had no effect unless the code is `INTERNAL`, which means that the peer failed, possibly after
+    executing it.
     """
 
     def __init__(self, code: str, message: str) -> None:
@@ -33,11 +34,11 @@ class Refused(RpcError):
 
 
 class Unknown(RpcError):
-    """The request was sent and no answer came in time: outcome unknown."""
+    """The request was sent but no response arrived in time, so its outcome is unknown."""
 
 
 class CannotListen(OSError):
-    """A port could not be opened; nothing was started."""
+    """A port could not be opened, and the server was not started."""
 
     def __init__(self, address: str, reason: str) -> None:
         super().__init__(f"cannot listen on {address}: {reason}")
@@ -45,12 +46,14 @@ class CannotListen(OSError):
 
 
 LENT_PORTS_FROM: Final = 32768
-"""Linux gives ports from here on to outgoing connections, unless it is configured otherwise."""
+"""The start of the default ephemeral port range, which Linux uses for outgoing connections."""
 
 
 class AddressInUse(CannotListen):
-    """Another process, or another server of this one, listens there; or an outgoing connection of
-    any process has been given the port."""
+    """Another server listens at the address, or an outgoing connection holds the port.
+
+    Either may belong to this process or to another one.
+    """
 
     def __init__(self, address: str) -> None:
         reason = "address already in use"

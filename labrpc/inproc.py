@@ -1,7 +1,7 @@
-"""The transport of a process that talks only to itself: an embedded store.
+"""The in-process transport that an embedded store uses to call itself.
 
-It serves the same handlers as a network would. A call runs its handler in a task, and a frame is
-handed over in the next turn of the loop. Nothing is lost, reordered or delayed.
+It serves the same handlers as a network transport. A call runs its handler in a task, and a frame
+is delivered in the next event loop iteration. Nothing is lost, reordered or delayed.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ log = logging.getLogger(__name__)
 
 
 class InprocTransport:
-    """One process, under one address. Calls to any other are unreachable, frames are dropped."""
+    """A transport for a single address. Calls to other addresses fail, and frames are dropped."""
 
     def __init__(self, address: Address) -> None:
         self.address = address
@@ -42,12 +42,13 @@ class InprocTransport:
         cancelled = 0 if caller is None else caller.cancelling()
         try:
             async with asyncio.timeout(timeout):
-                return await asyncio.shield(task)  # it runs on when the caller gives up
+                # the handler continues if the caller stops waiting
+                return await asyncio.shield(task)
         except TimeoutError:
             raise Unknown(f"no response to {method} within {timeout:g} s") from None
         except asyncio.CancelledError:
-            # At the end of `asyncio.run` both are. A caller that takes this for a lost answer asks
-            # again, and the program never ends.
+            # When `asyncio.run` exits, both tasks are canceled. A caller that mistook this for a
+            # lost response would retry, and the program would never exit.
             is_caller_cancelled = caller is not None and caller.cancelling() > cancelled
             if task.cancelled() and not is_caller_cancelled:
                 raise Unknown(
@@ -67,7 +68,7 @@ class InprocTransport:
     def _ended(self, task: "asyncio.Task[bytes]") -> None:
         del self._running[task]
         if not task.cancelled():
-            task.exception()  # read, so that asyncio does not log a refusal whose caller has gone
+            task.exception()  # retrieve it, so that asyncio does not log it if the caller has left
 
     def channel(self, to: Address, *, bulk: bool = False) -> "InprocChannel":
         """See `labrpc.transport.Transport`."""
@@ -88,14 +89,14 @@ class InprocTransport:
         """Never call `handler`, because this transport has no peers."""
 
     def take_frame(self, to: Address, frame: bytes) -> bool:
-        """Hand a frame to this process's listener; False if it is for another address."""
+        """Deliver a frame to this process's listener. Return False if it is for another address."""
         if self._closed or to != self.address or self._listener is None:
             return False
         self._loop.call_soon(self._listener, frame)
         return True
 
     async def close(self) -> None:
-        """Cut off what still runs; calls from here on are unreachable."""
+        """Cancel the running handlers. Later calls raise `Unreachable`."""
         self._closed = True
         tasks = list(self._running)
         for task in tasks:
@@ -110,7 +111,7 @@ class InprocChannel:
         self._transport = transport
         self._to = to
 
-    queued_bytes = 0  # a frame is handed over at once
+    queued_bytes = 0  # frames are never queued
 
     def send(self, frame: bytes) -> bool:
         return self._transport.take_frame(self._to, frame)

@@ -1,7 +1,7 @@
-"""Bounds of the wire, all in one place: sizes in bytes, times in seconds unless a name says more.
+"""Transport limits and timeouts. Sizes are in bytes and times in seconds, unless named otherwise.
 
-What would exceed a bound is refused with a reason, or dropped and counted: no process runs out of
-memory instead.
+Work that would exceed a limit is rejected with a reason, or dropped and counted, so that overload
+cannot exhaust a process's memory.
 """
 
 from dataclasses import dataclass, fields
@@ -10,93 +10,106 @@ from typing import Final
 MIB: Final = 1024 * 1024
 
 BODY_BYTES_MAX: Final = 4 * MIB
-"""The largest body of a call (either way) and the largest frame of a channel."""
+"""Maximum size of a request body, a response body or a channel frame."""
 
 MESSAGE_BYTES_MAX: Final = BODY_BYTES_MAX + 64 * 1024
-"""The largest gRPC message: one body of the largest size with its envelope."""
+"""Maximum size of a gRPC message: the largest body plus its envelope."""
 
 PACK_BYTES_MAX: Final = MIB
-"""Calls, answers or frames that gather share a message of up to this size; a larger one has one."""
+"""Maximum size of a batch of requests, responses or frames. A larger item is sent alone."""
 
 PACK_ITEMS_MAX: Final = 1024
-"""Calls, answers or frames in one message. Empty ones take next to no bytes, so sizes alone would
-let a small message bring a million of them."""
+"""Maximum number of requests, responses or frames in one message.
+
+Empty items take almost no space, so a size limit alone would allow a million in a small message.
+"""
 
 METHOD_BYTES_MAX: Final = 256
-"""The longest name of a method, in UTF-8."""
+"""Maximum length of a method name in UTF-8."""
 
 CHANNEL_QUEUED_BYTES_MAX: Final = 16 * MIB
-"""Bytes that may wait in one channel; a frame that does not fit is dropped."""
+"""Maximum size of one channel's send queue. A frame that does not fit is dropped."""
 
 CONNECTIONS_MAX: Final = 4096
-"""Connections of clients that one port accepts."""
+"""Maximum number of client connections on one port."""
 
 RESERVED_CONNECTIONS: Final = 256
-"""Connections that one port accepts besides those, for nodes and operators."""
+"""Additional connections that a port reserves for nodes and operators."""
 
 CLIENT: Final = "clerk"
-"""What clients call themselves. There may be any number of them, so they alone are turned away when
-there are too many."""
+"""The sender name of clients.
+
+There can be any number of clients, so only they are rejected at the connection limit.
+"""
 
 STREAMS_A_CONNECTION_MAX: Final = 128
-"""Concurrent gRPC streams of one connection; our own transport needs two."""
+"""Maximum number of concurrent gRPC streams per connection. This transport needs two."""
 
 CONNECTION_OPERATIONS_MAX: Final = 1024
-"""Calls of one connection that may be in flight."""
+"""Maximum number of in-flight calls per connection."""
 
 CONNECTION_BYTES_MAX: Final = 16 * MIB
-"""Bytes of the bodies of one connection's calls in flight."""
+"""Maximum total body size of the in-flight calls on one connection."""
 
 NODE_OPERATIONS_MAX: Final = 8192
-"""Calls in flight at one port, over all its connections."""
+"""Maximum number of in-flight calls on one port, across all connections."""
 
 NODE_BYTES_MAX: Final = 512 * MIB
-"""Bytes of all bodies at one port: of requests until they are done, of answers until their callers
-have taken them."""
+"""Maximum total body size on one port.
+
+Requests count until they finish, and responses until they are written to the caller.
+"""
 
 ANSWER_SECONDS_MAX: Final = 30.0
-"""A caller that takes longer than this to read one message of answers is cut off."""
+"""Time that a caller has to read one batch of responses before it is disconnected."""
 
 RECONNECT_INITIAL_MILLISECONDS: Final = 100
 RECONNECT_CONNECT_MILLISECONDS: Final = 400
-"""How long gRPC's first attempt to connect may take, handshake included. It is short, because a
-caller waits so long for a machine that hangs or is gone before it asks another one. Where the way
-is long, each further attempt gets more time, up to the next bound."""
+"""Timeout of gRPC's first connection attempt, including the handshake.
+
+It is short because a caller waits this long for a hung or dead machine before it tries another. For
+high-latency links, each further attempt gets more time, up to `RECONNECT_MAX_MILLISECONDS`.
+"""
 RECONNECT_MAX_MILLISECONDS: Final = 1000
-"""The longest pause between two attempts to connect, and the most time that one gets."""
+"""Maximum backoff between connection attempts, and maximum timeout of one attempt."""
 
 STREAM_PAUSE_SECONDS: Final = 30.0
-"""How long a client of the typed service may take or send nothing in a stream of bytes. Then it is
-cut off, for it has a place that others wait for."""
+"""Idle timeout for a streaming call of the typed service.
+
+A client that reads or sends nothing for this long is disconnected to free its slot for others.
+"""
 
 STREAM_RATE_MIN: Final = 32 * 1024
-"""Bytes a second. gRPC tells of whole messages alone, so a longer one has more time."""
+"""Minimum transfer rate of a stream, in bytes per second.
+
+gRPC reports only complete messages, so the idle timeout is extended for larger messages.
+"""
 
 KEEPALIVE_SECONDS: Final = 10.0
-"""If a connection has had no traffic for this long, the other side is asked for a sign of life."""
+"""Idle time after which a connection sends a keepalive ping."""
 
 KEEPALIVE_ANSWER_SECONDS: Final = 3.0
-"""If no sign of life comes within this time, the connection is given up."""
+"""Time to wait for a response to a keepalive before closing the connection."""
 
 HANDSHAKE_SECONDS: Final = 5.0
-"""A stranger that has not said a whole hello by then is dropped."""
+"""Time in which a new connection must complete its handshake."""
 
 DIAL_SECONDS: Final = 1.0
-"""A channel that needs longer than this to connect drops all frames until it is connected."""
+"""Time after which a channel that is still connecting drops all frames until it is connected."""
 
 UNUSED_SECONDS: Final = 60.0
-"""An address that is not connected, and was not spoken to for this long, is no longer dialled."""
+"""Time after which the transport stops reconnecting to an unreachable, unused address."""
 
 UNARY_SECONDS_MAX: Final = 30.0
-"""The deadline of a typed call whose client has set none, or one that is later than this."""
+"""The default and maximum deadline of a typed call."""
 
 CLOSE_GRACE_SECONDS: Final = 2.0
-"""How long running handlers may still take when a port closes."""
+"""How long running handlers may continue after a port starts closing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PortLimits:
-    """What one listening port lets in. Peers and clients have a port each, and so limits each."""
+    """The limits of one listening port. The peer port and the client port each have their own."""
 
     connections_max: int = CONNECTIONS_MAX
     reserved_connections: int = RESERVED_CONNECTIONS

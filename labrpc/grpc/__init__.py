@@ -1,12 +1,12 @@
-"""gRPC as `labrpc.transport.Transport`.
+"""The gRPC implementation of `labrpc.transport.Transport`.
 
-To import this package, and so to import `shardkv`, turns off what gRPC does when a process forks,
-unless the environment says what is wanted. gRPC reads that when it is imported itself.
+Importing this package, and therefore `shardkv`, disables gRPC's fork support unless
+`GRPC_ENABLE_FORK_SUPPORT` is already set. gRPC reads the variable when it is imported.
 
-By default gRPC stops its threads before a fork and starts them again afterwards, in the child, too.
-With an open connection of `grpc.aio` that does not work: some children crashed,
-though they never used it, and a `multiprocessing.Pool` stood still. Without it a child only must
-not use gRPC's library, and `tls.py` dials without it there.
+By default, gRPC stops its threads before a fork and restarts them afterward in both processes. That
+fails with an open `grpc.aio` connection: some children crash even if they never use it, and a
+`multiprocessing.Pool` can hang. With fork support disabled, a child only has to avoid the gRPC
+library, and `tls.py` connects without it there.
 """
 
 import os

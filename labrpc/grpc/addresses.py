@@ -1,7 +1,7 @@
-"""Where a port can listen: `host:port`, `[v6]:port`, or `unix:path` on one machine.
+"""Listen addresses: `host:port`, `[v6]:port`, or `unix:path` for a Unix domain socket.
 
-A path may be relative to the working directory. If nobody answers at the file of a Unix socket, a
-killed process left it there, and it is replaced.
+A path may be relative to the working directory. A socket file with no listener was left behind by a
+killed process, and is replaced.
 """
 
 import asyncio
@@ -15,18 +15,18 @@ from labrpc.transport import Address
 
 UNIX: Final = "unix:"
 _UNIX_PATH_BYTES_MAX: Final = 107
-"""The longest path that fits into `sockaddr_un` on Linux, without the closing zero."""
+"""The longest path that fits in `sockaddr_un` on Linux, excluding the terminating NUL."""
 
 
 async def probe(address: Address) -> None:
-    """Find out whether a port can be opened at an address, before gRPC tries.
+    """Check that an address can be bound, before gRPC tries to bind it.
 
-    gRPC would not say why it could not bind. If the first address of a host is in use, it silently
-    listens at the second alone. And it takes a Unix socket away from a process that listens there.
+    gRPC does not report why a bind failed. If a host's first address is in use, it silently listens
+    only on the second. It also takes over a Unix socket on which another process is listening.
 
     Raises:
-        AddressInUse: somebody listens there.
-        CannotListen: for any other reason.
+        AddressInUse: Another socket is bound to the address.
+        CannotListen: The address cannot be bound for any other reason.
     """
     if address.startswith(UNIX):
         _probe_unix(address)
@@ -35,7 +35,7 @@ async def probe(address: Address) -> None:
 
 
 def opened(address: Address, port: int) -> Address:
-    """The address of an open port, with the number that was taken for 0."""
+    """Return the address with the port that was actually bound, which matters for port 0."""
     if address.startswith(UNIX):
         return address
     host, _ = _split(address)
@@ -43,7 +43,7 @@ def opened(address: Address, port: int) -> Address:
 
 
 def host_of(address: Address) -> str | None:
-    """The host of an address, without a port and brackets; None for a Unix socket."""
+    """Return the host of an address without port or brackets, or None for a Unix socket."""
     return None if address.startswith(UNIX) else _split(address)[0]
 
 
@@ -55,7 +55,7 @@ def _split(address: Address) -> tuple[str, int]:
 
 
 async def _probe_host(address: Address) -> None:
-    """Try the port on every address of the host."""
+    """Try to bind the port on every address of the host."""
     host, port = _split(address)
     try:
         found = await asyncio.get_running_loop().getaddrinfo(
@@ -88,7 +88,7 @@ def _probe_unix(address: Address) -> None:
             trial.connect(path)
         except (FileNotFoundError, ConnectionRefusedError):
             return
-        except BlockingIOError as error:  # somebody listens, and too many wait to be let in
+        except BlockingIOError as error:  # a listener exists, and its backlog is full
             raise AddressInUse(address) from error
         except OSError as error:
             raise CannotListen(address, error.strerror or str(error)) from error

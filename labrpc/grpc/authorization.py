@@ -1,8 +1,8 @@
-"""Who has connected to a port, and what that partner may ask for.
+"""Authentication and authorization hooks for a listening port.
 
-Whoever owns the port judges that. What it judges by is here: what the partner calls itself, what it
-shows, and the names in its certificate, which the port has checked. This layer knows nothing of
-users, nor of what calls are about.
+The owner of the port makes the decisions. This layer supplies the inputs: the name that the peer
+claims, its credential, and the names in its certificate, which the port has verified. It knows
+nothing about users or about the meaning of calls.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -12,67 +12,73 @@ from labrpc.transport import CallHandler
 
 
 class PeerInfo(NamedTuple):
-    """Somebody who has connected, and has said hello."""
+    """A peer that has connected and sent its handshake."""
 
     sender: str
-    """What it calls itself. Anybody may say anything."""
+    """The name that the peer claims. It is not authenticated."""
     target: str
-    """The address that it says it has dialled."""
+    """The address that the peer claims to have dialed."""
     version: int
-    """The newest version of the protocol that both ends speak."""
+    """The newest protocol version that both sides support."""
     credential: bytes
-    """What it shows to prove who it is; empty: nothing. It is secret."""
+    """The peer's secret credential, or empty if it presented none."""
     names: Sequence[str]
-    """Those in its certificate; none if it has shown none."""
+    """The names in the peer's certificate, or empty if it presented none."""
     address: str
-    """Where it comes from, as gRPC names it."""
+    """The peer's remote address, in gRPC's notation."""
 
     def __repr__(self) -> str:
         return f"Partner({self.sender!r:.64}, {self.address})"
 
 
 Connected = Collection[tuple[PeerInfo, float]]
-"""Who is connected for calls at the moment, each with the time when he or she came, by the loop."""
+"""The peers that have a call stream open, each with the event loop time when it connected."""
 
 
 class Caller(Protocol):
-    """A partner that may not simply ask for everything."""
+    """The authorization policy for a peer that has restricted permissions."""
 
     def handler(self, method: str, body: bytes, usual: CallHandler) -> CallHandler:
-        """What answers this call. Raises Refused.
+        """Return the handler for this call, or raise `Refused`.
 
         Args:
-            usual: What answers it if this partner may do all that it asks for.
+            usual: The handler to use if the peer is allowed everything that it requests.
         """
         ...
 
     def still(self, method: str, body: bytes, answer: bytes) -> bytes:
-        """What may leave of an answer, if the partner's rights have changed since it asked.
+        """Authorize a response again because the peer's permissions changed during the call.
 
-        Raises Refused: nothing of it may.
+        Return the part of the response that the peer may see, or raise `Refused` if it may see
+        none.
         """
         ...
 
 
 class Authorizer(Protocol):
-    """Says what partners may do, from the moment that they connect."""
+    """The policy that authenticates peers when they connect and authorizes their calls."""
 
     async def meet(self, partner: PeerInfo) -> None:
-        """Find out who somebody is that has just connected. Raises Refused."""
+        """Authenticate a peer that has just connected, or raise `Refused`."""
         ...
 
     def caller(self, partner: PeerInfo) -> Caller | None:
-        """What judges the partner's calls, as things stand now; None: it may ask for everything.
+        """Return the current policy for the peer's calls, or None if it is unrestricted.
 
-        Raises Refused: the partner has no business here, and is to be disconnected.
+        Raises:
+            Refused: The peer is not allowed to use this port and must be disconnected.
         """
         ...
 
     def own(self, partner: PeerInfo, connected: Connected) -> Mapping[str, CallHandler]:
-        """Methods that are about who is connected, by their names, to answer them to this partner.
-        They are looked for where no other handler has the name."""
+        """Return this peer's handlers, by method name, for the RPCs about connected peers.
+
+        They are used only for methods that have no other handler.
+        """
         ...
 
     def listen(self, changed: Callable[[], None]) -> Callable[[], None]:
-        """Call `changed` whenever partners are to be judged anew; what is returned ends that."""
+        """Call `changed` whenever peers must be reauthorized. Return a function that
+        unsubscribes.
+        """
         ...

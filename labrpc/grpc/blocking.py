@@ -1,19 +1,19 @@
 """A direct connection (`direct.py`) that one thread at a time uses without the event loop.
 
-The event loop opens the connection, and a thread then makes one call after another on it. A call
-is one `send`, one `poll` and one `recv`. The socket is non-blocking and the wait is in `poll`,
-which keeps its deadline when a signal interrupts it.
+The event loop opens the connection, and a thread then makes one call after another on it. A call is
+one `send`, one `poll` and one `recv`. The socket is non-blocking and the wait is in `poll`, which
+keeps its deadline when a signal interrupts it.
 
 Invariants:
 
-- **A late reply never answers another call.** `is_reusable` is false from before the first byte of
-  a request is sent until its whole reply has been read. A call that ends in any other way, for
-  example by a timeout or an exception from a signal handler, leaves it false permanently.
+- **A late reply is never matched to another call.** `is_reusable` is false from before the first
+  byte of a request is sent until its whole reply has been read. A call that finishes in any other
+  way, for example by a timeout or an exception from a signal handler, leaves it false permanently.
   Request IDs only need to differ from the previous one, as a second check.
 - **A descriptor is never closed while a thread may use it.** `abort` only shuts the socket down.
   The descriptor is closed when the last reference to the connection is dropped.
 - **A forked child never uses or shuts down its parent's sockets.** It closes its copies of the
-  descriptors at once, which the peer does not notice.
+  descriptors immediately, which the peer does not notice.
 """
 
 import asyncio
@@ -39,8 +39,10 @@ from labrpc.grpc.large_fields import ANSWER_BODY, ANSWERS, REQUEST_BODY, REQUEST
 from labrpc.limits import MESSAGE_BYTES_MAX
 
 RECHECK_SECONDS: Final = 0.001
-"""A connection that was idle for this long is checked before a request is sent on it. If the peer
-has closed it, the caller then knows that the request was not delivered."""
+"""Idle time after which a connection is checked before a request is sent on it.
+
+If the peer has closed the connection, the caller then knows that the request was not delivered.
+"""
 _LENGTH: Final = Struct(">I")
 _READ_BYTES: Final = 64 * 1024
 _ANSWER_HEAD_BYTES: Final = range(10, 15)
@@ -53,18 +55,20 @@ _connections: Final["weakref.WeakSet[BlockingConnection]"] = weakref.WeakSet()
 class _Broken(Exception):
     """The connection failed or timed out.
 
-    This is not an `OSError`, because signal handlers often raise one (`TimeoutError`), and theirs
-    must reach the caller.
+    This is not an `OSError`, because signal handlers often raise one (`TimeoutError`), and their
+    exceptions must reach the caller.
     """
 
 
 class BlockingConnection:
-    """Makes calls to one address. Only `abort` may be used by a thread that does not hold it.
+    """A connection for blocking calls to one address.
+
+    A thread that does not hold the connection may call only `abort`.
 
     Attributes:
-        is_reusable: Whether every request so far has had its reply.
-        is_retired: Whether the connection must not be lent again.
-        used_at: When the latest call ended, by `time.monotonic`.
+        is_reusable: Whether every request so far has received its reply.
+        is_retired: Whether the connection must not be borrowed again.
+        used_at: When the latest call finished, by `time.monotonic`.
     """
 
     def __init__(self, address: str, connected: socket.socket) -> None:
@@ -78,7 +82,7 @@ class BlockingConnection:
         self._poll.register(connected, select.POLLIN)
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._number = 2  # of the latest request; they alternate between 1 and 2
+        self._number = 2  # the ID of the latest request; IDs alternate between 1 and 2
         _connections.add(self)
 
     def call(self, method: str, body: bytes, timeout: float) -> bytes:
@@ -102,7 +106,7 @@ class BlockingConnection:
         return data[len(head) :]
 
     def _unusual_answer(self, message: bytes) -> bytes:
-        """Parse a reply that is a refusal or did not arrive in one piece."""
+        """Parse a reply that is an error or did not arrive in one piece."""
         answers = wire.Answers.FromString(message).answers
         if len(answers) != 1 or (answer := answers[0]).id != self._number:
             raise Unknown(f"{self.address} sent a response that does not match the request")
@@ -115,11 +119,11 @@ class BlockingConnection:
         return answer.body
 
     def abort(self) -> None:
-        """End the connection, and wake the thread that waits on it."""
+        """Shut down the connection, and wake the thread that is waiting on it."""
         self.is_retired = True
         try:
             self._socket.shutdown(socket.SHUT_RDWR)
-        except OSError as error:  # it has ended already
+        except OSError as error:  # it is already closed
             _expect_socket_error(error)
 
     def disown(self) -> None:
@@ -167,7 +171,7 @@ class BlockingConnection:
         return b"".join(pieces)
 
     def _read(self, deadline: float) -> bytes:
-        """Wait for data, and return it decrypted. That may be empty until a TLS record is whole."""
+        """Wait for data and return it decrypted. It may be empty until a TLS record is complete."""
         left = deadline - monotonic()
         is_ready = left > 0 and self._poll.poll(left * 1000)
         try:
@@ -201,7 +205,7 @@ class BlockingConnection:
     # On the event loop
 
     async def open(self, key: bytes, tls: ssl.SSLContext | None, host: str) -> None:
-        """Do the TLS handshake, if any, and present the key that the peer has offered.
+        """Perform the TLS handshake, if any, and present the key that the peer has offered.
 
         Raises:
             OSError: The handshake failed, or the peer did not accept the key.
@@ -261,10 +265,10 @@ def _answer_head(number: int, total: int) -> bytes:
 async def connect(
     address: str, host: str, port: int, key: bytes, tls: ssl.SSLContext | None, seconds: float
 ) -> BlockingConnection:
-    """Make the direct connection that the peer at `address` has offered.
+    """Open the direct connection that the peer at `address` has offered.
 
     Raises:
-        NoDirectWay: It could not be made within `seconds`.
+        NoDirectWay: The connection could not be established within `seconds`.
     """
     try:
         async with asyncio.timeout(seconds):

@@ -1,12 +1,13 @@
-"""Lends `BlockingConnection`s to threads. The event loop opens, checks and retires them.
+"""A connection pool that lends `BlockingConnection`s to threads.
 
-Each connection belongs to an ordinary stream of calls, so it has passed the same login and peer
-checks as any other, counts against the node's connection limit, and ends when that stream ends.
+The event loop opens, checks and retires the connections. Each belongs to an ordinary call stream,
+so it has passed the same authentication and peer checks as any other, counts against the node's
+connection limit, and closes when that stream does.
 
-`borrow` and `give_back` take no lock, because a signal handler may call the client while its
-thread is inside either of them. Each is a single operation on a list, so a connection has at most
-one holder. The pool refers to a lent connection only weakly: if an interrupt makes its holder drop
-it, the connection is closed and its place becomes free.
+`borrow` and `give_back` take no lock, because a signal handler may call the client while its thread
+is inside either of them. Each is a single operation on a list, so a connection has at most one
+holder. The pool keeps only a weak reference to a borrowed connection: if an interrupt makes its
+holder drop it, the connection is closed and its slot becomes free.
 """
 
 import asyncio
@@ -27,12 +28,14 @@ from labrpc.grpc.dialer import END_SECONDS, Stream, StreamLost, StreamOpener
 from labrpc.grpc.direct import NoDirectWay
 
 CONNECTIONS_MAX: Final = 8
-"""Connections of one client to one node. Further threads share the event loop's connection."""
+"""Maximum connections from one client to one node. Further threads use the event loop's."""
 MISSES_PER_DIAL: Final = 4
-"""Calls that must find no idle connection before another one is opened. A process that makes only
-a few calls opens none."""
+"""Number of calls that must find no idle connection before another one is opened.
+
+A process that makes only a few calls therefore opens none.
+"""
 IDLE_SECONDS: Final = 60.0
-"""A connection that was not used for this long is closed."""
+"""Idle time after which a connection is closed."""
 PAUSE_SECONDS_MIN: Final = 1.0
 PAUSE_SECONDS_MAX: Final = 60.0
 """Bounds of the backoff after a connection could not be opened."""
@@ -66,7 +69,7 @@ class BlockingPool:
     """One transport's blocking connections.
 
     Args:
-        opener: Returns what opens streams of calls to an address.
+        opener: Returns the `StreamOpener` for call streams to an address.
     """
 
     def __init__(self, opener: Callable[[str], StreamOpener]) -> None:
@@ -78,7 +81,9 @@ class BlockingPool:
     # On any thread
 
     def borrow(self, address: str) -> BlockingConnection | None:
-        """Take an idle connection for this thread alone; None if there is none."""
+        """Take an idle connection for this thread's exclusive use, or return None if there is
+        none.
+        """
         node = self._nodes.get(address)
         if node is None:
             return None
@@ -89,7 +94,7 @@ class BlockingPool:
             return None
 
     def give_back(self, connection: BlockingConnection) -> None:
-        """Return a borrowed connection. It is lent again only if its last call had its reply."""
+        """Return a borrowed connection. It is reused only if its last call received a reply."""
         node = self._nodes[connection.address]
         if not connection.is_reusable:
             connection.abort()
@@ -101,7 +106,7 @@ class BlockingPool:
     # On the event loop
 
     def grow(self, address: str) -> None:
-        """Open another connection in the background, if enough calls have missed one."""
+        """Open another connection in the background if enough calls have found none idle."""
         node = self._nodes.get(address)
         if node is None:
             node = self._nodes[address] = _Node(self._opener(address))
@@ -122,7 +127,7 @@ class BlockingPool:
         self._nodes[address].idle.clear()
 
     def check_peers(self) -> None:
-        """End the connections whose peers have turned out to be the wrong nodes."""
+        """Close the connections whose peers have turned out to be the wrong nodes."""
         for node in self._nodes.values():
             for stream in list(node.streams):
                 if node.opener.rejects(stream):
@@ -140,7 +145,7 @@ class BlockingPool:
                     node.retire(connection)
 
     async def close(self) -> None:
-        """End all connections. Threads that wait on one wake up with an error."""
+        """Close all connections. Threads that are waiting on one wake up with an error."""
         self._closed = True
         dials = [node.dialling for node in self._nodes.values() if node.dialling is not None]
         for dial in dials:
@@ -164,18 +169,18 @@ class BlockingPool:
         dropped = partial(self._dropped, asyncio.get_running_loop(), node, stream)
         node.streams[stream] = weakref.ref(connection, dropped)
         node.idle.append(connection)
-        # A node that shuts down gracefully ends the stream while its last replies are in transit.
+        # A node that shuts down gracefully closes the stream while its last replies are in transit.
         stream.on_end(partial(self._end, node, stream, grace=END_SECONDS))
 
     def _dropped(
         self, loop: asyncio.AbstractEventLoop, node: _Node, stream: Stream, _: object
     ) -> None:
-        """Free the place of a connection that has no references left. Runs on any thread."""
+        """Free the slot of a connection that has no references left. This may run on any thread."""
         if os.getpid() == self._process and not loop.is_closed():
             loop.call_soon_threadsafe(self._end, node, stream, 0)
 
     def _end(self, node: _Node, stream: Stream, grace: float) -> None:
-        """End a stream now, and a call that is in flight on its connection after `grace`."""
+        """Close a stream now, and abort any call in flight on its connection after `grace`."""
         reference = node.streams.pop(stream, None)
         if reference is None:
             return

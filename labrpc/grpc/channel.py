@@ -1,4 +1,4 @@
-"""The sending side of frames. They go one way, in order; one that finds no room is dropped."""
+"""The sending side of a channel: one-way, ordered frames that are dropped if the queue is full."""
 
 import asyncio
 import logging
@@ -34,14 +34,14 @@ log = logging.getLogger(__name__)
 
 
 class PeerChannel:
-    """Sends frames to one address, on a stream that is dialled again whenever it is lost.
+    """A channel that sends frames to one address and reconnects whenever its stream is lost.
 
-    It is `connected` once the peer's hello has come. During the first dial frames wait, for
-    `DIAL_SECONDS` at most. After a loss they are dropped until the next hello: messages of Raft are
-    soon out of date, and are always sent again.
+    It is `connected` once the peer's handshake has arrived. During the first connection attempt,
+    frames are queued for at most `DIAL_SECONDS`. After a disconnect, they are dropped until the
+    next handshake, because Raft messages quickly become stale and are always resent.
 
     Args:
-        on_lost: Called with the peer's name when an established stream has ended.
+        on_lost: Called with the peer's name when an established stream closes.
     """
 
     def __init__(
@@ -62,15 +62,15 @@ class PeerChannel:
         self._drained: list[asyncio.Future[None]] = []
         self._holding: asyncio.Task[None] | None = None
         self._dialling: asyncio.Task[Stream] | None = None
-        self._stream: Stream | None = None  # there while it takes frames
+        self._stream: Stream | None = None  # set while the stream accepts frames
         self._may_queue = not closed
         self.connected = False
         self.frames_sent = 0
         self.frames_dropped = 0
-        """Refused by `send`, or queued when the connection was lost."""
+        """Frames that `send` rejected, or that were queued when the connection was lost."""
 
     def send(self, frame: bytes) -> bool:
-        """Queue a frame; False if it was dropped."""
+        """Queue a frame. Return False if it was dropped."""
         if self._holding is None and self._may_queue:
             self._holding = asyncio.get_running_loop().create_task(self._hold())
         fits = self._queued_bytes + len(frame) <= self._queued_bytes_max
@@ -95,7 +95,7 @@ class PeerChannel:
         return self._queued_bytes
 
     async def drained(self) -> None:
-        """Return once `queued_bytes` is below half of its bound, or the connection is lost."""
+        """Wait until `queued_bytes` is below half of its limit, or the connection is lost."""
         if self._queued_bytes < self._queued_bytes_max / 2:
             return
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -103,40 +103,40 @@ class PeerChannel:
         await waiter
 
     def redial(self) -> None:
-        """Restart a dial in progress, because its connection has been replaced."""
+        """Restart a connection attempt in progress, because its gRPC connection was replaced."""
         if self._dialling is not None:
             self._dialling.cancel()
 
     def try_direct(self) -> None:
-        """If the stream goes by gRPC alone, and a direct connection may be tried again, end it.
+        """Close a stream that fell back to gRPC if it is time to retry a direct connection.
 
-        `_hold` then opens another one.
+        `_hold` then opens a new stream.
         """
         if self._stream is not None and self._opener.may_be_direct:
             self._stream.finish()
 
     def check_peer(self) -> None:
-        """End the stream if its peer has turned out to be the wrong node. `_hold` dials again."""
+        """Close the stream if its peer has turned out to be the wrong node. `_hold` reconnects."""
         stream = self._stream
         if stream is not None and self._opener.rejects(stream):
             self._stream = None
             stream.cancel()
 
     async def close(self) -> None:
-        """Drop the connection and what is queued; every later frame is dropped."""
+        """Close the connection, and drop all queued and future frames."""
         self._may_queue = False
         if self._holding is not None:
             self._holding.cancel()
             await asyncio.gather(self._holding, return_exceptions=True)
 
     async def _hold(self) -> None:
-        """Dial and send frames until the stream is lost; then do it again, until closed."""
+        """Connect and send frames, reconnecting with backoff until the channel is closed."""
         loop = asyncio.get_running_loop()
         pause_ms = RECONNECT_INITIAL_MILLISECONDS
         while True:
             patience = loop.call_later(DIAL_SECONDS, self._lose)
             try:
-                # gRPC itself dials until it is connected, with its own back-off.
+                # gRPC keeps trying to connect, with its own backoff.
                 stream = await self._dial()
                 patience.cancel()
                 pause_ms = RECONNECT_INITIAL_MILLISECONDS
@@ -146,11 +146,12 @@ class PeerChannel:
                 level = logging.INFO if self.connected else logging.DEBUG
                 log.log(level, "lost the channel to %s: %s", self._address, lost)
             except asyncio.CancelledError:
-                # gRPC also raises this when the stream or its connection is closed at this end.
+                # gRPC also raises this when the stream or its connection is closed locally.
                 if (task := asyncio.current_task()) is None or task.cancelling():
                     raise
             except Exception:
-                # A fault of ours. Nobody awaits this task: if it ended, the peer would be lost.
+                # This is a bug. Nothing awaits this task, so if it exited, the peer would stay
+                # disconnected.
                 log.exception("the channel to %s failed unexpectedly; reconnecting", self._address)
             finally:
                 patience.cancel()
@@ -159,10 +160,10 @@ class PeerChannel:
             pause_ms = min(2 * pause_ms, RECONNECT_MAX_MILLISECONDS)
 
     async def _dial(self) -> Stream:
-        """Open a stream in a task of its own, so that `redial` can cancel it.
+        """Open a stream in a separate task, so that `redial` can cancel it.
 
-        If the gRPC stream itself were cancelled while it waits for its connection, whoever awaits
-        it would never be told.
+        If the gRPC stream itself were canceled while waiting for its connection, the task awaiting
+        it would never wake up.
         """
         dialling = self._dialling = asyncio.create_task(self._opener.open(patient=True))
         try:
@@ -176,8 +177,8 @@ class PeerChannel:
 
     async def _feed(self, stream: Stream) -> None:
         self._stream = stream
-        # The peer sends nothing after its hello. So when this read returns the stream is over, and
-        # we learn that even if there is no frame to send.
+        # The peer sends nothing after its handshake, so this read returns only when the stream
+        # closes. It detects a disconnect even when there is no frame to send.
         ended = asyncio.create_task(stream.read())
         ended.add_done_callback(lambda _: self._gathered.set())
         try:
@@ -219,7 +220,7 @@ class PeerChannel:
         return taken
 
     def _lose(self) -> None:
-        """There is no connection: drop what waits, and let nothing wait until there is one."""
+        """Drop the queued frames, and reject new ones until there is a connection again."""
         self.connected = self._may_queue = False
         self.frames_dropped += len(self._frames)
         self._frames.clear()
@@ -234,7 +235,7 @@ class PeerChannel:
 
 
 def packed(frames: list[bytes]) -> tuple[bytes, bytes]:
-    """The message that has these frames: its end, and its head if that is apart."""
+    """Encode frames as one message. Return its tail, and its head if that is sent separately."""
     if len(frames) == 1 and len(frames[0]) >= LARGE_BYTES:
         return frames[0], large_field(FRAMES, len(frames[0]))
     return wire.Frames(frames=frames).SerializeToString(), b""

@@ -1,10 +1,11 @@
-"""The asking side of calls: many at once, on one long-lived stream to one address.
+"""The client side of calls, which are multiplexed on one long-lived stream per address.
 
-**Unreachable or unknown?** One fact decides it: whether the request was taken out of `_unsent`.
-That happens just before it is handed to the connection, and never before the peer's hello has come.
-So if a call ends while its request is still in `_unsent`, the peer has certainly not got it,
-whatever the reason (its deadline, a refused or broken opening, a lost stream, a full flow-control
-window). Of any other call without an answer the outcome is unknown.
+**`Unreachable` or `Unknown`?** The error of a failed call depends only on whether its request has
+been removed from `_unsent`. That happens just before the request is written to the connection, and
+never before the peer's handshake has arrived. If a call fails while its request is still in
+`_unsent`, the peer therefore definitely has not received it, whatever the cause: a deadline, a
+rejected or failed handshake, a lost stream or a full flow-control window. The outcome of any other
+call without a response is unknown.
 """
 
 import asyncio
@@ -31,26 +32,26 @@ EXCHANGE: Final = StreamKind(
 )
 
 _DEADLINE_MS_MAX: Final = 2**32 - 1
-_ENVELOPE_BYTES: Final = 32  # about what an envelope adds to its method and body
+_ENVELOPE_BYTES: Final = 32  # approximate overhead of a request besides its method and body
 
 log = logging.getLogger(__name__)
 
 
 class _Unsent(NamedTuple):
-    """A call that waits to be sent.
+    """A call that is waiting to be sent.
 
-    Its protobuf message is made within the pack that it is sent in. If it were made earlier, it
-    would be copied into the pack, and a large body would cost twice as much.
+    Its protobuf message is built inside the batch that carries it. Building it earlier would
+    require a copy into the batch, which doubles the cost of a large body.
     """
 
     method: str
     body: bytes
-    size: int  # about how many bytes it takes in a pack
-    expires: float  # by the loop's clock
+    size: int  # approximate size in a batch, in bytes
+    expires: float  # in event loop time
 
 
 class CallStream:
-    """Calls to one address. It connects for the first call, and then stays connected."""
+    """The calls to one address. The stream connects on the first call and then stays open."""
 
     def __init__(self, opener: StreamOpener) -> None:
         self._opener = opener
@@ -61,18 +62,18 @@ class CallStream:
         self._gathered = asyncio.Event()
         self._holding: asyncio.Task[None] | None = None
         self._stream: Stream | None = None
-        self._sends = False  # whether `_send` is to run in this turn of the loop
-        self._cancelled_because = ""  # why `_hold` was cancelled, if it was
+        self._sends = False  # whether `_send` is already scheduled
+        self._cancelled_because = ""  # why `_hold` was canceled, if it was
         self.asked = 0
-        """Calls so far."""
+        """The number of calls made so far."""
 
     @property
     def held(self) -> bool:
-        """Whether there is a stream, or one is being opened."""
+        """Whether a stream is open or being opened."""
         return self._holding is not None
 
     async def call(self, method: str, body: bytes, timeout: float) -> bytes:
-        """As `labrpc.transport.Transport.call`."""
+        """See `labrpc.transport.Transport.call`."""
         if len(body) > BODY_BYTES_MAX or len(method.encode()) > METHOD_BYTES_MAX:
             raise Refused(
                 "INVALID_ARGUMENT",
@@ -101,16 +102,16 @@ class CallStream:
             return await future
         except asyncio.CancelledError:
             if future.done() and not future.cancelled():
-                future.exception()  # it failed in the turn in which its caller gave up
+                future.exception()  # it failed in the same iteration as the cancellation
             raise
         finally:
             timer.cancel()
             self._waiting.pop(number, None)
             self._unsent.pop(number, None)
-            del future  # its error refers to this frame: a cycle, which would keep `body` alive
+            del future  # its error refers to this frame, and that cycle would keep `body` alive
 
     def successor(self) -> "CallStream | None":
-        """Another stream to take this one's place, so that it may get a direct connection.
+        """Return a replacement stream, so that a direct connection is tried again.
 
         A stream whose peer cannot be verified is also replaced, so that the next call resolves the
         host name again. Returns None if neither applies, or while calls are in flight.
@@ -124,7 +125,7 @@ class CallStream:
         return CallStream(self._opener)
 
     def check_peer(self) -> None:
-        """End the stream if its peer has turned out to be the wrong node."""
+        """Close the stream if its peer has turned out to be the wrong node."""
         stream, holding = self._stream, self._holding
         if stream is not None and holding is not None and self._opener.rejects(stream):
             self._stream = None
@@ -132,7 +133,7 @@ class CallStream:
             holding.cancel()
 
     async def close(self) -> None:
-        """Drop the connection; calls in flight end at once."""
+        """Close the connection. Calls in flight fail immediately."""
         if self._holding is not None:
             self._cancelled_because = "the transport is closed"
             self._holding.cancel()
@@ -154,7 +155,7 @@ class CallStream:
             future.set_exception(error)
 
     async def _hold(self) -> None:
-        """Open one stream and keep it until it ends; then fail all calls that still wait."""
+        """Open one stream and run it until it closes, then fail all pending calls."""
         error: RpcError | None = None
         try:
             await self._converse(await self._opener.open(patient=False))
@@ -186,9 +187,10 @@ class CallStream:
             self._stream = None
 
     def _send_soon(self) -> None:
-        """Send all calls of this turn of the loop together, at its end.
+        """Schedule all calls made in this event loop iteration to be sent together.
 
-        If the connection has no room for them, the writer's task sends them, since it can wait.
+        If the connection is under backpressure, the writer task sends them instead, because it can
+        wait.
         """
         if self._stream is None:
             self._gathered.set()
@@ -210,17 +212,17 @@ class CallStream:
                 await self._gathered.wait()
                 while self._unsent:
                     if stream.is_over:
-                        return  # take nothing more out of `_unsent`: it would count as sent
+                        return  # anything removed from `_unsent` now would count as sent
                     await stream.write(*self._next())
                 self._gathered.clear()
         except StreamLost:
-            return  # the reader sees the same end, and its error tells the callers
+            return  # the reader sees the same failure and reports it to the callers
 
     def _next(self) -> tuple[bytes, bytes]:
-        """Take calls out of `_unsent`, up to one pack. From here on they count as sent.
+        """Remove up to one batch of calls from `_unsent`. From then on they count as sent.
 
         Returns:
-            Their message: its end, and its head if that is apart.
+            The tail of the encoded message, and its head if that is sent separately.
         """
         now = asyncio.get_running_loop().time()
         pack = wire.Requests()
@@ -252,7 +254,7 @@ class CallStream:
             raise Violation(f"received a response to request {answer.id}, which was not sent")
         future = self._waiting.pop(answer.id, None)
         if future is None or future.done():
-            return  # its caller has given up
+            return  # the caller has timed out or was canceled
         if answer.stopping:
             future.set_exception(Unreachable(f"{self._address}: {answer.message}"))
         elif answer.code:

@@ -1,8 +1,8 @@
-"""Waits for work that needs another task beside it.
+"""Await work that needs a companion task, and cancel that task afterward.
 
-This module is never compiled. While a compiled coroutine waits within an `except` or a `finally`,
-all other coroutines see the exception that it handles as their own (`sys.exc_info`), and chain new
-ones to it.
+This module is never compiled. While a compiled coroutine is suspended inside an `except` or
+`finally` block, all other coroutines see its exception in `sys.exc_info` and chain new exceptions
+to it.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 async def run_then_cancel(task: "asyncio.Task[object]", work: Awaitable[T]) -> T:
-    """Wait for `work`; then cancel `task`, and wait until that has ended, too."""
+    """Await `work`, then cancel `task` and wait for it to finish."""
     try:
         return await work
     finally:

@@ -1,11 +1,12 @@
-"""Finds out why there is no connection, by a TLS handshake of our own.
+"""Diagnose connection failures with a separate TLS handshake.
 
-If a certificate is refused, gRPC says no more than "Socket closed", and to a channel that waits for
-its connection it says nothing at all. So we dial a partner that was not reached once more, with the
-same certificates, and keep what the handshake says. Nothing is sent that a service would see.
+When a certificate is rejected, gRPC reports only "Socket closed", and it reports nothing to a
+channel that is waiting for its connection. This module therefore connects to an unreachable peer
+once more, with the same certificates, and records the handshake error. It sends nothing that a
+service would see.
 
-If a gRPC port refuses our certificate, it closes the connection without a TLS alert. Then we look
-for what is wrong with the certificate ourselves; the partner's log has the rest.
+A gRPC port that rejects this process's certificate closes the connection without a TLS alert. In
+that case the certificate is checked locally for problems, and the peer's log has the details.
 """
 
 import asyncio
@@ -22,7 +23,7 @@ log = logging.getLogger(__name__)
 
 HANDSHAKE_SECONDS: Final = 5.0
 LOOK_SECONDS: Final = 5.0
-"""The pause between two looks at the partners that are not connected."""
+"""The interval between checks of the peers that are not connected."""
 
 SPEAKS_TLS: Final = (
     "the peer uses TLS but this process does not; configure the CA, certificate and key"
@@ -44,12 +45,14 @@ _FAULTS: Final = (
 
 
 _SYSTEM: Final = re.compile(r"to remote host: (?:connect: )?([^:()]+)(?: \(\d+\))?$")
-"""Finds what the operating system said, at the end of gRPC's long text."""
+"""Matches the operating system's error text at the end of gRPC's long message."""
 
 
 def short_reason(code: str, details: str) -> str:
-    """Why there is no connection, from what gRPC says: only the operating system's words, such as
-    `Connection refused`, if they are in it; else all of it."""
+    """Shorten a gRPC connection error to the OS error in it, such as `Connection refused`.
+
+    If it contains none, return the whole error.
+    """
     if "Expected SETTINGS frame" in details:
         return SPEAKS_HTTP_1
     said = _SYSTEM.search(details)
@@ -57,9 +60,9 @@ def short_reason(code: str, details: str) -> str:
 
 
 async def diagnose(address: Address, tls: Tls | None, *, seconds: float = HANDSHAKE_SECONDS) -> str:
-    """Why there is no connection to `address`, if TLS is the reason.
+    """Return the TLS problem that prevents a connection to `address`.
 
-    "" if it is not, or if that cannot be found out within `seconds`.
+    Returns "" if TLS is not the cause, or if that cannot be determined within `seconds`.
     """
     host, _, port = address.rpartition(":")
     if not port.isdigit():
@@ -70,14 +73,14 @@ async def diagnose(address: Address, tls: Tls | None, *, seconds: float = HANDSH
             if tls is None:
                 return await _speaks_tls(host, int(port))
             return await _handshake(host, int(port), tls)
-    except (OSError, TimeoutError):  # nobody is there, or nobody answers: TLS is not the reason
+    except (OSError, TimeoutError):  # no listener or no response, so TLS is not the cause
         return ""
 
 
 async def _speaks_tls(host: str, port: int) -> str:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE  # we tell the other side nothing, whoever it is
+    context.verify_mode = ssl.CERT_NONE  # safe, because no data is sent
     try:
         _, writer = await asyncio.open_connection(host, port, ssl=context)
         writer.transport.abort()
@@ -95,7 +98,7 @@ async def _handshake(host: str, port: int, tls: Tls) -> str:
             host, port, ssl=context, server_hostname=host
         )
         try:
-            # In TLS 1.3 the other side judges our certificate only after the handshake.
+            # In TLS 1.3, the server validates the client certificate only after the handshake.
             if not await reader.read(1):
                 return tls.flaw() or REFUSED
         finally:
@@ -111,17 +114,19 @@ async def _handshake(host: str, port: int, tls: Tls) -> str:
 
 
 def certificate_problem(error: ssl.SSLCertVerificationError) -> str:
-    """What is wrong with a certificate, to follow "its certificate": `has expired`, for example."""
+    """Describe a certificate error as the predicate of a sentence, such as `has expired`."""
     said = error.verify_message
     return next((meaning for part, meaning in _FAULTS if part in said), f"is invalid: {said}")
 
 
 class ConnectionDiagnoser:
-    """Logs why partners of a transport are not connected: each reason once, until it changes.
+    """A background task that logs why a transport cannot connect to its peers.
+
+    Each reason is logged once, until it changes.
 
     Args:
-        missing: Gives the addresses that should be connected and are not.
-        refresh: Awaited before each look.
+        missing: Returns the addresses that should be connected but are not.
+        refresh: Awaited before each check.
     """
 
     def __init__(
@@ -135,7 +140,7 @@ class ConnectionDiagnoser:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin to look, unless it has begun already."""
+        """Start the periodic checks, unless they are already running."""
         if self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._run())
 
@@ -158,8 +163,9 @@ class ConnectionDiagnoser:
         try:
             reason = await diagnose(address, self._tls)
         except Exception as error:
-            # For example, only some of the certificate files were exchanged so far. This task must
-            # go on: `refresh` is what dials again with the new certificates once all are there.
+            # For example, a certificate rotation has replaced only some of the files. This task
+            # must continue, because `refresh` reconnects with the new certificates once all are in
+            # place.
             reason = f"could not determine the cause: {str(error) or repr(error)}"
         if reason and reason != self._told.get(address):
             log.warning("cannot connect to %s: %s", address, reason)

@@ -1,5 +1,8 @@
-"""The dialling side of streams: hellos over gRPC, then messages over a direct connection if one can
-be had, and over gRPC if not."""
+"""The client side of a stream: the handshake, and the choice of connection.
+
+The handshake (an exchange of `Hello` messages) goes over gRPC. Later messages use a direct
+connection if one can be established, and gRPC otherwise.
+"""
 
 import asyncio
 import logging
@@ -25,34 +28,47 @@ if TYPE_CHECKING:
     from labrpc.grpc.blocking import BlockingConnection
 
 ByteStream: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes]"
-"""A stream of messages that we encode and decode ourselves: gRPC would hide a broken one."""
+"""A stream of raw bytes. Messages are decoded here, because gRPC would hide a malformed one."""
 
 HELLO_SECONDS: Final = KEEPALIVE_ANSWER_SECONDS
-"""How long the partner may take to say hello, once gRPC has handed ours over. Its machine may have
-given the connection up while the network was down, and without this we would learn that only from
-the next keepalive."""
+"""Timeout for the peer's handshake, measured from when gRPC has sent the local one.
+
+The peer's machine may have dropped the connection during a network outage. Without this timeout,
+only the next keepalive would reveal that.
+"""
 CONNECT_SECONDS: Final = 0.3
-"""How long the partner's kernel may take to accept a direct connection. The partner has just
-answered over gRPC: if this takes longer, something between the two lets no connection through."""
+"""Timeout for the peer's kernel to accept a direct connection.
+
+The peer has just responded over gRPC, so a longer delay means that something in between blocks the
+connection.
+"""
 ANSWER_SECONDS: Final = 1.0
-"""How long the partner itself may then take to accept the key. It gets more time, since it may have
-just started and have much to do."""
+"""Timeout for the peer process to accept the key after that.
+
+It is longer because the process may have just started and be busy.
+"""
 BY_GRPC_SECONDS: Final = 60.0
-"""If no direct connection could be made, the messages go by gRPC for this long before another is
-tried. After each failure that time doubles, since a try costs a moment without a stream."""
+"""How long to fall back to gRPC after a direct connection fails, before trying again.
+
+The time doubles after each failure, because each attempt briefly interrupts the stream.
+"""
 BY_GRPC_SECONDS_MAX: Final = 3600.0
 END_SECONDS: Final = 0.5
-"""When the direct connection or gRPC's stream has ended, the other gets this long to end by itself
-and so to say why."""
+"""Grace period for the gRPC stream or the direct connection after the other one has closed.
+
+It lets the remaining one close by itself and report the reason.
+"""
 
 CROWDED_SECONDS: Final = 1.0
-"""If a partner has too many connections, it is not dialled again for so long. Whoever came at once
-would cost it a connection each time, and those that it keeps for others."""
+"""The backoff after a peer has reported too many connections.
+
+Each immediate retry would cost the peer another connection, including those reserved for others.
+"""
 REDIAL_SECONDS: Final = 0.05
 REDIAL_SECONDS_MAX: Final = 1.0
 """The backoff after the wrong process answered. Each new connection costs a DNS query."""
 
-# By these codes a peer refuses a stream. Any other failure means that the peer was not reached.
+# The codes with which a peer rejects a stream. Any other failure means that it was not reached.
 _REFUSALS: Final = frozenset(
     {
         "FAILED_PRECONDITION",
@@ -68,7 +84,7 @@ log = logging.getLogger("labrpc.grpc.opening")
 
 
 class StreamLost(Exception):
-    """A stream could not be opened, or has ended. Calls not sent by then fail with `error`."""
+    """A stream could not be opened, or has closed. Unsent calls fail with `error`."""
 
     def __init__(self, error: RpcError) -> None:
         super().__init__(str(error))
@@ -76,11 +92,11 @@ class StreamLost(Exception):
 
 
 class WrongPeer(StreamLost):
-    """Another node answered, or a process of another cluster or protocol version."""
+    """The peer is the wrong node, or belongs to another cluster or protocol version."""
 
 
 class StreamKind(NamedTuple):
-    """One of the services of `wire.proto`: its method, and how its messages carry a hello."""
+    """One service of `wire.proto`: its method, and how its messages wrap a `Hello`."""
 
     method: str
     wrap: Callable[[wire.Hello], bytes]
@@ -88,13 +104,13 @@ class StreamKind(NamedTuple):
 
 
 class Stream:
-    """One stream to a partner. After `greet` its messages may be read and written."""
+    """One stream to a peer. Messages can be read and written after `greet`."""
 
     def __init__(self, call: ByteStream, address: Address) -> None:
         self._call, self._address = call, address
         self._direct: DirectConnection | None = None
         self.peer = Peer("", "")
-        """The process that answered the hello."""
+        """The process that completed the handshake."""
 
     async def greet(
         self,
@@ -103,13 +119,13 @@ class Stream:
         book: AddressBook,
         direct: "DirectConnector | None",
     ) -> None:
-        """Exchange hellos, and take the direct way if it is wanted and offered.
+        """Perform the handshake, and switch to a direct connection if both sides support it.
 
         Raises:
-            WrongPeer: The process that answered is not the one that was meant.
-            StreamLost: Nothing answered, or the peer refused the stream.
-            NoDirectWay: a direct way was offered and could not be taken. This stream cannot be used
-                then, since the partner waits for its messages there.
+            WrongPeer: The process that responded is not the intended one.
+            StreamLost: Nothing responded, or the peer rejected the stream.
+            NoDirectWay: The offered direct connection failed. The stream is then unusable, because
+                the peer expects its messages on that connection.
         """
         answer = await self.exchange_hellos(kind, identity, book, direct=direct is not None)
         if direct is not None and answer.direct_port:
@@ -119,7 +135,9 @@ class Stream:
     async def exchange_hellos(
         self, kind: StreamKind, identity: Identity, book: AddressBook, *, direct: bool
     ) -> wire.Hello:
-        """Log in, check the peer, and return its hello. Raises WrongPeer and StreamLost."""
+        """Authenticate, check the peer and return its `Hello`; raise `WrongPeer` or
+        `StreamLost`.
+        """
         hello = identity.hello(self._address)
         try:
             hello.credential = identity.credential(self._address)
@@ -136,7 +154,7 @@ class Stream:
             )
             raise StreamLost(error) from None
         answer = kind.unwrap(said)
-        # The partner has checked us, but it may be of a version that checks less. So we check, too.
+        # The peer has checked this side, but its version may check less, so check it here too.
         if reason := identity.mismatch(answer):
             raise WrongPeer(Refused("FAILED_PRECONDITION", reason))
         self.peer = Peer(answer.sender, answer.address)
@@ -145,11 +163,11 @@ class Stream:
         return answer
 
     def on_end(self, callback: Callable[[], None]) -> None:
-        """Call `callback` when gRPC's stream has ended."""
+        """Call `callback` when the gRPC stream has closed."""
         self._call.add_done_callback(lambda _: callback())
 
     async def read(self) -> bytes:
-        """The next message. Raises StreamLost when there are no more."""
+        """Return the next message, or raise `StreamLost` when the stream has closed."""
         if self._direct is not None:
             message = await self._direct.read()
             if message is None:
@@ -160,12 +178,14 @@ class Stream:
             said = await self._call.read()
         except call_errors() as error:
             log.debug("%s: the stream ended with %s", self._address, error.code())
-        if not isinstance(said, bytes):  # EOF, or that error
+        if not isinstance(said, bytes):  # EOF, or the error above
             raise await self._end()
         return said
 
     async def each(self, take: Take) -> NoReturn:
-        """Give each message to `take` as it comes, until the end, which raises StreamLost."""
+        """Pass each message to `take` as it arrives, and raise `StreamLost` when the stream
+        closes.
+        """
         if self._direct is not None:
             await self._direct.each(take)
             raise await self._end_of_direct()
@@ -175,25 +195,25 @@ class Stream:
 
     @property
     def is_over(self) -> bool:
-        """Whether it is known already that no more can be sent. To learn why may take a while."""
+        """Whether the stream is known to be closed for sending. The reason may not be known yet."""
         return self._direct is not None and self._direct.is_over
 
     @property
     def has_room(self) -> bool:
-        """Whether a message may be sent without waiting. That is never so by gRPC."""
+        """Whether a message can be sent without waiting, which is never the case over gRPC."""
         return self._direct is not None and self._direct.has_room
 
     def send(self, message: bytes, head: bytes = b"") -> None:
-        """Send a message at once. Only call it while the stream `has_room`.
+        """Send a message immediately. Call this only while `has_room` is true.
 
         Args:
-            head: As for `DirectConnection.send`.
+            head: See `DirectConnection.send`.
         """
         assert self._direct is not None
         self._direct.send(message, head)
 
     async def write(self, message: bytes, head: bytes = b"") -> None:
-        """Send a message, and wait until the connection has taken it. Raises StreamLost."""
+        """Send a message and wait until the connection accepts it, or raise `StreamLost`."""
         try:
             if self._direct is not None:
                 await self._direct.write(message, head)
@@ -209,24 +229,26 @@ class Stream:
         raise await end()
 
     def finish(self) -> None:
-        """Tell the partner that no more is sent on this stream, which goes by gRPC: it ends it."""
+        """Half-close a stream that uses gRPC, which makes the peer close it."""
         assert self._direct is None, "a stream that has a direct connection never needs replacing"
         self._finishing = asyncio.ensure_future(self._call.done_writing())
 
     def cancel(self) -> None:
-        """End the stream at once."""
+        """Close the stream immediately."""
         self._call.cancel()
         if self._direct is not None:
             self._direct.abort()
 
     def _ended(self, _: ByteStream) -> None:
-        """End the direct connection, since gRPC's stream has ended. Not at once: what the partner
-        wrote before may still be on its way."""
+        """Close the direct connection after a delay, because the gRPC stream has closed.
+
+        The delay lets the peer's last messages arrive.
+        """
         assert self._direct is not None
         asyncio.get_running_loop().call_later(END_SECONDS, self._direct.abort)
 
     async def _end_of_direct(self) -> StreamLost:
-        """Why the direct connection ended. If the partner is alive, gRPC's stream tells that."""
+        """Return why the direct connection closed. A live peer reports that on the gRPC stream."""
         try:
             async with asyncio.timeout(END_SECONDS):
                 return await self._end()
@@ -234,9 +256,9 @@ class Stream:
             return StreamLost(Unreachable(f"the connection to {self._address} was lost"))
 
     async def _end(self) -> StreamLost:
-        """Why gRPC's stream ended; waits until it has."""
+        """Wait until the gRPC stream has closed, and return the reason."""
         code, details = (await self._call.code()).name, await self._call.details()
-        if code == "FAILED_PRECONDITION":  # only a hello is refused with this code
+        if code == "FAILED_PRECONDITION":  # only a handshake is rejected with this code
             return WrongPeer(Refused(code, details))
         if code in _REFUSALS:
             return StreamLost(Refused(code, details))
@@ -247,10 +269,11 @@ class Stream:
 
 
 class DirectConnector:
-    """Makes direct connections to one address.
+    """A factory for direct connections to one address.
 
     Args:
-        tls: Makes the TLS settings of a connection; None: connections are in the clear, as gRPC's.
+        tls: Creates the TLS context for a connection. If None, connections use plaintext, as the
+            gRPC connection does.
     """
 
     def __init__(self, address: Address, tls: Callable[[], ssl.SSLContext] | None) -> None:
@@ -259,12 +282,12 @@ class DirectConnector:
         self._host = host.removeprefix("[").removesuffix("]")
 
     async def connect(self, port: int, key: bytes) -> DirectConnection:
-        """Connect to the port that the partner has named. Raises NoDirectWay."""
+        """Connect to the port that the peer has offered, or raise `NoDirectWay`."""
         timeouts = CONNECT_SECONDS, ANSWER_SECONDS
         return await connect(self._host, port, key, self._context(), timeouts)
 
     async def connect_blocking(self, port: int, key: bytes) -> "BlockingConnection":
-        """As `connect`, for a connection that threads use without the event loop."""
+        """Like `connect`, but return a connection that threads use without the event loop."""
         from labrpc.grpc import blocking  # only blocking clients need it
 
         return await blocking.connect(
@@ -275,20 +298,20 @@ class DirectConnector:
         try:
             return self._tls() if self._tls is not None else None
         except Exception as error:
-            # For example, only some of the certificate files were exchanged so far. gRPC still uses
-            # the former ones.
+            # For example, a certificate rotation has replaced only some of the files. gRPC still
+            # uses the previous certificates.
             raise NoDirectWay(f"TLS: {error}") from error
 
 
 class StreamOpener:
-    """Opens streams of one kind to one address.
+    """A factory for streams of one kind to one address.
 
     Args:
-        connection: Gives gRPC's connection, on which streams are opened.
-        direct: Makes direct connections to the address; None: messages go by gRPC.
-        hang_up: Closes a gRPC connection. The next stream gets a new connection, which resolves
-            the host name again.
-        book: Says which node is expected at the address.
+        connection: Returns the gRPC connection on which to open streams.
+        direct: Opens direct connections to the address. If None, all messages use gRPC.
+        hang_up: Closes a gRPC connection. The next stream gets a new connection, which resolves the
+            host name again.
+        book: Provides the node that is expected at the address.
     """
 
     def __init__(
@@ -309,32 +332,32 @@ class StreamOpener:
         # The connection of the latest stream. The reference is weak because gRPC's poller lives as
         # long as any connection object does, and would report late events to a closed event loop.
         self._dialled: weakref.ref[grpc.aio.Channel] | None = None
-        self._paused: RpcError | None = None  # why the address is not dialled for now
-        self._paused_until = -math.inf  # loop seconds
+        self._paused: RpcError | None = None  # the error that caused the current backoff
+        self._paused_until = -math.inf  # event loop time
         self._redial_seconds = REDIAL_SECONDS
-        self._refused_at = -math.inf  # loop seconds: the last hang-up after a refusal
+        self._refused_at = -math.inf  # when a rejection last closed the connection, in loop time
         self._logged = ""  # the last mismatch that was logged, until a stream opens
-        self._by_grpc_until = -math.inf  # loop seconds
+        self._by_grpc_until = -math.inf  # event loop time
         self._by_grpc_seconds = BY_GRPC_SECONDS
 
     @property
     def may_be_direct(self) -> bool:
-        """Whether the last stream goes by gRPC alone, and it is time to try a direct connection.
+        """Whether the last stream fell back to gRPC and it is time to retry a direct connection.
 
-        A single lost packet may have prevented that one, and streams live for weeks.
+        A single lost packet may have caused the fallback, and streams live for weeks.
         """
         until = self._by_grpc_until
         return -math.inf < until <= asyncio.get_running_loop().time()
 
     async def open(self, *, patient: bool) -> Stream:
-        """Open a stream and exchange hellos.
+        """Open a stream and perform the handshake.
 
         Args:
-            patient: Whether to wait until there is a connection, however long that takes.
+            patient: Whether to wait indefinitely for a connection.
 
         Raises:
-            StreamLost: there is no connection, or the other side is no partner of ours.
-            google.protobuf.message.DecodeError: what it said is no hello.
+            StreamLost: There is no connection, or the handshake was rejected by either side.
+            google.protobuf.message.DecodeError: The peer's handshake is malformed.
         """
         if self._paused is not None:
             if asyncio.get_running_loop().time() < self._paused_until:
@@ -351,14 +374,14 @@ class StreamOpener:
         return stream
 
     async def open_blocking(self) -> tuple[Stream, "BlockingConnection"]:
-        """Open an additional stream, whose messages take a connection for blocking calls.
+        """Open an additional stream, whose messages use a connection for blocking calls.
 
-        A failure never hangs up gRPC's connection. The stream that is already open on it must
-        survive, above all when the node refuses this one because it has too many clients.
+        A failure never closes the gRPC connection. The stream that is already open on it must
+        survive, especially when the node rejects this one because it has too many clients.
 
         Raises:
-            StreamLost, google.protobuf.message.DecodeError: As `open`.
-            NoDirectWay: The peer offers no direct connection, or it could not be made.
+            StreamLost, google.protobuf.message.DecodeError: See `open`.
+            NoDirectWay: The peer offers no direct connection, or it could not be established.
         """
         if self._direct is None:
             raise NoDirectWay("direct connections are not used with this address")
@@ -378,9 +401,9 @@ class StreamOpener:
             raise
 
     def rejects(self, stream: Stream) -> bool:
-        """Check an open stream's peer against the book again, and hang up on a mismatch.
+        """Check an open stream's peer against the book again, and disconnect on a mismatch.
 
-        If this returns True, the caller must end the stream.
+        If this returns True, the caller must close the stream.
         """
         reason = self._book.mismatch(self.address, stream.peer)
         if reason:
@@ -398,9 +421,9 @@ class StreamOpener:
             self._hang_up(connection)
 
     def _after_failure(self, lost: StreamLost) -> None:
-        """Hang up where a new stream on the same connection would fail in the same way.
+        """Close the connection if a new stream on it would fail in the same way.
 
-        gRPC resolves a name again only when its connection breaks, not when a stream is refused.
+        gRPC resolves a name again only when its connection breaks, not when a stream is rejected.
         """
         error, now = lost.error, asyncio.get_running_loop().time()
         if isinstance(lost, WrongPeer):
@@ -416,7 +439,7 @@ class StreamOpener:
             and is_host_name(self.address)
             and now >= self._refused_at + REDIAL_SECONDS_MAX
         ):
-            # The process refused before it identified itself, so it may be the wrong one.
+            # The process rejected the stream before identifying itself, so it may be the wrong one.
             self._refused_at = now
             self.hang_up()
 
@@ -443,8 +466,8 @@ class StreamOpener:
             return stream
         except NoDirectWay as error:
             why = str(error)
-        # If the partner has gone meanwhile, that explains the failure, and the next process there
-        # may well be reached directly. So do not wait for it here, which would rule that out.
+        # The failure may mean that the peer has exited, and its successor may accept direct
+        # connections. Do not wait for the successor here, or it would be stuck with gRPC.
         stream = await self._greeted(None, patient=False)
         self._by_grpc_until = loop.time() + self._by_grpc_seconds
         self._by_grpc_seconds = min(2 * self._by_grpc_seconds, BY_GRPC_SECONDS_MAX)

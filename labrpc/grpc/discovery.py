@@ -1,4 +1,4 @@
-"""Asks a node which cluster it belongs to. A client must know that: its hello names the cluster."""
+"""Discover a node's cluster ID, which a client must include in its handshake."""
 
 from typing import Final, NamedTuple
 
@@ -14,22 +14,24 @@ _STATUS: Final = f"/{kv.DESCRIPTOR.services_by_name['Kv'].full_name}/Status"
 
 
 class ClusterInfo(NamedTuple):
-    """What a node tells everybody of its cluster."""
+    """The information about its cluster that a node provides without authentication."""
 
     cluster: bytes
-    """Its id; empty: the node belongs to none."""
+    """The cluster ID, or empty if the node belongs to no cluster."""
     salt: bytes = b""
-    """What it mixes into passwords; empty: it has no users."""
+    """The cluster's password salt, or empty if it has no users."""
     is_protected: bool = False
-    """Whether it answers nobody who does not say who he or she is."""
+    """Whether the cluster requires authentication for every operation."""
 
 
 async def cluster_at(address: Address, *, timeout: float, tls: Tls | None = None) -> ClusterInfo:
-    """The cluster whose node listens for clients at `address`.
+    """Return information about the cluster of the node whose client port is `address`.
 
     Raises:
-        Unreachable: nobody answered within `timeout` seconds. (To find out why may take as long.)
-        Refused: what answered is no node, or refused to say; or TLS prevents the connection.
+        Unreachable: Nothing responded within `timeout` seconds. Diagnosing the cause may take the
+            same time again.
+        Refused: The server is not a node or rejected the request, or a TLS problem prevents the
+            connection.
     """
     async with dial(address, tls, options.CLIENT, calls_only=True) as connection:
         ask = connection.unary_unary(

@@ -1,7 +1,8 @@
-"""Write the Python of this directory's .proto files: `python -m labrpc.grpc.generate`.
+"""Generate Python code from this directory's .proto files: `python -m labrpc.grpc.generate`.
 
-It needs grpcio-tools 1.75.0, the oldest version that we support: generated code refuses a runtime
-older than its generator. That pins protobuf below 7, so give it an environment of its own:
+This requires grpcio-tools 1.75.0, the oldest supported version, because generated code rejects a
+runtime that is older than its generator. That version pins protobuf below 7, so use a separate
+environment:
 
     python -m venv /tmp/proto && /tmp/proto/bin/pip install grpcio-tools==1.75.0
     /tmp/proto/bin/python -m labrpc.grpc.generate
@@ -19,10 +20,10 @@ PROTOS: Final = ("kv.proto", "wire.proto")
 
 
 def generate(target: Path) -> None:
-    """Write `*_pb2.py` and `*_pb2.pyi`, with their packages' directories, below `target`.
+    """Write `*_pb2.py` and `*_pb2.pyi`, with their package directories, under `target`.
 
     Raises:
-        subprocess.CalledProcessError: protoc found a mistake, and has said which.
+        subprocess.CalledProcessError: protoc failed, and has printed the error.
     """
     command = [sys.executable, "-m", "grpc_tools.protoc", f"-I{ROOT}"]
     command += [f"--python_out={target}", f"--pyi_out={target}"]

@@ -1,9 +1,9 @@
-"""gevent and eventlet: whether they are here, and the system's threads behind theirs.
+"""Support for gevent and eventlet: detect monkey patching and reach the native threads.
 
-`monkey.patch_all()` and its like put green threads, which take turns within one thread of the
-system, in the place of `threading`'s. An event loop that runs in one of them stops all others. So
-it gets a thread of the system, and the green ones wait for it by what lets the others run: a
-socket.
+`monkey.patch_all()` and similar functions replace `threading`'s threads with green threads, which
+share one OS thread. An event loop running in a green thread would block all the others. The loop
+therefore runs in a native thread, and green threads wait for it on a socket, which lets other green
+threads run.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ _EXCHANGED: Final = ("thread", "threading", "select", "socket")
 
 
 def is_monkey_patched() -> bool:
-    """Whether what we need of the standard library was exchanged."""
+    """Return whether gevent or eventlet has patched a standard module that this package needs."""
     if (gevent := sys.modules.get("gevent.monkey")) is not None:
         return any(map(gevent.is_module_patched, _EXCHANGED))
     if (eventlet := sys.modules.get("eventlet.patcher")) is not None:
@@ -29,19 +29,22 @@ def is_monkey_patched() -> bool:
 
 
 def _original(module: str, name: str) -> Any:
-    """What a module had under this name before."""
+    """Return a module's attribute as it was before monkey patching."""
     if (gevent := sys.modules.get("gevent.monkey")) is not None:
         return gevent.get_original(module, name)
     return getattr(sys.modules["eventlet.patcher"].original(module), name)
 
 
 def start_thread(run: Callable[[], object]) -> None:
-    """Run a function in a thread of the system."""
+    """Run a function in a native thread."""
     _original("_thread", "start_new_thread")(run, ())
 
 
 class OneShotEvent:
-    """A lock that is taken until another thread releases it, once. Green threads wait for it."""
+    """A lock that starts out held and is released once by another thread.
+
+    Green threads can wait for it without blocking each other.
+    """
 
     def __init__(self) -> None:
         self._ear, self._rope = socket.socketpair()
@@ -61,7 +64,7 @@ class OneShotEvent:
 
 
 class SystemLoop(asyncio.SelectorEventLoop):
-    """An event loop for a thread of the system."""
+    """An event loop that runs in a native thread of a monkey-patched process."""
 
     def __init__(self) -> None:
         super().__init__(_Poll())
@@ -76,12 +79,12 @@ class SystemLoop(asyncio.SelectorEventLoop):
         proto: int = 0,
         flags: int = 0,
     ) -> list[Any]:
-        """asyncio's own uses `threading`."""
+        """Resolve a name in a native thread. asyncio's implementation uses `threading`."""
         answer: asyncio.Future[list[Any]] = self.create_future()
 
         def tell(found: list[Any] | OSError) -> None:
             if answer.done():
-                return  # its caller has given up
+                return  # the caller was canceled
             if isinstance(found, OSError):
                 answer.set_exception(found)
             else:

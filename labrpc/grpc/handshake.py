@@ -1,4 +1,6 @@
-"""What two processes say to each other first, and whether they belong together."""
+"""The connection handshake, which checks that two processes share a cluster and protocol
+version.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -7,43 +9,52 @@ from typing import Final
 from labrpc.grpc import wire_pb2 as wire
 
 PROTOCOL_VERSION: Final = 2
-"""The newest version that this program speaks: of `wire.proto`, and of all bodies it carries."""
+"""The newest supported version of the protocol, covering `wire.proto` and all message bodies."""
 PROTOCOL_OLDEST: Final = 1
-"""The oldest version that it still speaks: the one before the newest, so that the nodes of a
-cluster can be upgraded one after the other. Two processes are partners if there is a version that
-both speak; the newer one then says only what the older one understands.
+"""The oldest supported protocol version.
 
-From version 2 on whoever dials may show who it is, and single operations of a call may be refused.
+It is one below the newest, which allows rolling upgrades. Two processes are compatible if they have
+a version in common, and the newer one then sends only what the older one understands.
+
+Since version 2, a client can present credentials, and a server can reject individual operations in
+a call.
 """
 CREDENTIAL_BYTES_MAX: Final = 1024
 # Wire format: the dialing process searches a refusal for it to choose the log level.
 NO_CLUSTER: Final = "(none)"
-"""Stands in a mismatch message for the cluster ID of a process that has none yet."""
+"""The placeholder in a mismatch message for a process that has no cluster ID yet."""
 
-# What a stranger says is quoted in logs, and in the status text, which gRPC sends as a header.
+# Limits on untrusted values quoted in logs and in the status message, which gRPC sends as a header.
 _SHOWN_BYTES_MAX: Final = 32
 _SHOWN_CHARACTERS_MAX: Final = 64
 
 
 class Violation(Exception):
-    """The other side does not keep to the protocol. The text is ours, so it may be told."""
+    """The peer violated the protocol. The message is generated locally, so it is safe to send
+    back.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What a process says of itself when it connects or is connected to."""
+    """The identity that a process presents in the handshake, as client or server."""
 
     cluster: bytes
-    """16 bytes drawn at the cluster's birth; empty before it."""
+    """The cluster ID: 16 random bytes chosen at bootstrap, or empty before that."""
     name: str
-    """The node or client, for logs. Where a port checks the names in certificates (`Tls.admits`),
-    a node's certificate must fit it."""
+    """The name of the node or client, for logs.
+
+    If a port checks certificate names (`Tls.admits`), a node's certificate must match this name.
+    """
     credential: Callable[[str], bytes] = lambda _: b""
-    """What proves to the partner at an address who this process is; empty: nothing does. Only who
-    dials shows it. Raises Refused: it must not be shown there."""
+    """Returns the credential to present at an address, or empty bytes if there is none.
+
+    Only the client presents a credential. The function raises `Refused` if the credential must not
+    be sent to that address.
+    """
 
     def hello(self, target: str = "") -> wire.Hello:
-        """The first message of every stream. `target` is the address dialled, if this end did."""
+        """Return the first message of a stream. A client passes the dialed address as `target`."""
         return wire.Hello(
             cluster=self.cluster,
             version=PROTOCOL_VERSION,
@@ -53,7 +64,9 @@ class Identity:
         )
 
     def mismatch(self, hello: wire.Hello) -> str | None:
-        """Why the process that sent `hello` is no partner of this one; None if it is."""
+        """Return why the sender of `hello` is incompatible with this process, or None if it is
+        not.
+        """
         sender = hello.sender[:_SHOWN_CHARACTERS_MAX]
         # Wire format: clients match both messages up to the colon (`shardctrler/rejections.py`),
         # and nodes and the CLI search every refusal for the word "mismatch".

@@ -1,9 +1,9 @@
-"""A gRPC client in pure Python, with the part of the `grpc.aio.Channel` interface that we use.
+"""A pure-Python gRPC client that implements the required subset of `grpc.aio.Channel`.
 
 The gRPC library is slow to load, and its threads do not work after a fork or under gevent or
 eventlet. `tls.dial` decides when this module is used instead. It implements what a client needs of
 HTTP/2 (RFC 9113) and HPACK (RFC 7541), with the dynamic header table turned off. It usually carries
-little traffic: after the hello, a stream moves to a direct connection (`direct.py`).
+little traffic, because a stream moves to a direct connection (`direct.py`) after the handshake.
 """
 
 import asyncio
@@ -28,20 +28,24 @@ from labrpc.limits import (
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 WINDOW_BYTES: Final = 4 * 1024 * 1024
-"""How much may come before we have taken it, on the connection and on each stream."""
+"""The flow-control receive window, for the connection and for each stream."""
 WAIT_SECONDS: Final = RECONNECT_CONNECT_MILLISECONDS / 1000
-"""How long after the start of a connection attempt new streams wait for it. Later ones fail at
-once, so that their callers try another node."""
+"""How long after the start of a connection attempt new streams wait for it.
+
+Later streams fail immediately, so that their callers try another node.
+"""
 CONNECT_SECONDS: Final = KEEPALIVE_ANSWER_SECONDS
-"""How long the attempt itself may take, not counting the name lookup. It outlasts the streams, so
-that a slow link or a busy event loop still gets a connection."""
+"""Timeout of the connection attempt itself, excluding the name lookup.
+
+It outlasts the streams, so that a slow link or a busy event loop still gets a connection.
+"""
 _FIRST_WINDOW_BYTES: Final = 65535
-_FIRST_FRAME_BYTES: Final = 16384  # the largest frame that we send until the server allows more
-_FRAME_BYTES_MAX: Final = 256 * 1024  # the largest frame that we accept
-_HEAD: Final = Struct(">HBBBI")  # 3 bytes of length, kind, flags, stream
+_FIRST_FRAME_BYTES: Final = 16384  # the largest frame to send until the server allows more
+_FRAME_BYTES_MAX: Final = 256 * 1024  # the largest frame to accept
+_HEAD: Final = Struct(">HBBBI")  # frame header: 3-byte length, type, flags, stream ID
 _SETTING: Final = Struct(">HI")
 _NUMBER: Final = Struct(">I")
-_PREFIX: Final = Struct(">BI")  # of a message: whether it is compressed, and its length
+_PREFIX: Final = Struct(">BI")  # message prefix: compressed flag and length
 
 _DATA, _HEADERS, _RESET, _SETTINGS, _PING, _GO_AWAY, _WINDOW, _MORE_HEADERS = 0, 1, 3, 4, 6, 7, 8, 9
 _END_STREAM, _ACK, _END_HEADERS, _PADDED, _PRIORITY = 0x1, 0x1, 0x4, 0x8, 0x20
@@ -52,15 +56,15 @@ _TIMED_OUT: Final = "to remote host: Connection timed out"
 
 _CODES: Final = {str(code.value): code for code in StatusCode}
 _STATUS: Final = {8: "200", 9: "204", 10: "206", 11: "304", 12: "400", 13: "404", 14: "500"}
-"""The whole headers of RFC 7541's table that an answer may have: `:status`."""
+"""The `:status` values in the HPACK static table (RFC 7541), by index."""
 
 
 class Broken(Exception):
-    """The other side does not speak HTTP/2 as it should."""
+    """The peer violated the HTTP/2 protocol."""
 
 
 class Call:
-    """One stream. It has the part of `grpc.aio.StreamStreamCall` that is used here."""
+    """One stream, implementing the required subset of `grpc.aio.StreamStreamCall`."""
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
@@ -91,7 +95,9 @@ class Call:
         return self._messages.popleft()
 
     async def write(self, message: bytes) -> None:
-        """Send a message, and wait while there is no room. Raises InvalidStateError at the end."""
+        """Send a message, subject to flow control. Raise `InvalidStateError` if the stream
+        closes.
+        """
         await self._send(_PREFIX.pack(0, len(message)) + message)
 
     async def done_writing(self) -> None:
@@ -132,7 +138,7 @@ class Call:
                 await self._http.more_room(self._end)
         raise asyncio.InvalidStateError("the stream is closed")
 
-    # What the connection calls
+    # Callbacks from the connection
 
     def begins(self, http: "_Http2", number: int) -> None:
         self._http, self._number = http, number
@@ -146,7 +152,7 @@ class Call:
         self._came.set()
 
     def hears(self, data: bytes) -> None:
-        """Raises Broken."""
+        """Parse received data into messages. Raise `Broken` on a compressed or oversized one."""
         self._part += data
         while len(self._part) >= _PREFIX.size:
             compressed, length = _PREFIX.unpack_from(self._part)
@@ -161,13 +167,13 @@ class Call:
 
 
 class _Http2(asyncio.Protocol):
-    """A connection, until it is lost."""
+    """One HTTP/2 connection."""
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
         self._loop = loop
         self._received = bytearray()
-        self._headers: tuple[int, int, bytes] | None = None  # of a stream, as far as they came
+        self._headers: tuple[int, int, bytes] | None = None  # an incomplete header block
         self._calls: dict[int, Call] = {}
         self._number = -1
         self._room, self._first_room = _FIRST_WINDOW_BYTES, _FIRST_WINDOW_BYTES
@@ -178,9 +184,9 @@ class _Http2(asyncio.Protocol):
         self._look: asyncio.TimerHandle | None = None
         self._why = "the connection was lost"
         self.greeted: asyncio.Future[None] = loop.create_future()
-        """Done with the other side's settings, which come first."""
+        """Resolves when the server's SETTINGS, which must be its first frame, have arrived."""
         self.is_over = False
-        """Whether it takes no more streams."""
+        """Whether the connection accepts no more streams."""
 
     def connection_made(self, transport: Any) -> None:
         self._transport: asyncio.Transport = transport
@@ -196,7 +202,7 @@ class _Http2(asyncio.Protocol):
         self._look = self._loop.call_later(KEEPALIVE_SECONDS, self._ask)
 
     def _ask(self) -> None:
-        """Ask for a sign of life. Without one the other machine is gone."""
+        """Send a keepalive ping, and abort the connection if it is not acknowledged in time."""
         self.send(_PING, 0, 0, bytes(8))
         self._look = self._loop.call_later(
             KEEPALIVE_ANSWER_SECONDS, self.abort, "keepalive ping timed out"
@@ -212,7 +218,7 @@ class _Http2(asyncio.Protocol):
             self._look.cancel()
         if not self.greeted.done():
             self.greeted.set_exception(error or ConnectionResetError(self._why))
-            self.greeted.exception()  # it may be that nobody waits for it any more
+            self.greeted.exception()  # mark it as retrieved, in case nothing awaits it
         for call in list(self._calls.values()):
             call.ends(StatusCode.UNAVAILABLE, self._why)
         self._drained.set()
@@ -263,7 +269,7 @@ class _Http2(asyncio.Protocol):
                 if end > _HEAD.size + _FRAME_BYTES_MAX or not (
                     self.greeted.done() or kind == _SETTINGS
                 ):
-                    # As the library says it: `diagnosis.py` looks for these words.
+                    # Use the gRPC library's wording, which `diagnosis.py` matches.
                     raise Broken("Expected SETTINGS frame")
                 if len(received) < end:
                     break
@@ -308,7 +314,7 @@ class _Http2(asyncio.Protocol):
             self._notify_window()
 
     def _hear_data(self, flags: int, stream: int, frame: bytes) -> None:
-        if frame:  # what is awaited was asked for: it is taken as it comes
+        if frame:  # all data was requested, so replenish the window immediately
             for number in (0, stream) if stream in self._calls else (0,):
                 self.send(_WINDOW, 0, number, _NUMBER.pack(len(frame)))
         if (call := self._calls.get(stream)) is not None:
@@ -352,17 +358,17 @@ class _Http2(asyncio.Protocol):
 
 
 class Channel:
-    """Streams to one address. It has the part of `grpc.aio.Channel` that is used here.
+    """The streams to one address, implementing the required subset of `grpc.aio.Channel`.
 
     Args:
-        tls: Makes the TLS settings of a connection; None: it is in the clear.
+        tls: Creates the TLS context for a connection, or None for plaintext.
     """
 
     def __init__(self, address: str, tls: Callable[[], ssl.SSLContext] | None) -> None:
         self._address, self._tls = address, tls
         self._http: _Http2 | None = None
         self._dialling: asyncio.Task[str] | None = None  # the latest connection attempt
-        self._wait_until = 0.0  # loop seconds; see `WAIT_SECONDS`
+        self._wait_until = 0.0  # event loop time; see `WAIT_SECONDS`
         self._beginning: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> Self:
@@ -442,11 +448,13 @@ class Channel:
                 why = dialling.result() if dialling.done() else _TIMED_OUT
                 call.ends(StatusCode.UNAVAILABLE, why)
                 return
-        if not call.is_over:  # else its caller has given up
+        if not call.is_over:  # otherwise the caller has canceled it
             self._http.begin(call, self._request(method))
 
     async def _dial(self) -> str:
-        """Make one connection attempt. Returns what to report if there is no connection then."""
+        """Make one connection attempt, and return the error text to use if it left no
+        connection.
+        """
         host, _, port = self._address.rpartition(":")
         host = host.removeprefix("[").removesuffix("]")
 
@@ -474,8 +482,10 @@ class Channel:
         return "the connection was lost"
 
     def _request(self, method: str) -> bytes:
-        """The headers of a call. Each is `name: value` in full, but for the first two: these are
-        whole in RFC 7541's table."""
+        """Encode the headers of a call.
+
+        The method and scheme are indexes into the HPACK static table, and the others are literals.
+        """
         fields = {
             ":path": method,
             ":authority": self._address,
@@ -498,7 +508,7 @@ def _reason(error: Exception) -> str:
 
 
 def _unpadded(flags: int, frame: bytes) -> bytes:
-    """Raises Broken, IndexError."""
+    """Return a frame's payload without padding. Raise `Broken` or `IndexError` if it is invalid."""
     if not flags & _PADDED:
         return frame
     if frame[0] >= len(frame):
@@ -507,7 +517,7 @@ def _unpadded(flags: int, frame: bytes) -> bytes:
 
 
 def _text(text: str) -> bytes:
-    """RFC 7541, section 5.2."""
+    """Encode an HPACK string literal (RFC 7541, section 5.2)."""
     encoded = text.encode()
     length = len(encoded)
     if length < 127:
@@ -520,8 +530,10 @@ def _text(text: str) -> bytes:
 
 
 def _headers(block: bytes) -> dict[str, str]:
-    """The headers of an answer; those are left out whose names we do not look for, and that
-    RFC 7541's table has. Raises IndexError, ValueError."""
+    """Decode response headers. Raise `IndexError` or `ValueError` if they are malformed.
+
+    Headers whose names come from the HPACK static table are ignored, except for `:status`.
+    """
     at = 0
 
     def number(bits: int) -> int:
@@ -554,7 +566,7 @@ def _headers(block: bytes) -> dict[str, str]:
             if (index := number(7)) in _STATUS:
                 found[":status"] = _STATUS[index]
         elif first & 0xE0 == 0x20:
-            number(5)  # the size of the table that we do not have
+            number(5)  # a size update for the dynamic table, which is disabled
         else:
             index = number(6 if first & 64 else 4)
             name = text() if not index else ":status" if index in _STATUS else ""
@@ -563,5 +575,5 @@ def _headers(block: bytes) -> dict[str, str]:
 
 
 def _unquoted(text: str) -> str:
-    """A message as gRPC sends it: bytes that are not printable are `%` and two digits."""
+    """Decode a `grpc-message` value, in which non-printable bytes are percent-encoded."""
     return unquote(text, errors="replace")

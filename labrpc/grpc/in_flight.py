@@ -1,4 +1,4 @@
-"""The work that a port has accepted: how much there is, and the tasks that do it."""
+"""Admission control for a port: limits on in-flight calls, and the tasks that execute them."""
 
 import asyncio
 import logging
@@ -13,39 +13,41 @@ from labrpc.limits import CLIENT, PortLimits
 log = logging.getLogger("labrpc.grpc.work")
 
 UNREAD_ANSWERS: Final = 4
-"""Answers that wait to be read may take this many times `connection_bytes_max`, for a connection.
-When a request is admitted, nobody knows how large its answer will be. So without this bound a
-client could take all memory: it asks for a thousand large values at once, and reads none."""
+"""Limit on a connection's unread responses, as a multiple of `connection_bytes_max`.
+
+The size of a response is unknown when its request is admitted. Without this limit, a client could
+exhaust memory by requesting a thousand large values and reading none of them.
+"""
 RETRY_HINT: Final = "retry in 100 ms, or on another node"
 
 
 class Stopping(Exception):
-    """The port is closing: the operation was not begun, and may be repeated elsewhere."""
+    """The port is closing. The operation was not started and can be retried on another node."""
 
     def __init__(self) -> None:
         super().__init__("this node is shutting down")
 
 
 class ConnectionInFlight:
-    """What is in flight for one connection."""
+    """The in-flight operations and bytes of one connection."""
 
     def __init__(self) -> None:
         self.operations = 0
-        self.bytes = 0  # of request bodies, and of answers' bodies until they are written
+        self.bytes = 0  # request bodies, plus response bodies until they are written
 
 
 class PortInFlight:
-    """All that is in flight at one port, and the bounds that it must keep."""
+    """The in-flight operations and bytes of one port, and their limits."""
 
     def __init__(self, limits: PortLimits) -> None:
         self._limits = limits
         self._tasks: set[asyncio.Task[None]] = set()
         self.operations = 0
-        self.bytes = 0  # as `ConnectionInFlight.bytes`, of all connections
+        self.bytes = 0  # the sum of `ConnectionInFlight.bytes` over all connections
         self.refused = 0
         self.closing = False
         self.clients = 0
-        """Clients that are connected for calls."""
+        """The number of clients that have a call stream open."""
 
     @property
     def client_share(self) -> float:
@@ -54,10 +56,10 @@ class PortInFlight:
 
     @contextmanager
     def partner(self, name: str) -> Iterator[None]:
-        """Count a partner that is connected for calls, as long as the block lasts.
+        """Count a peer's call stream against the connection limit for the duration of the block.
 
         Raises:
-            Refused: it is a client, and there are too many (RESOURCE_EXHAUSTED).
+            Refused: The peer is a client and the limit is reached (RESOURCE_EXHAUSTED).
         """
         is_client = name == CLIENT
         if is_client and self.clients >= self._limits.connections_max:
@@ -75,11 +77,11 @@ class PortInFlight:
             self.clients -= is_client
 
     def admit(self, share: ConnectionInFlight, size: int) -> None:
-        """Accept an operation of `size` bytes; it counts until `release`.
+        """Admit an operation of `size` bytes, which counts against the limits until `release`.
 
         Raises:
-            Stopping: the port is closing.
-            Refused: a bound is met (RESOURCE_EXHAUSTED).
+            Stopping: The port is closing.
+            Refused: A limit is reached (RESOURCE_EXHAUSTED).
         """
         limits = self._limits
         if self.closing:
@@ -102,10 +104,10 @@ class PortInFlight:
         raise Refused("RESOURCE_EXHAUSTED", f"reached the limit of {bound}; {RETRY_HINT}")
 
     def keep(self, share: ConnectionInFlight, size: int) -> None:
-        """Count an answer of `size` bytes, too, until `release`.
+        """Count a response of `size` bytes against the limits until `release`.
 
         Raises:
-            Refused: a bound is met. The code is INTERNAL, because the operation was carried out.
+            Refused: A limit is reached. The code is INTERNAL, because the operation was executed.
         """
         limits = self._limits
         unread_max = UNREAD_ANSWERS * limits.connection_bytes_max
@@ -126,24 +128,24 @@ class PortInFlight:
         raise Refused("INTERNAL", bound)
 
     def release(self, share: ConnectionInFlight, size: int) -> None:
-        """Stop counting an operation. `size` is what was admitted and kept for it."""
+        """Stop counting an operation. `size` is the total passed to `admit` and `keep`."""
         self.operations -= 1
         self.bytes -= size
         share.operations -= 1
         share.bytes -= size
 
     def start(self, job: Coroutine[object, object, None]) -> None:
-        """Run a job in a task of its own. Only `drain` cancels it, not a caller that goes away."""
+        """Run a job in its own task. Only `drain` cancels it; a disconnecting caller does not."""
         task = asyncio.get_running_loop().create_task(job)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     def close(self) -> None:
-        """Admit no more."""
+        """Stop admitting operations."""
         self.closing = True
 
     async def drain(self, grace: float) -> None:
-        """Admit no more. Jobs that run get `grace` seconds to end, and then are cancelled."""
+        """Stop admitting operations, and cancel the jobs still running after `grace` seconds."""
         self.close()
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=grace)
@@ -154,7 +156,7 @@ class PortInFlight:
 
 
 def internal_error(what: str, error: BaseException) -> Refused:
-    """Log an exception under a new number, and tell the caller only the number."""
+    """Log an exception with a random ID, and return an error that reveals only that ID."""
     number = secrets.token_hex(4)
     log.error("error %s in %s", number, what, exc_info=error)
     return Refused("INTERNAL", f"internal error; search the server's log for {number}")

@@ -1,8 +1,8 @@
-"""Tells a machine that is gone from a process that is only busy, by what the kernel knows.
+"""Dead peer detection that uses the kernel's TCP state to tell a dead machine from a busy process.
 
-A process that computes for a while reads nothing. Its kernel takes what fits, then says that there
-is no more room, and goes on saying so for as long as it is asked. A machine that is gone, or cut
-off, says nothing at all. `TCP_USER_TIMEOUT` ends a connection in both cases, so it is not used.
+A busy process reads nothing. Its kernel accepts what fits, then advertises a zero window and keeps
+responding to window probes. A dead or partitioned machine does not respond at all.
+`TCP_USER_TIMEOUT` closes the connection in both cases, so it is not used.
 """
 
 import asyncio
@@ -14,33 +14,35 @@ from typing import Final, NamedTuple
 from labrpc.limits import KEEPALIVE_ANSWER_SECONDS
 
 ASKED_MIN: Final = 2
-"""How often the kernel must have repeated itself in vain: a single packet may get lost."""
+"""Minimum number of unanswered retransmissions or probes, because a single packet may be lost."""
 LOOK_SECONDS: Final = 1.0
-"""The longest pause between two looks at a connection on which something is under way."""
+"""Maximum interval between checks of a connection that has data in flight."""
 
 _IS_LINUX: Final = sys.platform == "linux"
 _INFO: Final = Struct("=2x2B20x I 28x I 60x Q 16x I")
-"""Of Linux's `tcp_info`: retransmits, probes; unacked; last_ack_recv; bytes_acked; notsent."""
+"""Fields of Linux's `tcp_info`: retransmits, probes, unacked, last_ack_recv, bytes_acked,
+notsent.
+"""
 
 
 class UnackedData(NamedTuple):
-    """What was sent on a connection and has not arrived."""
+    """The state of a connection that has unacknowledged data."""
 
     asked: int
-    """How often in a row the kernel has repeated a packet, or asked for room, without an answer."""
+    """The number of consecutive unanswered retransmissions or window probes."""
     silent_seconds: float
-    """Since the other machine last acknowledged anything."""
+    """The time since the peer's machine last acknowledged anything."""
     arrived: int = 0
-    """Bytes that it has acknowledged since the connection began."""
+    """The number of bytes that it has acknowledged since the connection opened."""
 
     @property
     def is_in_vain(self) -> bool:
-        """Whether the other machine is gone."""
+        """Whether the peer's machine is considered dead."""
         return self.asked >= ASKED_MIN and self.silent_seconds >= KEEPALIVE_ANSWER_SECONDS
 
     @property
     def look_again_seconds(self) -> float:
-        """When to look again, if it is not gone yet."""
+        """The delay until the next check, if the machine is not yet considered dead."""
         left = KEEPALIVE_ANSWER_SECONDS - self.silent_seconds
         return left if 0 < left < LOOK_SECONDS else LOOK_SECONDS
 
@@ -48,17 +50,18 @@ class UnackedData(NamedTuple):
 def socket_of(transport: asyncio.BaseTransport) -> socket.socket | None:
     """Return a transport's socket, or None if it has been closed.
 
-    A transport can lose its socket before its protocol is told that the connection is lost. It then
-    reports None or a closed socket, depending on the event loop and on TLS.
+    A transport can lose its socket before its protocol is notified that the connection is lost. It
+    then reports None or a closed socket, depending on the event loop and on TLS.
     """
     connection: socket.socket | None = transport.get_extra_info("socket")
     return None if connection is None or connection.fileno() < 0 else connection
 
 
 def unacked_data(connection: socket.socket | None) -> UnackedData | None:
-    """Return what is in flight on a connection.
+    """Return the state of the data in flight on a connection.
 
-    Returns None if nothing is, if there is no socket, or if the system does not report it.
+    Returns None if nothing is in flight, if there is no socket, or if the system does not report
+    it.
     """
     if connection is None:
         return None
@@ -74,11 +77,11 @@ def unacked_data(connection: socket.socket | None) -> UnackedData | None:
 
 
 def keep_alive(connection: socket.socket | None, seconds: int = 1) -> None:
-    """Have the kernel ask for signs of life while nothing is under way.
+    """Enable TCP keepalive on a socket, or do nothing if it is None.
 
-    It asks after so many seconds, and gives the connection up when two answers in a row are
-    missing: one may get lost. With one second that is as soon as gRPC would. Without a socket,
-    this does nothing.
+    The kernel sends a probe after `seconds` of idle time. It closes the connection after two
+    consecutive probes go unanswered, because a single one may be lost. With the default of 1
+    second, this detects a failure as quickly as gRPC does.
     """
     if connection is None:
         return

@@ -1,6 +1,7 @@
-"""The typed service of `kv.proto`, for clients in other languages: an operation a call, or a watch.
+"""The typed gRPC service of `kv.proto`, for clients in other languages.
 
-This layer knows the messages but not their meaning: a `KvHandler` carries the operations out.
+Each call is one operation or one stream, such as a watch. This layer knows the messages but not
+their meaning; a `KvHandler` executes the operations.
 """
 
 import asyncio
@@ -19,8 +20,10 @@ from labrpc.grpc.tls import names_of
 from labrpc.limits import BODY_BYTES_MAX, STREAM_PAUSE_SECONDS, STREAM_RATE_MIN, UNARY_SECONDS_MAX
 
 ANSWER_SECONDS: Final = 0.1
-"""A handler must give up this long before its call's deadline, so that it can still say whether
-anything was done."""
+"""How long before a call's deadline the handler times out.
+
+This leaves time to report whether the operation may have been applied.
+"""
 KV_SERVICE = kv.DESCRIPTOR.services_by_name["Kv"].full_name
 
 Context = grpc.aio.ServicerContext[bytes, bytes]
@@ -28,7 +31,7 @@ Request = TypeVar("Request", bound=Message)
 
 
 class CallerInfo:
-    """Who makes a call, as far as this layer knows. It is worked out only if somebody asks."""
+    """The transport-level identity of a caller. Its properties are computed on demand."""
 
     __slots__ = ("_address", "_context")
 
@@ -38,19 +41,19 @@ class CallerInfo:
 
     @property
     def authorization(self) -> tuple[bytes, ...]:
-        """The values of `authorization` in the call's metadata. They are secret."""
+        """The secret `authorization` values in the call's metadata."""
         metadata = self._context.invocation_metadata() or ()
         found = [value for name, value in metadata if name == "authorization"]
         return tuple([each.encode() if isinstance(each, str) else each for each in found])
 
     @property
     def names(self) -> Sequence[str]:
-        """Those in the certificate that came with the connection."""
+        """The names in the client's certificate."""
         return names_of(self._context.auth_context())
 
     @property
     def address(self) -> str:
-        """The host that the connection comes from."""
+        """The client's remote host."""
         if self._address is None:
             host = unquote(self._context.peer()).partition(":")[2].rpartition(":")[0]
             self._address = host.strip("[]")
@@ -58,20 +61,19 @@ class CallerInfo:
 
 
 class KvAuthorizer(Protocol):
-    """Says who may make which call."""
+    """The policy that authenticates and authorizes typed calls."""
 
     async def admitted(self, method: str, asking: CallerInfo) -> "KvHandler":
-        """What carries out a call of this method for whoever makes it. Raises what the handler
-        may."""
+        """Return the handler for this caller and method. May raise the same errors as a handler."""
         ...
 
 
 class KvHandler(Protocol):
-    """Carries the operations out, each within `timeout` seconds.
+    """The executor of typed calls, each of which must finish within `timeout` seconds.
 
-    Each may raise `Refused` (its code and text reach the client), `Unreachable` (UNAVAILABLE:
-    nothing happened) or `Unknown` (DEADLINE_EXCEEDED: it may have). Any other exception becomes
-    INTERNAL with a fixed text.
+    A method may raise `Refused` (the client receives its code and message), `Unreachable`
+    (UNAVAILABLE: the operation had no effect) or `Unknown` (DEADLINE_EXCEEDED: it may have been
+    applied). Any other exception becomes INTERNAL with a generic message.
     """
 
     async def get(self, request: kv.GetRequest, timeout: float) -> kv.GetReply: ...
@@ -93,7 +95,7 @@ class KvHandler(Protocol):
     async def list(self, request: kv.ListRequest, timeout: float) -> kv.ListReply: ...
 
     def watch(self, request: kv.WatchRequest) -> AsyncIterator[kv.WatchReply]:
-        """For as long as the client stays."""
+        """Stream change events until the client disconnects. There is no timeout."""
         ...
 
     async def expire(self, request: kv.ExpireRequest, timeout: float) -> kv.ExpireReply: ...
@@ -107,11 +109,11 @@ class KvHandler(Protocol):
     async def renew(self, request: kv.RenewRequest, timeout: float) -> kv.RenewReply: ...
 
     async def put_file(self, requests: AsyncIterator[kv.PutFileRequest]) -> kv.PutFileReply:
-        """For as long as the client sends."""
+        """Store a file, with no overall timeout as long as the client keeps sending."""
         ...
 
     def get_file(self, request: kv.GetFileRequest) -> AsyncIterator[kv.GetFileReply]:
-        """For as long as the client takes."""
+        """Stream a file, with no overall timeout as long as the client keeps reading."""
         ...
 
     async def copies(self, request: kv.CopiesRequest, timeout: float) -> kv.CopiesReply: ...
@@ -122,26 +124,26 @@ class KvHandler(Protocol):
 
 
 def kv_service(door: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler:
-    """The service, for a grpc server whose operations in flight are counted by `work`."""
+    """Build the service for a gRPC server whose in-flight operations `work` counts."""
 
     def method(
         name: str,
         decode: Callable[[bytes], Request],
         carry_out: Callable[[KvHandler], Callable[[Request, float], Awaitable[Message]]],
-    ) -> "grpc.RpcMethodHandler[bytes, bytes]":  # generic in its stub only
+    ) -> "grpc.RpcMethodHandler[bytes, bytes]":  # generic only in the type stubs
         async def answer(raw: bytes, context: Context) -> bytes:
             try:
                 request = decode(raw)
             except DecodeError:
                 await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "malformed request message")
-            left = context.time_remaining()  # None: the client has set no deadline
+            left = context.time_remaining()  # None if the client set no deadline
             timeout = UNARY_SECONDS_MAX if left is None else min(left, UNARY_SECONDS_MAX)
-            if timeout <= 0:  # nobody waits for it any more, and this node has too much to do
+            if timeout <= 0:  # the client has stopped waiting, and this node is overloaded
                 text = "the deadline passed before the request was started; it had no effect"
                 await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, text)
             share = (
                 ConnectionInFlight()
-            )  # one for each call: gRPC bounds the calls of a connection itself
+            )  # one per call, because gRPC itself limits the calls on a connection
             try:
                 work.admit(share, len(raw))
             except Stopping as stopping:
@@ -152,7 +154,7 @@ def kv_service(door: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler
             outcome: asyncio.Future[bytes] = loop.create_future()
 
             async def job() -> None:
-                """Carry the operation out, in a task that goes on even if the client leaves."""
+                """Execute the operation in a task that continues if the client disconnects."""
                 try:
                     handler = await door.admitted(name, CallerInfo(context))
                     seconds = max(timeout - ANSWER_SECONDS, timeout / 2)
@@ -162,7 +164,7 @@ def kv_service(door: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler
                     _settle(outcome, error)
                 finally:
                     work.release(share, len(raw))
-                    outcome.cancel()  # has no effect if it is settled
+                    outcome.cancel()  # no effect if it is already resolved
 
             work.start(job())
             timer = loop.call_later(timeout, _expire, outcome)
@@ -189,7 +191,7 @@ def kv_service(door: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler
         async def answer(raw: bytes, context: Context) -> None:
             try:
                 handler = await door.admitted(name, CallerInfo(context))
-                # Closed before the client is told of an error: it may not listen.
+                # Close the generator before reporting an error, as the client may not be reading.
                 found = cast(AsyncGenerator[Message, None], replies(handler)(decode(raw)))
                 async with aclosing(found) as messages:
                     async for reply in messages:
@@ -249,7 +251,7 @@ def kv_service(door: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler
 
 @asynccontextmanager
 async def _progress(size: int, what: str) -> AsyncIterator[None]:
-    """Bounds how long a message of so many bytes may take. Raises Refused."""
+    """Limit the time to transfer a message of `size` bytes, and raise `Refused` on timeout."""
     seconds = STREAM_PAUSE_SECONDS + size / STREAM_RATE_MIN
     try:
         async with asyncio.timeout(seconds) as limit:
@@ -268,7 +270,7 @@ def _expire(outcome: asyncio.Future[bytes]) -> None:
 
 def _settle(outcome: asyncio.Future[bytes], result: bytes | Exception) -> None:
     if outcome.done():
-        return  # the client is gone
+        return  # the client has disconnected
     if isinstance(result, Exception):
         outcome.set_exception(result)
     else:
@@ -276,7 +278,7 @@ def _settle(outcome: asyncio.Future[bytes], result: bytes | Exception) -> None:
 
 
 def _said(error: Exception) -> tuple[grpc.StatusCode, str]:
-    """What a client is told of an error."""
+    """Convert an exception to the status code and message for the client."""
     match error:
         case DecodeError():
             return grpc.StatusCode.INVALID_ARGUMENT, "malformed request message"

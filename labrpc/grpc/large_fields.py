@@ -1,9 +1,9 @@
-"""Protobuf's encoding of large fields, by hand (pure).
+"""Hand-written protobuf encoding that avoids copying large fields.
 
-`SerializeToString` copies a field two or three times, and parsing does as much. For half a MiB that
-costs more than all else that is done with a message. So a large message is sent in two parts: a
-head, which ends with the tag and the length of the large field, and then that field's bytes as they
-are. To whoever reads it, it is the same message: protobuf takes fields in any order.
+`SerializeToString` copies a field two or three times, and so does parsing. For 0.5 MiB, that costs
+more than all other processing of the message. A large message is therefore sent in two parts: a
+head that ends with the tag and length of the large field, followed by the field's bytes unchanged.
+The receiver decodes the same message, because protobuf accepts fields in any order.
 """
 
 from typing import Final
@@ -11,18 +11,18 @@ from typing import Final
 from google.protobuf.message import Message
 
 FRAMES: Final = 2
-"""The number of the field in `wire.Frames` ..."""
+"""The field number of `wire.Frames.frames`."""
 REQUESTS: Final = 2
-"""... in `wire.Requests` ..."""
+"""The field number of `wire.Requests.requests`."""
 REQUEST_BODY: Final = 3
 ANSWERS: Final = 2
-"""... and in `wire.Answers`."""
+"""The field number of `wire.Answers.answers`."""
 ANSWER_BODY: Final = 2
-_BYTES: Final = 2  # the wire type of fields that tell their length
+_BYTES: Final = 2  # the wire type of length-delimited fields
 
 
 def large_field(number: int, size: int) -> bytes:
-    """What stands before the content of a field of `size` bytes."""
+    """Return the tag and length that precede the content of a field of `size` bytes."""
     assert number < 16, "its tag is one byte"
     head = bytearray([number << 3 | _BYTES])
     while size > 0x7F:
@@ -33,18 +33,20 @@ def large_field(number: int, size: int) -> bytes:
 
 
 def large_head(outer: int, item: Message, inner: int, size: int) -> bytes:
-    """What stands before the large field `inner` of an item, alone in a message's field `outer`.
+    """Return the bytes that precede the content of an item's large field `inner`.
+
+    The item is the only element in field `outer` of the enclosing message.
 
     Args:
-        item: All of it but that field.
-        size: How long that field is.
+        item: The item without the large field.
+        size: The length of the large field.
     """
     begun: bytes = item.SerializeToString() + large_field(inner, size)
     return large_field(outer, len(begun) + size) + begun
 
 
 def only_field(number: int, message: bytes) -> bytes | None:
-    """The content of a message's field, if that is all that the message has."""
+    """Return the content of a field if it is the only one in the message, and otherwise None."""
     head = large_field(number, 0)[:1]
     if not message.startswith(head):
         return None

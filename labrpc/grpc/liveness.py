@@ -1,12 +1,13 @@
-"""Decide whether a peer's process is down after the channel to it has closed.
+"""Failure detection: decide whether a peer's process is down after its channel has closed.
 
 A closed connection alone proves little: a proxy, a firewall or a certificate reload can close the
-connections of a healthy process, and those of all its peers at once. A peer is therefore reported
-down only if it has no stream open to this process either, and its port rejects new connections.
+connections of a healthy process, and those of all its peers simultaneously. A peer is therefore
+reported down only if it has no stream open to this process either, and its port rejects new
+connections.
 
 The probe is a bare TCP connection that sends nothing, so it works the same with and without TLS.
 The peer's kernel accepts it even while the process is busy or paused. A probe that gets no response
-is not evidence: a dead machine is detected by its silence, as a partition is.
+is not evidence. A dead machine is detected by timeouts, as a partition is.
 """
 
 import asyncio
@@ -18,9 +19,12 @@ from labrpc.grpc.addresses import UNIX
 from labrpc.transport import Address
 
 REJECTIONS: Final = 2
-"""Consecutive probes that must be rejected. One alone may be hit by the reset that it examines."""
+"""Number of consecutive probes that must be rejected.
+
+A single probe may be hit by the same reset that it is investigating.
+"""
 PAUSE_SECONDS: Final = 0.005
-"""The pause between two checks."""
+"""The interval between checks."""
 ACCEPTED_SECONDS: Final = 0.05
 """A probe that stays open for this long was accepted, even if it is reset later."""
 WATCH_SECONDS: Final = 0.5

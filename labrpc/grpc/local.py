@@ -23,14 +23,14 @@ from labrpc.transport import (
 class LocalFirst:
     """A `labrpc.transport.Transport` that calls the handlers of a local port directly.
 
-    A local call counts against the port's limits and fails with the same errors as a remote one.
-    It is not authorized, because the caller is the process itself.
+    A local call counts against the port's limits and fails with the same errors as a remote one. It
+    skips authorization, because the caller is the process itself.
 
     Args:
-        remote: Carries everything else.
+        remote: The transport for all other traffic.
         port: A port of this process.
         methods: The methods to call locally. Their handlers run in the caller's task, so they must
-            tolerate being cancelled when the caller's time is up.
+            tolerate being canceled when the caller times out.
     """
 
     def __init__(self, remote: Transport, port: GrpcServer, methods: Collection[str]) -> None:
@@ -60,7 +60,7 @@ class LocalFirst:
         except asyncio.CancelledError as stopped:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
-            # Only something that the handler awaited was cancelled, so the caller gets an error.
+            # Only something that the handler awaited was canceled, so the caller gets an error.
             raise internal_error(f"method {method!r}", stopped) from None
         finally:
             port.work.release(share, len(body))

@@ -1,4 +1,4 @@
-"""The settings that we give gRPC, and why. The names are those of gRPC core."""
+"""gRPC channel and server options, under their gRPC core names, with the reason for each."""
 
 from typing import Final
 
@@ -22,50 +22,53 @@ _BOTH: Final[Options] = (
     ("grpc.keepalive_time_ms", int(KEEPALIVE_SECONDS * 1000)),
     ("grpc.keepalive_timeout_ms", int(KEEPALIVE_ANSWER_SECONDS * 1000)),
     ("grpc.keepalive_permit_without_calls", 1),
-    ("grpc.http2.max_pings_without_data", 0),  # 0: no bound, so that silent peers stay connected
+    ("grpc.http2.max_pings_without_data", 0),  # 0 means no limit, so that idle peers stay connected
 )
 
 CLIENT: Final[Options] = (
     *_BOTH,
-    # By default a peer that was down for 90 s is tried again only after 16 s.
+    # By default, a peer that was down for 90 s is retried only after 16 s.
     ("grpc.initial_reconnect_backoff_ms", RECONNECT_INITIAL_MILLISECONDS),
     ("grpc.min_reconnect_backoff_ms", RECONNECT_CONNECT_MILLISECONDS),
     ("grpc.max_reconnect_backoff_ms", RECONNECT_MAX_MILLISECONDS),
-    # Each channel has a connection of its own: bulk frames never share one with others, and to
-    # close a channel closes its connection.
+    # Give each channel its own connection, so that bulk frames never share one with other traffic
+    # and closing a channel closes its connection.
     ("grpc.use_local_subchannel_pool", 1),
-    ("grpc.enable_http_proxy", 0),  # http_proxy in the environment is not meant for peers
-    # How soon a host's name may be looked up again, to find a node that has moved. By default that
-    # takes 30 s.
+    ("grpc.enable_http_proxy", 0),  # an http_proxy in the environment is not meant for peers
+    # The minimum interval between DNS lookups, which determines how soon a node that has moved is
+    # found. The default is 30 s.
     ("grpc.dns_min_time_between_resolutions_ms", RECONNECT_MAX_MILLISECONDS),
-    ("grpc.enable_retries", 0),  # only the caller knows what may be repeated
+    ("grpc.enable_retries", 0),  # only the caller knows what is safe to retry
 )
 
 CLOSE_WHEN_IDLE: Final[Options] = (
     ("grpc.max_connection_idle_ms", RECONNECT_MAX_MILLISECONDS // 3),
 )
-"""For a port whose peers always keep a stream open. A peer of version 0.3.0 or earlier retries a
-refused stream on the same connection, and resolves the name again only once that is closed. gRPC
-takes up to twice this time, which is still less than that peer's longest pause between retries."""
+"""Options for a port whose peers always keep a stream open.
+
+A peer of version 0.3.0 or earlier retries a rejected stream on the same connection, and resolves
+the name again only once that is closed. gRPC takes up to twice this time to close it, which is
+still less than that peer's maximum backoff.
+"""
 
 
 def server(limits: PortLimits) -> Options:
-    """The settings of a listening port."""
+    """Return the options for a listening port."""
     return (
         *_BOTH,
-        # By default a second server binds the same port, and takes half of its connections.
+        # By default, a second server can bind the same port and take half of its connections.
         ("grpc.so_reuseport", 0),
         (
             "grpc.max_allowed_incoming_connections",
             limits.connections_max + limits.reserved_connections,
         ),
         ("grpc.max_concurrent_streams", STREAMS_A_CONNECTION_MAX),
-        # By default streams that have ended still count until gRPC has cleaned up behind them. Then
-        # a client that keeps to the bound, and sends another call after each answer, has up to half
-        # of its calls refused. Without this protection a flood of streams that are reset at once
-        # is still bounded (measured: it takes 80 MB more).
+        # By default, finished streams count against the limit until gRPC has cleaned them up. A
+        # client that respects the limit and sends a new call after each response then has up to
+        # half of its calls rejected. Without this protection, a flood of immediately reset streams
+        # still has a limited cost, measured at 80 MB of additional memory.
         ("grpc.http.overload_protection", 0),
         ("grpc.server_handshake_timeout_ms", int(HANDSHAKE_SECONDS * 1000)),
-        # Clients may ask for signs of life twice as often as ours do.
+        # Allow keepalive pings twice as often as this package's clients send them.
         ("grpc.http2.min_ping_interval_without_data_ms", int(KEEPALIVE_SECONDS * 500)),
     )

@@ -1,4 +1,4 @@
-"""Resolve a host name and connect to the first of its addresses that answers."""
+"""Resolve a host name and connect to the first of its addresses that responds."""
 
 import asyncio
 import socket
@@ -17,7 +17,7 @@ NEXT_ADDRESS_SECONDS: Final = 0.25
 
 
 async def resolve(host: str) -> list[str]:
-    """Return the IP addresses of a host, in the system's order of preference. Raises OSError."""
+    """Return a host's IP addresses in the system's order of preference, or raise `OSError`."""
     try:
         return [str(ip_address(host))]
     except ValueError:
@@ -59,8 +59,8 @@ async def first_to_connect(
     """Try the addresses in order, with overlapping attempts, and return the first connection.
 
     Args:
-        connect: Connects to one address, and cleans up if it is cancelled.
-        discard: Closes a connection that was made but is not returned.
+        connect: Connects to one address, and cleans up if it is canceled.
+        discard: Closes a connection that was established but is not returned.
 
     Raises:
         Exception: Every attempt failed; this is the error for the first address.

@@ -1,4 +1,6 @@
-"""One listening port: calls, channels, the typed service, health and reflection."""
+"""The gRPC server for one port: calls, channels, the typed service, health checks and
+reflection.
+"""
 
 import logging
 from typing import Final
@@ -24,13 +26,15 @@ _SERVICES: Final = tuple(
     service.full_name for service in wire_pb2.DESCRIPTOR.services_by_name.values()
 )
 _END_SECONDS: Final = 0.5
-"""How long streams that were ended get to tell their partners."""
+"""Grace period in which closed streams can send their final status to their peers."""
 
 log = logging.getLogger(__name__)
 
 
 class GrpcServer:
-    """Answers at one address. A node has two, for peers and for clients, each with its limits."""
+    """A server at one address. A node has one for peers and one for clients, with separate
+    limits.
+    """
 
     def __init__(
         self,
@@ -45,13 +49,14 @@ class GrpcServer:
         book: AddressBook | None = None,
         close_idle: bool = False,
     ) -> None:
-        """
+        """Create a server without opening its port.
+
         Args:
-            address: `host:port` or `unix:path`. Port 0 takes a free one, which `start` returns.
-            bind: Where to open the port, if not at `address`.
-            direct: Whether partners may connect directly, too (`direct.py`).
-            judge: Says what partners may do; None: whoever is let in may do everything.
-            book: Shows which frames were meant for another node; see `WireServices`.
+            address: `host:port` or `unix:path`. Port 0 selects a free port, which `start` returns.
+            bind: The address to bind, if it differs from `address`.
+            direct: Whether to offer direct connections (`direct.py`).
+            judge: Authorizes peers. If None, every admitted peer is unrestricted.
+            book: Detects frames that were meant for another node; see `WireServices`.
             close_idle: Whether to close connections that have no stream.
         """
         self._more_options = options.CLOSE_WHEN_IDLE if close_idle else ()
@@ -66,7 +71,7 @@ class GrpcServer:
         self._server: grpc.aio.Server | None = None
 
     def serve(self, method: str, handler: CallHandler) -> None:
-        """Answer calls of `method` with `handler`. May be called before or after `start`."""
+        """Register the handler for `method`. This may be called before or after `start`."""
         self._wire.call_handlers[method] = handler
 
     def handler(self, method: str) -> CallHandler | None:
@@ -74,12 +79,13 @@ class GrpcServer:
         return self._wire.call_handlers.get(method)
 
     def listen(self, handler: FrameHandler) -> None:
-        """Hand every frame to `handler`. May be called before or after `start`."""
+        """Register the handler for incoming frames. This may be called before or after `start`."""
         self._wire.frame_handler = handler
 
     def listen_by_name(self, handler: NamedFrameHandler) -> None:
-        """As `listen`, and tell `handler` of each frame who has connected, as the port has let them
-        in (`Tls.admits`)."""
+        """Like `listen`, but also pass the name under which the sender was admitted
+        (`Tls.admits`).
+        """
         self._wire.named_frame_handler = handler
 
     def has_feed_from(self, name: str) -> bool:
@@ -91,36 +97,36 @@ class GrpcServer:
         self._wire.check_feeds()
 
     def serve_kv(self, door: KvAuthorizer) -> None:
-        """Offer the typed service of `kv.proto`. Only before `start`."""
+        """Enable the typed service of `kv.proto`. This must be called before `start`."""
         assert self._server is None, "services must be added before the port opens"
         self._kv = door
 
     @property
     def operations(self) -> int:
-        """Calls in flight."""
+        """The number of calls in flight."""
         return self.work.operations
 
     @property
     def refused(self) -> int:
-        """Calls refused because a bound was met."""
+        """The number of calls rejected because a limit was reached."""
         return self.work.refused
 
     @property
     def frames_received(self) -> int:
-        """Frames that peers' channels brought."""
+        """The number of frames received from peers."""
         return self._wire.frames_received
 
     @property
     def frames_failed(self) -> int:
-        """Frames that came but could not be handled."""
+        """The number of received frames that could not be handled."""
         return self._wire.frames_failed
 
     async def start(self) -> Address:
-        """Open the port and return its address, with the port number taken.
+        """Open the port, and return its address with the port number that was bound.
 
         Raises:
-            AddressInUse: somebody listens there.
-            CannotListen: for any other reason.
+            AddressInUse: Another socket is bound to the address.
+            CannotListen: The port cannot be opened for any other reason.
         """
         await addresses.probe(self._bind)
         server = grpc.aio.server(
@@ -137,7 +143,7 @@ class GrpcServer:
         reflection.enable_server_reflection(names, server)
         try:
             bound = open_port(server, self._bind, self._tls)
-        except RuntimeError as error:  # somebody has taken the port since it was probed
+        except RuntimeError as error:  # the port was taken after the probe
             await server.stop(None)
             raise CannotListen(self._bind, str(error)) from error
         await self._open_direct(bound)
@@ -147,7 +153,7 @@ class GrpcServer:
         return self.address
 
     async def _open_direct(self, bound: int) -> None:
-        """Open a port for direct connections, if possible. Everything works without it, too."""
+        """Open a port for direct connections if possible. The server also works without one."""
         host, tls = addresses.host_of(self._bind), self._tls
         if not self._direct or host is None or (tls is not None and tls.port_context is None):
             return
@@ -163,13 +169,13 @@ class GrpcServer:
             self._wire.direct, self._wire.port = direct, str(bound)
 
     async def set_serving(self, serving: bool, service: str = "") -> None:
-        """Set what health checks are told about `service`; "" means the whole process."""
+        """Set the health check status of `service`, or of the whole process if it is ""."""
         state = health_pb2.HealthCheckResponse
         await self._health.set(service, state.SERVING if serving else state.NOT_SERVING)
 
     async def close(self, grace: float) -> None:
-        """Begin no more calls, give those that run `grace` seconds to end, and close the port."""
-        self.work.close()  # first, before anything is awaited: no later call may be begun
+        """Stop accepting calls, give running ones `grace` seconds to finish, and close the port."""
+        self.work.close()  # before the first await, so that no new call can start
         await self._health.enter_graceful_shutdown()
         await self.work.drain(grace)
         await self._wire.close(grace)

@@ -1,4 +1,4 @@
-"""The answering side of one stream of calls: requests in, answers out as soon as each is ready."""
+"""The server side of a call stream, which sends each response as soon as it is ready."""
 
 import asyncio
 import logging
@@ -30,19 +30,21 @@ log = logging.getLogger("labrpc.grpc.exchange")
 Context = grpc.aio.ServicerContext[bytes, bytes]
 
 Said = dict[str, Any]
-"""The fields of an `Answer`. The message itself is made within the pack that it is sent in. If it
-were made earlier, it would be copied there, and a large body would cost twice as much."""
-_ENVELOPE_BYTES: Final = 32  # about what the rest of an answer adds to its body
+"""The fields of an `Answer`.
+
+The message itself is built inside the batch that carries it. Building it earlier would require a
+copy into the batch, which doubles the cost of a large body.
+"""
+_ENVELOPE_BYTES: Final = 32  # approximate overhead of a response besides its body
 _ANSWERS_QUEUED_MAX: Final = 4 * PACK_ITEMS_MAX
-"""If more answers than this wait for their caller to read them, no more requests are read from it
-until it has."""
+"""Number of queued responses above which the stream stops reading requests (backpressure)."""
 
 LOST: Final = (grpc.aio.BaseError, ConnectionResetError)
-"""What reading and writing raise when the partner is gone."""
+"""The errors that reads and writes raise when the peer has disconnected."""
 
 
 class Messages(Protocol):
-    """The messages of a stream after the hellos, by gRPC or directly. See `DirectConnection`."""
+    """A stream's messages after the handshake, over gRPC or a `DirectConnection`."""
 
     async def each(self, take: Take) -> None: ...
 
@@ -55,7 +57,7 @@ class Messages(Protocol):
 
 
 class GrpcMessages:
-    """Messages that take gRPC's own stream, one at a time."""
+    """Messages sent over the gRPC stream itself, one at a time."""
 
     has_room = False
 
@@ -63,7 +65,7 @@ class GrpcMessages:
         self._context = context
 
     async def each(self, take: Take) -> None:
-        read: Callable[[], Awaitable[object]] = self._context.read  # gives `EOF` at the end
+        read: Callable[[], Awaitable[object]] = self._context.read  # returns `EOF` at the end
         while isinstance(message := await read(), bytes):
             if (slow := take(message)) is not None:
                 await slow
@@ -76,7 +78,7 @@ class GrpcMessages:
 
 
 class ServerStream:
-    """One stream of calls: takes requests, and sends the answers in the order they are ready."""
+    """One call stream, which executes requests and sends responses in completion order."""
 
     def __init__(
         self,
@@ -85,28 +87,31 @@ class ServerStream:
         work: PortInFlight,
         own: Mapping[str, CallHandler],
     ) -> None:
-        """
+        """Create the server side of a stream.
+
         Args:
-            own: Handlers for this partner alone, for names that `handlers` lacks.
+            own: Handlers specific to this peer, for methods that are not in `handlers`.
         """
         self._messages, self._handlers, self._work = messages, handlers, work
         self._own = own
         self._loop = asyncio.get_running_loop()
         self.caller: Caller | None = None
-        """Judges each request by who has connected; None: all may be asked. It may change at any
-        time, also for requests that are being answered."""
+        """The policy that authorizes this peer's requests, or None if it is unrestricted.
+
+        It may change at any time, including while requests are in flight.
+        """
         self._share = ConnectionInFlight()
-        # Each with the bytes to release once it is sent, as for `_queue`.
+        # Each response is paired with the bytes to release once it is sent; see `_queue`.
         self._answers: deque[tuple[Said, int | None]] = deque()
-        self._gathered = asyncio.Event()  # the writer's task has something to do
-        self._written = asyncio.Event()  # nothing waits to be written
+        self._gathered = asyncio.Event()  # set when the writer task has work
+        self._written = asyncio.Event()  # set when no response is waiting to be written
         self._written.set()
-        self._sends = False  # whether `_send` is to run in this turn of the loop
-        self._broken = False  # whether answers can no longer reach the caller
+        self._sends = False  # whether `_send` is already scheduled
+        self._broken = False  # whether responses can no longer reach the caller
         self._reader: asyncio.Task[object] | None = None
 
     async def read(self) -> None:
-        """Take requests until the stream ends. Raises Violation, DecodeError."""
+        """Serve requests until the stream closes. May raise `Violation` or `DecodeError`."""
         self._reader = asyncio.current_task()
         writer = asyncio.create_task(self._write())
         try:
@@ -130,7 +135,7 @@ class ServerStream:
         return self.flushed() if len(self._answers) > _ANSWERS_QUEUED_MAX else None
 
     async def flushed(self) -> None:
-        """Return once every answer so far is handed to the connection, or that is lost."""
+        """Wait until all queued responses are written or the connection is lost."""
         await self._written.wait()
 
     def _take(self, request: wire.Request) -> None:
@@ -163,10 +168,10 @@ class ServerStream:
         asked: bytes,
         size: int,
     ) -> None:
-        """Carry out one request, in a task of its own that goes on even if the caller leaves.
+        """Execute one request in its own task, which continues if the caller disconnects.
 
         Args:
-            caller: Has judged the request.
+            caller: The policy that authorized the request.
         """
         loop = self._loop
         expires = loop.time() + request.deadline_ms / 1000
@@ -187,11 +192,11 @@ class ServerStream:
                 answer = _refusal(request.id, refusal)
             except asyncio.CancelledError as stopped:
                 if (task := asyncio.current_task()) is None or task.cancelling():
-                    raise  # this very task is cancelled, not only what the handler awaited
+                    raise  # this task was canceled, not just something that the handler awaited
                 answer = _refusal(request.id, internal_error(_named(request), stopped))
             except Exception as error:
                 answer = _refusal(request.id, internal_error(_named(request), error))
-            # The caller counts its time from an earlier moment: past `expires` it has given up.
+            # The caller's timer started earlier, so after `expires` it has stopped waiting.
             if loop.time() < expires and not self._broken:
                 self._queue(answer, size)
                 queued = True
@@ -204,12 +209,11 @@ class ServerStream:
             self._work.release(self._share, size)
 
     def _queue(self, answer: Said, size: int | None) -> None:
-        """Send an answer, together with the others that become ready in this loop iteration.
+        """Send a response, batched with the others that become ready in this loop iteration.
 
         Args:
-            size: What the operation holds of the port's `PortInFlight`, to be released once the
-            answer is
-                out; None: it was never admitted.
+            size: The bytes to release from `PortInFlight` once the response is sent, or None if the
+                operation was never admitted.
         """
         if size is not None and self._share.operations == 1 and self._send_alone(answer):
             self._work.release(self._share, size)
@@ -221,10 +225,10 @@ class ServerStream:
             self._loop.call_soon(self._send)
 
     def _send_alone(self, answer: Said) -> bool:
-        """Send the answer to a connection's only request at once; no other can join it.
+        """Send the response to a connection's only request immediately, without batching.
 
         Returns:
-            False if the answer must be queued, because it is large or the connection is busy.
+            False if the response must be queued, because it is large or the connection is busy.
         """
         is_large = len(answer.get("body", b"")) >= LARGE_BYTES
         if is_large or self._answers or not self._messages.has_room:
@@ -233,7 +237,9 @@ class ServerStream:
         return True
 
     def _send(self) -> None:
-        """Send what this turn of the loop gathered. If there is no room, the writer's task does."""
+        """Send the responses from this loop iteration, or pass them to the writer task if
+        blocked.
+        """
         self._sends = False
         while self._answers and not self._gathered.is_set():
             if self._messages.has_room:
@@ -253,7 +259,7 @@ class ServerStream:
                 self._gathered.clear()
                 self._written.set()
         except LOST:
-            return  # the connection is lost: the reader sees the same end
+            return  # the connection is lost, which the reader also sees
         except TimeoutError:
             log.warning("disconnecting a caller that does not read its responses")
             assert self._reader is not None, "the reader starts this task"
@@ -263,10 +269,10 @@ class ServerStream:
             self._written.set()
 
     def _next(self) -> tuple[bytes, bytes]:
-        """Take answers that have gathered, up to one pack.
+        """Remove up to one batch of responses from the queue.
 
         Returns:
-            Their message: its end, and its head if that is apart.
+            The tail of the encoded message, and its head if that is sent separately.
         """
         pack = wire.Answers()
         taken = pack.answers
@@ -286,7 +292,7 @@ class ServerStream:
 
 
 def _refusal(number: int, refusal: Refused) -> Said:
-    message = refusal.message.encode(errors="replace").decode()  # it may quote what a caller sent
+    message = refusal.message.encode(errors="replace").decode()  # it may quote the caller's input
     return {"id": number, "code": refusal.code, "message": message}
 
 

@@ -1,4 +1,4 @@
-"""The answering side of the services in `wire.proto`: first hellos, then calls and frames."""
+"""The server side of the services in `wire.proto`: the handshake, followed by calls or frames."""
 
 import asyncio
 import logging
@@ -30,7 +30,7 @@ from labrpc.limits import HANDSHAKE_SECONDS, PACK_ITEMS_MAX
 from labrpc.transport import CallHandler, FrameHandler, NamedFrameHandler
 
 First = TypeVar("First", wire.Requests, wire.Frames)
-"""The opening message of a stream."""
+"""The first message of a stream."""
 
 REFUSALS_KEPT_MAX: Final = 64
 
@@ -38,19 +38,19 @@ log = logging.getLogger("labrpc.grpc.answering")
 
 
 class _AdmittedPeer(NamedTuple):
-    """Somebody who has said hello, and is let in."""
+    """A peer whose handshake was accepted."""
 
     hello: wire.Hello
     partner: PeerInfo
 
 
 class WireServices:
-    """The two services of `wire.proto` at one port.
+    """The two services of `wire.proto` on one port.
 
     Args:
-        judge: Says what partners may do; None: whoever is let in may do everything.
-        book: A stream of frames is refused if this book shows that it was dialled for another node.
-            Nodes of version 0.3.0 and earlier do not check who answers.
+        judge: Authorizes peers. If None, every admitted peer is unrestricted.
+        book: A stream of frames is rejected if this book shows that it was meant for another node.
+            Nodes of version 0.3.0 and earlier do not check the server's identity.
     """
 
     def __init__(
@@ -68,23 +68,23 @@ class WireServices:
         self._readers: list[asyncio.Task[None]] = []
         self._feed_checks: dict[asyncio.Task[None], Callable[[], None]] = {}  # by reader
         self._feed_senders: list[str] = []  # one name for each open stream of frames
-        self._refusals: dict[str, None] = {}  # that were logged
+        self._refusals: dict[str, None] = {}  # rejection reasons that were already logged
         self._partners: dict[object, tuple[PeerInfo, float]] = {}
-        """Who is connected for calls, and since when, in loop seconds."""
+        """The peers that have a call stream open, each with the loop time when it connected."""
         self.direct: DirectPort | None = None
-        """Where partners may connect directly; None: they may not."""
+        """The listener for direct connections, or None if they are disabled."""
         self.call_handlers: dict[str, CallHandler] = {}
         self.frame_handler: FrameHandler | None = None
         self.named_frame_handler: NamedFrameHandler | None = None
         self.port = ""
-        """The number of the port where partners find these services."""
+        """The port number of these services."""
         self.address = ""
         """The address that this process advertises for the port."""
         self.frames_received = 0
         self.frames_failed = 0
 
     def handlers(self) -> tuple[grpc.GenericRpcHandler, ...]:
-        """Handlers for a grpc server. They get bytes: gRPC would log a broken message and go on."""
+        """Return the gRPC handlers. They take raw bytes, as gRPC only logs a malformed message."""
         methods: dict[str, Any] = {
             "labrpc.v1.Calls": ("Exchange", self._exchange),
             "labrpc.v1.Channels": ("Feed", self._feed),
@@ -101,15 +101,15 @@ class WireServices:
         return name in self._feed_senders
 
     def check_feeds(self) -> None:
-        """End the streams of frames that have turned out to be meant for another node.
+        """Close the streams of frames that have turned out to be meant for another node.
 
-        The port opens before the node has loaded its groups, so the book was empty at first.
+        The port opens before the node has loaded its groups, so the book is empty at first.
         """
         for check in self._feed_checks.values():
             check()
 
     async def close(self, grace: float) -> None:
-        """Send the answers that are ready, then end every stream in good order."""
+        """Flush the responses that are ready, then close every stream gracefully."""
         waiting = [exchange.flushed() for exchange in self._exchanges]
         try:
             async with asyncio.timeout(grace):
@@ -174,7 +174,7 @@ class WireServices:
     async def _way(
         self, context: Context, partner: wire.Hello, wrap: Callable[[wire.Hello], Message]
     ) -> AsyncIterator[Messages]:
-        """Answer a partner's hello, and give the way that messages take then: direct or by gRPC."""
+        """Respond to a peer's handshake, and yield the direct or gRPC path for its messages."""
         hello = self._identity.hello(partner.sender)
         hello.address = self.address
         offer, wanted = None, partner.direct and self._dialled_here(partner.target)
@@ -185,8 +185,8 @@ class WireServices:
             await context.write(wrap(hello).SerializeToString())
             yield GrpcMessages(context) if offer is None else await offer.connection()
         except TimeoutError:
-            # A partner that cannot connect has ended this stream itself, and dials again without
-            # asking for a direct way. This one did neither.
+            # A peer that cannot connect directly closes this stream and reopens it without
+            # requesting a direct connection. This peer neither connected nor closed the stream.
             await context.abort(
                 grpc.StatusCode.DEADLINE_EXCEEDED, "timed out waiting for the direct connection"
             )
@@ -195,8 +195,10 @@ class WireServices:
                 offer.close()
 
     def _dialled_here(self, target: str) -> bool:
-        """Whether a partner dialled this very port, and came through no proxy or mapped port: a
-        direct connection would go past that."""
+        """Return whether the peer dialed this port itself, not a proxy or a mapped port.
+
+        A direct connection would bypass the proxy or mapping.
+        """
         return target.rpartition(":")[2] == self.port
 
     def _hear(self, sender: str, message: bytes) -> None:
@@ -220,12 +222,12 @@ class WireServices:
             else:
                 self.frames_failed += 1
         except Exception:
-            # One bad frame must not cost the peer its connection: it is counted and logged.
+            # One bad frame must not close the peer's connection, so only count and log it.
             self.frames_failed += 1
             log.exception("failed to handle a frame of %d bytes", len(frame))
 
     async def _greeted(self, context: Context, decode: Callable[[bytes], First]) -> _AdmittedPeer:
-        """Who opens a stream, if that is a partner; anybody else is refused."""
+        """Read and validate the handshake. Return the admitted peer, or abort the stream."""
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 raw = await context.read()
@@ -244,7 +246,7 @@ class WireServices:
         if reason := self._identity.mismatch(first.hello):
             if self._identity.cluster and first.hello.cluster:
                 self._log_refusal(context.peer(), reason)
-            else:  # a cluster is being founded, and the other side has not heard of it yet
+            else:  # the cluster is bootstrapping, and one side has no cluster ID yet
                 log.debug("rejected %s: %s", context.peer(), reason)
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
         reason = refusal(self._tls, first.hello.sender, context)
@@ -256,7 +258,7 @@ class WireServices:
         return _AdmittedPeer(first.hello, await self._judged(context, first.hello))
 
     async def _judged(self, context: Context, hello: wire.Hello) -> PeerInfo:
-        """Who somebody is who has said hello, if that may do anything here."""
+        """Authenticate the sender of `hello`, and abort the stream if it may not use this port."""
         if len(hello.credential) > CREDENTIAL_BYTES_MAX:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the credential is too long")
         partner = PeerInfo(
@@ -277,7 +279,7 @@ class WireServices:
         return partner
 
     def _log_refusal(self, peer: str, reason: str) -> None:
-        """Log why a partner is not let in: once, since it dials again and again."""
+        """Log why a peer was rejected, once per reason, because the peer keeps reconnecting."""
         if reason in self._refusals:
             return
         if len(self._refusals) >= REFUSALS_KEPT_MAX:
@@ -294,11 +296,13 @@ class WireServices:
         *,
         feed: bool = False,
     ) -> None:
-        """Read until the partner ends the stream, breaks the protocol, has no business here any
-        more, or this port closes.
+        """Read until the peer closes the stream, violates the protocol or loses authorization.
+
+        Reading also stops when this port closes.
 
         Args:
-            judge: Called first, and whenever partners are judged anew. Raises Refused.
+            judge: Called first, and again whenever peers are reauthorized. It raises `Refused` to
+                close the stream.
             feed: Whether `check_feeds` also calls `judge`.
         """
         try:

@@ -1,9 +1,9 @@
-"""Keeps the additional streams of blocking clients from locking other clients out.
+"""Connection limits that keep the extra streams of blocking clients from locking out others.
 
-A client needs one stream of calls to a node. A blocking client opens more on the same gRPC
-connection (`blocking_pool.py`), and works without them. All count against the port's connection
-limit, so additional streams are refused when the port is nearly full, and are ended to make room
-for another client's first stream. The port therefore takes as many clients as its limit says.
+A client needs one call stream to a node. A blocking client opens more on the same gRPC connection
+(`blocking_pool.py`), but works without them. All streams count against the port's connection limit,
+so additional streams are rejected when the port is nearly full, and are evicted in favor of another
+client's first stream. The port therefore always accepts as many clients as its limit allows.
 """
 
 import asyncio
@@ -20,20 +20,20 @@ ADDITIONAL_SHARE_MAX: Final = 0.75
 
 
 class StreamSlot:
-    """One stream's place at the port."""
+    """One stream's slot in the port's connection limit."""
 
     def __init__(self) -> None:
         self.reader: asyncio.Task[object] | None = None
         self.is_free = asyncio.Event()
 
     async def read(self, read: Callable[[], Awaitable[None]]) -> None:
-        """Read the stream in the current task, which is cancelled if the place is needed."""
+        """Read the stream in the current task, which is canceled if the slot is needed."""
         self.reader = asyncio.current_task()
         await read()
 
 
 class StreamSlots:
-    """The streams of calls at one port."""
+    """The call streams of one port."""
 
     def __init__(self, work: PortInFlight) -> None:
         self._work = work
@@ -42,10 +42,10 @@ class StreamSlots:
 
     @asynccontextmanager
     async def take(self, sender: str, remote: str, *, is_direct: bool) -> AsyncIterator[StreamSlot]:
-        """Hold a place for a stream during the block. Raises Refused if there is none.
+        """Hold a slot for a stream during the block, or raise `Refused` if none is free.
 
         Args:
-            is_direct: Whether the stream asks for a direct connection, as additional ones do.
+            is_direct: Whether the stream requests a direct connection, as additional ones do.
         """
         place = StreamSlot()
         try:
@@ -69,7 +69,7 @@ class StreamSlots:
             place.is_free.set()
 
     async def _make_room(self) -> None:
-        """End additional streams until one more client fits. Their calls are retried."""
+        """Evict additional streams until another client fits. Their calls are retried."""
         while self._work.client_share >= 1:
             place = next((one for one in self._additional if one.reader is not None), None)
             if place is None or place.reader is None:

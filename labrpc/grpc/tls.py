@@ -1,12 +1,12 @@
-"""TLS of connections: which certificate a process shows, whom it trusts, and whom it lets in.
+"""TLS for connections: the certificate to present, the CA to trust and the peers to admit.
 
-A `Tls` serves a port and the connections that are dialled beside it. The certificates are asked for
-at each handshake of the port and at each dial. So if they are exchanged on disk, the new ones are
-used without a restart. Connections that exist already are left alone.
+One `Tls` configures both a port and the outgoing connections of its transport. The certificates are
+fetched for every incoming handshake and every new outgoing connection, so certificates that are
+rotated on disk take effect without a restart. Existing connections are not affected.
 
-As always with TLS, the side that dials checks that the certificate names the host that it dialled.
-A port that asks for certificates checks that its CA has signed them, and may check their names
-(`admits`).
+As usual in TLS, the client verifies that the server's certificate matches the host that it dialed.
+A port that requires client certificates verifies that its CA signed them, and may also check their
+names (`admits`).
 """
 
 import os
@@ -26,36 +26,38 @@ if TYPE_CHECKING:  # Functions import the library when they need it; many client
 
 
 class Material(NamedTuple):
-    """PEM texts. Without a certificate a process can only dial ports that ask for none."""
+    """PEM data. A process without a certificate can connect only to ports that require none."""
 
     ca: bytes
-    certificate: bytes = b""  # the process's own, then those between that and the CA
+    certificate: bytes = b""  # the process's certificate, followed by any intermediates
     key: bytes = b""
 
 
 Admits = Callable[[str, Sequence[str]], str | None]
-"""Takes what a partner calls itself, and the names in its certificate. Returns why the partner may
-not speak here; None if it may."""
+"""A check of a peer's claimed name against the names in its certificate.
 
-# Not wire format: only the refusing process compares it, and the caller sees UNAVAILABLE.
+It returns the reason for rejecting the peer, or None to admit it.
+"""
+
+# Not wire format: only the rejecting process compares it, and the caller sees UNAVAILABLE.
 NOT_YET: Final = "this node has just started and does not know the cluster's members yet"
-"""Why a partner may not speak now, and perhaps will in a moment: it should dial again."""
+"""The reason for a temporary rejection, after which the peer should reconnect."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """One process's side of TLS.
+    """The TLS configuration of one process.
 
     Args:
-        current: Gives the certificates of now: the same object as long as nothing has changed.
-        ask: Whether a port refuses connections that show no certificate of the CA.
-        admits: Judges partners of a port by the names in their certificates; None: all are let in.
-        context: Makes the settings of Python's own TLS to dial with. They are for direct
-            connections, and to find out why there is no connection. None: neither is done.
-        port_context: Makes the settings of Python's own TLS for a port of direct connections. None:
-            there is no such port.
-        flaw: Tells why others may refuse this process's certificate, as far as can be seen from
-            here; "" if nothing is wrong with it.
+        current: Returns the current certificates, as the same object until they change.
+        ask: Whether a port requires client certificates signed by the CA (mutual TLS).
+        admits: Checks the names in a peer's certificate. If None, all peers are admitted.
+        context: Creates a client `ssl.SSLContext` for direct connections and for diagnosing
+            connection failures. If None, both are disabled.
+        port_context: Creates a server `ssl.SSLContext` for the direct connection port. If None,
+            that port is not opened.
+        flaw: Returns a locally detectable reason why peers may reject this process's certificate,
+            or "" if there is none.
     """
 
     current: Callable[[], Material]
@@ -67,10 +69,10 @@ class Tls:
 
 
 def open_port(server: "grpc.aio.Server", address: Address, tls: Tls | None) -> int:
-    """Open a server's port, with TLS if there is any; returns the port's number.
+    """Open a server's port, with TLS if it is configured, and return the port number.
 
     Raises:
-        RuntimeError: it cannot be opened.
+        RuntimeError: The port cannot be opened.
     """
     import grpc
 
@@ -79,7 +81,7 @@ def open_port(server: "grpc.aio.Server", address: Address, tls: Tls | None) -> i
     shown = tls.current()
 
     def renewed() -> grpc.ServerCertificateConfiguration | None:
-        """gRPC calls this at each handshake, in a thread of its own. None: nothing has changed."""
+        """Return new certificates, or None if unchanged. gRPC's thread calls this per handshake."""
         nonlocal shown
         now = tls.current()
         if now is shown:
@@ -89,7 +91,7 @@ def open_port(server: "grpc.aio.Server", address: Address, tls: Tls | None) -> i
 
     credentials = grpc.dynamic_ssl_server_credentials(
         _shown(shown, tls.ask),
-        renewed,  # type: ignore[arg-type]  # the stub knows no None; gRPC's documentation does
+        renewed,  # type: ignore[arg-type]  # the stub omits None, which gRPC documents
         tls.ask,
     )
     return server.add_secure_port(address, credentials)
@@ -102,14 +104,14 @@ def _shown(material: Material, ask: bool) -> "grpc.ServerCertificateConfiguratio
     return grpc.ssl_server_certificate_configuration(pairs, material.ca if ask else None)
 
 
-_process: int | None = None  # the process that has dialled first
+_process: int | None = None  # the PID of the process that connected first
 
 
 def can_use_grpcio() -> bool:
-    """Whether gRPC's library can dial here.
+    """Return whether this process can use the gRPC library for outgoing connections.
 
-    A forked process lacks the library's threads: it would wait for them for ever, or crash. Green
-    threads would wait for each other.
+    A forked child lacks the library's threads, so it would hang or crash. Green threads would
+    deadlock.
     """
     global _process
     if green_threads.is_monkey_patched():
@@ -141,7 +143,7 @@ def dial(
 def dial_with(
     address: Address, tls: Tls, material: Material, options: Options
 ) -> "grpc.aio.Channel":
-    """A connection with these certificates, which are those of `tls` by now."""
+    """Return a TLS channel that uses `material`, the current certificates of `tls`."""
     if not can_use_grpcio():
         assert tls.context is not None, "a client-only process must have an SSL context"
         return cast("grpc.aio.Channel", http2.Channel(address, tls.context))
@@ -154,14 +156,16 @@ def dial_with(
 
 
 def names_of(authenticated: Mapping[str, Iterable[bytes]]) -> list[str]:
-    """The names in a partner's certificate: its subject alternative names, hosts and addresses
-    alike. The common name does not count: hosts have not been checked against it for years."""
+    """Return the subject alternative names, both DNS and IP, in a peer's certificate.
+
+    The common name is ignored, because it is no longer used for host name verification.
+    """
     names = authenticated.get("x509_subject_alternative_name", ())
     return [name.decode("utf-8", "replace") for name in names]
 
 
 def refusal(tls: Tls | None, sender: str, context: "grpc.aio.ServicerContext[Any, Any]") -> str:
-    """Why a partner that has connected may not speak here; "" if it may."""
+    """Return why a connected peer's certificate does not admit it, or "" if it does."""
     if tls is None or tls.admits is None:
         return ""
     return tls.admits(sender, names_of(context.auth_context())) or ""

@@ -1,10 +1,10 @@
-"""A TLS port on the loop that bounds connections before their handshakes, and spreads those out.
+"""An asyncio TLS listener that limits pending connections and spreads out their handshakes.
 
-asyncio tells a protocol of a connection only after the TLS handshake. A bound that is kept there
-does not see connections that never say anything, and each of them costs a socket. Besides, a
-handshake takes one to fifteen milliseconds of the loop's time. If hundreds of clients came back
-together after an outage, the loop would stand still for as long as an election takes. So here one
-handshake begins after the other, and other work gets its turn in between.
+asyncio notifies a protocol of a connection only after the TLS handshake. A limit enforced there
+would miss connections that never send anything, each of which costs a socket. A handshake also
+takes 1 to 15 ms of event loop time, so hundreds of clients reconnecting after an outage would block
+the loop for as long as an election timeout. This listener therefore starts handshakes one at a time
+and lets other work run in between.
 """
 
 import asyncio
@@ -18,18 +18,18 @@ from typing import Final
 from labrpc.limits import HANDSHAKE_SECONDS
 
 GREETING_TURNS: Final = 3
-"""After a handshake has begun, the next one waits for this many turns of the loop."""
+"""Number of event loop iterations between the starts of two handshakes."""
 
 log = logging.getLogger(__name__)
 
 
 class TlsPort:
-    """Listens at a port, and speaks TLS on all connections.
+    """A listening port that uses TLS on all connections.
 
     Args:
-        make: Makes the protocol of a connection, once its handshake is over.
-        strangers_max: How many connections may be in or before their handshakes. Any more are
-            closed at once.
+        make: Creates the protocol for a connection, which is notified after the handshake.
+        strangers_max: The limit on connections that have not completed their handshake. Further
+            connections are closed immediately.
     """
 
     def __init__(
@@ -43,7 +43,9 @@ class TlsPort:
         self.strangers = 0
 
     async def open(self, host: str | None, port: int, *, backlog: int = 100) -> None:
-        """Listen on all addresses of the host; None: of this machine. Raises OSError."""
+        """Listen on all addresses of `host`, or of this machine if it is None. May raise
+        `OSError`.
+        """
         loop = asyncio.get_running_loop()
         found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         try:
@@ -63,7 +65,7 @@ class TlsPort:
             self._begin(self._accept(listening))
 
     def close(self) -> None:
-        """Accept no more connections. Those whose handshakes are over stay."""
+        """Stop accepting connections. Those that have completed their handshake stay open."""
         for task in self._tasks:
             task.cancel()
         for listening in self._sockets:
@@ -79,7 +81,7 @@ class TlsPort:
         while True:
             try:
                 stranger, _ = await loop.sock_accept(listening)
-            except OSError:  # no descriptor is left, or the other side has gone again
+            except OSError:  # out of file descriptors, or the peer has already disconnected
                 await asyncio.sleep(1.0)
                 continue
             if self.strangers >= self._strangers_max:
@@ -119,7 +121,7 @@ def _note_failure(handshake: "asyncio.Task[object]") -> None:
 
 
 async def _readable(stranger: socket.socket) -> None:
-    """Return once the other side has said something, or has left."""
+    """Wait until the peer has sent data or closed the connection."""
     loop = asyncio.get_running_loop()
     there: asyncio.Future[None] = loop.create_future()
 

@@ -1,14 +1,16 @@
 """A node's queue of hinted writes: the I/O around the rules in `writes.py`.
 
-A write goes to its group as long as the group responds. The node hints it at once if its replica
-has no leader or the group already owes a response, and otherwise after `QUORUM_WAIT_SECONDS`.
+A write goes to its group as long as the group responds. The node stores it as a hint immediately if
+the local replica has no leader or the group has left an earlier write unanswered, and otherwise
+after `QUORUM_WAIT_SECONDS`.
 
-Memory always holds the newest state of the queue, and the disk follows in the same order. Nothing
-is acknowledged or resent before the disk has synced it. After a crash the node therefore resumes
-from a state it was really in, and repeats only requests that the group can deduplicate.
+Memory always holds the newest state of the queue, and the disk receives the same changes in the
+same order. Nothing is acknowledged or resent before it has been fsynced. After a crash, the node
+therefore resumes from a state that it was really in, and retries only requests that the group can
+deduplicate.
 
-Each shard with queued writes has one task. It sends a single write until the group responds, which
-may take days, and then the others, `AT_ONCE` at a time.
+Each shard with queued writes has one task. It retries a single write until the group responds,
+which may take days, and then delivers the others, `AT_ONCE` at a time.
 """
 
 import asyncio
@@ -63,11 +65,13 @@ CONDITIONAL_ATTEMPTS: Final = 3
 AT_ONCE: Final = 32
 """How many writes of one shard are delivered concurrently."""
 WAIT_SECONDS: Final = 1.0
-"""The delay before retrying a write that was refused for a passing reason, such as a full disk."""
+"""The delay before retrying a write that was rejected for a transient reason, such as a full
+disk.
+"""
 
 
 class _KeyLock:
-    """Serializes the writes to one key."""
+    """A lock that serializes the writes to one key."""
 
     __slots__ = ("handed_over", "lock", "waiting")
 
@@ -78,22 +82,24 @@ class _KeyLock:
 
 
 class HintedWriteQueue:
-    """Accepts writes with `consistency="one"`, hints them if necessary, and delivers them.
+    """The queue that accepts writes with `consistency="one"`, and hints and delivers them.
 
     Args:
         node: This node's name.
-        prefixes: The prefixes of the keys that take hinted writes.
-        disk: A disk that syncs every write. The keeper owns the rows that begin with `APPLICATION`.
-        deliveries: Sends writes to their groups. The keeper closes it.
-        clerk: Reads keys of which this node has no replica. The keeper closes it.
+        prefixes: The prefixes of the keys that accept hinted writes.
+        disk: A disk that fsyncs every write. The queue owns the rows that start with `APPLICATION`.
+        deliveries: Sends writes to their groups. The queue closes it.
+        clerk: Reads keys of which this node has no replica. The queue closes it.
         routing: Maps a key to its shard.
         wall_ms: The wall clock, used only to report the age of the queue.
-        roomy: Whether the disk has free space for clients' writes.
+        roomy: Returns whether the disk has free space for client writes.
 
     Attributes:
-        is_stopping: The node is shutting down, so remote clients should use another one.
-        counts: Writes that were hinted ("kept"), that reached their key ("delivered") and that
-            became siblings ("copied"), and the deletes among the siblings ("dropped").
+        is_stopping: Whether the node is shutting down, so that remote clients should use another
+            one.
+        counts: The number of writes that were hinted ("kept"), were applied to their key
+            ("delivered") or became siblings ("copied"), and of deletes among the siblings
+            ("dropped").
     """
 
     def __init__(
@@ -127,12 +133,12 @@ class HintedWriteQueue:
         self._no_turns = asyncio.Event()
         self._in_flight: dict[bytes, Delivery] = {}
         self._handing: dict[ShardId, asyncio.Task[None]] = {}
-        self._silent: dict[ShardId, None] = {}  # shards whose groups owe a response
+        self._silent: dict[ShardId, None] = {}  # shards whose groups are unresponsive
         self._chores: list[asyncio.Task[None]] = []
         self._closed = False
 
     def open(self) -> None:
-        """Load the writes that an earlier process queued, and begin to deliver them."""
+        """Load the writes that an earlier process queued, and start delivering them."""
         for key, held in load_hints(self._disk):
             if held is None:
                 self._damaged += 1
@@ -171,7 +177,7 @@ class HintedWriteQueue:
         await self._clerk.close()
 
     def covers(self, key: bytes) -> bool:
-        """Whether this node accepts hinted writes to the key."""
+        """Return whether this node accepts hinted writes to the key."""
         return is_covered(key, self._covered)
 
     def about(self) -> HintQueueStatus:
@@ -184,13 +190,13 @@ class HintedWriteQueue:
     # Reads
 
     async def read(self, key: bytes, seconds: float, stamp: Stamp = NO_STAMP) -> HintedReply:
-        """Return the key as this node knows it, however stale.
+        """Return the key's state as this node knows it, however stale.
 
         Args:
             stamp: The stamp of the reader's last acknowledged write to the key.
 
         Raises:
-            Unavailable: The node has no replica of the key, and none responds.
+            Unavailable: The node has no replica of the key, and no other replica responds.
         """
         held = self._kept.get(key)
         if held is not None:
@@ -201,7 +207,7 @@ class HintedWriteQueue:
         return self._shown(seen, stamp)
 
     def peek(self, key: bytes, stamp: Stamp = NO_STAMP) -> HintedReply:
-        """Return the key as a replica on this node has it, for a node that has none."""
+        """Return the key's state in a local replica, on behalf of a node that has no replica."""
         seen = self._replicas.seen(key)
         return HintedReply(HintedStatus.NOT_HERE) if seen is None else self._shown(seen, stamp)
 
@@ -212,7 +218,7 @@ class HintedWriteQueue:
         )
 
     def _may_answer(self, key: bytes) -> bool:
-        """Whether it is worth waiting for the key's group."""
+        """Return whether the key's group is likely to respond."""
         return self._replicas.hears_leader(key) and self._routing(key) not in self._silent
 
     # Writes
@@ -305,7 +311,7 @@ class HintedWriteQueue:
         return told
 
     async def _attempt(self, key: bytes, hint: Hint, base: Base | None, until: float) -> Delivery:
-        """Send a write, and return when its group has responded or the time is up."""
+        """Send a write, and return when its group has responded or the deadline has passed."""
         attempt = Delivery(self._loop.create_future(), key, hint.value, base, hint.stamp)
         self._deliveries.begin(attempt)
         try:
@@ -317,9 +323,9 @@ class HintedWriteQueue:
         return attempt
 
     async def _overwrite(self, key: bytes, hint: Hint, deadline: float) -> HintedReply:
-        """Write a contended key unconditionally. Its group has just responded several times.
+        """Write a contended key unconditionally, after its group has reported several conflicts.
 
-        This request can replace anything whenever it arrives, so it is never reported as hinted.
+        This request can overwrite any value whenever it arrives, so it is never reported as hinted.
         """
         attempt = await self._attempt(key, hint, None, deadline)
         if attempt.future.done():
@@ -363,13 +369,13 @@ class HintedWriteQueue:
         return await self._keep_unanswered(key, held)
 
     async def _keep_unanswered(self, key: bytes, held: KeyHints) -> HintedReply:
-        """As `_keep`, and stop waiting for the key's group until it responds to a delivery."""
-        self._expect_room(key, held)  # without a queued write, no delivery would end the silence
+        """Like `_keep`, but also mark the group as unresponsive until a delivery succeeds."""
+        self._expect_room(key, held)  # only the delivery of a queued write clears the mark
         self._silent[self._routing(key)] = None
         return await self._keep(key, held)
 
     async def _keep(self, key: bytes, held: KeyHints) -> HintedReply:
-        """Make this the key's queue, and return once it is durable.
+        """Make `held` the key's queue, and return once it is durable.
 
         Raises:
             Unavailable: The queue or the disk is full.
@@ -473,7 +479,7 @@ class HintedWriteQueue:
         return self._become(key, writes.numbered(self._kept[key], DedupId(session, seq)))
 
     async def _outcome(self, key: bytes, delivery: Delivery) -> KeyHints | None:
-        """Wait for a delivery to end, and return the key's queue after it."""
+        """Wait for a delivery to finish, and return the key's resulting queue."""
         try:
             result: Base = await asyncio.shield(delivery.future)
         except Superseded:
@@ -498,7 +504,7 @@ class HintedWriteQueue:
         return writes.passed(self._kept[key])
 
     async def _resolve_conflict(self, key: bytes) -> KeyHints | None:
-        """Make the head a sibling, unless the key already is as the head would leave it."""
+        """Make the head a sibling, unless the key already has the value that it would write."""
         row = await self._clerk.row_of(key)
         held = self._kept[key]
         if row.value != held.head.value:

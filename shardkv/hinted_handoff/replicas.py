@@ -1,4 +1,4 @@
-"""What the hinted-write queue needs from the replicas on its own node."""
+"""Access to a node's local replicas for the hinted write queue."""
 
 import asyncio
 from collections.abc import Mapping, Sequence
@@ -17,7 +17,7 @@ REST_SECONDS: Final = 1.0
 BUSY_SECONDS: Final = 30.0
 """Busy replicas are flushed at this interval, because each flush causes LevelDB compactions."""
 TRACK_SECONDS: Final = 0.25
-"""How often a leader checks that its shards track the prefixes of `keep_writes`."""
+"""How often a leader checks that its shards track the hinted handoff prefixes."""
 
 
 class KeyState(NamedTuple):
@@ -28,7 +28,7 @@ class KeyState(NamedTuple):
     changed_at: int | None
     """The version of the key's last put or delete, or an upper bound; None if it is unknown."""
     stamp: Stamp = NO_STAMP
-    """The stamp of the write that made this state, if it is known."""
+    """The stamp of the write that produced this state, if it is known."""
 
     def or_newer(self, other: "KeyState | None") -> "KeyState":
         return self if other is None or self.base.or_newer(other.base) is self.base else other
@@ -84,7 +84,7 @@ class Replicas:
     async def stay_tracked(self, prefixes: Sequence[bytes]) -> None:
         """Make every shard that is led here track these prefixes, for as long as the node runs.
 
-        A proposal that fails is made again on the next pass, so its outcome is not examined.
+        A failed proposal is retried on the next pass, so its outcome is not examined.
         """
         while True:
             for server in [*self._groups.values()]:
@@ -108,9 +108,12 @@ class Replicas:
         return None
 
     def _is_led(self, replica: Replica) -> bool:
-        """A leader without a quorum steps down within an election timeout (CheckQuorum), and a
+        """Return whether the replica's group has a leader or is in the middle of a failover.
+
+        A leader without a quorum steps down within an election timeout (CheckQuorum), and a
         follower receives several heartbeats in that time. A failover is worth waiting for: it takes
-        a fraction of that time, and a hinted write could leave a sibling."""
+        a fraction of that time, and a hinted write could leave a sibling.
+        """
         core, now = replica.core, self._loop.time()
         if core.is_failing_over(now):
             return True

@@ -1,4 +1,6 @@
-"""How hinted writes are stored in a node's log database: one row per key, a CRC-32 and msgpack.
+"""The storage format of hinted writes in a node's WAL database.
+
+Each key has one row, which consists of a CRC-32 and a msgpack array:
 
     format 2   [2, head, sibling ID, [session, seq] or nil, later or nil, since]
                where a write is [value or nil, [version, horizon], [writer, counter], is plain]
@@ -24,7 +26,9 @@ _CRC_BYTES: Final = 4
 
 
 def load_hints(disk: Reader) -> Iterator[tuple[bytes, KeyHints | None]]:
-    """Yield each key that has hinted writes on a disk, with its queue; None if it is damaged."""
+    """Yield each key that has hinted writes on a disk, with its queue or None if that is
+    corrupt.
+    """
     for row_key, row in disk.range(APPLICATION, bytes([APPLICATION[0] + 1])):
         yield row_key[len(APPLICATION) :], decoded(row)
 
@@ -36,7 +40,7 @@ def encoded(held: KeyHints) -> bytes:
 
 
 def decoded(row: bytes) -> KeyHints | None:
-    """Return the queue in a row, or None if the row is damaged.
+    """Return the queue in a row, or None if the row is corrupt.
 
     Raises:
         DataUnusable: A newer version wrote the row.
@@ -70,7 +74,7 @@ def _of_format_1(fields: list[Any]) -> KeyHints:
         # This row updates a sibling in place, which format 2 does not do. The key's base was not
         # stored, so the write conflicts again and becomes another sibling.
         return KeyHints(head=Hint(later[0] if later else value, NO_BASE), since_ms=since_ms)
-    # A plain write is the command that 0.3.0 sent, so the group recognises its ID.
+    # A plain write is the command that 0.3.0 sent, so the group recognizes its ID.
     head = Hint(value, Base(version), is_plain=not sibling)
     return KeyHints(
         head=head,

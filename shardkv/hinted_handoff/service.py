@@ -1,4 +1,4 @@
-"""Serves reads and writes with `consistency="one"`."""
+"""The RPC service for reads and writes with `consistency="one"`."""
 
 from functools import partial
 from typing import Final
@@ -29,7 +29,7 @@ ANSWER_SECONDS: Final = 0.2
 
 
 class HintedHandoffService:
-    """Serves the methods of `protocol/hinted_handoff.py` on a transport."""
+    """The handlers for the methods in `protocol/hinted_handoff.py`."""
 
     def __init__(self, keeper: HintedWriteQueue) -> None:
         self._keeper = keeper
@@ -55,7 +55,9 @@ class HintedHandoffService:
         return encode_hinted_reply(told._replace(node=self._keeper.node), method)
 
     def _refuse_if_stopping(self) -> None:
-        """Clients of every version move to the next node on this code."""
+        """Reject the call with UNAVAILABLE, which makes clients of every version try another
+        node.
+        """
         if self._keeper.is_stopping:
             raise Refused("UNAVAILABLE", f"{self._keeper.node} is shutting down")
 
@@ -69,7 +71,7 @@ class HintedHandoffService:
         except OutcomeUnknown as error:
             return HintedReply(HintedStatus.UNKNOWN, why=str(error))
         except ShardKVError as error:
-            self._refuse_if_stopping()  # nothing was done, so another node may still do it
+            self._refuse_if_stopping()  # the write was not applied, so another node may accept it
             return HintedReply(HintedStatus.REFUSED, why=str(error))
         return told or HintedReply(HintedStatus.NOT_HERE)
 
@@ -82,7 +84,9 @@ class HintedHandoffService:
         own: Base = NO_BASE,
         stamp: Stamp = NO_STAMP,
     ) -> HintedReply | None:
-        """As `HintNodes.ask`, on this node. HTTP and typed gRPC requests call this directly."""
+        """Like `HintNodes.ask`, but on this node. HTTP and typed gRPC requests call this
+        directly.
+        """
         keeper = self._keeper
         if act is HintedOp.PEEK:
             return keeper.peek(key, stamp)

@@ -36,15 +36,15 @@ LOOK_SECONDS: Final = 1.0
 """How long the node waits for another node's replica."""
 PEEK_SECONDS: Final = 0.5
 HEDGE_SECONDS: Final = 0.02
-"""How long one member has to respond before the next one is asked as well."""
+"""How long one member has to respond before the next one is queried as well."""
 RECENT_BYTES_MAX: Final = 8 * MIB
-"""Memory for the node's recent writes."""
+"""Memory limit for the node's cache of its recent writes."""
 KEY_OVERHEAD_BYTES: Final = 200
 """Approximate memory used per key, besides the key and its values."""
 
 
 class NodeView:
-    """What one node knows about keys without a quorum.
+    """One node's view of keys, which does not require a quorum.
 
     Args:
         clerk: Reads keys of which this node has no replica.
@@ -84,10 +84,10 @@ class NodeView:
     async def read(
         self, key: bytes, seconds: float, reader: Stamp, *, has_quorum: bool
     ) -> KeyState:
-        """As `seen`, but confirm a remembered write if a replica could not be compared with it."""
+        """Like `seen`, but confirm a cached write with the group if there is no local replica."""
         found = await self.seen(key, seconds, reader)
         if has_quorum and found is self._recent.get(key) and self._replicas.seen(key) is None:
-            with suppress(ShardKVError):  # the remembered write is still a valid answer
+            with suppress(ShardKVError):  # the cached write is still a valid result
                 row = await self._clerk.row_of(key, seconds)
                 if found is self._recent.get(key) and row.version != found.base.version:
                     self._forget(key)
@@ -112,7 +112,7 @@ class NodeView:
         try:
             async with asyncio.timeout(seconds):
                 found = await self._peek_any(key, reader)
-                # A 0.3.0 node answers only ordinary stale reads, which lack the horizon.
+                # A 0.3.0 node serves only ordinary stale reads, which lack the horizon.
                 return found or _of_row(await self._clerk.near_row_of(key))
         except TimeoutError:
             raise Unavailable(
@@ -120,7 +120,7 @@ class NodeView:
             ) from None
 
     async def _peek_any(self, key: bytes, reader: Stamp) -> KeyState | None:
-        """Ask the members of the key's group, the leader first, and return the first answer."""
+        """Query the members of the key's group, the leader first, and return the first result."""
         view = await self._network.view(False, True)
         if view is None:
             return None

@@ -1,38 +1,40 @@
-"""The hinted writes that a node holds for one key, and what they may supersede (pure).
+"""Conflict rules for the hinted writes that a node holds for one key. This module performs no I/O.
 
 **The rule.** A hinted write may replace only:
 
 1. the state of the key that its node knew when it accepted the write, called its *base*;
-2. earlier writes of the same client, through whichever node they went;
-3. an earlier hinted write on the same node, which is the value that node shows.
+2. earlier writes by the same client, whichever node they went through;
+3. an earlier hinted write on the same node, which is the value that node returns to readers.
 
-Any other state is a conflict. The key then stays as it is, and the write becomes a *sibling*: a key
-of its own beside it. A delete becomes a sibling too, marked as a deletion. A delete is a change
-like any other, so a key that was created and deleted in the meantime is in conflict as well.
+Any other state is a conflict. The key is then left unchanged, and the write becomes a *sibling*,
+which is stored under a separate key. A delete also becomes a sibling, marked as a deletion. A
+delete counts as a change like any other, so a key that was created and deleted in the meantime is
+also a conflict.
 
 **Why the rule holds.**
 
 - The group checks it in log order (`HintedWrite`, `statemachine/key_history.py`). A request that
   arrives late, even days after its sender gave up, is checked like any other.
-- Every attempt that can be reported as hinted carries its base, the first one included. After a
-  mismatch the node tries a newer base only while the caller is still waiting, which makes that
-  attempt an ordinary concurrent write. The base never moves after the acknowledgement, except past
+- Every attempt that can be reported as hinted carries its base, including the first. After a
+  mismatch, the node tries a newer base only while the caller is still waiting, which makes that
+  attempt an ordinary concurrent write. The base never moves after the acknowledgment, except past
   the node's own delivered write.
-- For case 2 the client stamps its writes and passes on the newest version it has written itself
+- For case 2, the client stamps its writes and sends the newest version that it has written itself
   (`shardkv/client/own_writes.py`). The stamp also lets the group discard a hinted write that its
-  own client has overwritten since.
+  own client has since overwritten.
 - Cases 2 and 3 combine only through an acknowledged write. A request that its client has abandoned
   can reach a node late and replace another client's write there. If the client's retry superseded
-  that request, both would vanish, although the retry came first. A write that replaces another
-  writer's therefore gets a new writer ID, which its client learns only from the acknowledgement.
+  that request, both writes would be lost, although the retry came first. A write that replaces
+  another writer's therefore gets a new writer ID, which its client learns only from the
+  acknowledgment.
 
 **Why a write is applied at most once.** It has a deduplication ID in a session of the group, and
 the ID is on disk before the node acknowledges or resends the write. If the session expires, the
-node retries under a new ID. Had the first attempt been applied, the base would no longer match, so
-the worst outcome is a redundant sibling.
+node retries with a new ID. If the first attempt was applied, the base no longer matches, so the
+worst outcome is a redundant sibling.
 
 **Below feature level 5**, during an upgrade from 0.3.0, a group can compare only versions. It
-ignores stamps and cannot see that an absent key was created and deleted.
+ignores stamps and cannot detect that an absent key was created and deleted.
 """
 
 from dataclasses import dataclass, replace
@@ -44,7 +46,7 @@ from shardkv.types import SessionId
 
 
 class DedupId(NamedTuple):
-    """The deduplication ID under which a group knows a write."""
+    """The deduplication ID by which a group recognizes a write."""
 
     session: SessionId
     seq: int
@@ -54,7 +56,7 @@ class Hint(NamedTuple):
     """One hinted write."""
 
     value: bytes | None
-    """None deletes the key."""
+    """The value to write, or None to delete the key."""
     base: Base
     stamp: Stamp = NO_STAMP
     is_plain: bool = False
@@ -70,7 +72,7 @@ class Hint(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KeyHints:
-    """The queue of one key. Only its last write has to arrive, so it holds at most two."""
+    """The queue of one key. Only the last write must be delivered, so it holds at most two."""
 
     head: Hint
     """The write to deliver next."""
@@ -102,12 +104,12 @@ def queued(held: KeyHints, hint: Hint) -> KeyHints:
 
 
 def numbered(held: KeyHints, number: DedupId) -> KeyHints:
-    """The head is about to be sent under this ID."""
+    """Record the ID with which the head is about to be sent."""
     return replace(held, number=number)
 
 
 def applied(held: KeyHints, result: Base) -> KeyHints | None:
-    """The head was applied to the key and left it in this state."""
+    """Return the queue after the head was applied and left the key in state `result`."""
     if held.later is None:
         return None
     head = held.later._replace(base=held.later.base.or_newer(result))
@@ -115,12 +117,12 @@ def applied(held: KeyHints, result: Base) -> KeyHints | None:
 
 
 def passed(held: KeyHints) -> KeyHints | None:
-    """The head is finished without having changed the key, so the next write keeps its base."""
+    """Remove a head that finished without changing the key. The next write keeps its base."""
     return None if held.later is None else KeyHints(head=held.later, since_ms=held.since_ms)
 
 
 def conflicted(held: KeyHints, random: bytes) -> KeyHints:
-    """The key has changed since the head's base. Unless a later write replaces it, it is a sibling.
+    """Return the queue after a conflict: the head becomes a sibling, unless a later write follows.
 
     Args:
         random: Random bytes for the sibling's ID.
@@ -130,7 +132,10 @@ def conflicted(held: KeyHints, random: bytes) -> KeyHints:
 
 
 def forgotten(held: KeyHints) -> KeyHints:
-    """The head's session expired, so its outcome is unknown. Retry the newest write."""
+    """Return the queue that retries the newest write after the head's session has expired.
+
+    The outcome of the head is unknown in that case.
+    """
     return passed(held) or replace(held, number=None)
 
 
