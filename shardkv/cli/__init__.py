@@ -1,8 +1,8 @@
-"""The `shardkv` command. Each of its commands is loaded only when it is called.
+"""The `shardkv` command-line interface. Each command is imported only when it is invoked.
 
-`COMMANDS` and `CTL_COMMANDS` in `main.py` say in which module each one is. What they share:
-`options.py`, how they find the cluster (`request.py`, `connection.py`), what they print
-(`output.py`) and how they fail (`failures.py`).
+`COMMANDS` and `CTL_COMMANDS` in `main.py` map commands to their modules. The commands share option
+parsing (`options.py`), cluster discovery (`request.py`, `connection.py`), output handling
+(`output.py`) and error reporting (`failures.py`).
 """
 
 from shardkv.cli.main import main

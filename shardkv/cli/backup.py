@@ -1,5 +1,4 @@
-"""`shardkv backup` and `shardkv restore`: write a running cluster to files, and make a new cluster
-from them."""
+"""`shardkv backup` and `shardkv restore`: online backup, and restore to a new cluster."""
 
 import asyncio
 import os
@@ -35,9 +34,9 @@ from shardkv.util.backoff import RateLimit
 
 MIB: Final = 1024 * 1024
 RATE_DEFAULT: Final = 24
-"""In MiB a second: 1 GB takes 43 seconds."""
+"""Default read rate in MiB/s. At this rate, 1 GB takes 43 seconds."""
 NICENESS: Final = 5
-"""A backup may run on a machine of the cluster, and should leave the processor to the nodes."""
+"""Niceness increment, so that a backup on a cluster machine does not take CPU from the nodes."""
 RATE_MAX: Final = 10_000
 WAIT_SECONDS: Final = 30.0
 PROGRESS_SECONDS: Final = 1.0
@@ -81,7 +80,7 @@ def backup(request: Request, words: tuple[str, ...], rate: int, wait: float) -> 
     """
     verifying = words[0] == VERIFY
     rest = words[1:] if verifying else words
-    if len(rest) != 1 or not rest[0]:  # `./verify` is a directory of that name
+    if len(rest) != 1 or not rest[0]:  # Use `./verify` for a directory with that name.
         raise click.UsageError(
             "expected exactly one DIR: `shardkv backup DIR` or `shardkv backup verify DIR`"
         )
@@ -120,7 +119,7 @@ async def _take(request: Request, writer: files.BackupWriter, rate: int, wait: f
 
 
 async def _settings_of(reached: ClusterConnection) -> Carried | None:
-    """Ask the nodes for the settings that a restore carries over; None if no node reports any."""
+    """Fetch the settings that a restore carries over, or None if no node reports any."""
     found = await reached.survey()
     nodes = {status.client: name for name, status in found.seen.items() if status is not None}
 
@@ -147,13 +146,13 @@ async def _settings_of(reached: ClusterConnection) -> Carried | None:
         )
     if not full and not partial:
         return None
-    # An older node contributes its prefixes, but has no say in the other settings.
+    # An older node contributes its prefixes but does not influence the other settings.
     common = merged(full)
     return merged([common, *({**common, **one} for one in partial)])
 
 
 async def _watch(taker: BackupCreator) -> None:
-    """Tell how much was read, once a second."""
+    """Report the number of bytes read, once per second."""
     said = 0
     while True:
         await asyncio.sleep(PROGRESS_SECONDS)

@@ -1,8 +1,8 @@
-"""`shardkv bench`: how many operations a second, and how long does one take?
+"""`shardkv bench`: a closed-loop load generator that measures throughput and latency.
 
-The loops are closed: each of the clients asks again as soon as it is answered. The time of every
-operation is kept, so percentiles are exact. `bench/` puts the same loads on other stores; what
-those load generators print is read with `Measurements.read`.
+Each client sends its next request as soon as it receives a response. Every latency is recorded, so
+percentiles are exact. `bench/` runs the same workloads against other stores, and
+`Measurements.read` parses the output of those load generators.
 """
 
 import asyncio
@@ -33,9 +33,9 @@ FILL_BYTES_IN_FLIGHT: Final = 16 * 1024 * 1024
 
 
 class ValueGenerator:
-    """Values that differ, and that no compression shortens: slices of one random block.
+    """A source of distinct, incompressible values, sliced from one random block.
 
-    The same bytes over and over would be a few bytes on the disk of a store that compresses.
+    A constant value would take almost no disk space in a store that compresses its data.
     """
 
     SPREAD: Final = 64 * 1024
@@ -51,7 +51,7 @@ class ValueGenerator:
 
 
 class Store(Protocol):
-    """What a load needs of a store."""
+    """The store operations that a workload uses."""
 
     async def put(self, key: bytes, value: bytes) -> object: ...
 
@@ -60,13 +60,13 @@ class Store(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Workload:
-    """What is asked, and how hard."""
+    """The operation mix, concurrency and duration of a benchmark run."""
 
     clients: int
-    """Operations in flight."""
+    """Number of concurrent operations."""
     seconds: float
     gets: float = 0.0
-    """The share of linearizable reads, from 0 to 1."""
+    """Fraction of operations that are linearizable reads, from 0 to 1."""
     keys: int = KEYS
     value_bytes: int = VALUE_BYTES
     prefix: bytes = PREFIX
@@ -74,20 +74,20 @@ class Workload:
 
 @dataclass(frozen=True, slots=True)
 class Measurements:
-    """What a load came to."""
+    """The raw results of a benchmark run."""
 
     seconds: float
     took_us: tuple[int, ...]
-    """Each answered operation's time in microseconds, in no order."""
+    """Latency of each successful operation in microseconds, in no particular order."""
     errors: int = 0
     began: float = 0.0
-    """By the clock that all processes of a machine share (`time.time()`)."""
+    """Start time from `time.time()`, which is comparable across processes on one machine."""
     cpu_seconds: float = 0.0
-    """Of the load generator, while it measured."""
+    """CPU time that the load generator used during the measurement."""
 
     @classmethod
     def read(cls, text: str) -> "Measurements":
-        """What a load generator printed: a JSON object."""
+        """Parse the JSON object printed by a load generator."""
         fields = json.loads(text)
         return cls(
             fields["seconds"],
@@ -102,7 +102,7 @@ class Measurements:
 
     @classmethod
     def together(cls, parts: Sequence["Measurements"]) -> "Measurements":
-        """Several load generators at the same time, as one."""
+        """Combine the results of load generators that ran concurrently."""
         began = min(part.began for part in parts)
         ended = max(part.began + part.seconds for part in parts)
         return cls(
@@ -116,7 +116,7 @@ class Measurements:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BenchSummary:
-    """Operations a second, and times in milliseconds."""
+    """Throughput in operations per second, and latencies in milliseconds."""
 
     operations: int
     errors: int
@@ -129,7 +129,7 @@ class BenchSummary:
 
     @classmethod
     def of(cls, measured: Measurements) -> "BenchSummary":
-        """Of what was answered; of nothing, all are 0."""
+        """Summarize the successful operations. The figures are 0 if there were none."""
         took = sorted(measured.took_us)
 
         def at(share: float) -> float:
@@ -150,7 +150,7 @@ class BenchSummary:
         return {name: round(value, 3) for name, value in asdict(self).items()}
 
     def line(self) -> str:
-        """One line of text, as `HEADING` has it."""
+        """Format the summary as a table row that matches `HEADING`."""
         return (
             f"{self.per_second:9,.0f}/s {self.p50_ms:8.2f} {self.p90_ms:8.2f} "
             f"{self.p99_ms:8.2f} {self.p999_ms:8.2f} {self.max_ms:8.2f} {self.errors:6d}"
@@ -163,7 +163,7 @@ HEADING: Final = (
 
 
 async def fill(store: Store, load: Workload, rng: Random) -> None:
-    """Put every key once, so that a get finds one."""
+    """Write every key once, so that gets do not miss."""
     values = ValueGenerator(rng, load.value_bytes)
     room = FILL_BYTES_IN_FLIGHT // max(load.value_bytes, 1)
     in_flight = max(1, min(FILL_IN_FLIGHT, room))
@@ -179,7 +179,7 @@ async def measure(store: Store, load: Workload, rng: Random) -> Measurements:
     """Keep `load.clients` operations in flight for `load.seconds`.
 
     Args:
-        rng: Draws keys, kinds and values.
+        rng: Source of the keys, operation types and values.
     """
     clock = time.perf_counter
     values = ValueGenerator(rng, load.value_bytes)
@@ -216,7 +216,7 @@ CLIENTS_MAX: Final = 8192
 PROCESSES_MAX: Final = 64
 KEYS_MAX: Final = 100_000_000
 LATE_SECONDS: Final = 60.0
-"""How much longer than asked for the client processes may take, before they are given up."""
+"""How long the client processes may overrun the requested duration before they are killed."""
 
 
 class FractionType(click.ParamType[float]):
@@ -349,7 +349,7 @@ def bench(
 
 
 def _run(work: "Coroutine[Any, Any, Measurements]") -> "Measurements":
-    """Run a coroutine on the same kind of loop as nodes do."""
+    """Run a coroutine on the same event loop implementation that nodes use."""
     from shardkv.cli.failures import Exit, Failure
     from shardkv.process.run import loop_factory
 
@@ -363,17 +363,17 @@ def _run(work: "Coroutine[Any, Any, Measurements]") -> "Measurements":
 async def _one(
     request: Request, load: "Workload", *, fills: bool, waits: bool = False
 ) -> "Measurements":
-    """Make the load of one process.
+    """Generate load from this process.
 
-    Processes that share a load must begin together. So with `waits` it prints `ready`, and begins
-    once it gets a line, or its input ends.
+    Processes that share a workload must start together. With `waits`, print `ready` and start only
+    after reading a line or EOF from standard input.
     """
 
     rng = Random(SystemRandom().getrandbits(64))
     async with request.store() as store:
         if fills:
             await fill(store, load, rng)
-        else:  # open sessions and connections first: they are not to be measured
+        else:  # Warm up sessions and connections, so that their setup is not measured.
             await asyncio.gather(
                 *(store.put(load.prefix + b"warm/%d" % n, b"") for n in range(load.clients))
             )
@@ -387,7 +387,7 @@ async def _one(
 async def _several(
     request: Request, load: "Workload", processes: int, *, fills: bool
 ) -> "Measurements":
-    """Make the load by several processes, which run this same command."""
+    """Generate load from several child processes that run this command."""
     from shardkv.errors import Unavailable
 
     if fills:
@@ -403,7 +403,8 @@ async def _several(
         "--seconds", str(load.seconds), "--gets", str(load.gets), "--keys", str(load.keys),
         "--size", str(load.value_bytes), "--prefix", os.fsdecode(load.prefix),
     ]  # fmt: skip
-    # Not as arguments: a key may be given as text, and everybody on the machine sees those.
+    # Use the environment, not arguments: a TLS key may be given as text, and other users on the
+    # machine can see arguments.
     same_cluster = request.for_commands()
     children = [
         await asyncio.create_subprocess_exec(
@@ -440,6 +441,6 @@ async def _several(
 
 
 async def _line(child: asyncio.subprocess.Process) -> bytes:
-    """The next line that a client process prints; empty if it ended."""
+    """Read the next line from a client process; the result is empty if it has exited."""
     assert child.stdout is not None
     return await child.stdout.readline()

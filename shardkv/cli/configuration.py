@@ -1,4 +1,4 @@
-"""`shardkv ctl join`, `leave`, `move`, `query`, `copies` and `growth`: the configuration."""
+"""Configuration commands: `shardkv ctl join`, `leave`, `move`, `query`, `copies` and `growth`."""
 
 import asyncio
 import sys
@@ -185,7 +185,7 @@ def _tell(command: str) -> Callable[[str], None]:
 
 
 def _preview(request: Request, change: Callable[[View], Change]) -> None:
-    """Show what a change would do. It is refused here if the controller would refuse it."""
+    """Print the effect of a change, or fail if the controller would reject it."""
 
     async def work() -> tuple[ShardConfig, ShardConfig]:
         async with controller(request, "ctl") as (client, _):
@@ -249,7 +249,7 @@ def _as_text(config: ShardConfig) -> str:
 
 
 def ranges(numbers: tuple[int, ...]) -> str:
-    """Ascending numbers in short, such as `0-3 7 9-10`; `none` if there are none."""
+    """Format ascending numbers as ranges, such as `0-3 7 9-10`, or `none` if there are none."""
     parts: list[list[int]] = []
     for number in numbers:
         if parts and parts[-1][1] + 1 == number:
@@ -299,7 +299,7 @@ def copies(request: Request, number: int | None, group: int | None, dry_run: boo
             else:
                 wishes = updated_replication_factors(
                     replication_factors_in(view.directory), number, group
-                )  # what it is, or would be
+                )  # the new value, even in a dry run
             seen = (await reached.survey()).seen
             gids = [gid for gid in (CONTROLLER, *view.config.groups) if group in (None, gid)]
             leaders = {int(gid): leader_of(gid, seen) for gid in gids}
@@ -323,7 +323,7 @@ def copies(request: Request, number: int | None, group: int | None, dry_run: boo
 def updated_replication_factors(
     said: ReplicationFactors, number: int, group: int | None
 ) -> ReplicationFactors:
-    """The wishes after an operator's word. Pure."""
+    """Return the replication factors after setting `number` for one group, or for all if None."""
     if group is None:
         return ReplicationFactors(number)
     return said._replace(own={**said.own, group: number})

@@ -1,7 +1,7 @@
-"""Connects to the nodes of a cluster, for status and administration.
+"""Cluster connections for status and administrative commands.
 
-If a command gets no answer, who is missing is found out before the connection is closed, and its
-error says so.
+If a command times out, this module surveys the nodes before closing the connection, so that the
+error can name the unavailable ones.
 """
 
 from collections.abc import AsyncIterator, Iterable, Sequence
@@ -36,29 +36,32 @@ from shardkv.settings.values import OFF, ConfigError, is_off
 
 @dataclass(frozen=True, slots=True)
 class ClusterConnection:
-    """A cluster that a command is connected to."""
+    """A command's open connection to a cluster."""
 
     transport: GrpcTransport
     addresses: tuple[str, ...]
-    cluster: bytes  # its id
+    cluster: bytes  # cluster ID
     who: Identity | None = None
-    """Whom the nodes take the asker for; None: a node asks, or nobody has said."""
+    """The authenticated user, or None if the caller acts as a node or its identity is unknown."""
 
     def needs_operator(self) -> None:
-        """Refuse at once who would be refused in the middle of the work, where that looks like a
-        node that is not well. The nodes judge in any case. Raises NotAllowed."""
+        """Raise `NotAllowed` early if the user is not an operator.
+
+        The nodes enforce permissions regardless, but a rejection in the middle of an operation
+        would look like a node failure.
+        """
         if self.who is not None and not self.who.operates:
             raise denial_message(self.who.name, "operate this cluster")
 
     async def survey(self) -> Survey:
-        """Ask all nodes once how they are. Raises NotAllowed: see `check_authenticated`."""
+        """Query the status of every node once. Raises NotAllowed; see `check_authenticated`."""
         found = await self._survey()
         if not any(found.seen.values()):
             check_authenticated(found.silent.values())
         return found
 
     async def why(self) -> str:
-        """What keeps the cluster from serving; "" if nothing is known to."""
+        """Return the reason that the cluster is unavailable, or "" if none is known."""
         return (await self._survey()).why()
 
     async def _survey(self) -> Survey:
@@ -66,10 +69,10 @@ class ClusterConnection:
 
 
 def check_authenticated(answers: Iterable[object]) -> None:
-    """Where no node has said how it is: one that refuses the asker is not down.
+    """Distinguish an authorization failure from an outage when no node reported its status.
 
     Raises:
-        NotAllowed: the asker has lost its rights since it connected.
+        NotAllowed: The caller's permissions were revoked after it connected.
     """
     for said in answers:
         if isinstance(said, Refused) and (error := from_rpc_refusal(said)) is not None:
@@ -77,7 +80,7 @@ def check_authenticated(answers: Iterable[object]) -> None:
 
 
 class _ConnectionOptions(NamedTuple):
-    """Whom a command asks, and as who."""
+    """The endpoints and credentials that a command connects with."""
 
     name: str
     addresses: tuple[str, ...]
@@ -87,11 +90,11 @@ class _ConnectionOptions(NamedTuple):
 
 
 def _as_node(request: Request, directory: Path) -> _ConnectionOptions:
-    """As the node of a directory: with its secret and certificate, which may do everything.
+    """Return options that authenticate as the node in `directory`, which has full access.
 
-    Raises ConfigError, DataUnusable.
+    Uses the node's secret and certificate. Raises ConfigError or DataUnusable.
     """
-    from shardkv.datadir import node_directory  # with LevelDB, which other commands do without
+    from shardkv.datadir import node_directory  # Imported lazily because it loads LevelDB.
     from shardkv.node.auth.node_tls import files_of
 
     if not node_directory.exists(directory):
@@ -107,10 +110,10 @@ def _as_node(request: Request, directory: Path) -> _ConnectionOptions:
 
 
 def _secret_instead(login: Login, found: ClusterInfo) -> bytes:
-    """The nodes' secret, if the environment names its file and nobody is logged in; else nothing.
-    So operators' commands work in a node's container, and where nobody but nodes is let in.
+    """Return the node secret if the environment names its file and no user is logged in, else b"".
 
-    Raises ConfigError.
+    This lets administrative commands work inside a node's container, and when the cluster admits
+    only nodes. Raises ConfigError.
     """
     file = sources.environment().get(sources.variable("node_secret_file"), OFF)
     if is_off(file) or login.kept is None or login.kept(found.cluster).exists():
@@ -128,7 +131,7 @@ async def _found(request: Request, addresses: Sequence[str], tls: Tls | None) ->
 
 
 async def find(request: Request) -> ClusterInfo:
-    """What a cluster tells everybody of itself."""
+    """Fetch the cluster information that is available without authentication."""
     files = request.tls()
     return await _found(request, request.addresses(), files.dialling() if files else None)
 
@@ -137,12 +140,12 @@ async def find(request: Request) -> ClusterInfo:
 async def connect_cluster(
     request: Request, name: str, login: Login | None = None
 ) -> AsyncIterator[ClusterConnection]:
-    """Learn the cluster's id from its endpoints, and connect to it for the time of the block.
+    """Discover the cluster ID from the endpoints, and stay connected for the duration of the block.
 
-    If what the block does gets no answer, the error that leaves it says which nodes are missing.
+    If the block times out, the error that it raises is extended to name the unavailable nodes.
 
     Args:
-        login: Who asks, instead of whom the request names.
+        login: Credentials to use instead of those in the request.
     """
     if request.as_node is not None:
         asker = _as_node(request, request.as_node)
@@ -170,7 +173,7 @@ async def connect_cluster(
                 reached, who=await fetch_identity(transport, addresses, STATUS_SECONDS)
             )
         yield reached
-    except Unfinished:  # the text says what is waited for
+    except Unfinished:  # Its message already says what is pending.
         raise
     except (Unavailable, ControllerUnavailable) as error:
         why = await reached.why()
@@ -190,7 +193,7 @@ async def connect_cluster(
 async def controller(
     request: Request, name: str
 ) -> AsyncIterator[tuple[ControllerClient, ClusterConnection]]:
-    """Connect to a cluster for the time of the block, with a client of its controller."""
+    """Connect to a cluster for the duration of the block, and yield a controller client."""
     async with connect_cluster(request, name) as reached:
         client = ControllerClient(
             reached.transport,
@@ -207,12 +210,12 @@ async def controller(
 async def statuses(
     transport: GrpcTransport, addresses: Sequence[str]
 ) -> dict[str, NodeStatus | RpcError]:
-    """Ask all addresses for their status at once. That takes `STATUS_SECONDS` at most."""
+    """Query the status of all addresses concurrently, for at most `STATUS_SECONDS`."""
     return await ask_all(transport, addresses, admin.STATUS, NodeStatus)
 
 
 async def loads(
     transport: GrpcTransport, addresses: Sequence[str]
 ) -> dict[str, NodeLoad | RpcError]:
-    """Ask all addresses at once how much they have done, in the same way."""
+    """Query the load counters of all addresses concurrently."""
     return await ask_all(transport, addresses, LOAD, NodeLoad)

@@ -1,15 +1,20 @@
-"""`shardkv demo`: a story that a store must survive, told on real processes with real files.
+"""`shardkv demo`: a fault tolerance scenario that runs on real processes and files.
 
-Every source file of the running Python's standard library is written, pass after pass, while clerks
-append to one counter log, money moves between 100 accounts, and probes read from every shard. Three
-node processes begin. Their leader is killed and comes back. Three more join, and the store gives
-them half of the shards by itself. Then the first group leaves, and everything is killed at once and
-starts again. At the end every byte is compared.
+The workload repeatedly writes every source file of Python's standard library. At the same time,
+clerks append to a shared counter log, transactions transfer money between 100 accounts, and probes
+read from every shard.
 
-What is checked: each file holds its bytes at the version that its last write was answered, so no
-write was lost or done twice; the counter log holds each acknowledged append exactly once, in its
-clerk's order; the accounts hold the same sum together, at every instant. They lie in all shards, so
-most transfers are transactions over several groups.
+The cluster starts with three nodes. The leader is killed and restarted. Three more nodes join, and
+the cluster automatically migrates half of the shards to them. Then the first group leaves, and all
+processes are killed simultaneously and restarted.
+
+The demo checks that:
+
+- Each file has the right contents and the version that its last write returned, so no write was
+  lost or applied twice.
+- The counter log contains each acknowledged append exactly once, in each clerk's order.
+- The account balances always add up to the same total. The accounts are spread over all shards, so
+  most transfers are cross-group transactions.
 """
 
 import asyncio
@@ -57,21 +62,22 @@ AMOUNT_MAX: Final = 60
 TRANSFER_PAUSE_SECONDS: Final = 0.02
 SNAPSHOT_PAUSE_SECONDS: Final = 0.5
 REFUSED_SECONDS_MAX: Final = 600.0
-"""A store that says *try later* for so long has failed, however busy the machine is."""
+"""Retriable errors for this long count as a failure, even on a heavily loaded machine."""
 REFUSED_PAUSE_SECONDS: Final = 0.1
 
 T = TypeVar("T")
 
 
 class SumChanged(Exception):
-    """Money was lost, or came from nowhere."""
+    """The account balances no longer add up, or one is negative."""
 
 
 async def retry_until_answered(call: Callable[[], Awaitable[T]], *, reads: bool = False) -> T:
-    """What a call gives. Where it hears *try later* nothing was done, and so it is made again.
+    """Return the result of `call`, retrying errors that guarantee it had no effect.
 
     Args:
-        reads: Whether it only reads: then it is also repeated if its outcome is unknown.
+        reads: Whether the call is read-only, and can therefore also be retried after an unknown
+            outcome.
     """
     deadline = asyncio.get_running_loop().time() + REFUSED_SECONDS_MAX
     while True:
@@ -85,27 +91,27 @@ async def retry_until_answered(call: Callable[[], Awaitable[T]], *, reads: bool 
 
 
 class Accounts:
-    """Clients that transfer, and one that looks at all accounts at once.
+    """A bank workload: several clients transfer money while one checks the total.
 
     Args:
-        stopping: Whether they are to end.
+        stopping: Returns True when the clients should stop.
     """
 
     def __init__(self, clerks: Sequence[Clerk], stopping: Callable[[], bool]) -> None:
         self._clerks = clerks
         self._stopping = stopping
         self._names = [f"account/{number}" for number in range(ACCOUNTS)]
-        self.transfers = 0  # done; the others were refused, since there was too little
+        self.transfers = 0  # committed; excludes those rejected for insufficient funds
         self.unknown = 0
         self.snapshots = 0
 
     async def open(self) -> None:
-        """Put the same into each account."""
+        """Give every account the same opening balance."""
         puts = [Put(name, str(OPENING)) for name in self._names]
         await retry_until_answered(lambda: self._clerks[0].batch(puts))
 
     def work(self) -> list[Coroutine[Any, Any, None]]:
-        """What goes on throughout the story."""
+        """Return the coroutines that run for the whole demo."""
         clients = [
             self._transfer(self._clerks[number % len(self._clerks)], Random(number))
             for number in range(CLIENTS)
@@ -122,9 +128,9 @@ class Accounts:
                 await retry_until_answered(partial(clerk.txn, checks, writes))
                 self.transfers += 1
             except CheckFailed:
-                pass  # too little is there
+                pass  # insufficient funds
             except OutcomeUnknown:
-                self.unknown += 1  # it was done whole, or not at all
+                self.unknown += 1  # applied atomically or not at all
             await asyncio.sleep(TRANSFER_PAUSE_SECONDS)
 
     async def _look(self) -> None:
@@ -133,10 +139,10 @@ class Accounts:
             await asyncio.sleep(SNAPSHOT_PAUSE_SECONDS)
 
     async def check(self) -> None:
-        """Look at all accounts at once.
+        """Check the balances in a snapshot of all accounts.
 
         Raises:
-            SumChanged: says what is there.
+            SumChanged: The total has changed or a balance is negative.
         """
         rows = await retry_until_answered(
             lambda: self._clerks[-1].snapshot(self._names), reads=True
@@ -146,7 +152,7 @@ class Accounts:
 
 
 def check_total(rows: Sequence[Row]) -> None:
-    """Raises SumChanged."""
+    """Raise `SumChanged` if the total has changed or a balance is negative."""
     balances = [int(row.value or 0) for row in rows]
     if sum(balances) != ACCOUNTS * OPENING or min(balances) < 0:
         raise SumChanged(
@@ -157,51 +163,51 @@ def check_total(rows: Sequence[Row]) -> None:
 
 FOUNDERS: Final = 3
 NODES: Final = 6
-"""With those that join later."""
+"""Total number of nodes, including those that join later."""
 SHARDS: Final = 64
 WRITERS: Final = 48
-"""Files on their way at a time."""
+"""Number of concurrent file writes."""
 APPENDERS: Final = 4
 APPEND_PAUSE_SECONDS: Final = 0.05
 PROBE_PAUSE_SECONDS: Final = 0.05
 OPERATION_SECONDS: Final = 60.0
-"""The deadline of each operation. It is longer than anything that is done to the cluster takes."""
+"""Timeout of each operation. It is longer than any disruption that the demo causes."""
 READY_SECONDS: Final = 2 * START_SECONDS + 10
-"""Longer than `up` itself waits, so that `up` can say what it waited for."""
+"""Longer than the timeout of `up`, so that `up` can report what it was waiting for."""
 STEP_SECONDS: Final = 600.0
-"""A step of the story that takes longer has failed, however busy the machine is."""
+"""Timeout of each step, long enough for a heavily loaded machine."""
 QUIET_SECONDS: Final = 20.0
-"""After so long it is said what is waited for."""
+"""Interval between messages that say what the demo is waiting for."""
 POLL_SECONDS: Final = 0.05
 ROOM_BYTES: Final = 1_500_000_000
-"""What the cluster's data takes at most."""
+"""Upper bound on the cluster's disk usage."""
 COUNTER: Final = b"counter.log"
 FILES: Final = b"lib/"
 
 
 class DemoFailed(Exception):
-    """The store lost, doubled or mixed up something, or did not come back."""
+    """The store lost, duplicated or reordered data, or did not recover."""
 
 
 @dataclass(slots=True)
 class Files:
-    """What was written of the files."""
+    """The files in the workload and the results of writing them."""
 
     contents: dict[bytes, bytes]
-    versions: dict[bytes, int] = field(default_factory=dict)  # by the answer to the last write
+    versions: dict[bytes, int] = field(default_factory=dict)  # returned by the last write
     acknowledged: Counter[bytes] = field(default_factory=Counter)
-    unknown: set[bytes] = field(default_factory=set)  # files of which some write was not answered
+    unknown: set[bytes] = field(default_factory=set)  # files with a write of unknown outcome
     passes: int = 0
 
 
 @dataclass(slots=True)
 class Probes:
-    """How long each probe of a shard took: (shard, begun, ended), in loop seconds."""
+    """The completed shard probes as (shard, start, end), in event loop time."""
 
     done: list[tuple[int, float, float]] = field(default_factory=list)
 
     def longest(self, since: float, shards: frozenset[int] | None = None) -> float:
-        """The longest that a read of these shards took that was under way after `since`."""
+        """Return the longest time that a probe of these shards was in flight after `since`."""
         took = [
             ended - max(begun, since)
             for shard, begun, ended in self.done
@@ -211,7 +217,7 @@ class Probes:
 
 
 def source_files() -> dict[bytes, bytes]:
-    """Every source file of the running Python's standard library: relative path and bytes."""
+    """Return the contents of every source file in Python's standard library, by key."""
     root = Path(sysconfig.get_paths()["stdlib"])
     found = {}
     for path in sorted(root.rglob("*.py")):
@@ -224,7 +230,7 @@ def source_files() -> dict[bytes, bytes]:
 
 
 class Cluster:
-    """The processes of the story: `shardkv up`, and nodes that are started again by hand."""
+    """The demo's processes: `shardkv up` and the nodes that are started individually."""
 
     def __init__(self, directory: Path, base_port: int) -> None:
         self.directory = directory
@@ -236,7 +242,7 @@ class Cluster:
         self._reader: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Run `shardkv up` until it is ready, and beside it the nodes that had joined."""
+        """Start the nodes that joined earlier, then run `shardkv up` and wait until it is ready."""
         for node in self._joined:
             await self.restart(node)
         self._up = await _shardkv(
@@ -258,19 +264,19 @@ class Cluster:
 
     @property
     def clients(self) -> dict[str, str]:
-        """Each node's address for clients, also of those that are still to come."""
+        """The client address of each node, including those that have not joined yet."""
         ports = (self._base_port + 10 * number for number in range(NODES))
         return {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(ports, 1)}
 
     async def grow(self) -> None:
-        """Let the other nodes join, as an operator does."""
+        """Add the remaining nodes with the commands that an operator would use."""
         for node in list(self.clients)[FOUNDERS:]:
             made = await _shardkv(
                 "init", "--data", str(self.directory / node), "--node", node,
                 "--client", self.clients[node], "--join", self.clients["n1"], "--timeout", "60",
                 stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE,
             )  # fmt: skip
-            _, said = await made.communicate()  # how to run it, or what went wrong
+            _, said = await made.communicate()  # start instructions or an error message
             if made.returncode:
                 raise DemoFailed(f"`shardkv init` failed for {node}: {said.decode().strip()}")
             self._joined.append(node)
@@ -281,17 +287,17 @@ class Cluster:
         return cluster_file.read(self.directory / cluster_file.NAME)
 
     def kill(self, node: str) -> None:
-        """kill -9 one node."""
+        """Kill one node with SIGKILL."""
         os.kill(self._nodes[node], signal.SIGKILL)
 
     async def restart(self, node: str) -> None:
-        """Run a node by hand: the command that `up` prints when one ends."""
+        """Start one node with the command that `up` prints when a node exits."""
         process = await _shardkv("node", "--data", str(self.directory / node))
         self._by_hand.append(process)
         self._nodes[node] = process.pid
 
     async def kill_all(self) -> None:
-        """kill -9 every process at once; nothing, if none runs."""
+        """Kill all processes simultaneously with SIGKILL, if any are running."""
         if self._up is None:
             return
         for pid in (*self._nodes.values(), self._up.pid):
@@ -300,7 +306,7 @@ class Cluster:
         await self._gone()
 
     async def stop(self) -> int:
-        """Ctrl-C; returns `up`'s exit status."""
+        """Stop all processes with SIGINT and return the exit status of `up`."""
         if self._up is None:
             return 0
         for process in (*self._by_hand, self._up):
@@ -330,18 +336,19 @@ async def _shardkv(
     return await asyncio.create_subprocess_exec(
         sys.executable, "-P", "-m", "shardkv", *arguments,
         stdin=asyncio.subprocess.DEVNULL, stdout=stdout, stderr=stderr, start_new_session=True,
-        env={"SHARDKV_BALLAST_BYTES": "0", **sources.environment()},  # more than all the data
+        # A ballast file would be larger than all the data.
+        env={"SHARDKV_BALLAST_BYTES": "0", **sources.environment()},
     )  # fmt: skip
 
 
 class Workload:
-    """What clients do throughout the story. The last clerk only reads."""
+    """The client activity that runs for the whole demo. The last clerk only reads."""
 
     def __init__(self, clerks: list[Clerk], files: Files) -> None:
         self._clerks = clerks
         self.files = files
         self.accounts = Accounts(clerks, lambda: self._stopping)
-        self.appended = [0] * APPENDERS  # lines of each clerk: acknowledged, or unknown
+        self.appended = [0] * APPENDERS  # lines per clerk, acknowledged or of unknown outcome
         self.appends_unknown: set[tuple[int, int]] = set()
         self.probes = Probes()
         self._stopping = False
@@ -352,12 +359,12 @@ class Workload:
 
     @property
     def operations(self) -> int:
-        """Acknowledged writes so far."""
+        """Number of writes acknowledged so far."""
         return self.files.acknowledged.total() + sum(self.appended) - len(self.appends_unknown)
 
     @property
     def seconds(self) -> float:
-        """How long it has been going on."""
+        """How long the workload has been running."""
         return (self._ended or self._loop.time()) - self._began
 
     async def start(self) -> None:
@@ -368,30 +375,30 @@ class Workload:
         self._tasks = [asyncio.create_task(one) for one in work]
 
     async def stop(self) -> None:
-        """Finish what is under way; raises what a task raised."""
+        """Wait for the operations in flight to finish, and raise any task's exception."""
         self._stopping = True
         await asyncio.gather(*self._tasks)
         self._ended = self._loop.time()
 
     async def abort(self) -> None:
-        """End without looking."""
+        """Cancel all tasks without checking their results."""
         await cancel_and_wait(*self._tasks)
 
     def check(self) -> None:
-        """Raise what a task has raised."""
+        """Raise the exception of any task that has failed."""
         for task in self._tasks:
             if task.done():
                 task.result()
 
     async def _passes(self) -> None:
-        """Write all files, again and again; many at a time, and a pass before the next."""
+        """Write all files repeatedly and concurrently, finishing each pass before the next."""
         while not self._stopping:
             waiting = iter(self.files.contents.items())
             await asyncio.gather(*(self._write(waiting) for _ in range(WRITERS)))
             self.files.passes += 1
 
     async def _write(self, waiting: Iterator[tuple[bytes, bytes]]) -> None:
-        for key, data in waiting:  # one iterator: each file goes to one writer
+        for key, data in waiting:  # The iterator is shared, so each file goes to one writer.
             try:
                 self.files.versions[key] = await retry_until_answered(
                     partial(self._clerks[0].put, key, data)
@@ -404,7 +411,7 @@ class Workload:
                 return
 
     async def _append(self, number: int) -> None:
-        """One line after the other, each awaited: so a clerk's order is the log's."""
+        """Append lines one at a time, so that the log preserves this clerk's order."""
         while not self._stopping:
             line = self.appended[number] + 1
             text = b"%d %d\n" % (number, line)
@@ -424,7 +431,7 @@ class Workload:
 
 
 def a_key_of_each_shard() -> dict[int, bytes]:
-    """Shard -> a key that lies in it."""
+    """Return a key in each shard, by shard number."""
     routing, keys, number = SlotRouting(SHARDS), dict[int, bytes](), 0
     while len(keys) < SHARDS:
         key = b"probe/%d" % number
@@ -434,7 +441,7 @@ def a_key_of_each_shard() -> dict[int, bytes]:
 
 
 class Demo:
-    """The story, step by step; `say` gets a line for each."""
+    """The demo scenario. `say` receives one line for each step."""
 
     def __init__(self, cluster: Cluster, say: Callable[[str], None]) -> None:
         self._cluster = cluster
@@ -442,10 +449,10 @@ class Demo:
         self._began = time.monotonic()
 
     async def run(self) -> None:
-        """Tell it to the end.
+        """Run the scenario and verify the results.
 
         Raises:
-            DemoFailed, ShardKVError: something was not so.
+            DemoFailed, ShardKVError: A step or check failed.
         """
         contents = source_files()
         size = sum(map(len, contents.values()))
@@ -494,11 +501,11 @@ class Demo:
         )
 
     async def _inject_faults(self, operator: Operator, load: Workload) -> tuple[float, float]:
-        """Everything that is done to the cluster.
+        """Run all the faults and reconfigurations.
 
         Returns:
-            Seconds without service after the kill, and the longest that a shard was unavailable
-            during the moves.
+            The failover time after the leader was killed, and the longest time that a shard was
+            unavailable during migration, both in seconds.
         """
         await self._wait_for_passes(load)
         self._tell(f"first pass complete, {load.operations / load.seconds:,.0f} writes per second")
@@ -521,9 +528,9 @@ class Demo:
         return outage, unavailable
 
     async def _kill_a_leader(self, operator: Operator, load: Workload) -> float:
-        """Kill the node that leads group 1, go on, start it again; seconds without service."""
+        """Kill and later restart the leader of group 1, and return the downtime in seconds."""
 
-        async def led() -> tuple[str, ReplicaStatus] | None:  # perhaps between two leaders
+        async def led() -> tuple[str, ReplicaStatus] | None:  # None during an election
             return leader_of(1, await operator.observe())
 
         node, group = await self._until("group 1 to elect a leader", led, load)
@@ -549,14 +556,14 @@ class Demo:
         return outage
 
     async def _verify(self, clerk: Clerk, load: Workload) -> int:
-        """Compare everything; returns the number of appends."""
+        """Verify all files and the counter log, and return the number of appends."""
         waiting = iter(load.files.contents.items())
         await asyncio.gather(*(check_files(clerk, load.files, waiting) for _ in range(WRITERS)))
         log = await retry_until_answered(partial(clerk.get, COUNTER), reads=True) or b""
         return check_counter(log, load.appended, load.appends_unknown)
 
     async def _ctl(self, *arguments: str) -> None:
-        """An operator's command, as an operator gives it."""
+        """Run a `shardkv ctl` command as a subprocess, retrying on timeout."""
         self._tell(f"shardkv ctl {' '.join(arguments)}")
         endpoints = ",".join(self._cluster.file.endpoints)
         deadline = time.monotonic() + STEP_SECONDS
@@ -577,7 +584,7 @@ class Demo:
         await self._until(f"the migration to configuration {config} to finish", settled, load)
 
     async def _wait_for_passes(self, load: Workload) -> None:
-        """Until the files have been written once more."""
+        """Wait until the current pass over the files completes."""
         before = load.files.passes
 
         async def done() -> bool:
@@ -586,7 +593,7 @@ class Demo:
         await self._until("another pass", done, load)
 
     async def _until(self, what: str, look: Callable[[], Awaitable[T | None]], load: Workload) -> T:
-        """The first true answer."""
+        """Poll `look` and return its first truthy result."""
         began = told = time.monotonic()
         while not (found := await look()):
             load.check()
@@ -604,7 +611,9 @@ class Demo:
 
 
 def has_caught_up(node: str, seen: Seen) -> bool:
-    """Whether a node's replicas have applied all that their leaders had committed."""
+    """Return whether all of a node's replicas are within 100 entries of their leader's commit
+    index.
+    """
     status = seen[node]
     if status is None or not status.replicas:
         return False
@@ -616,8 +625,9 @@ def has_caught_up(node: str, seen: Seen) -> bool:
 
 
 def has_settled(config: int, seen: Seen) -> bool:
-    """Whether every group has taken a configuration and serves all that it holds, and together
-    they serve every shard."""
+    """Return whether every group has applied `config`, all migrations are done and every shard is
+    served.
+    """
     gids = {replica.gid for status in seen.values() if status for replica in status.replicas}
     serving = 0
     for gid in gids - {0}:
@@ -632,7 +642,7 @@ def has_settled(config: int, seen: Seen) -> bool:
 
 
 class ReadableStore(Protocol):
-    """What checking needs of the store."""
+    """The store operations that verification uses."""
 
     async def get_row(self, key: bytes) -> Row: ...
 
@@ -640,11 +650,12 @@ class ReadableStore(Protocol):
 async def check_files(
     clerk: ReadableStore, files: Files, waiting: Iterator[tuple[bytes, bytes]]
 ) -> None:
-    """Each file holds its bytes, at the version that its last write was answered: a write that was
-    done twice would have raised it.
+    """Check that each file has the right contents and the version that its last write returned.
+
+    A write that was applied twice would have increased the version.
 
     Raises:
-        DemoFailed: names the file.
+        DemoFailed: A file does not match. The message names it.
     """
     for key, data in waiting:
         row = await retry_until_answered(partial(clerk.get_row, key), reads=True)
@@ -659,13 +670,15 @@ async def check_files(
 
 
 def check_counter(log: bytes, appended: list[int], unknown: set[tuple[int, int]]) -> int:
-    """Each clerk's lines stand there once, in its order; those of unknown outcome at most once.
+    """Check that each clerk's lines appear exactly once and in order.
+
+    A line whose append had an unknown outcome may be missing.
 
     Returns:
-        How many lines there are.
+        The number of lines.
 
     Raises:
-        DemoFailed: names the first line that is not so.
+        DemoFailed: A line is missing, duplicated or out of order. The message names the first.
     """
     lines = [tuple(map(int, line.split())) for line in log.splitlines()]
     for number, last in enumerate(appended):
@@ -685,7 +698,7 @@ def check_counter(log: bytes, appended: list[int], unknown: set[tuple[int, int]]
 
 
 def run(*, base_port: int, keep: Path | None, say: Callable[[str], None]) -> int:
-    """Tell the story; returns the exit status, 0 only if everything was so."""
+    """Run the demo and return the exit status, which is 0 only if every check passed."""
     if keep is not None and keep.is_dir() and any(keep.iterdir()):
         say(f"FAILED: {keep} is not empty; the demo needs an empty directory for a new cluster")
         return 1
@@ -693,7 +706,7 @@ def run(*, base_port: int, keep: Path | None, say: Callable[[str], None]) -> int
     fate = "kept" if keep else "deleted at the end"
     say(f"{NODES} nodes in {directory}: up to {ROOM_BYTES / 1e9:g} GB, {fate}")
     disk = shutil.disk_usage(next(one for one in (directory, *directory.parents) if one.exists()))
-    if disk.free < ROOM_BYTES + disk.total / 20:  # a fuller disk takes no writes
+    if disk.free < ROOM_BYTES + disk.total / 20:  # Nodes reject writes below 5% free space.
         say(
             f"FAILED: only {disk.free / 1e9:.1f} GB of disk space is free; choose another "
             "location with --keep DIR"
@@ -701,7 +714,8 @@ def run(*, base_port: int, keep: Path | None, say: Callable[[str], None]) -> int
         if keep is None:
             directory.rmdir()
         return 1
-    # Or the processes would outlive this one. A shell's `&` has SIGINT ignored, `nohup` SIGHUP.
+    # Turn these signals into KeyboardInterrupt so that the nodes do not outlive this process. A
+    # shell's `&` starts it with SIGINT ignored, and `nohup` with SIGHUP ignored.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is not signal.SIG_IGN:
@@ -712,7 +726,7 @@ def run(*, base_port: int, keep: Path | None, say: Callable[[str], None]) -> int
             status = runner.run(_run(directory, base_port, say))
         was_founded = (directory / cluster_file.NAME).exists()
         stays = keep is not None or (status != 0 and was_founded)
-    except KeyboardInterrupt:  # whoever ends it has nothing to look into
+    except KeyboardInterrupt:  # An interrupted run leaves nothing to investigate.
         stays = keep is not None
         raise
     finally:
@@ -724,7 +738,7 @@ def run(*, base_port: int, keep: Path | None, say: Callable[[str], None]) -> int
 
 
 def _bytes_in(directory: Path) -> int:
-    """What the files take of the disk."""
+    """Return the disk usage of a directory tree."""
     return sum(path.lstat().st_blocks * 512 for path in directory.rglob("*"))
 
 

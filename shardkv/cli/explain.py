@@ -1,7 +1,8 @@
-"""`shardkv ctl explain` and `plan`: where things are, why, and what the cluster does next.
+"""`shardkv ctl explain` and `plan`: diagnose keys, shards, groups and nodes, and preview
+self-healing.
 
-An answer comes from what all nodes said of themselves, the newest configuration, and what the
-controller's leader sees. What is not known is said to be unknown, not guessed.
+Explanations are built from the node statuses, the latest configuration and the controller leader's
+health report. Missing information is reported as unknown and never guessed.
 """
 
 import asyncio
@@ -37,17 +38,17 @@ from shardkv.routing import SlotRouting
 from shardkv.util.text import name_of, named, quoted
 
 LAG_ENTRIES: Final = 100
-"""An explanation mentions members that lag behind by more entries."""
+"""Members that lag by more than this many entries are mentioned in explanations."""
 
 _SHARD: Final = re.compile(r"s(0|[1-9][0-9]{0,8})", re.ASCII)
 _GROUP: Final = re.compile(r"g?(0|[1-9][0-9]{0,9})", re.ASCII)
 
 
 class Target(NamedTuple):
-    """What is asked about."""
+    """The object to explain."""
 
     kind: str  # "shard", "group", "node" or "key"
-    name: str  # a number's digits, a node's name, or a key as it was typed
+    name: str  # a decimal number, a node name, or a key as typed
 
     @property
     def number(self) -> int:
@@ -55,8 +56,7 @@ class Target(NamedTuple):
 
 
 class Explanation(NamedTuple):
-    """The answer: where the target is, its state in a word, and a sentence for
-    each thing to know."""
+    """A target's one-word state and location, with one line of text for each relevant fact."""
 
     target: Target
     state: str
@@ -66,12 +66,15 @@ class Explanation(NamedTuple):
 
 
 class NoSuchThing(Exception):
-    """There is no such shard, group or node; the text says which there are."""
+    """The shard, group or node does not exist. The message lists the valid ones."""
 
 
 def parse(text: str) -> Target:
-    """`s12` is a shard, `g3` or `3` a group (0: the controller's), `key:user/1` a key, all else a
-    node's name. For a node that is called like a shard or a group, write `node:s12`."""
+    """Parse the target of `ctl explain`.
+
+    `s12` is a shard, `g3` or `3` is a group (0 is the controller), `key:user/1` is a key, and
+    anything else is a node name. `node:s12` selects a node whose name looks like a shard or group.
+    """
     if text.startswith("node:"):
         return Target("node", text.removeprefix("node:"))
     if text.startswith("key:"):
@@ -84,14 +87,14 @@ def parse(text: str) -> Target:
 
 
 class Explainer:
-    """Answers from one look at the cluster.
+    """Build explanations from one survey of the cluster.
 
     Args:
-        seen: Every known node, and what it said of itself; None: it did not answer.
-        config: The newest configuration; None: the controller does not answer.
-        report: What the controller's leader sees; None: the controller has no leader.
-        gids: The groups that take part, as far as anybody still knows.
-        outages: Group without a leader that answers -> what it lacks, and what to do.
+        seen: The status of every known node, or None for a node that did not respond.
+        config: The latest configuration, or None if the controller did not respond.
+        report: The controller leader's health report, or None if there is no leader.
+        gids: The groups in the last known configuration.
+        outages: For each group without a responsive leader, the cause and the remedy.
     """
 
     def __init__(
@@ -109,9 +112,10 @@ class Explainer:
         }
 
     def explain(self, target: Target) -> Explanation:
-        """
+        """Explain a target.
+
         Raises:
-            NoSuchThing: the text says what there is.
+            NoSuchThing: The target does not exist.
         """
         match target.kind:
             case "shard":
@@ -126,8 +130,8 @@ class Explainer:
     # Keys and shards
 
     def _key(self, target: Target) -> Explanation:
-        """The shard that the key lies in: whether there is such a key is not looked at."""
-        key = os.fsencode(target.name)  # the bytes that `put` would write to
+        """Explain the shard that owns a key, without checking whether the key exists."""
+        key = os.fsencode(target.name)  # the same encoding that `put` uses
         if not key:
             raise NoSuchThing("the key must not be empty; use key:NAME")
         shard = SlotRouting(self._nshards())(key)
@@ -135,7 +139,7 @@ class Explainer:
         return found._replace(lines=(f"the key {quoted(key)} belongs to this shard", *found.lines))
 
     def _nshards(self) -> int:
-        """How many shards there are; every node knows, also while the controller is silent."""
+        """Return the shard count, which every node knows even if the controller is unavailable."""
         if self._config is not None:
             return len(self._config.shards)
         known = next((status.nshards for status in self._seen.values() if status is not None), 0)
@@ -206,7 +210,7 @@ class Explainer:
         )
 
     def _without_config(self, target: Target) -> Explanation:
-        """The controller is silent, so only the groups' leaders can say where the shard is."""
+        """Locate a shard from the group leaders' statuses when the controller is unavailable."""
         holding = {
             gid: shard.phase
             for gid in self._gids()
@@ -274,7 +278,7 @@ class Explainer:
         return self._report is not None and _names(self._report.step, name_of(gid))
 
     def _group_troubles(self, gid: int, leader: str, group: ReplicaStatus) -> list[str]:
-        """Why a group is not healthier, a sentence each."""
+        """Return one line for each problem of a group."""
         lines = []
         if group.outgoing:
             lines.append(
@@ -374,7 +378,7 @@ class Explainer:
         return Explanation(target, state, healthy, where, (*lines, *troubles))
 
     def _members(self, gid: int) -> list[str]:
-        """A group's nodes by its leader; if nobody leads it, by the replica that heard last."""
+        """Return a group's nodes according to its leader, or else its most up-to-date replica."""
         found = leader_of(gid, self._seen)
         told = [
             replica
@@ -430,22 +434,22 @@ def _named(members: tuple[MemberStatus, ...]) -> str:
 
 
 def _names(line: str, node: str) -> bool:
-    """Whether a sentence speaks of this node or group, and not of n10 where n1 is meant."""
+    """Return whether a line mentions a node or group as a whole word, so n1 does not match n10."""
     return re.search(rf"(?<![\w-]){re.escape(node)}(?![\w-])", line) is not None
 
 
 HEALTH_SECONDS: Final = 1.0
 NEW_LEADER_LOOKS: Final = 4
-"""A new leader of the controller looks at all nodes before it plans anything: ask it again."""
+"""Attempts to fetch the plan, because a new controller leader first has to poll all nodes."""
 UNSERVED: Final = ("unserved", "leaderless", "unknown")
-"""States of what nobody serves, or nobody knows."""
+"""States that mean that the target is unavailable or its state is unknown."""
 CONFIG_SECONDS: Final = 3.0
 
 
 async def health_report(transport: Transport, seen: Seen) -> HealthReport | None:
-    """The health of all nodes as the controller's leader sees it.
+    """Fetch the controller leader's view of node health.
 
-    None if nobody leads the controller, or its leader does not answer.
+    Returns None if the controller has no leader or the leader does not respond.
     """
     found = leader_of(CONTROLLER, seen)
     status = seen[found[0]] if found is not None else None
@@ -498,7 +502,7 @@ def plan(request: Request) -> None:
 
 
 def explain_missing_plan(found: Survey) -> str:
-    """Why nobody tells what the cluster would do next."""
+    """Return the reason that no self-healing plan is available."""
     outage = next((one for one in found.outages if one.gid == CONTROLLER), None)
     if outage is not None and not outage.leader:
         return f"the controller has no leader, so self-healing is paused; {found.why(CONTROLLER)}"
@@ -536,7 +540,7 @@ def explain(request: Request, target: str) -> None:
             try:
                 config = (await client.newest(timeout=min(CONFIG_SECONDS, request.timeout))).config
             except ShardCtrlerError:
-                config = None  # the explanation says so
+                config = None  # The explanation reports this.
             last = survey.config if config is None else config
             gids = tuple(map(int, last.groups)) if last is not None else ()
             outages = {outage.gid: survey.why(outage.gid) for outage in survey.outages}
@@ -562,7 +566,7 @@ def explain(request: Request, target: str) -> None:
 
 
 def health_json(report: HealthReport) -> Mapping[str, Any]:
-    """A health report, for programs."""
+    """Convert a health report to JSON."""
     return {
         "heal": bool(report.heal),
         "grace_seconds": report.grace_ms / 1000,
@@ -585,7 +589,7 @@ def health_json(report: HealthReport) -> Mapping[str, Any]:
 
 
 def format_health(report: HealthReport, node: str) -> str:
-    """A node's health, how long it has been silent, and what is wrong with its disk."""
+    """Format a node's health, how long it has been unresponsive, and any disk problems."""
     found = next((one for one in report.nodes if one.node == node), None)
     if found is None:
         return ""
@@ -596,7 +600,7 @@ def format_health(report: HealthReport, node: str) -> str:
 
 
 def format_disk_problem(report: HealthReport, node: str) -> tuple[str, ...]:
-    """What is wrong with a node's disk."""
+    """Return a label for each of a node's disk problems."""
     found = next((one for one in report.nodes if one.node == node), None)
     if found is None:
         return ()

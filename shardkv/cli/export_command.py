@@ -1,4 +1,4 @@
-"""`shardkv export`, and the file that it writes and `import` reads: JSON lines, and a digest.
+"""`shardkv export` and the export file format: JSON Lines with a trailing digest.
 
     {"shardkv": "export", "format": 1, "prefix": "user/"}
     {"key": "user/1", "value": "...", "version": 3}
@@ -6,21 +6,22 @@
     {"file": "video/a.mp4", "size": 3000000, "at": 0, "data_base64": "..."}
     {"end": true, "rows": 3, "digest": "..."}
 
-A file (`shardkv files`) is as many lines as it has parts, one behind the other, and counts as one
-row. An older program refuses an export that has some, before it writes anything.
+A stored file (`shardkv files`) takes one line per part, in order, and counts as one row. Older
+versions reject an export that contains files before they write anything.
 
-Keys and values that are not UTF-8 are written in base64, as `key_base64` and `value_base64`. The
-last line has the number of rows, and the BLAKE2b digest of all lines before it. So a file that was
-cut or changed is refused before anything of it is written to a store.
+Keys and values that are not valid UTF-8 are base64-encoded as `key_base64` and `value_base64`. The
+last line has the row count and the BLAKE2b digest of all preceding lines, so `import` can reject a
+truncated or modified export before it writes to the store.
 
-The digest is of what the lines say, as `_line` writes it. So an editor, a mail program or `jq -c`
-may change how they are written: line ends, a byte-order mark, blanks, escapes, the order of fields.
+The digest covers the canonical form of each line (`_line`). An editor, a mail client or `jq -c` can
+therefore change line endings, the byte order mark, whitespace, escapes or field order without
+invalidating it.
 
-A file appears complete or not at all. It is written under a temporary name, synced, and then given
-its real name, if there is nothing by that name. All of this happens in the very directory that was
-opened first, wherever its path may lead later. A path with `..` is refused.
+The export appears atomically. It is written under a temporary name, fsynced, and then given its
+final name unless that name exists. All of these steps use the directory descriptor that was opened
+at the start, so later changes to the path have no effect. Paths that contain `..` are rejected.
 
-Instead of a directory there may be standard output, a pipe or a device: that gets the lines.
+The destination can also be standard output, a pipe or a device, which receives the lines directly.
 """
 
 import asyncio
@@ -61,10 +62,10 @@ if TYPE_CHECKING:
 
 NAME: Final = "keys.jsonl"
 PARTIAL: Final = f".{NAME}.partial-"
-"""The temporary name of an export begins with this."""
+"""Prefix of an export's temporary file name."""
 FORMAT: Final = 1
 LINE_BYTES_MAX: Final = 8 * MIB
-"""Enough for a value of 1 MiB with each byte written as `\\u0000`, and its key."""
+"""Maximum line length: enough for a key and a 1 MiB value with every byte escaped as `\\u0000`."""
 _KIND: Final = "export"
 _ORDER: Final = (
     "shardkv", "format", "prefix", "prefix_base64",
@@ -74,7 +75,7 @@ _ORDER: Final = (
 
 
 def is_export(path: Path) -> bool:
-    """Whether a file begins as an export does. The rest of it is not read."""
+    """Return whether a file starts with an export header, without reading the rest."""
     try:
         with path.open("rb") as file:
             number, line = next(_lines(file), (1, ""))
@@ -89,24 +90,24 @@ class ExportRow(NamedTuple):
 
 
 class FilePart(NamedTuple):
-    """A part of a file. All parts of one follow each other, from the first byte on."""
+    """A chunk of a stored file. The parts of a file are consecutive and start at offset 0."""
 
     key: bytes
     size: int
-    """Of the whole file."""
+    """Size of the whole file in bytes."""
     data: bytes
     at: int
 
 
 class ExportWriter:
-    """Writes an export. Use it in a `with` block: if that succeeds, the file appears.
+    """A context manager that writes an export. The file appears only if the block succeeds.
 
     Args:
-        place: The directory in which the file is made; or `-`, a pipe or a device, for its lines.
+        place: The destination directory, or `-`, a pipe or a device to stream the export to.
 
     Raises:
-        Failure: the directory or the file may not be used; nothing is left behind.
-        OSError: the disk refuses; nothing is left behind.
+        Failure: The directory or file name cannot be used. Nothing is left behind.
+        OSError: Writing failed. Nothing is left behind.
     """
 
     def __init__(self, place: str | Path, prefix: bytes) -> None:
@@ -132,7 +133,7 @@ class ExportWriter:
         self.rows += 1
 
     def add_part(self, part: FilePart) -> None:
-        """Write a part of a file."""
+        """Write one part of a stored file."""
         data = base64.b64encode(part.data).decode()
         place = {"size": part.size, "at": part.at, "data_base64": data}
         self._write(text_fields("file", part.key) | place)
@@ -146,17 +147,17 @@ class ExportWriter:
 
     @property
     def is_full(self) -> bool:
-        """Whether enough is gathered to be handed on."""
+        """Whether enough data is buffered to flush."""
         return len(self._gathered) >= MIB
 
     def flush_rows(self) -> None:
-        """Write what is gathered. It may wait for a disk or a reader."""
+        """Write the buffered lines. This may block on the disk or on a pipe's reader."""
         assert self._out is not None, "the writer must be used in a with block"
         gathered, self._gathered = self._gathered, bytearray()
         self._out.write(gathered)
 
     def finish(self) -> None:
-        """Write the last line, and let the file appear. It may wait, as `apply_buffered_writes`."""
+        """Write the last line and publish the file. This may block, like `flush_rows`."""
         assert self._out is not None, "the writer must be used in a with block"
         if not self._is_whole:
             self._write({"end": True, "rows": self.rows, "digest": self._digest.hexdigest()})
@@ -174,13 +175,13 @@ class ExportWriter:
 
 
 class _NewFile(Output):
-    """The file of an export in its directory, which is made when it is missing."""
+    """An export file that is being written. Its directory is created if necessary."""
 
     def __init__(self, directory: Path) -> None:
         if ".." in directory.parts:
             raise usage_error(f"{shown(str(directory))}: the path must not contain '..'")
         self._path = directory.resolve()
-        self._told = directory / NAME  # as the user named it: a whole path is cut where it is shown
+        self._told = directory / NAME  # For messages, which would truncate a long absolute path.
         self._partial = PARTIAL + secrets.token_hex(4)
         self._made = False
         with contextlib.suppress(FileExistsError):
@@ -216,12 +217,12 @@ class _NewFile(Output):
         os.fsync(here)
 
     def _rename_into_place(self, here: int) -> None:
-        """Raises FileExistsError if there is something by that name."""
+        """Give the file its final name, or raise `FileExistsError` if that name exists."""
         try:
             os.link(self._partial, NAME, src_dir_fd=here, dst_dir_fd=here, follow_symlinks=False)
         except FileExistsError:
             raise
-        except OSError:  # a disk that has no links: an empty file takes the name first
+        except OSError:  # No hard link support: reserve the name with an empty file first.
             os.close(os.open(NAME, os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600, dir_fd=here))
             try:
                 os.rename(self._partial, NAME, src_dir_fd=here, dst_dir_fd=here)
@@ -230,7 +231,7 @@ class _NewFile(Output):
                 raise
 
     def discard(self) -> None:
-        """Remove the temporary name, and the directory if it was made for nothing."""
+        """Remove the temporary file, and the directory if it was created for a failed export."""
         if self._file is not None:
             self._file.close()
         if self._directory >= 0:
@@ -239,7 +240,7 @@ class _NewFile(Output):
             os.close(self._directory)
             self._directory = -1
         if self._made:
-            with contextlib.suppress(OSError):  # somebody put something there meanwhile
+            with contextlib.suppress(OSError):  # Another process has put a file there.
                 self._path.rmdir()
 
     def _already(self) -> Exception:
@@ -247,7 +248,7 @@ class _NewFile(Output):
 
 
 def _line(fields: dict[str, Any]) -> bytes:
-    """A line of the file, in the one way in which the digest takes it."""
+    """Serialize a line in the canonical form that the digest covers."""
     ordered = {name: fields[name] for name in _ORDER if name in fields} | fields
     return json.dumps(ordered, ensure_ascii=True, separators=(",", ":")).encode() + b"\n"
 
@@ -261,25 +262,25 @@ def _exists(name: str, directory: int) -> bool:
 
 
 class BadExport(Exception):
-    """Not an export file, or not a whole one; the message says why and where."""
+    """The file is not a valid, complete export. The message gives the reason and location."""
 
 
 class NotAnExport(BadExport):
-    """Something else than an export file."""
+    """The file is not an export at all."""
 
 
 def read_export(file: BinaryIO) -> Iterator[ExportRow | FilePart]:
-    """The rows of an export file, from its beginning; of a file its parts.
+    """Yield the rows and file parts of an export, from the beginning.
 
-    Each line is checked as it is read, and the digest only at the end. So read a file through once
-    before you use any of it.
+    Each line is validated as it is read, but the digest is checked only at the end. Read the whole
+    export once before using any of it.
 
     Raises:
-        BadExport: it is not an export, or was cut or changed.
+        BadExport: The file is not an export, or was truncated or modified.
     """
     digest = blake2b(digest_size=16)
     rows = 0
-    part: FilePart | None = None  # of a file that is not complete yet
+    part: FilePart | None = None  # latest part of an incomplete file
     lines = _lines(file)
     digest.update(_line(_header(next(lines, None))))
     for number, line in lines:
@@ -325,7 +326,7 @@ def _lines(file: BinaryIO) -> Iterator[tuple[int, str]]:
 
 
 def _header(first: tuple[int, str] | None) -> dict[str, Any]:
-    """Return the fields of an export's first line. Raises BadExport with what the file is."""
+    """Return the fields of an export's header line, or raise `BadExport` with a diagnosis."""
     if first is None:
         raise NotAnExport("it is empty")
     number, line = first
@@ -345,7 +346,7 @@ def _header(first: tuple[int, str] | None) -> dict[str, Any]:
 
 
 def _other_format(line: str) -> str:
-    """Name the format of a file whose first line is no JSON object; "" if it is not recognized."""
+    """Describe the format of a file whose first line is not a JSON object, or return ""."""
     if line.startswith("\udc8b\x08"):  # `strip` has removed the byte 1F
         return "it is compressed with gzip; use `gunzip -c FILE | shardkv import -`"
     if line.startswith("PK\x03\x04"):
@@ -387,7 +388,7 @@ def _row(fields: dict[str, Any], number: int) -> ExportRow:
 
 
 def _part(fields: dict[str, Any], number: int, before: FilePart | None) -> FilePart:
-    """A part that follows the one `before` it; None: it must be a file's first one."""
+    """Parse a file part that must follow `before`, or start a file if `before` is None."""
     key, data = _octets(fields, "file", number), _octets(fields, "data", number)
     size, at = fields.get("size"), fields.get("at")
     due = 0 if before is None else before.at + len(before.data)
@@ -502,13 +503,13 @@ async def _export(
 
 
 async def _add_file(store: "Clerk", key: bytes, writer: "ExportWriter") -> None:
-    """Write a file part by part."""
+    """Export a stored file, one part at a time."""
     from shardkv.file_errors import NoSuchFile, NotAFile
 
     try:
         source = await store.files.open(key)
     except (NoSuchFile, NotAFile):
-        return  # since it was listed it was deleted, or became a value: it is no snapshot
+        return  # It was deleted or replaced by a value after it was listed.
     try:
         while True:
             at = source.tell()
@@ -523,7 +524,7 @@ async def _add_file(store: "Clerk", key: bytes, writer: "ExportWriter") -> None:
 
 
 async def _pages(rows: AsyncIterator["Listed"]) -> AsyncIterator[list["Listed"]]:
-    """So many rows at a time as are asked about together."""
+    """Group rows into pages, so that their TTLs can be queried in bulk."""
     page: list[Listed] = []
     async for row in rows:
         page.append(row)

@@ -1,13 +1,13 @@
-"""What a user is told when something goes wrong: one line on standard error, and an exit status.
+"""CLI error reporting: one line on standard error, and an exit status.
 
-    0 done
-    1 certainly refused, failed, or nothing found
-    2 wrong usage or configuration
-    3 no answer in time: the line says whether the outcome is unknown, or the cluster not available
-    4 this node's data or identity cannot be used
-    5 in use already (a lock, a port)
+    0 success
+    1 definitely rejected, failed or not found
+    2 usage or configuration error
+    3 timeout; the message says whether the outcome is unknown or the cluster is unavailable
+    4 this node's data or identity is unusable
+    5 a resource (a lock or a port) is already in use
 
-Nobody sees a traceback: for an unforeseen error the line says how to get one.
+Tracebacks are not printed by default. For an unexpected error, the message says how to get one.
 """
 
 from enum import IntEnum
@@ -31,7 +31,7 @@ MESSAGE_CHARACTERS_MAX: Final = 2000
 
 
 class Exit(IntEnum):
-    """Exit statuses; the module's text says when."""
+    """Exit statuses. See the module docstring for their meanings."""
 
     DONE = 0
     REFUSED = 1
@@ -42,13 +42,13 @@ class Exit(IntEnum):
 
 
 class Failure(Exception):
-    """A command has failed.
+    """A command failure with an exit status.
 
     Args:
         status: The exit status.
-        message: One line: what was wrong, which rule it broke, and what to do.
-        code: A name for programs, shown with `--json`.
-        hint: What to do, if the message does not say that.
+        message: One line that says what failed, why, and what to do.
+        code: A machine-readable name, shown with `--json`.
+        hint: What to do, if the message does not already say.
     """
 
     def __init__(self, status: Exit, message: str, code: str = "", hint: str = "") -> None:
@@ -57,7 +57,7 @@ class Failure(Exception):
 
 
 class ErrorReport(NamedTuple):
-    """A failure as it is shown."""
+    """A failure in the form that is shown to the user."""
 
     status: Exit
     code: str
@@ -66,7 +66,7 @@ class ErrorReport(NamedTuple):
 
 
 def report_for(error: BaseException) -> ErrorReport:
-    """How an exception is shown to the user."""
+    """Map an exception to its exit status, code, message and hint."""
     name = type(error).__name__
     match error:
         case Failure():
@@ -103,7 +103,7 @@ def report_for(error: BaseException) -> ErrorReport:
         case CannotListen():
             hint = "if this is the advertised address, set listen_host to a local address"
             return ErrorReport(Exit.IN_USE, name, str(error), f"{hint}, such as 0.0.0.0")
-        case NoSuchConfig():  # a definite answer, although it may exist some day
+        case NoSuchConfig():  # A definite answer, even though the configuration may exist later.
             return ErrorReport(Exit.REFUSED, name, str(error), "")
         case ShardKVError() | ShardCtrlerError() | Refused():
             unavailable = getattr(error, "retriable", False)
@@ -121,21 +121,21 @@ def report_for(error: BaseException) -> ErrorReport:
 
 
 def format_report(failure: ErrorReport, command: str) -> str:
-    """A failure as the line on standard error."""
+    """Format a failure as one line for standard error."""
     text = one_line(failure.message, MESSAGE_CHARACTERS_MAX)
     return f"{command}: {text}" + (f" ({failure.hint})" if failure.hint else "")
 
 
 def refused(message: str) -> Failure:
-    """A failure: certainly refused, or not found."""
+    """Return a failure for a request that was definitely rejected or found nothing."""
     return Failure(Exit.REFUSED, message)
 
 
 def usage_error(message: str) -> Failure:
-    """A failure: wrong usage."""
+    """Return a failure for a usage error."""
     return Failure(Exit.USAGE, message)
 
 
 def not_found(key: bytes) -> Failure:
-    """A failure: the key is absent."""
+    """Return a failure for a key that does not exist."""
     return Failure(Exit.REFUSED, f"key {quoted(key)} not found", "NotFound")

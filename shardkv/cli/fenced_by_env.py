@@ -1,8 +1,9 @@
-"""Commands that run under `shardkv lock`: what they write names the lock.
+"""Fencing for the writes of commands that run under `shardkv lock`.
 
-`shardkv lock` says in SHARDKV_LOCK which claim is its own: the version, a colon, the key. So a
-script needs no option, and a step of it that comes too late writes nothing. (A key with a NUL byte
-is escaped, and `/escaped` stands before the colon.)
+`shardkv lock` exports its claim in SHARDKV_LOCK as the fencing token (the claim's version), a colon
+and the claim's key. Scripts therefore need no extra option, and a step that runs after the lock was
+lost writes nothing. A key that contains a NUL byte is escaped, and `/escaped` is added before the
+colon.
 """
 
 import os
@@ -28,23 +29,25 @@ ESCAPED: Final = "/escaped"
 
 
 def lock_variable_value(claim: bytes, token: int) -> str:
-    """The value of SHARDKV_LOCK."""
+    """Return the value of SHARDKV_LOCK for a claim."""
     return f"{token}{ESCAPED if 0 in claim else ''}:{for_environment(claim)}"
 
 
 def for_environment(key: bytes) -> str:
-    """A key as a variable can hold it: one with a NUL byte is escaped as `shardkv list` does."""
+    """Encode a key for an environment variable, escaping it like `shardkv list` if it contains
+    NUL.
+    """
     return shown(key, KEY_BYTES_MAX) if 0 in key else os.fsdecode(key)
 
 
 def fenced_clerk(clerk: "Clerk", text: str) -> "FencedClerk":
-    """A clerk whose writes name a lock.
+    """Wrap a clerk so that its writes are fenced by a lock.
 
     Args:
         text: The value of SHARDKV_LOCK.
 
     Raises:
-        InvalidArgument: SHARDKV_LOCK is not what `shardkv lock` sets.
+        InvalidArgument: SHARDKV_LOCK is malformed.
     """
     start, colon, claim = text.partition(":")
     token = start.removesuffix(ESCAPED)
@@ -58,7 +61,7 @@ def fenced_clerk(clerk: "Clerk", text: str) -> "FencedClerk":
 
 
 class FencedClerk:
-    """A clerk whose writes are done only while a lock is held. It reads as ever."""
+    """A clerk whose writes are applied only while a lock is held. Reads are unaffected."""
 
     def __init__(self, clerk: "Clerk", fenced: Fenced) -> None:
         self._clerk = clerk
@@ -106,7 +109,7 @@ class FencedClerk:
         await self._fenced.delete(key, if_version=if_version, timeout=timeout)
 
     async def write_or_keep(self, key: bytes, value: bytes | None) -> HintedWriteResult:
-        """Nothing is kept: only a majority knows whether the lock is still held."""
+        """Write without hinted handoff, because only a quorum can confirm that the lock is held."""
         if value is not None:
             return HintedWriteResult(await self.put(key, value))
         await self.delete(key)
@@ -126,12 +129,13 @@ class FencedClerk:
         return await self._fenced.batch(operations)
 
     async def expire(self, key: bytes, ttl: float) -> bool:
-        """It writes the key once more, which gives it another version: a mere new life names no
-        lock."""
+        """Set the TTL by rewriting the key, which changes its version. A plain TTL update cannot be
+        fenced.
+        """
         return await self._live(key, ttl)
 
     async def persist(self, key: bytes) -> bool:
-        """As `expire`."""
+        """Remove the TTL by rewriting the key, like `expire`."""
         return await self._live(key, None)
 
     async def _live(self, key: bytes, ttl: float | None) -> bool:
@@ -142,7 +146,7 @@ class FencedClerk:
             try:
                 await self._fenced.put(key, row.value, ttl=ttl, if_version=row.version)
             except VersionMismatch:
-                continue  # it was written meanwhile
+                continue  # Another client wrote the key first.
             return True
 
     def lease(self, ttl: float) -> "Lease":

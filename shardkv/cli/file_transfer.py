@@ -1,7 +1,7 @@
-"""What `shardkv files` and `import` share: copying files between the disk and the store.
+"""File transfer helpers shared by `shardkv files` and `shardkv import`.
 
-That is one file of any size, in either direction; and of many, how they are found and copied some
-at a time, with a bar, and how it is told which were skipped.
+These upload and download files of any size, walk directory trees, run transfers concurrently with a
+progress bar, and summarize the skipped files.
 """
 
 import asyncio
@@ -27,26 +27,26 @@ NAME_SHOWN_CHARACTERS_MAX: Final = 512
 
 
 class NothingToWrite(OSError):
-    """Something in a directory that is no file of its own."""
+    """A directory entry that is not a regular file and has no contents to upload."""
 
 
 class Skipped(NamedTuple):
-    """Something that was not written."""
+    """A file or key that was skipped."""
 
     name: str
-    """As it is shown."""
+    """The name, formatted for display."""
     why: str
     kind: str
-    """What it has in common with others: they are told of together."""
+    """The category under which it is grouped in the summary."""
     is_lost: bool = True
-    """Whether there was something to write."""
+    """Whether it had contents that should have been written."""
 
     def __str__(self) -> str:
         return f"'{self.name}': {self.why}"
 
 
 def skipped_for(name: bytes, error: Exception) -> Skipped:
-    """What is told of a file or key that an error has kept from being copied."""
+    """Describe a file or key that was skipped because of an error."""
     shows = shown(name, NAME_SHOWN_CHARACTERS_MAX)
     match error:
         case OSError():
@@ -59,7 +59,7 @@ def skipped_for(name: bytes, error: Exception) -> Skipped:
 
 
 def summarize_skipped(skipped: Sequence[Skipped]) -> list[str]:
-    """A line for each reason, with how many were skipped for it, and the first of them."""
+    """Return one line per reason, with the number of skipped files and the first one's name."""
     kinds: dict[str, list[Skipped]] = {}
     for one in skipped:
         kinds.setdefault(one.kind, []).append(one)
@@ -72,11 +72,11 @@ def summarize_skipped(skipped: Sequence[Skipped]) -> list[str]:
 
 
 def walk(directory: Path, unread: Callable[[OSError], None]) -> Iterator[Path]:
-    """All files below a directory.
+    """Yield all files in a directory tree.
 
     Args:
-        unread: Called for each directory that cannot be read, and for each link to a directory,
-            which is not followed.
+        unread: Called for each unreadable directory, and for each link to a directory, which is not
+            followed.
     """
     for base, below, names in os.walk(directory, onerror=unread):
         for name in names:
@@ -87,7 +87,7 @@ def walk(directory: Path, unread: Callable[[OSError], None]) -> Iterator[Path]:
 
 
 async def run_workers(worker: Callable[[], Coroutine[Any, Any, None]], count: int) -> None:
-    """Run so many workers. If one fails, all stop, and its error is raised."""
+    """Run `count` workers concurrently. If one fails, cancel the rest and raise its error."""
     workers = [asyncio.ensure_future(worker()) for _ in range(count)]
     try:
         await asyncio.gather(*workers)
@@ -99,7 +99,9 @@ async def run_workers(worker: Callable[[], Coroutine[Any, Any, None]], count: in
 
 @contextmanager
 def progress(total: int, *, in_bytes: bool = False) -> Iterator[Callable[[int], None]]:
-    """A bar on standard error, if that is a terminal. Call what it gives with each step's size."""
+    """Show a progress bar if standard error is a terminal, and yield a function that advances
+    it.
+    """
     if not sys.stderr.isatty():
         yield lambda _: None
         return
@@ -126,15 +128,14 @@ async def copy_in(
     seconds: float | None = None,
     moved: Callable[[int], None] = lambda _: None,
 ) -> int:
-    """Write a regular file; returns its size.
+    """Upload a regular file and return its size. Errors from the store are propagated.
 
     Args:
-        moved: Told of each piece how long it is.
+        moved: Called with the size of each chunk.
 
     Raises:
-        NothingToWrite: it is not a regular file (a pipe might never end).
-        OSError: it cannot be read.
-        And what the store raises.
+        NothingToWrite: The path is not a regular file. A pipe might never reach EOF.
+        OSError: The file cannot be read.
     """
     handle = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     with os.fdopen(handle, "rb", buffering=0) as stream:
@@ -150,11 +151,12 @@ async def copy_in(
 async def copy_stream_in(
     files: "Files", handle: int, key: bytes, seconds: float | None = None
 ) -> int:
-    """Write what comes from an open pipe, device or file, up to its end; returns how much.
+    """Upload from an open pipe, device or file until EOF, and return the number of bytes.
+
+    Errors from the store are propagated.
 
     Raises:
-        OSError: it cannot be read.
-        And what the store raises.
+        OSError: The descriptor cannot be read.
     """
     coming = select.poll()
     coming.register(handle, select.POLLIN)
@@ -162,7 +164,7 @@ async def copy_stream_in(
 
     def piece() -> bytes:
         while not coming.poll(LOOK_SECONDS * 1000):
-            if not wanted:  # or this thread would keep the process until something comes
+            if not wanted:  # Otherwise this thread would block process exit until data arrives.
                 return b""
         return os.read(handle, PIECE_BYTES)
 
@@ -178,14 +180,13 @@ async def copy_stream_in(
 async def copy_out(
     source: "FileReader", to: str | Path, moved: Callable[[int], None] = lambda _: None
 ) -> None:
-    """Write an open file to a path, as `outputs.writing` does.
+    """Download an open file to a path with `outputs.writing`. Errors from the store are propagated.
 
     Args:
-        moved: Told of each piece how long it is.
+        moved: Called with the size of each chunk.
 
     Raises:
-        OSError: It cannot be written.
-        And what the store raises.
+        OSError: The destination cannot be written.
     """
     out = writing(to)
     try:

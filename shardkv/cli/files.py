@@ -1,4 +1,4 @@
-"""`shardkv files`: puts, gets, lists and removes files of any size."""
+"""`shardkv files`: upload, download, list and remove files of any size."""
 
 import os
 import sys
@@ -42,13 +42,13 @@ if TYPE_CHECKING:
     from shardkv.client.recipes.files import FileInfo
 
 AT_ONCE: Final = 6
-"""Files on their way at a time; of a large one some MiB are."""
+"""Number of concurrent transfers. Each large file has a few MiB in flight."""
 STEP_SECONDS: Final = 60.0
-"""`--timeout` is for each step, such as one piece of a file."""
+"""Default `--timeout`, which applies to each step, such as one chunk of a file."""
 
 
 class Job(NamedTuple):
-    """One file to be copied."""
+    """One file to transfer."""
 
     key: bytes
     path: Path
@@ -61,7 +61,7 @@ COMMANDS: Final = {
     "ls": ("shardkv.cli.files:ls", "List files."),
     "rm": ("shardkv.cli.files:rm", "Remove files."),
 }
-"""For each command where it is, and its line in the list."""
+"""The import path and summary line of each subcommand."""
 
 
 @click.group(
@@ -118,7 +118,7 @@ def put(request: Request, source: str, prefix: str) -> None:
             raise usage_error(
                 "a key is required when uploading from a pipe or device; pass it as PREFIX"
             )
-        if source == "-" and sys.stdin is None:  # as after `<&-`
+        if source == "-" and sys.stdin is None:  # closed with `<&-`
             raise usage_error("cannot read `-`: standard input is closed")
         handle = 0 if source == "-" else os.open(place, os.O_RDONLY | os.O_CLOEXEC | os.O_NOCTTY)
         size = run(_put_stream(request, handle, start), write=True)
@@ -243,17 +243,19 @@ async def _all(
     copy: Callable[["Clerk", Job, float, Callable[[int], None]], Any],
     skipped: list[Skipped],
 ) -> tuple[int, int]:
-    """Copy all files, some at a time; returns how many, and their bytes. What the disk refuses is
-    skipped; what the store refuses ends it."""
+    """Transfer files concurrently, and return their number and total size.
+
+    Local I/O errors and overlong keys skip the file. Other errors from the store abort the command.
+    """
     done = size = 0
     waiting: Iterator[Job] = iter(jobs)
 
     async def worker(kv: "Clerk", moved: Callable[[int], None]) -> None:
         nonlocal done, size
-        for job in waiting:  # one iterator: each file goes to one worker
+        for job in waiting:  # The iterator is shared, so each file goes to one worker.
             try:
                 copied = await copy(kv, job, request.timeout, moved)
-                size += copied  # not in one line: others add to it while this one waits
+                size += copied  # Separate from the await, during which other workers update `size`.
                 done += 1
             except KeyTooLong as error:
                 skipped.append(skipped_for(job.key, error))

@@ -1,7 +1,7 @@
-"""What operators' commands say of the writes that nodes keep, so that none is lost unnoticed.
+"""Hinted write checks for administrative commands, so that none is lost unnoticed.
 
-Only a node's own disk knows what it keeps. So of a node that does not answer nothing can be said,
-unless its directory is on this machine.
+Hinted writes are recorded only on the disk of the node that accepted them. Nothing is known about
+those of an unresponsive node unless its directory is on this machine.
 """
 
 import asyncio
@@ -24,19 +24,19 @@ Say = Callable[[str], None]
 async def hinted_writes_by_node(
     reached: ClusterConnection, found: Survey
 ) -> dict[str, HintQueueStatus]:
-    """What each node keeps, of those that say it."""
+    """Return the hint queue status of each node that reports one."""
     clients = [status.client for status in found.seen.values() if status is not None]
     answers = await ask_all(reached.transport, clients, ABOUT, HintQueueStatus)
     return {about.node: about for about in answers.values() if isinstance(about, HintQueueStatus)}
 
 
 def prefixes_of(abouts: Iterable[HintQueueStatus]) -> tuple[str, ...]:
-    """Those of any of the nodes, as the setting has them."""
+    """Return the union of the nodes' hinted handoff prefixes, in the syntax of the setting."""
     return tuple(sorted({prefix or EVERY_KEY for about in abouts for prefix in about.prefixes}))
 
 
 def prefix_mismatches(kept: Mapping[str, HintQueueStatus]) -> list[str]:
-    """A sentence for each node that would not keep what another one would."""
+    """Return a warning for each node that lacks a hinted handoff prefix that another node has."""
     every = prefixes_of(kept.values())
     return [
         f"hinted_handoff_prefixes is [{', '.join(own)}] on {node}, but [{', '.join(every)}] "
@@ -47,7 +47,7 @@ def prefix_mismatches(kept: Mapping[str, HintQueueStatus]) -> list[str]:
 
 
 def _unknown(node: str, kept: Mapping[str, HintQueueStatus]) -> list[str]:
-    """What is said of a node that does not answer, where writes are kept at all."""
+    """Return the warning for an unresponsive node, if any node has hinted handoff enabled."""
     if not prefixes_of(kept.values()):
         return []
     return [
@@ -57,7 +57,7 @@ def _unknown(node: str, kept: Mapping[str, HintQueueStatus]) -> list[str]:
 
 
 async def not_backed_up(reached: ClusterConnection) -> list[str]:
-    """What a backup that begins now lacks, though it was acknowledged."""
+    """Return warnings about acknowledged writes that a backup starting now would miss."""
     found = await reached.survey()
     kept = await hinted_writes_by_node(reached, found)
     lacking = [f"not in this backup: {line}" for about in kept.values() for line in about.sentences]
@@ -67,20 +67,21 @@ async def not_backed_up(reached: ClusterConnection) -> list[str]:
 async def wait_for_handoff(
     reached: ClusterConnection, node: str, deadline: float | None, say: Say
 ) -> None:
-    """Return once a node keeps nothing, or does not answer and its directory is elsewhere.
+    """Wait until a node has no hinted writes, or is unresponsive and its directory is not local.
 
     Args:
-        deadline: In loop seconds; None: only say how it is.
+        deadline: Deadline in event loop time, or None to report the state without waiting.
 
     Raises:
-        Unfinished: it still keeps something then, or on a disk here while it does not run.
+        Unfinished: The node still has hinted writes at the deadline, or it is stopped and its local
+            directory contains some.
     """
     loop, said = asyncio.get_running_loop(), 0
     keeps: HintQueueStatus | None = None
     while True:
         found = await reached.survey()
         kept = await hinted_writes_by_node(reached, found)
-        keeps = kept.get(node, keeps)  # to fall silent is not to have handed over
+        keeps = kept.get(node, keeps)  # A node that stops responding may still hold its writes.
         if keeps is None or not keeps.keys or deadline is None:
             break
         if loop.time() >= deadline:
@@ -104,8 +105,10 @@ async def wait_for_handoff(
 
 
 async def pending_on_disk(reached: ClusterConnection, node: str, say: Say) -> str:
-    """What a node that does not run has yet to hand over, and how; "": nothing is known of any."""
-    from shardkv.datadir import offline  # LevelDB
+    """Describe a stopped node's undelivered hinted writes and the remedy, or return "" if none are
+    known.
+    """
+    from shardkv.datadir import offline  # Imported lazily because it loads LevelDB.
 
     found = await reached.survey()
     for home in found.homes:
@@ -114,7 +117,7 @@ async def pending_on_disk(reached: ClusterConnection, node: str, say: Say) -> st
         try:
             left = await asyncio.to_thread(offline.read, Path(home.directory))
         except (DataUnusable, DataInUse, offline.NoRoom, OSError):
-            break  # it is on another machine, or gone: said below
+            break  # The directory is remote or missing; warn below.
         if left.cluster == reached.cluster:
             keys = f"{left.kept:,} key" + "s" * (left.kept != 1)
             how = f"run `{home.command}` to deliver them"

@@ -1,9 +1,8 @@
 """Suggestions for unknown commands and options.
 
 A user who follows a suggestion must get what they asked for. Similar spelling does not imply
-similar meaning (`unlock` and `lock`, `--read-only` and `--read-all`), so only slips of the finger
-are corrected automatically. Every other suggestion is listed here, with the difference if there is
-one.
+similar meaning (`unlock` and `lock`, `--read-only` and `--read-all`), so only simple typos are
+corrected automatically. Every other suggestion is listed here, with any difference in behavior.
 """
 
 from collections.abc import Iterable, Mapping
@@ -63,7 +62,7 @@ COMMANDS_MEANT: Final = {
     "copies": "'list --copies' for siblings, or 'ctl copies' for the replication factor",
     "verify": "'ctl verify' for replicas, or 'backup verify' for a backup",
 }
-"""Commands of other stores, and their equivalents. An entry with quotes is printed as it is."""
+"""Commands of other stores, and their equivalents. An entry with quotes is printed verbatim."""
 
 CTL_COMMANDS_MEANT: Final = {
     **dict.fromkeys(("status", "members"), "shardkv status"),
@@ -177,7 +176,7 @@ def for_option(name: str, context: click.Context) -> str | None:
         for spelling in (*one.opts, *one.secondary_opts)
     }
     for other in _EQUIVALENTS.get(name, ()):
-        # `get --ttl` is a switch that shows the TTL, so it does not replace `--expire 60`.
+        # `get --ttl` is a flag that shows the TTL, so it does not replace `--expire 60`.
         if other in options and (other != "--ttl" or not options[other].is_flag):
             metavar = options[other].metavar
             return f"did you mean '{other}'?" + (f" It takes {metavar}" if metavar else "")
@@ -228,7 +227,7 @@ def _is_slip(typed: str, word: str) -> bool:
 
 
 def for_stray_words(error: click.ClickException, context: click.Context) -> str:
-    """Return advice for a key or value that was split by the shell or taken for an option."""
+    """Return advice for a key or value that was split by the shell or mistaken for an option."""
     free = [
         one.make_metavar(context)
         for one in context.command.params

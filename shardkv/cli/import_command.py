@@ -1,4 +1,4 @@
-"""`shardkv import`: writes files, each under its relative path, or the keys of an export."""
+"""`shardkv import`: load a directory tree or an export file into the store."""
 
 import asyncio
 import os
@@ -40,21 +40,21 @@ if TYPE_CHECKING:
 FILES_IN_FLIGHT_MAX: Final = 128
 BYTES_IN_FLIGHT_MAX: Final = 16 * MIB
 LONG_AT_ONCE: Final = 4
-"""Files above 1 MiB on their way at a time, some MiB of each."""
+"""Number of concurrent uploads of files over 1 MiB. Each has a few MiB in flight."""
 
 
 class WritableStore(Protocol):
-    """What an import needs of the store."""
+    """The store operations that an import uses."""
 
     async def put(self, key: bytes, value: bytes) -> Version: ...
 
 
 @dataclass(slots=True)
 class ImportProgress:
-    """What an import has done so far."""
+    """The running totals of an import."""
 
     files: int = 0
-    """How many files were written or, from an export, how many keys."""
+    """Number of files written or, for an export, number of keys."""
     bytes: int = 0
     skipped: list[Skipped] = field(default_factory=list)
     seconds: float = 0.0
@@ -121,7 +121,7 @@ def import_(request: Request, place: str, prefix: str) -> None:
 
 
 def _written_by_export(source: Path) -> Path:
-    """If `source` is a directory that `export` has made, the file in it; else `source` itself."""
+    """Return the export file in `source` if it is an export directory, else `source` itself."""
     from shardkv.cli.export_command import NAME, PARTIAL, is_export
 
     names = [entry.name for entry in source.iterdir()] if source.is_dir() else []
@@ -168,7 +168,7 @@ async def _import_export(
 
 @contextmanager
 def _opened(source: Path | int) -> Iterator[BinaryIO]:
-    """A file that is read twice, from its start. What comes through a pipe is kept for that."""
+    """Open a file so that it can be read twice. Piped input is spooled to a temporary file."""
     with open(source, "rb", closefd=source != 0) as file:
         if file.seekable() and file.tell() == 0:
             yield file
@@ -185,10 +185,10 @@ async def put_rows(
     advance: Callable[[int], None] = lambda _: None,
     files: "Files | None" = None,
 ) -> ImportProgress:
-    """Put each row, with bounded numbers of rows and bytes in flight.
+    """Write each row, limiting the number of rows and bytes in flight.
 
     Args:
-        files: Where the files among them go.
+        files: The destination for rows that are file parts.
     """
     from shardkv.cli.export_command import FilePart
     from shardkv.cli.siblings import prefixed
@@ -197,7 +197,7 @@ async def put_rows(
     room = _ByteSemaphore(BYTES_IN_FLIGHT_MAX)
     started = time.monotonic()
 
-    whole = asyncio.Lock()  # the parts of a file follow each other, and go to one worker
+    whole = asyncio.Lock()  # A file's parts are consecutive and must go to one worker.
 
     async def put_file(part: FilePart) -> None:
         assert files is not None, "importing an export that contains files requires `files`"
@@ -226,7 +226,7 @@ async def put_rows(
             try:
                 async with room.for_bytes(len(value)):
                     await store.put(prefixed(prefix, key), value)
-            except KeyTooLong as error:  # it became too long by the prefix
+            except KeyTooLong as error:  # The prefix made the key too long.
                 tally.skipped.append(skipped_for(key, error))
             else:
                 tally.files += 1
@@ -241,10 +241,10 @@ async def put_rows(
 
 @contextmanager
 def _counted(tally: ImportProgress) -> Iterator[None]:
-    """If the store refuses a write, say what became of the others.
+    """Add the import's progress to any error from the store.
 
     Raises:
-        Failure: others were done, or may have been.
+        Failure: A write failed, and other writes were or may have been applied.
     """
     from shardkv.cli.failures import Exit, Failure, report_for
 
@@ -256,7 +256,7 @@ def _counted(tally: ImportProgress) -> Iterator[None]:
             f"import incomplete: {tally.files} keys were written, and possibly a few more that "
             f"were in flight, before a write failed: {failure.message}"
         )
-        if isinstance(error, NotAllowed):  # to run it again is of no use
+        if isinstance(error, NotAllowed):  # Retrying would not help.
             raise Failure(failure.status, message, failure.code) from error
         raise Failure(Exit.UNKNOWN, message, failure.code, "run the command again") from error
 
@@ -269,10 +269,10 @@ async def put_files(
     advance: Callable[[int], None] = lambda _: None,
     files: "Files | None" = None,
 ) -> ImportProgress:
-    """Put each file, with bounded numbers of files and bytes in flight.
+    """Write each file, limiting the number of files and bytes in flight.
 
     Args:
-        files: Where those go that are too long for a value; None: they are skipped.
+        files: The destination for files that are too large for a value, or None to skip them.
     """
     tally = ImportProgress()
     waiting = iter(paths)
@@ -281,7 +281,7 @@ async def put_files(
     started = time.monotonic()
 
     async def worker() -> None:
-        for file in waiting:  # one iterator: each file goes to one worker
+        for file in waiting:  # The iterator is shared, so each file goes to one worker.
             key = prefix + os.fsencode(file.relative_to(directory))
             try:
                 if files is not None and _is_long(file):
@@ -306,7 +306,7 @@ async def put_files(
 
 
 def _is_long(file: Path) -> bool:
-    """Whether a regular file is too long for a value."""
+    """Return whether a path is a regular file that is too large for a value."""
     facts = file.stat()
     return stat.S_ISREG(facts.st_mode) and facts.st_size > VALUE_BYTES_MAX
 
@@ -315,9 +315,9 @@ def read_file(file: Path) -> bytes:
     """Read a regular file.
 
     Raises:
-        NothingToWrite: it is not a regular file (a pipe might never end).
-        OSError: it cannot be read.
-        ValueTooLong: it is too long for a value. If its size shows that, it is not read.
+        NothingToWrite: The path is not a regular file. A pipe might never reach EOF.
+        OSError: The file cannot be read.
+        ValueTooLong: The file is too large for a value. Its size is checked before reading.
     """
     handle = os.open(file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     with os.fdopen(handle, "rb") as stream:
@@ -333,7 +333,7 @@ def read_file(file: Path) -> bytes:
 
 
 class _ByteSemaphore:
-    """Bounds the bytes in flight: `for_bytes` waits until there is room."""
+    """A limit on the bytes in flight. `for_bytes` waits until there is enough capacity."""
 
     def __init__(self, bytes_max: int) -> None:
         self._free = bytes_max

@@ -1,4 +1,4 @@
-"""Commands for keys: `put`, `get`, `append`, `delete`, `merge`, `list`, `expire` and `persist`."""
+"""Key commands: `put`, `get`, `append`, `delete`, `merge`, `list`, `expire` and `persist`."""
 
 import asyncio
 import json
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 IN_FLIGHT_MAX: Final = 128
-"""Keys that `delete` deletes at once."""
+"""Maximum number of concurrent deletes."""
 
 _named = single_option(
     "--idempotency-key",
@@ -64,7 +64,7 @@ _named = single_option(
 
 
 class TtlSeconds(Seconds):
-    """How long a key may live from now on."""
+    """A TTL in seconds."""
 
     def __init__(self) -> None:
         super().__init__(TTL_SECONDS_MAX)
@@ -79,7 +79,7 @@ class TtlSeconds(Seconds):
 
 
 class Ttl(TtlSeconds):
-    """How long a written key lives; `keep`: until it would have ended."""
+    """The TTL of a write, or `keep` to preserve the key's current expiry time."""
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
@@ -276,7 +276,7 @@ def get(
         sys.stdout.buffer.write(row.value.removesuffix(b"\n") + b"\n")
     elif (made_by := _redis_commands(row.value)) is not None:
         click.echo("\n".join(made_by))
-    else:  # it could leave the terminal unusable
+    else:  # Binary output could leave the terminal unusable.
         size = f"{len(row.value)} bytes of binary data"
         click.echo(
             f"shardkv get: {size} not shown; use `shardkv get {_as_typed(key, escaped)} > FILE`",
@@ -293,10 +293,10 @@ def _redis_commands(value: bytes) -> list[str] | None:
 
 
 def _print_all(request: Request, name: bytes, typed: str) -> None:
-    """A key and its copies.
+    """Print a key and its siblings.
 
     Args:
-        typed: The key, as it was given.
+        typed: The key as it should appear in a suggested command.
     """
     from shardkv.cli.failures import not_found
     from shardkv.client.siblings import siblings
@@ -377,7 +377,7 @@ def delete(
         )
     names = [key_bytes(key, escaped=escaped) for key in keys]
     for name in names:
-        check_key(name)  # before anything is deleted
+        check_key(name)  # Validate all keys before deleting any.
 
     keepers: set[str] = set()
 
@@ -440,10 +440,10 @@ def merge(
 
 
 async def _each(names: Sequence[bytes], delete: Callable[[bytes], Awaitable[None]]) -> None:
-    """Delete all keys, many at once. After the first failure no further one is begun.
+    """Delete keys concurrently, and start no more deletes after the first failure.
 
     Raises:
-        Failure: with how many are deleted, if there are several.
+        Failure: One of several deletes failed. The message says how many succeeded.
     """
     from shardkv.cli.failures import Failure, report_for
     from shardkv.errors import NotAllowed, ShardKVError
@@ -453,7 +453,7 @@ async def _each(names: Sequence[bytes], delete: Callable[[bytes], Awaitable[None
     failed: list[tuple[bytes, ShardKVError]] = []
 
     async def worker() -> None:
-        for name in waiting:  # one iterator: each key goes to one worker
+        for name in waiting:  # The iterator is shared, so each key goes to one worker.
             if failed:
                 return
             try:
@@ -480,19 +480,19 @@ def _name_bytes(name: str | None) -> bytes | None:
 
 
 async def _with_store(request: Request, act: Callable[["Clerk"], Awaitable[T]]) -> T:
-    """Connect to the store, act once, and disconnect."""
+    """Connect to the store, run `act`, and disconnect."""
     async with request.store(writes=True) as store:
         return await act(store)
 
 
 def value_bytes(text: str) -> bytes:
-    """The bytes of a value as it was typed; for `-` those of standard input."""
+    """Return the bytes of a value argument, reading standard input for `-`."""
     from shardkv.cli.failures import refused, usage_error
     from shardkv.errors import ValueTooLong
 
     if text != "-":
         return os.fsencode(text)
-    if sys.stdin is None:  # as after `<&-`
+    if sys.stdin is None:  # closed with `<&-`
         raise usage_error("cannot read the value from `-`: standard input is closed")
     try:
         data = sys.stdin.buffer.read(VALUE_BYTES_MAX + 1)
@@ -504,7 +504,7 @@ def value_bytes(text: str) -> bytes:
 
 
 def _size_of_input() -> int:
-    """How long the file is that was redirected to standard input; 0 if it is none."""
+    """Return the size of the file redirected to standard input, or 0 if it is not a file."""
     try:
         return os.fstat(sys.stdin.fileno()).st_size
     except (OSError, AttributeError):
@@ -664,7 +664,7 @@ def persist(request: Request, key: str, escaped: bool) -> None:
 
 
 def _give(request: Request, name: bytes, seconds: float | None) -> None:
-    """Give a key another life; None: it stays."""
+    """Set a key's TTL, or remove it if `seconds` is None."""
     from shardkv.cli.failures import not_found
 
     async def work() -> bool:

@@ -1,4 +1,4 @@
-"""`shardkv lock` runs a command while it holds a lock; `lease` keeps a key meanwhile."""
+"""`shardkv lock` and `lease`: run a command while holding a distributed lock or a leased key."""
 
 import asyncio
 import os
@@ -33,8 +33,10 @@ if TYPE_CHECKING:
 WAIT_SECONDS_MAX: Final = 365 * 24 * 3600.0
 DAY_SECONDS: Final = 24 * 3600.0
 END: Final = 0.15
-"""Of a ttl, from SIGTERM to SIGKILL. By then nobody else can have the lock
-(`shardkv/client/recipes/lock_queue.py`)."""
+"""Time from SIGTERM to SIGKILL, as a fraction of the TTL.
+
+No other client can acquire the lock within this time; see `shardkv/client/recipes/lock_queue.py`.
+"""
 
 
 @click.command(
@@ -125,7 +127,7 @@ def lock(
 
 
 async def _list(request: Request) -> None:
-    """Print the locks that there are: those whose claims the leaders have seen."""
+    """Print the locks whose claims the group leaders have seen."""
     from shardkv.cli.connection import connect_cluster
     from shardkv.diagnosis.survey import ask_all
     from shardkv.protocol.locks import LOCKS, Locks
@@ -152,7 +154,7 @@ async def _list(request: Request) -> None:
 
 
 async def _show(request: Request, name: bytes) -> int:
-    """Print the queue, the holder first; returns how long it is."""
+    """Print a lock's queue, holder first, and return its length."""
     from shardkv.client.recipes.lock_queue import claim_prefix, queue
 
     async with request.store() as store:
@@ -176,8 +178,11 @@ async def _locked(
     ttl: float,
     value: str,
 ) -> int:
-    """Run the command under the lock; returns how it ended, as `Popen.returncode` says it. If a
-    signal ends the waiting the claim is withdrawn, and it is that signal."""
+    """Run the command under the lock, and return its status in the form of `Popen.returncode`.
+
+    If a signal interrupts the wait for the lock, withdraw the claim and return the negated signal
+    number.
+    """
     from shardkv.errors import LockLost
 
     with Signals() as signals:
@@ -185,7 +190,7 @@ async def _locked(
             async with request.store() as store:
                 lock = store.lock(name, wait=wait, ttl=ttl, value=os.fsencode(value))
                 held = await lock.acquire()
-                signals.wait()  # the lock is held, so they are for the command
+                signals.wait()  # The lock is held, so signals now go to the command.
                 code = None
                 try:
                     names = {
@@ -196,11 +201,12 @@ async def _locked(
                         lambda: held.sure_until, command, names, signals, patience=END * ttl
                     )
                 finally:
-                    signals.cancel()  # nobody has to wait until a silent cluster answers
+                    # Let a signal interrupt the release if the cluster is unresponsive.
+                    signals.cancel()
                     try:
                         await lock.end(is_failing=code != 0)
                     except LockLost:
-                        code = None  # somebody else may have run at the same time
+                        code = None  # Another holder may have run concurrently.
                 if code is None:
                     raise LockLost
                 return code
@@ -211,7 +217,7 @@ async def _locked(
 
 
 AGAIN_SECONDS: Final = 1.0
-"""After so long a lost key is written again, if nobody answered."""
+"""Delay before retrying a failed attempt to rewrite an expired key."""
 
 
 @click.command(
@@ -252,19 +258,20 @@ def lease(
 async def _leased(
     request: Request, key: bytes, value: bytes, command: Sequence[str], ttl: float
 ) -> int:
-    """Run the command; returns how it ended, as `Popen.returncode` says it."""
+    """Run the command under a lease, and return its status in the form of `Popen.returncode`."""
     with Signals() as signals:
         try:
             async with request.store(writes=True) as store, store.lease(ttl) as lease:
                 await lease.put(key, value)
-                signals.wait()  # from here on they are for the command
+                signals.wait()  # Signals now go to the command.
                 keeping = start_background_task(
                     _keep(store, lease, key, value), "an expired lease key will not be rewritten"
                 )
                 code = await run_while(
                     wait_forever, command, request.for_commands(), signals, patience=ttl / 4
                 )
-                signals.cancel()  # nobody has to wait until a silent cluster answers
+                # Let a signal interrupt the cleanup if the cluster is unresponsive.
+                signals.cancel()
                 await cancel_and_wait(keeping)
                 assert code is not None, "a command without a deadline cannot time out"
                 return code
@@ -275,10 +282,10 @@ async def _leased(
 
 
 async def _keep(store: "Clerk", lease: "Lease", key: bytes, value: bytes) -> None:
-    """Write the key again whenever it has ended."""
+    """Rewrite the key whenever it expires, until another client takes it over."""
     from shardkv.errors import ShardKVError
 
-    may_be_ours = False  # a write of whose end nobody heard may have been done
+    may_be_ours = False  # A write with an unknown outcome may have been applied.
     while True:
         await lease.lost.wait()
         try:

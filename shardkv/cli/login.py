@@ -1,6 +1,7 @@
-"""`shardkv login`, `logout` and `whoami`: who this account is, for the commands that it runs.
+"""`shardkv login`, `logout` and `whoami`: manage the saved credentials of the local user.
 
-A login is kept for each cluster, as the token that the password stands for. The password is not.
+One login is saved per cluster, as the token derived from the password. The password itself is never
+stored.
 """
 
 import getpass
@@ -33,7 +34,7 @@ NO_USERS: Final = (
 
 
 class PasswordCommand(click.Command):
-    """A command that takes no password as an argument, and does not print one that it is given."""
+    """A command that rejects extra arguments without echoing them, since they may be passwords."""
 
     allow_extra_args = True
 
@@ -101,7 +102,7 @@ def _accepted(request: Request, tokens: Sequence[Credential]) -> tuple[Credentia
     for token in tokens:
         with suppress(WrongLogin):
             who = run(who_asks(request, Login(token, may_be_seen=clear)))
-            if who.name == token.name:  # an open cluster ignores a wrong secret
+            if who.name == token.name:  # A cluster without authentication ignores a wrong secret.
                 return token, who
     raise WrongLogin
 
@@ -132,7 +133,9 @@ def whoami(request: Request) -> None:
 
 
 async def who_asks(request: Request, login: Login | None = None) -> Identity:
-    """Whom the cluster takes the asker for. Raises NotLoggedIn, Unavailable."""
+    """Return the identity that the cluster assigns to the caller. Raises NotLoggedIn or
+    Unavailable.
+    """
     async with connect_cluster(request, "whoami", login) as reached:
         who = reached.who or await fetch_identity(
             reached.transport, reached.addresses, request.timeout
@@ -170,7 +173,7 @@ def token_file(cluster: bytes) -> Path:
 
 
 def save_token(cluster: bytes, token: Credential) -> None:
-    """Log this account in. Raises OSError."""
+    """Save a token as the local user's login for a cluster. Raises OSError."""
     file = token_file(cluster)
     file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     replace_file(file, token.token + "\n", mode=0o600)
@@ -184,7 +187,7 @@ def _warn_of_environment() -> None:
 
 
 def format_permissions(user: User | Identity) -> str:
-    """What somebody may do, to follow the word "may"."""
+    """Describe a user's permissions as a phrase that follows the word "may"."""
     if user.operates:
         return "do everything"
     parts = [
@@ -198,7 +201,7 @@ def format_permissions(user: User | Identity) -> str:
 
 
 def user_json(user: User | Identity) -> dict[str, object]:
-    """The same for JSON. An empty prefix covers every key."""
+    """Convert a user's permissions to JSON. An empty prefix covers every key."""
     return {
         "user": user.name,
         "operates": bool(user.operates),

@@ -1,6 +1,6 @@
-"""The groups `shardkv` and `shardkv ctl`, and the one place where all failures are reported.
+"""The CLI entry point: the `shardkv` and `shardkv ctl` groups, and central error reporting.
 
-A command is imported only when it is called: `COMMANDS` says where each is.
+Commands are imported lazily from the modules listed in `COMMANDS`.
 """
 
 import importlib
@@ -23,14 +23,14 @@ if TYPE_CHECKING:
 
 
 class LazyGroup(click.Group):
-    """Finds commands without importing all of them, and guesses what was meant.
+    """A command group that imports its commands lazily and suggests alternatives for unknown ones.
 
     Args:
-        table: For each command where it is, and its line in the list: so nothing is imported to
-            print that.
-        sections: The names under each heading of the list; None: all under one.
-        meant: For words that are no commands, the one that does what they say elsewhere; several
-            stand in quotes, with words between them.
+        table: The import path and summary line of each command, so that printing help imports
+            nothing.
+        sections: The command names under each help heading, or None for a single list.
+        meant: Suggestions for commands that other tools have. A suggestion that contains quotes is
+            printed verbatim.
     """
 
     def __init__(
@@ -112,7 +112,7 @@ COMMANDS: Final = {
     "version": ("shardkv.cli.main:version", "Print the version."),
     "help": ("shardkv.cli.main:help_", "Show help for a command."),
 }
-"""For each command where it is, and its line in the list: so nothing is imported to print that."""
+"""The import path and summary line of each command, so that printing help imports nothing."""
 
 SECTIONS: Final = {
     "Keys": (
@@ -127,10 +127,10 @@ SECTIONS: Final = {
 }
 
 SERVERS: Final = ("up", "node", "auto", "server", "redis")
-"""Commands whose standard error is a log, so gRPC may write to it, too."""
+"""Commands that use standard error as a log, so gRPC may also write to it."""
 
 MAKERS: Final = (*SERVERS, "init", "export", "backup", "restore")
-"""Commands that make something on this machine, and whose output tells of it."""
+"""Commands that create something on this machine, and whose output only reports that."""
 
 HELP: Final = """A sharded, replicated key/value store with linearizable reads and exactly-once
 writes.
@@ -190,7 +190,7 @@ CTL_COMMANDS: Final = {
     "salvage": ("shardkv.cli.salvage:salvage", "Deliver the hinted writes of a damaged node."),
     "retire": ("shardkv.cli.recover:retire", "Delete a node's replica of a former group."),
 }
-"""For each command where it is, and its line in the list: so nothing is imported to print that."""
+"""The import path and summary line of each `ctl` subcommand."""
 
 
 @click.group(
@@ -203,7 +203,7 @@ CTL_COMMANDS: Final = {
 )
 @click.version_option(__version__, "--version", message="shardkv %(version)s")
 def shardkv() -> None:
-    """Defined by `HELP`."""
+    """The root command group. Its help text is `HELP`."""
 
 
 @click.group(
@@ -257,7 +257,7 @@ def _command_in(arguments: Sequence[str]) -> str:
 
 
 class _Outcome(NamedTuple):
-    """How a command ended."""
+    """The exit status of a command, and its failure if any."""
 
     status: int
     failure: "ErrorReport | None" = None
@@ -265,7 +265,7 @@ class _Outcome(NamedTuple):
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run a command line; returns its exit status."""
+    """Run a command line and return its exit status."""
     name = _command_in(arguments)
     if name not in SERVERS:
         silence_grpc()
@@ -287,7 +287,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _carry_out(arguments: Sequence[str]) -> _Outcome:
-    """Run a command line. Its failure is not told yet."""
+    """Run a command line and return its outcome without reporting a failure."""
     try:
         result = shardkv.main(
             args=list(arguments), prog_name="shardkv", standalone_mode=False
@@ -300,7 +300,7 @@ def _carry_out(arguments: Sequence[str]) -> _Outcome:
     except click.exceptions.Exit as ended:
         return _Outcome(ended.exit_code)
     except output.OutputLost:
-        return _Outcome(1)  # `run` says why
+        return _Outcome(1)  # `run` reports the cause.
     except (click.Abort, KeyboardInterrupt):
         return _failed(KeyboardInterrupt(), arguments)
     except Exception as error:
@@ -318,7 +318,7 @@ def _misused(error: click.ClickException, arguments: Sequence[str]) -> _Outcome:
     meant = None
     if context is not None and isinstance(error, click.NoSuchOption):
         meant = hints.for_option(error.option_name, context)
-        # Click's own suggestions go by spelling alone, so they are left out.
+        # Omit Click's own suggestions, which are based only on spelling.
         message = error.message.rstrip(".") + (f"; {meant}" if meant else "")
     if context is not None and not meant and (about := hints.for_stray_words(error, context)):
         hint += f"; {about}"
@@ -335,7 +335,7 @@ def _failed(error: BaseException, arguments: Sequence[str]) -> _Outcome:
 
 
 def _named(arguments: Sequence[str]) -> str:
-    """The command's name, for messages: `shardkv put`, `shardkv ctl join`."""
+    """Return the command's name for messages, such as `shardkv put` or `shardkv ctl join`."""
     at = next((at for at, word in enumerate(arguments) if word in COMMANDS), len(arguments))
     words = [*arguments[at : at + 1]]
     below = {"ctl": CTL_COMMANDS, "user": USER_COMMANDS, "access": ACCESS_COMMANDS}

@@ -1,9 +1,9 @@
-"""Sums up how a cluster is: which nodes answer, and how much they have done. Pure.
+"""Summaries of node liveness and request counters. This module performs no I/O.
 
-A node's *standing* is ALIVE if it answers. If it does not, it is DEAD if the controller's leader,
-which asks every node each second, says so (`shardkv.healing.planner.health`), and SUSPECT
-otherwise. So these words mean the same here, in `ctl plan` and on the web page. If nobody leads the
-controller, the node is SUSPECT: perhaps only the way to it is broken.
+A node is ALIVE if it responds. An unresponsive node is DEAD if the controller leader, which polls
+every node once per second, has declared it dead (`shardkv.healing.planner.health`), and SUSPECT
+otherwise. The terms therefore mean the same here, in `ctl plan` and in the web UI. If the
+controller has no leader, the node is SUSPECT, because only the connection to it may be broken.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -17,26 +17,27 @@ ALIVE: Final = "ALIVE"
 SUSPECT: Final = "SUSPECT"
 DEAD: Final = "DEAD"
 LISTENED_MS: Final = 2000
-"""After this time a new leader of the controller has asked every node."""
+"""Time within which a new controller leader has polled every node."""
 
 
 class NodeLiveness(NamedTuple):
-    """One node's standing, and for how long it has been silent."""
+    """A node's liveness state, and how long it has been unresponsive."""
 
     node: str
     standing: str
-    silent_seconds: float | None  # None: that is not known
-    or_longer: bool = False  # whether it was silent before the controller's leader began to ask
+    silent_seconds: float | None  # None if unknown
+    # True if it was unresponsive before this controller leader's first poll
+    or_longer: bool = False
 
 
 class Totals(NamedTuple):
-    """What the nodes that answer have done since they started."""
+    """Request counters of the responding nodes, summed since each node started."""
 
-    nodes: int  # how many these are
+    nodes: int  # number of nodes included
     reads: int
     writes: int
     rejected: int
-    average_ms: float | None  # None: there was no request
+    average_ms: float | None  # None if there were no requests
 
     @property
     def requests(self) -> int:
@@ -46,7 +47,7 @@ class Totals(NamedTuple):
 def node_liveness(
     answered: Iterable[str], silent: Iterable[str], report: HealthReport | None
 ) -> tuple[NodeLiveness, ...]:
-    """The standing of all nodes; those that answer come first."""
+    """Return the liveness of all nodes, responding nodes first."""
     found = [NodeLiveness(node, ALIVE, 0.0) for node in answered]
     for node in silent:
         known = next((n for n in report.nodes if n.node == node), None) if report else None
@@ -62,13 +63,13 @@ def node_liveness(
 
 
 def availability_percent(nodes: Sequence[NodeLiveness]) -> float:
-    """The share of the nodes that are ALIVE."""
+    """Return the percentage of nodes that are ALIVE."""
     alive = sum(node.standing == ALIVE for node in nodes)
     return 100 * alive / len(nodes) if nodes else 0.0
 
 
 def totals(loads: Iterable[NodeLoad]) -> Totals:
-    """The sum over some nodes."""
+    """Sum the request counters of several nodes."""
     told = list(loads)
     reads, writes = sum(one.reads for one in told), sum(one.writes for one in told)
     micros = sum(one.read_us + one.write_us for one in told)
@@ -77,7 +78,7 @@ def totals(loads: Iterable[NodeLoad]) -> Totals:
 
 
 def format_health(nodes: Sequence[NodeLiveness]) -> str:
-    """Such as `3 nodes: 2 alive, 0 suspect, 1 dead (66.7 % available)`."""
+    """Return a line such as `3 nodes: 2 alive, 0 suspect, 1 dead (66.7 % available)`."""
     counts = {s: sum(n.standing == s for n in nodes) for s in (ALIVE, SUSPECT, DEAD)}
     words = ", ".join(f"{count} {standing.lower()}" for standing, count in counts.items())
     many = f"{len(nodes)} node" + ("" if len(nodes) == 1 else "s")
@@ -85,7 +86,10 @@ def format_health(nodes: Sequence[NodeLiveness]) -> str:
 
 
 def format_requests(found: Totals, nodes: int) -> str:
-    """Such as `1,543 requests (1,200 reads, 343 writes), 0 turned away, average latency 2.3 ms`."""
+    """Format the request totals.
+
+    For example: `1,543 requests (1,200 reads, 343 writes), 0 rejected, average latency 2.3 ms`.
+    """
     average = "" if found.average_ms is None else f", average latency {found.average_ms:.1f} ms"
     partly = "" if found.nodes == nodes else f"; {found.nodes} of {nodes} nodes reporting"
     what = "request" if found.requests == 1 else "requests"
@@ -96,7 +100,7 @@ def format_requests(found: Totals, nodes: int) -> str:
 
 
 def last_seen(vital: NodeLiveness, now: datetime) -> str | None:
-    """When a node has answered last, in UTC to the second; None if that is not known."""
+    """Return the UTC time of a node's last response, to the second, or None if it is unknown."""
     if vital.silent_seconds is None or vital.or_longer:
         return None
     at = now.astimezone(UTC) - timedelta(seconds=vital.silent_seconds)
@@ -104,7 +108,7 @@ def last_seen(vital: NodeLiveness, now: datetime) -> str | None:
 
 
 def format_last_seen(vital: NodeLiveness, now: datetime) -> str:
-    """When a node has answered last, for people."""
+    """Format the time of a node's last response for display."""
     if vital.or_longer:
         return f"more than {vital.silent_seconds:.0f} s ago"
     at = last_seen(vital, now)
@@ -114,7 +118,7 @@ def format_last_seen(vital: NodeLiveness, now: datetime) -> str:
 
 
 def liveness_json(nodes: Sequence[NodeLiveness], now: datetime) -> Mapping[str, Any]:
-    """For programs."""
+    """Convert node liveness to JSON."""
     return {
         "total": len(nodes),
         "alive": sum(node.standing == ALIVE for node in nodes),
@@ -133,7 +137,7 @@ def liveness_json(nodes: Sequence[NodeLiveness], now: datetime) -> Mapping[str, 
 
 
 def totals_json(found: Totals) -> Mapping[str, Any]:
-    """For programs."""
+    """Convert request totals to JSON."""
     average = None if found.average_ms is None else round(found.average_ms, 3)
     return {
         "total": found.requests,

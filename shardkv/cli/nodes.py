@@ -1,7 +1,7 @@
-"""Commands that make and run nodes: `init`, `node`, `up` and `auto`.
+"""Commands that create and run nodes: `init`, `node`, `up` and `auto`.
 
-`init` makes the directory of a node that joins a cluster, and `node` runs it. `up` runs a whole
-cluster on this machine. A node of `auto` founds its cluster with the others, or joins it.
+`init` creates the data directory of a joining node, and `node` runs it. `up` runs a whole cluster
+on this machine. `auto` runs a node that bootstraps a cluster with its peers or joins one.
 """
 
 import asyncio
@@ -52,14 +52,14 @@ from shardkv.settings.shared import check_for_all, own_settings
 from shardkv.settings.table import ConfigError, NodeConfig
 
 INIT_ONLY = ("node", "shards")
-"""Settings that are fixed when the directory is made."""
+"""Settings that are fixed when the data directory is created."""
 OWN_ADDRESSES = ("client", "peer", "http")
-"""Each node has its own, in its `node.yaml`, so the defaults help nobody."""
+"""Per-node addresses from `node.yaml`. Help omits their defaults, which would be misleading."""
 BY_FLAGS = "with --client, --peer or --http"
 
 
 def with_settings(*, but: Sequence[str]) -> Callable[[Any], Any]:
-    """Give a command an option for each setting, except those in `but`."""
+    """Add an option to a command for each setting, except those in `but`."""
 
     def decorate(command: Any) -> Any:
         for key, row in reversed(list(table.TABLE.items())):
@@ -85,7 +85,9 @@ def with_settings(*, but: Sequence[str]) -> Callable[[Any], Any]:
 
 
 def _default(row: table.Key) -> str:
-    """The default with its unit, as a settings file has it."""
+    """Format a setting's default for help, with its unit, as it is written in a configuration
+    file.
+    """
     if row.required or row.default == ():
         return ""
     text = values.OFF if row.default is None else str(row.default)
@@ -335,7 +337,7 @@ def up(
         count = len(preview_cluster(plan).nodes)
     click.echo(f"starting {count} node{'s'[: count > 1]} in {short(str(data))} ...", err=True)
 
-    from shardkv.process.up import up as launch  # it takes a moment: what is said comes first
+    from shardkv.process.up import up as launch  # This import is slow, so print the message first.
 
     def say(line: str) -> None:
         if line == "ready" and cluster_file() not in near(plan.data):
@@ -354,7 +356,7 @@ def up(
 
 
 def near(data: Path) -> tuple[Path, ...]:
-    """The paths by which commands that are run here would find the cluster of a directory."""
+    """Return the paths at which commands run from here would discover the cluster in `data`."""
     file = data / datadir_cluster_file.NAME
     return tuple(path for path in PLACES if path.absolute() == file)
 
@@ -363,16 +365,16 @@ NUMBERED: Final = re.compile(r"n([1-9][0-9]{0,3})", re.ASCII)
 
 
 class DiscoveredCluster(NamedTuple):
-    """What a new node must know of its cluster."""
+    """The information that a new node needs about its cluster."""
 
     cluster: bytes
     shards: int
     seeds: tuple[str, ...]
     secret: bytes
-    """What the nodes share; empty: nobody has said."""
+    """The shared node secret, or empty if none was provided."""
     keep_writes: tuple[str, ...] = ()
     displaced: tuple[str, ...] = ()
-    """Registered nodes that had the new node's address and no longer answer there."""
+    """Registered nodes that had the new node's address and no longer respond there."""
 
 
 @click.command(
@@ -418,13 +420,14 @@ def init(
     """
     addresses = _addresses(node, client, peer, http)
     given = {"node": node, **addresses}
-    # This refuses settings that do not fit.
+    # This rejects invalid or inconsistent settings.
     settings = sources.load(flags=given, environment=sources.environment()).config
     file = node_secret_file or settings.node_secret_file
     told = b"" if file is None else node_secret.read(data, file)
     location_check.check(data, new=True)
     if node_directory.exists(data):
-        node_directory.create(data, cluster=b"", settings={})  # refuses, and says what is there
+        # Raises an error that describes the existing node.
+        node_directory.create(data, cluster=b"", settings={})
     endpoints = parse_endpoints(join, "--join")
     request = Request(",".join(endpoints), timeout, as_json=False)
 
@@ -471,12 +474,12 @@ def _addresses(node: str, client: str | None, peer: str | None, http: str | None
 
 
 def default_address(node: str, known: Mapping[str, str]) -> str | None:
-    """The default address of a new node, from the addresses of the others.
+    """Derive a new node's default address from the addresses of the other nodes.
 
-    None if these do not tell: then it follows from the node's number alone.
+    Returns None if they follow no pattern. The address then depends only on the node's number.
 
     Raises:
-        ConfigError: the nodes are on different machines, so there is no default.
+        ConfigError: The nodes are on different machines, so there is no default.
     """
     place = _beside(node, known)
     far = [there for there in known.values() if not values.is_loopback(values.host_of(there))]
@@ -489,8 +492,10 @@ def default_address(node: str, known: Mapping[str, str]) -> str | None:
 
 
 def _beside(node: str, known: Mapping[str, str]) -> str | None:
-    """The address that a node's number stands for, if there is a rule that all other numbered nodes
-    follow: the same host, and base port + 10 (number - 1)."""
+    """Return the address implied by a node's number, or None if the others follow no pattern.
+
+    The pattern is that all other numbered nodes share a host and use base port + 10 * (number - 1).
+    """
     bases: dict[tuple[str, int], None] = {}
     for name, client in known.items():
         number = NUMBERED.fullmatch(name)
@@ -511,7 +516,7 @@ async def _ask(
     placed: Callable[[Mapping[str, str]], dict[str, str]],
     secret_of: Callable[[bytes], bytes],
 ) -> tuple[DiscoveredCluster, dict[str, str]]:
-    """Ask as the new node will, and so without a login."""
+    """Query the cluster with the new node's credentials instead of a user login."""
     from labrpc.grpc.transport import GrpcTransport
     from shardkv.admin.auth_setup import check_joining
     from shardkv.cli.connection import statuses

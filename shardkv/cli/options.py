@@ -1,7 +1,7 @@
-"""Options and arguments that several commands have, and how they are read.
+"""Options and argument parsing shared by several commands.
 
-Commands that read have `--consistency` and `--max-age`. Commands that write accept `--consistency`
-as well, as other stores do. It matters only to `put` and `delete`, where writes are kept.
+Read commands have `--consistency` and `--max-age`. Write commands also accept `--consistency`, for
+compatibility with other stores, but it affects only `put` and `delete` under hinted handoff.
 """
 
 import os
@@ -40,11 +40,13 @@ class Switch(click.Choice[str]):
 
 
 def single_option(*names: str, absent: Any = None, **attributes: Any) -> Callable[[C], C]:
-    """An option that decides what is written. Where it is given twice, no order tells which one
-    was meant, so it is refused. (Of other options the last one counts.)
+    """Declare an option that may be given only once.
+
+    Use this for options that determine what is written, where a duplicate is ambiguous. For other
+    options, the last occurrence wins.
 
     Args:
-        absent: The value where it is not given.
+        absent: The default value.
     """
 
     def only(context: click.Context, option: click.Parameter, given: tuple[Any, ...]) -> Any:
@@ -60,7 +62,7 @@ def single_option(*names: str, absent: Any = None, **attributes: Any) -> Callabl
 
 @contextmanager
 def port_conflict_hint(way: str) -> Iterator[None]:
-    """Where a port of the command is in use, say by which way others are chosen."""
+    """Add a hint about how to choose another port to an `AddressInUse` error."""
     try:
         yield
     except AddressInUse as error:
@@ -71,8 +73,11 @@ def port_conflict_hint(way: str) -> Iterator[None]:
 
 
 class WrapperCommand(click.Command):
-    """A command with a name or key, and another program's command line behind that. Options there
-    are taken by this one, unless `--` stands before them: whoever leaves it out is told."""
+    """A command that takes a name or key, followed by another program's command line.
+
+    Options in that command line are parsed as this command's own unless `--` precedes them. The
+    user gets a warning or error if `--` is missing.
+    """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         taken = self._taken(args)
@@ -95,7 +100,7 @@ class WrapperCommand(click.Command):
         return sum(isinstance(one, click.Argument) and one.nargs == 1 for one in self.params)
 
     def _taken(self, args: list[str]) -> list[str]:
-        """Options that stand behind the first word of the other command line."""
+        """Return the options that follow the first word of the other program's command line."""
         own = self.own_arguments
         options = {name: one for one in self.params for name in one.opts if name.startswith("-")}
         words, taken = 0, []
@@ -118,13 +123,13 @@ _BEHIND: Final = "put -- before COMMAND to pass options to it"
 
 
 def key_bytes(text: str, *, escaped: bool = False) -> bytes:
-    """The bytes of an argument just as they were typed, whether they are UTF-8 or not (PEP 383).
+    """Return the exact bytes of a key argument, even if they are not valid UTF-8 (PEP 383).
 
     Args:
-        escaped: Whether it was typed as `shardkv list` prints keys.
+        escaped: Whether the key uses the escapes that `shardkv list` prints.
 
     Raises:
-        UsageError: `list` prints no key like this.
+        UsageError: The key contains an invalid escape.
     """
     if not escaped:
         return os.fsencode(text)
@@ -136,8 +141,7 @@ def key_bytes(text: str, *, escaped: bool = False) -> bytes:
 
 OWN: Final = ("linearizable", "spread", "stale")
 REPLICAS: Final[dict[str, str]] = {"one": "stale", "quorum": "linearizable", "all": "linearizable"}
-"""Words of stores where one says how many replicas must answer, and the read of ours that promises
-the same."""
+"""Dynamo-style consistency levels, mapped to the read mode with the same guarantee."""
 READS_HELP: Final = (
     "Read consistency. linearizable reads from the leader and sees every acknowledged write. "
     "spread gives the same guarantee from any replica. stale reads any replica's local state, "
@@ -158,14 +162,14 @@ WRITES_HELP: Final = (
 
 
 class ReadOptions(TypedDict):
-    """Arguments for the clerk's reads."""
+    """Keyword arguments for the clerk's read methods."""
 
     consistency: str
     max_age: float | None
 
 
 def read_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Give a command the options of a read, and hand it a `ReadOptions` as `how`."""
+    """Add the read options to a command, and pass them as a `ReadOptions` named `how`."""
 
     @click.option(
         "--consistency",
@@ -196,7 +200,7 @@ hinted_handoff_option: Final = click.option("--consistency", type=_OF_A_WRITE, h
 
 
 def write_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Give a command that writes `--consistency`, which is accepted and ignored."""
+    """Add `--consistency` to a write command, which accepts and ignores it."""
 
     @click.option("--consistency", type=_OF_A_WRITE, help=WRITES_HELP)
     @wraps(command)

@@ -1,15 +1,15 @@
-"""Standard output and standard error of a command, and what becomes of it if they fail.
+"""Handling of write errors on standard output and standard error.
 
-**A command that changes something** has done it when it prints, so an error while printing is no
-failure of the operation: whoever takes it for one does it again. From `defer_output_errors` on the
-output may get lost; the command goes on, ends with its own status, and says that the answer was
+**A mutating command** has already made its change when it prints. An output error must not look
+like a failed operation, or the caller would repeat the change. After `defer_output_errors`, the
+command continues despite output errors, exits with its own status, and reports that the output was
 lost.
 
-**A command that only tells** has failed if it cannot tell. If nobody reads it any more, as in
-`shardkv list | head -1`, it ends at once and silently, with the status of a program that the signal
-SIGPIPE ended: shells expect that.
+**A read-only command** fails if it cannot print. If the reader closes the pipe, as in `shardkv list
+| head -1`, the command exits immediately and silently with the status of a process killed by
+SIGPIPE, as shells expect.
 
-**No character is an error.** What the output's encoding lacks is escaped, as `text.shown` does it.
+**Encoding never fails.** Characters that the output encoding lacks are escaped as in `text.shown`.
 """
 
 import codecs
@@ -23,22 +23,24 @@ from typing import Any, Final, NamedTuple, TextIO
 from shardkv.util.text import escaped
 
 NOBODY_READS: Final = 128 + signal.SIGPIPE
-"""The exit status of a command whose output nobody reads."""
+"""The exit status after a broken pipe."""
 ESCAPING: Final = "shardkv.escaping"
-"""The name of `_escape` as a way to handle encoding errors."""
+"""The name under which `_escape` is registered as a codec error handler."""
 
 
 class OutputLost(Exception):
-    """Output could not be written, by a command that only tells. It is no OSError: whoever handles
-    one means a file of his own."""
+    """A read-only command could not write its output.
+
+    This is not an `OSError`, so that handlers for a command's own files do not catch it.
+    """
 
 
 class OutputFailure(NamedTuple):
-    """What became of output that could not be written."""
+    """A failure to write output."""
 
     error: OSError
     is_report: bool
-    """Whether it only told of what was done."""
+    """Whether the output only reported a change that was already made."""
 
     @property
     def nobody_reads(self) -> bool:
@@ -50,20 +52,20 @@ class OutputFailure(NamedTuple):
 
 
 class Output(FileIO):
-    """The file below `sys.stdout` or `sys.stderr`.
+    """The raw file underlying `sys.stdout` or `sys.stderr`.
 
-    Its first error is kept in `lost`. Once that was raised, what comes after it is dropped: Python
-    would write it again at exit, and fail again.
+    The first error is stored in `lost`. Once it has been raised, later writes are discarded;
+    otherwise Python would retry them at exit and fail again.
     """
 
     def __init__(self, descriptor: int, *, only_reports: bool = False) -> None:
         super().__init__(descriptor, "wb", closefd=False)
         self.only_reports = only_reports
-        """Whether an error is kept, and not raised."""
+        """Whether errors are only recorded instead of raised."""
         self.lost: OSError | None = None
 
     def write(self, data: Any, /) -> int:
-        if self.lost is None or self.only_reports:  # there may be room again
+        if self.lost is None or self.only_reports:  # Disk space may have been freed.
             try:
                 return super().write(data)
             except OSError as error:
@@ -74,11 +76,11 @@ class Output(FileIO):
 
 
 def wrap_standard_streams() -> None:
-    """Put an `Output` below `sys.stdout` and `sys.stderr`, and let no character be an error.
+    """Rebuild `sys.stdout` and `sys.stderr` on top of `Output`, escaping unencodable characters.
 
-    A descriptor that was closed (`>&-`) is opened on /dev/null. Otherwise the next file to be
-    opened would get its number, and with that all that is written for people. `sys.stdin` stays
-    None then, so that who reads it can say so.
+    A closed descriptor (`>&-`) is reopened on /dev/null. Otherwise the next file opened would reuse
+    its number and receive the command's output. If standard input was closed, `sys.stdin` stays
+    None, so that a command that needs it can report that.
     """
     codecs.register_error(ESCAPING, _escape)
     if sys.stdin is None:
@@ -97,7 +99,7 @@ def wrap_standard_streams() -> None:
 
 
 def _is_unbuffered(stream: TextIO | None) -> bool:
-    """Whether Python was asked for output without delay (`PYTHONUNBUFFERED`)."""
+    """Return whether unbuffered output was requested (`PYTHONUNBUFFERED`)."""
     return isinstance(stream, TextIOWrapper) and stream.write_through
 
 
@@ -109,43 +111,44 @@ def _open_nowhere(number: int, flags: int) -> None:
 
 
 def _escape(error: UnicodeError) -> tuple[str, int]:
-    """Escape what the encoding lacks, as `text.shown` does with what cannot be shown."""
+    """Escape unencodable characters the way `text.shown` escapes unprintable ones."""
     if not isinstance(error, UnicodeEncodeError):
         raise error
     return "".join(map(escaped, error.object[error.start : error.end])), error.end
 
 
 def _output() -> Output | None:
-    """The file below `sys.stdout`; None if it is another's, as in tests."""
+    """Return the `Output` underlying `sys.stdout`, or None if it was replaced, as in tests."""
     raw = getattr(getattr(sys.stdout, "buffer", None), "raw", None)
     return raw if isinstance(raw, Output) else None
 
 
 def lost(error: OSError) -> Exception:
-    """What to raise where a command that only tells has written to standard output itself, and that
-    has failed."""
+    """Return the exception to raise when a read-only command's direct write to stdout fails."""
     output = _output()
-    if output is None:  # another's file, as in tests
+    if output is None:  # Standard output was replaced, as in tests.
         return error
     output.lost, output.only_reports = error, False
     return OutputLost(error.strerror)
 
 
 def defer_output_errors() -> None:
-    """From here on the output tells of what was done: an error in it is no failure of the command.
-    To be called before anything is done."""
+    """Record output errors from now on instead of failing the command.
+
+    Call this before making any change.
+    """
     if (output := _output()) is not None:
         output.only_reports = True
 
 
 def finish() -> OutputFailure | None:
-    """Write what is still buffered. Returns what is known of output that was lost, if any was."""
+    """Flush standard output, and return the failure if any output was lost."""
     output = _output()
     try:
         sys.stdout.flush()
     except OutputLost:
-        pass  # it is in `lost`
-    except OSError as error:  # another's file
+        pass  # recorded in `lost`
+    except OSError as error:  # Standard output was replaced.
         return OutputFailure(error, is_report=False)
     if output is None or output.lost is None:
         return None

@@ -1,4 +1,4 @@
-"""`shardkv probe`: asks a node over HTTP whether it is live or ready. Made for containers."""
+"""`shardkv probe`: HTTP liveness and readiness checks for containers."""
 
 import sys
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
@@ -81,7 +81,7 @@ def _ask(address: str, path: str, timeout: float, *, tls: bool) -> tuple[int, by
 
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE  # the node is on this machine, and no secret is sent
+        context.verify_mode = ssl.CERT_NONE  # The node is local, and no secret is sent.
         connection = HTTPSConnection(host, port, timeout=timeout, context=context)
     else:
         connection = HTTPConnection(host, port, timeout=timeout)

@@ -1,4 +1,4 @@
-"""`shardkv ctl recover`, `abandon` and `retire`: what to do when a group has lost its majority."""
+"""`shardkv ctl recover`, `abandon` and `retire`: disaster recovery after a loss of quorum."""
 
 import asyncio
 import sys
@@ -39,37 +39,34 @@ if TYPE_CHECKING:
     from shardkv.datadir.offline import DirectoryContents
 
 LOOK_SECONDS: Final = 3.0
-"""How long the controller may take to answer. If it does not, only its own group can be
-recovered."""
+"""Timeout for the controller. If it does not respond, only its own group can be recovered."""
 
 
 class RecoveryPreview(NamedTuple):
-    """What is left of a group, and what follows if it goes on from that, as far as it is known."""
+    """A group's surviving replicas, and the known consequences of recovering from them."""
 
     found: Assessment
-    fates: ShardOutcomes | None  # what becomes of the shards; only for a group of the store
-    missed: (
-        MissedChanges | None
-    )  # the configurations that are missing; only for the controller's group
-    lost: Losses | None = None  # what is lost, if nothing is left of a group of the store
+    fates: ShardOutcomes | None  # effect on the shards; data groups only
+    missed: MissedChanges | None  # missing configurations; controller only
+    lost: Losses | None = None  # data lost if a data group has no survivor
 
 
 class ReachableCluster(NamedTuple):
-    """A cluster, as far as it answers."""
+    """The reachable part of a cluster."""
 
     client: ControllerClient
     recoverer: Recoverer
     abandoner: Abandoner
-    nodes: dict[str, str]  # name -> address for clients
+    nodes: dict[str, str]  # name -> client address
     cluster: bytes
-    view: View | None  # None: the controller does not answer
-    left: tuple[SurvivingReplica, ...]  # the replicas in the directories that were named
+    view: View | None  # None if the controller is not responding
+    left: tuple[SurvivingReplica, ...]  # replicas found in the --data-dir directories
 
     def record(self, gid: int) -> GroupRecord | None:
-        """What the controller knows of a group; None for its own group.
+        """Return the controller's record of a group, or None for the controller's own group.
 
         Raises:
-            Failure: the controller does not answer, or knows no such group.
+            Failure: The controller is not responding, or the group does not exist.
         """
         from shardkv.cli.failures import Exit, Failure, refused
 
@@ -206,7 +203,8 @@ def apply(
             planned = await _planned(reached, gid)
             leader = _leader(planned.found)
             if leader and names:
-                node, number = leader, 0  # an earlier run has made the group: it only has to grow
+                # An earlier run created the group; it only needs more voters.
+                node, number = leader, 0
                 if gid == CONTROLLER:
                     await reached.recoverer.caught_up(reached.client)
             else:
@@ -246,7 +244,7 @@ def _leader(found: Assessment) -> str:
 
 
 def _beside(node: str, names: Sequence[str]) -> tuple[str, ...]:
-    """The nodes of a group that is grown to `names`. The node that it goes on from stays."""
+    """Return a group's nodes after expanding it to `names`. The survivor always remains."""
     return tuple(names) if not names or node in names else (node, *names)
 
 
@@ -262,7 +260,7 @@ def _foretell(
     names: Sequence[str],
     although_former: bool,
 ) -> None:
-    """Show what `apply` would do. It is refused here if `apply` would be refused."""
+    """Print what `apply` would do, or fail if `apply` would be rejected."""
 
     async def work() -> list[str]:
         async with _reached(request, left) as reached:
@@ -331,7 +329,7 @@ def abandon(
             number = await reached.abandoner.was_abandoned(
                 reached.client, gid, deadline=deadline, lost_too=lost_too
             )
-            if number is not None:  # run again, after it was cut off
+            if number is not None:  # This is a rerun after an interruption.
                 return number, None
             reached.record(gid)
             if dry_run:
@@ -407,14 +405,14 @@ def retire(request: Request, gid: int, node: str, cluster: str, dry_run: bool) -
 async def _reached(
     request: Request, left: "Sequence[DirectoryContents]" = ()
 ) -> AsyncIterator[ReachableCluster]:
-    """Connect to the cluster, and to every node that the controller or any endpoint knows.
+    """Connect to the cluster and to every node known to the controller or to any endpoint.
 
     Args:
-        left: What was read in the directories of nodes that do not run.
+        left: The contents of the data directories of stopped nodes.
 
     Raises:
-        RecoveryRefused: a directory is of another cluster. Its replicas would be taken for ones of
-            this cluster's groups.
+        RecoveryRefused: A directory belongs to another cluster. Its replicas would be mistaken for
+            replicas of this cluster's groups.
     """
     async with controller(request, "recover") as (client, reached):
         reached.needs_operator()
@@ -431,7 +429,7 @@ async def _reached(
         view: View | None = None
         try:
             view = await client.newest(timeout=min(request.timeout, LOOK_SECONDS))
-        except Unavailable:  # it may be what is lost
+        except Unavailable:  # The controller may be the group that was lost.
             _tell("the controller is not responding")
         if view is not None:
             nodes |= {str(node): found.client for node, found in view.directory.nodes.items()}
@@ -482,7 +480,7 @@ async def _planned(reached: ReachableCluster, gid: int) -> RecoveryPreview:
 
 
 async def _lost_with(reached: ReachableCluster, gid: int) -> Losses | None:
-    """What would be lost with a group of which nothing is left; None if that is not known now."""
+    """Return the losses from abandoning a group with no survivor, or None if they are unknown."""
     if reached.view is None or gid == CONTROLLER:
         return None
     try:
@@ -493,7 +491,7 @@ async def _lost_with(reached: ReachableCluster, gid: int) -> Losses | None:
 
 
 def _lines(planned: RecoveryPreview) -> list[str]:
-    """A plan in words. The last line says what to type next."""
+    """Format a recovery plan. The last line gives the next command to run."""
     found, fates, missed, lost = planned
     lines = describe_assessment(found)
     choice = found.choice
@@ -534,7 +532,7 @@ def _outlook_as_json(planned: RecoveryPreview) -> dict[str, Any]:
 
 
 def _losses_in_words(gid: int, lost: Losses) -> list[str]:
-    """What is lost with a group that is given up, and what is kept."""
+    """Describe what is lost and what is kept when a group is abandoned."""
     from shardkv.cli.configuration import ranges
 
     lines = [f"lost and reset to empty: shards {ranges(lost.lost)}"]

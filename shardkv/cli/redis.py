@@ -1,4 +1,4 @@
-"""`shardkv redis`: a gateway for programs that speak the Redis protocol."""
+"""`shardkv redis`: run the Redis protocol gateway."""
 
 import textwrap
 from typing import Final

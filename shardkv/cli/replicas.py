@@ -1,4 +1,4 @@
-"""`shardkv ctl replace`, `add-replica`, `remove-replica`, `transfer`, `forget`."""
+"""`shardkv ctl replace`, `add-replica`, `remove-replica`, `transfer`, `wait` and `forget`."""
 
 import asyncio
 import sys
@@ -30,7 +30,7 @@ from shardkv.errors import Unavailable, Unfinished
 from shardkv.util.text import quoted
 
 MOVE_SECONDS: Final = 600.0
-"""How long commands that move replicas may take: a new one has to copy all that its group holds."""
+"""Default timeout for replica moves, in which a new replica must copy all of its group's data."""
 
 WAIT_SECONDS: Final = 60.0
 LOOK_AGAIN_SECONDS: Final = 0.2
@@ -44,10 +44,10 @@ dry_run_option = click.option(
 
 
 class Source(NamedTuple):
-    """Which replicas are moved: all of a node, or only that of one group."""
+    """The replicas to move: all on a node, or only that of one group."""
 
     node: str
-    gid: int | None  # None: all
+    gid: int | None  # None for all groups
 
 
 class _Source(click.ParamType[Source]):
@@ -225,7 +225,7 @@ def wait(request: Request) -> None:
             except Unfinished:
                 raise
             except (Unavailable, ControllerUnavailable) as error:
-                # Nobody answers, or nobody leads: that is waited for like everything else.
+                # Keep waiting if no node responds or there is no leader.
                 if clock() + LOOK_AGAIN_SECONDS >= deadline:
                     raise
                 if str(error) != said:
@@ -246,7 +246,9 @@ def wait(request: Request) -> None:
 
 
 async def _whole(request: Request, deadline: float) -> tuple[int, ...]:
-    """Return once all is well, with the groups that are too small to lose a node."""
+    """Wait until the cluster is healthy, and return the groups too small to survive a node
+    failure.
+    """
     async with _relocation(request, "wait") as relocation:
         fragile = await relocation.whole()
     async with connect_cluster(changed(request, timeout=TIMEOUT_SECONDS), "ctl") as reached:
@@ -255,7 +257,7 @@ async def _whole(request: Request, deadline: float) -> tuple[int, ...]:
 
 
 async def _all_served(reached: ClusterConnection, deadline: float) -> None:
-    """Return once every shard is served; a leader alone says nothing of that."""
+    """Wait until every shard is served. A group having a leader does not guarantee that."""
     while True:
         found = await reached.survey()
         faults = await not_served(reached.transport, found.config, found.seen)
@@ -333,7 +335,7 @@ def _change(request: Request, verb: str, change: MemberChange, dry_run: bool, do
 
 
 def tell(verb: str, line: str) -> None:
-    """Print a line of progress on standard error."""
+    """Print a progress line on standard error."""
     click.echo(f"shardkv ctl {verb}: {line}", err=True)
 
 

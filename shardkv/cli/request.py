@@ -1,6 +1,7 @@
-"""What all commands that talk to a cluster share: their options, how they find it, and Ctrl-C.
+"""Shared support for client commands: connection options, cluster discovery and Ctrl-C handling.
 
-A cluster that `shardkv up` made is found by its file, which also knows how its nodes are started.
+A cluster created by `shardkv up` is discovered through its cluster file, which also records how to
+start each node.
 """
 
 import asyncio
@@ -39,11 +40,13 @@ DEFAULT_FILE: Final = Path("data") / CLUSTER_FILE
 PLACES: Final = (DEFAULT_FILE, Path(CLUSTER_FILE))
 UP_LOCK: Final = "up.lock"
 NODES_HERE: Final = ("data", "data*", "data/*")
-"""Where whoever starts nodes by hand puts their directories, as a rule."""
+"""Glob patterns for the usual directories of manually started nodes."""
 
 
 def cluster_file() -> Path | None:
-    """The file that `shardkv up` wrote: below this directory or, if its data is here, in it."""
+    """Return the cluster file that `shardkv up` wrote in ./data or the current directory, if
+    any.
+    """
     return next((file for file in PLACES if file.exists()), None)
 
 
@@ -54,10 +57,10 @@ def _read_cluster_file(path: Path) -> "ClusterFile":
 
 
 def nodes_here() -> tuple[str, ...]:
-    """The clients' addresses of nodes whose directories are in this one.
+    """Return the client addresses of the nodes whose data directories are under the current one.
 
     Raises:
-        ConfigError: the settings of one are wrong.
+        ConfigError: A node's settings are invalid.
     """
     from shardkv.settings import sources
 
@@ -69,7 +72,7 @@ def nodes_here() -> tuple[str, ...]:
 
 
 def known_locations(addresses: Sequence[str]) -> tuple["NodeLocation", ...]:
-    """The nodes of the cluster file in this directory, if it is about these addresses."""
+    """Return the nodes in the local cluster file, if that file covers these addresses."""
     from shardkv.node.peer_directories import locations_in_cluster_file
 
     file = _file_of(addresses)
@@ -86,21 +89,23 @@ def _file_of(addresses: Sequence[str]) -> "ClusterFile | None":
         place = cluster_file()
         file = _read_cluster_file(place) if place is not None else None
     except ConfigError:
-        return None  # whoever needs it says what is wrong with it
+        return None  # Callers that need the file report the error.
     return file if file is not None and set(addresses) & set(file.endpoints) else None
 
 
 def all_down(addresses: Sequence[str], error: Unavailable) -> Unavailable:
-    """The error if no node answers: where `shardkv up` made the cluster, it says what starts it."""
+    """Return the error for an unreachable cluster, with the start command if `shardkv up` created
+    it.
+    """
     file = _file_of(addresses)
-    from shardkv.diagnosis.quorum_loss import describe_no_response  # seldom needed
+    from shardkv.diagnosis.quorum_loss import describe_no_response  # rarely needed
 
     closed = all(why.endswith("Connection refused") for why in error.silent.values())
-    if file is None or not closed:  # else a certificate may be wrong, say
+    if file is None or not closed:  # The cause may be something else, such as a bad certificate.
         return error
     homes = known_locations(addresses)
     data = Path(next(iter(file.nodes.values())).data).parent
-    if _is_up(data):  # it says so itself when a node ends, and starts none again
+    if _is_up(data):  # `up` reports nodes that exit but does not restart them.
         command = " & ".join(home.command for home in homes)
     else:
         command = shlex.join(["shardkv", "up", "--data", short(str(data))])
@@ -108,7 +113,9 @@ def all_down(addresses: Sequence[str], error: Unavailable) -> Unavailable:
 
 
 def _is_up(data: Path) -> bool:
-    """Whether `shardkv up` still runs on a directory, though its nodes have ended."""
+    """Return whether `shardkv up` is still running on a directory, even if its nodes have
+    exited.
+    """
     try:
         with (data / UP_LOCK).open() as lock:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -120,7 +127,7 @@ def _is_up(data: Path) -> bool:
 
 
 def short(directory: str) -> str:
-    """A directory as one would type it here."""
+    """Return a directory as a relative path if it is under the current one, else unchanged."""
     near = os.path.relpath(directory)
     if near.startswith(".."):
         return directory
@@ -139,7 +146,9 @@ R = TypeVar("R")
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """The options that all these commands have: whom to ask, how long to wait, how to answer."""
+    """The options common to all client commands: endpoints, credentials, timeout and output
+    format.
+    """
 
     endpoints: str | None
     timeout: float
@@ -147,23 +156,26 @@ class Request:
     given_tls: tuple[str | None, str | None, str | None] = (None, None, None)  # CA, cert, key
     token_file: str | None = None
     is_patient: bool = False
-    """Whether somebody named the time: then nodes that are not there yet are waited for. Who names
-    none is told at once."""
+    """Whether `--timeout` was explicit. If so, wait for nodes to start instead of failing at
+    once.
+    """
     as_node: Path | None = None
-    """The directory of a node as which to ask, whoever is logged in."""
+    """Data directory of a node to authenticate as, overriding any login."""
 
     def addresses(self) -> tuple[str, ...]:
-        """Addresses of nodes, for clients: from `--endpoints`, else SHARDKV_ENDPOINTS, else ./data,
-        else SHARDKV_SEEDS, which nodes are started with, else of the nodes with directories here.
+        """Return the client addresses of the cluster's nodes.
+
+        The sources, in order of precedence, are `--endpoints`, SHARDKV_ENDPOINTS, the cluster file
+        in ./data, SHARDKV_SEEDS, and node directories under the current directory.
 
         Raises:
-            ConfigError: none are given, or one is not an address.
+            ConfigError: No address was found, or one is invalid.
         """
         given = env.environment()
         if self.endpoints is not None:
             return parse_endpoints(self.endpoints, "--endpoints")
         if ENDPOINTS_VARIABLE in given:
-            # A login may go before them (`login`), and no message may show it.
+            # Strip any credentials (see `login`), which must never appear in a message.
             nodes = given[ENDPOINTS_VARIABLE].rpartition("@")[2]
             return parse_endpoints(nodes, ENDPOINTS_VARIABLE)
         file = cluster_file()
@@ -179,8 +191,11 @@ class Request:
         )
 
     def for_commands(self) -> dict[str, str]:
-        """What `shardkv` in another program's environment needs, to reach the same cluster as the
-        same user. Of a token it gets the file's name. What our own environment says, it has."""
+        """Return the variables that let a child `shardkv` reach the same cluster as the same user.
+
+        A token is passed by file name. The child is expected to inherit the rest of this process's
+        environment.
+        """
         from shardkv.client.credentials import TOKEN_FILE
 
         given = zip(TLS_KEYS, self.given_tls, strict=True)
@@ -193,10 +208,10 @@ class Request:
 
     @asynccontextmanager
     async def store(self, *, writes: bool = False) -> AsyncIterator["Clerk"]:
-        """Connect to the cluster's store for the time of the block.
+        """Connect to the store for the duration of the block.
 
         Args:
-            writes: Whether what is written names the lock of `shardkv lock`, if there is one.
+            writes: Whether to fence writes with the lock of an enclosing `shardkv lock`, if any.
         """
         from shardkv import aio
         from shardkv.errors import Unavailable
@@ -217,13 +232,13 @@ class Request:
             raise all_down(addresses, error) from error
 
     def tls(self) -> "TlsFiles | None":
-        """The certificate files, each from its option (`--tls-ca`, ...), else from the environment.
+        """Return the TLS files, each from its option (such as `--tls-ca`) or else the environment.
 
         Returns:
-            None if none is given: connections are in the clear.
+            None if none is given, in which case connections are unencrypted.
 
         Raises:
-            ConfigError: there is a certificate without the CA, or something that is not a path.
+            ConfigError: A certificate was given without a CA, or a path is invalid.
         """
         environment = env.environment()
         given = dict(zip(TLS_KEYS, self.given_tls, strict=True))
@@ -238,8 +253,11 @@ class Request:
         return of_texts(texts, env.flag)
 
     def login(self) -> "Login":
-        """Who asks: by `--token-file`, else by the environment, else by the login that
-        `shardkv login` keeps for the cluster, if there is any. Raises ConfigError."""
+        """Return the credentials from `--token-file`, the environment or the saved login, in that
+        order.
+
+        Raises ConfigError.
+        """
         from shardkv.client import credentials
 
         environment = env.environment()
@@ -255,12 +273,12 @@ class Request:
 
 
 LOCK: Final = "SHARDKV_LOCK"
-"""Set by `shardkv lock` (`fenced_by_env.py`)."""
+"""The variable that `shardkv lock` sets; see `fenced_by_env.py`."""
 TLS_KEYS: Final = ("tls_ca", "tls_cert", "tls_key")
 
 
 def parse_endpoints(text: str, source: str) -> tuple[str, ...]:
-    """The addresses in `host:port,host:port`, each once. `source` says where the text is from."""
+    """Parse `host:port,host:port` and remove duplicates. `source` labels error messages."""
     found: dict[str, None] = {}
     for item in text.split(","):
         try:
@@ -271,7 +289,7 @@ def parse_endpoints(text: str, source: str) -> tuple[str, ...]:
 
 
 class PathType(click.Path):
-    """A path that is not empty; `~` is the home directory."""
+    """A non-empty path, with `~` expanded."""
 
     def __init__(self) -> None:
         super().__init__(path_type=Path)
@@ -300,7 +318,7 @@ _UNITS: Final = {
 
 
 class Seconds(click.ParamType[float]):
-    """A time in seconds, such as a time-out: `2.5`, `2.5s`, `500ms`, `5m`, `12h` or `7d`."""
+    """A duration in seconds, such as `2.5`, `2.5s`, `500ms`, `5m`, `12h` or `7d`."""
 
     name = "seconds"
 
@@ -327,7 +345,7 @@ class Seconds(click.ParamType[float]):
 
 
 class WholeNumber(click.ParamType[int]):
-    """A whole number in a range, in digits and nothing else."""
+    """A decimal integer within a range."""
 
     name = "number"
 
@@ -356,12 +374,14 @@ few_copies_option = click.option(
 
 
 def cluster_options(command: Callable[..., R]) -> Callable[..., R]:
-    """Give a command `--endpoints`, `--timeout` and `--json`, and hand it a `Request` first."""
+    """Add the connection options to a command, and pass them as a `Request` in its first
+    argument.
+    """
     return cluster_options_with_timeout(TIMEOUT_SECONDS)(command)
 
 
 def cluster_options_with_timeout(seconds: float) -> Callable[[Callable[..., R]], Callable[..., R]]:
-    """`cluster_options`, with another default for `--timeout`."""
+    """Like `cluster_options`, with a different default for `--timeout`."""
 
     def decorate(command: Callable[..., R]) -> Callable[..., R]:
         @click.option(
@@ -412,7 +432,7 @@ def cluster_options_with_timeout(seconds: float) -> Callable[[Callable[..., R]],
 
 
 def run(work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
-    """Run a command's coroutine. Ctrl-C ends it at once; a write's outcome is then unknown."""
+    """Run a command's coroutine. Ctrl-C aborts it, leaving the outcome of a write unknown."""
     from shardkv.cli.failures import Exit, Failure
 
     if write:
@@ -430,18 +450,18 @@ def run(work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
 
 
 def print_json(value: object) -> None:
-    """One JSON value on one line of standard output."""
+    """Print a JSON value on one line of standard output."""
     sys.stdout.write(json.dumps(value, ensure_ascii=True) + "\n")
-    sys.stdout.flush()  # a program that reads a `--watch` gets each value at once
+    sys.stdout.flush()  # A program reading `--watch` output gets each value immediately.
 
 
 def print_result(request: Request, facts: dict[str, object], text: str) -> None:
-    """Tell what a write did, in words or in JSON."""
+    """Print a command's result as text or JSON."""
     sys.stdout.write(json.dumps(facts) + "\n" if request.as_json else text)
 
 
 def text_fields(name: str, data: bytes) -> dict[str, str]:
-    """A JSON field for bytes: `name` if they are UTF-8, else `name_base64`."""
+    """Return a JSON field for bytes: `name` if they are valid UTF-8, else `name_base64`."""
     import base64
 
     try:

@@ -84,7 +84,7 @@ class _Pods(NamedTuple):
         return replace(request, endpoints=endpoints, timeout=CONNECT_SECONDS, is_patient=False)
 
     async def may_exist(self, ordinal: int) -> bool:
-        """Return False only if DNS says that the pod has no address."""
+        """Return False only if DNS reports that the pod has no address."""
         try:
             await asyncio.get_running_loop().getaddrinfo(self.host(ordinal), None)
         except socket.gaierror as error:
@@ -191,10 +191,10 @@ async def _unhealthy(reached: ClusterConnection, target: StatefulSet, found: Obs
 
 
 async def _observe(reached: ClusterConnection) -> Observation:
-    """Ask the endpoints, then every other node that they know of. This needs no quorum.
+    """Query the endpoints, then every other node that they know of. This needs no quorum.
 
     Raises:
-        Unavailable: no node responded.
+        Unavailable: No node responded.
     """
     answers = await statuses(reached.transport, reached.addresses)
     known = {to for one in answers.values() if isinstance(one, NodeStatus) for _, to in one.known}
@@ -279,7 +279,7 @@ async def _until_clear(
     """Return once `obstacle` has returned "" in `rounds` consecutive calls.
 
     Raises:
-        Unfinished: there was still an obstacle after `seconds`.
+        Unfinished: There was still an obstacle after `seconds`.
     """
     clock = asyncio.get_running_loop().time
     deadline, told, clear = clock() + seconds, "", 0

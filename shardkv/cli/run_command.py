@@ -1,9 +1,10 @@
-"""Runs another program on behalf of a command that has something to leave when that has ended.
+"""Run a child program for a command, such as `lock`, that must release a resource afterward.
 
-What would end this process, or stop it, goes to the program. So the program decides when it ends,
-and what was held for it is left after that. What it leaves behind when it ends by itself, such as a
-server, stays. In all other cases whatever came from it ends before that, too: by a process between
-the two, which goes on even if this one is killed (`supervisor.py`).
+Signals that would terminate or stop this process are forwarded to the program, so the program
+decides when to exit and the resource is released only after that. If the program exits by itself,
+any processes that it leaves behind, such as a server, keep running. In all other cases, its
+descendants are terminated before the release. An intermediate process (`supervisor.py`) does this,
+and survives even if this process is killed.
 """
 
 import asyncio
@@ -24,12 +25,12 @@ from shardkv.settings.sources import environment
 from shardkv.util.text import shown
 
 LOOK_SECONDS: Final = 0.25
-"""How often it is looked how long the program may go on."""
+"""Interval between checks of the program's deadline."""
 NOT_RUN: Final = 126
 NOT_THERE: Final = 127
-"""What shells say of a command that cannot be run, or is not there."""
+"""The exit statuses that shells use for a command that cannot be run or is not found."""
 TAKEN: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP, signal.SIGTSTP)
-"""Signals that would end this process, or stop it while its command goes on."""
+"""Signals that would terminate this process, or stop it while its child keeps running."""
 
 
 def wait_forever() -> float:
@@ -44,16 +45,18 @@ async def run_while(
     patience: float,
     given: bytes | None = None,
 ) -> int | None:
-    """Run a program; returns how it ended, as `Popen.returncode` says it, or None if it was ended
-    since its time was over.
+    """Run a program until it exits or its deadline passes.
 
     Args:
-        until: When that is, as known by now, by `guard.now`.
-        more: What its environment has besides ours.
+        until: Returns the current deadline, on the clock of `supervisor.now`.
+        more: Additional environment variables.
         patience: Seconds from SIGTERM to SIGKILL.
-        given: Its standard input; None: ours.
+        given: The program's standard input, or None to inherit this process's.
+
+    Returns:
+        The status in the form of `Popen.returncode`, or None if the deadline passed.
     """
-    supervisor.adopt_orphans()  # in case that somebody kills the guard
+    supervisor.adopt_orphans()  # in case the supervisor is killed
     told, tells = _pipe()
     heard, says = _pipe()
     program = (sys.executable, "-I", "-S", supervisor.__file__, str(told), str(says))
@@ -76,7 +79,7 @@ async def run_while(
     try:
         await _watch_over(ended, until, tells, signals)
     finally:
-        os.close(tells)  # to the guard that is as if this process had been killed
+        os.close(tells)  # To the supervisor, this looks as if this process had been killed.
         await asyncio.wait([ended])
         said = os.read(heard, 4096).split()
         os.close(heard)
@@ -94,10 +97,10 @@ async def run_while(
 async def _watch_over(
     ended: "asyncio.Future[Any]", until: Callable[[], float], tells: int, signals: "Signals"
 ) -> None:
-    """Return when the guard has ended; tell it until when the program may go on, and what comes."""
+    """Send deadline updates and signals to the supervisor until it exits."""
 
     def tell(verb: str, what: float) -> None:
-        with contextlib.suppress(BrokenPipeError, BlockingIOError):  # it has ended, or is stopped
+        with contextlib.suppress(BrokenPipeError, BlockingIOError):  # It has exited or is stopped.
             os.write(tells, f"{verb} {what}\n".encode())
 
     def pass_on(number: int) -> None:
@@ -106,7 +109,7 @@ async def _watch_over(
             return
         tell("signal", signal.SIGSTOP)
         os.kill(os.getpid(), signal.SIGSTOP)
-        tell("signal", signal.SIGCONT)  # by now this process goes on
+        tell("signal", signal.SIGCONT)  # This process has been resumed.
 
     signals.pass_to(pass_on)
     known = inf
@@ -118,7 +121,7 @@ async def _watch_over(
 
 
 def _pipe() -> tuple[int, int]:
-    """None of its ends is one of the three that a program knows by number."""
+    """Create a pipe whose descriptors do not collide with the three standard streams."""
     ends = os.pipe()
     reads, writes = (fcntl.fcntl(end, fcntl.F_DUPFD_CLOEXEC, 3) for end in ends)
     for end in ends:
@@ -128,8 +131,11 @@ def _pipe() -> tuple[int, int]:
 
 
 def _terminal_job() -> int:
-    """Our group of processes, where there is a terminal: only what is in there may read from it, be
-    it by another way than standard input. 0: there is none."""
+    """Return this process's group if it has a controlling terminal, else 0.
+
+    Only members of that group can read from the terminal, whether through standard input or
+    otherwise.
+    """
     try:
         os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
     except OSError:
@@ -138,9 +144,9 @@ def _terminal_job() -> int:
 
 
 def exit_like_child(code: int) -> None:
-    """End this process as the program has ended; return if that was well."""
+    """Exit in the same way as the child did, or return if it succeeded."""
     if code == -signal.SIGINT:
-        # As a program ends that does not know SIGINT. A shell that sees any other status goes on
+        # Die from SIGINT with the default action. On any other exit status, a shell would continue
         # with the next command of its script or loop.
         sys.stdout.flush()
         signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -150,14 +156,14 @@ def exit_like_child(code: int) -> None:
 
 
 class Signals:
-    """Takes what would end or stop this process, for the time of a block.
+    """A context manager that intercepts the signals that would terminate or stop this process.
 
-    At first it cancels the task that entered the block. What this process was started to ignore, as
-    `nohup` and the `&` of a script do, it still ignores, and so does its command.
+    Initially, a signal cancels the task that entered the block. Signals that were ignored at
+    startup, as with `nohup` or `&` in a script, remain ignored by this process and its child.
 
     Attributes:
-        ended_by: The signal that cancelled the task.
-        came: The last one that asks for an end.
+        ended_by: The signal that canceled the task.
+        came: The most recent termination signal.
     """
 
     def __init__(self) -> None:
@@ -182,15 +188,15 @@ class Signals:
             self._loop.remove_signal_handler(number)
 
     def cancel(self) -> None:
-        """From here on a signal cancels the task."""
+        """Make subsequent signals cancel the task."""
         self.pass_to(self._cancel)
 
     def wait(self) -> None:
-        """From here on signals wait until it is said whom they are for."""
+        """Queue subsequent signals until a handler is set."""
         self._to = None
 
     def pass_to(self, to: Callable[[int], None]) -> None:
-        """From here on `to` is called with each, and with those that wait."""
+        """Pass queued and subsequent signals to `to`."""
         self._to = to
         waiting, self._waiting = self._waiting, []
         for number in waiting:

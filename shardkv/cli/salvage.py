@@ -97,7 +97,7 @@ async def _salvage(request: Request, directory: Path) -> HintedWriteQueue:
 
 
 async def _deliver(keeper: HintedWriteQueue, seconds: float) -> None:
-    """Run a keeper until its queue is empty. Raises Unfinished at the timeout."""
+    """Run a hinted write queue until it is empty. Raises Unfinished on timeout."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds
     try:

@@ -1,8 +1,9 @@
-"""`shardkv server`: `shardkv auto` with the flags that a server of a Dynamo-like store has.
+"""`shardkv server`: `shardkv auto` with the flags of a Dynamo-style store.
 
-There N copies are kept, R of them are asked by a read, and W have to have a write. Here a majority
-has to have it, so R and W of up to a majority are given what they ask for, and more. With both at 1
-the node also keeps writes while a majority is away. What a flag comes to is said at the start.
+Such stores keep N replicas, read from R and require W to acknowledge a write. shardkv always
+commits on a majority, which satisfies any R and W up to a majority. If both are 1, the node also
+accepts hinted writes while the quorum is unavailable. The effect of these flags is printed at
+startup.
 """
 
 from pathlib import Path
@@ -21,8 +22,11 @@ from shardkv.settings.table import ConfigError, names_of
 
 ADDRESS_DEFAULT: Final = "localhost:8080"
 PORTS_BESIDE: Final = {"peer": 10_000, "http": 20_000}
-"""How far above the client's port the others are: those who type these flags give three nodes of
-one machine the ports 8080, 8081 and 8082."""
+"""Offsets of the peer and HTTP ports from the client port.
+
+They are large because users of these flags typically give local nodes consecutive ports, such as
+8080, 8081 and 8082.
+"""
 EVERYWHERE: Final = ("0.0.0.0", "[::]")  # noqa: S104 - refused, not listened at
 KEEPS: Final = "keep_writes"
 PORT_MAX: Final = 65_535
@@ -121,7 +125,7 @@ def server(
             "directory with --data-dir=NEW_DIRECTORY"
         )
 
-    from shardkv.process.auto import (  # it takes a moment: mistakes are told first
+    from shardkv.process.auto import (  # This import is slow, so validate the arguments first.
         BootstrapOptions,
         run,
     )
@@ -143,10 +147,10 @@ def server(
 
 
 def own_addresses(client: str) -> dict[str, str]:
-    """A node's three addresses, of which the environment may have two.
+    """Return a node's client, peer and HTTP addresses. The environment can override the last two.
 
     Raises:
-        ConfigError: it is no address, or there is no room for the others above it.
+        ConfigError: The address is invalid, or its port is too high to derive the others.
     """
     try:
         host, _, port = values.address(client).rpartition(":")
@@ -170,10 +174,10 @@ def own_addresses(client: str) -> dict[str, str]:
 
 
 def quorum_notes(copies: int, read: int | None, write: int | None) -> list[str]:
-    """What R and W come to, where they were given.
+    """Return notes on the effective behavior of the given R and W.
 
     Raises:
-        ConfigError: one asks for more copies than a majority.
+        ConfigError: R or W exceeds a majority.
     """
     majority = copies // 2 + 1
     for flag, asked in (("--read-quorum", read), ("--write-quorum", write)):

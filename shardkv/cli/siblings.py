@@ -1,4 +1,4 @@
-"""Lets commands that act on a prefix include the siblings of its keys.
+"""Sibling support for commands that operate on a key prefix.
 
 A sibling of `cart/7` is stored as `{cart/7}/copy/ID`, outside the prefix `cart/`.
 """
@@ -55,7 +55,7 @@ async def with_siblings(
 
 
 async def warn_of_unlisted(store: "Clerk", prefix: bytes, how: ReadOptions) -> None:
-    """Tell the user if a plain list of the prefix has left siblings out."""
+    """Warn if a plain listing of the prefix omitted siblings."""
     try:
         count = sum([1 async for _ in unlisted_siblings(store, prefix, False, how)])
     except NotAllowed:
@@ -66,14 +66,14 @@ async def warn_of_unlisted(store: "Clerk", prefix: bytes, how: ReadOptions) -> N
 
 
 def prefixed(prefix: bytes, key: bytes) -> bytes:
-    """Put a prefix before a key. A sibling becomes a sibling of the prefixed key."""
+    """Prepend a prefix to a key. A sibling becomes a sibling of the prefixed key."""
     original = original_of(key) if prefix else None
     place = None if original is None else sibling_prefix(prefix + original)
     return prefix + key if place is None else place + key.rpartition(b"/")[2]
 
 
 async def _takes_hinted_writes(request: Request, prefix: bytes) -> bool:
-    """Whether any node accepts hinted writes for keys with this prefix."""
+    """Return whether any node accepts hinted writes for keys with this prefix."""
     from shardkv.cli.connection import connect_cluster
     from shardkv.cli.hinted_writes import hinted_writes_by_node
 

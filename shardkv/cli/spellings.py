@@ -128,7 +128,7 @@ def _canonical(context: click.Context, words: Sequence[str]) -> list[str]:
 
 
 def _with_two_dashes(context: click.Context, options: Mapping[str, click.Option], word: str) -> str:
-    """Add a dash to a long option, even a misspelt one, so that the error names all of it."""
+    """Add a dash to a long option, even a misspelled one, so that the error shows its full name."""
     name = word.partition("=")[0]
     if name.startswith("--") or len(name) <= 2:
         return word
@@ -142,14 +142,14 @@ def _unknown(context: click.Context, options: Mapping[str, click.Option], word: 
     positive = f"--{word.removeprefix('--no-')}"
     if _is_boolean_setting(options.get(positive)):
         return f"{positive}=false"
-    # `add` ignores unknown options in order to read `-5`. It must not take `--typo` for a key.
+    # `add` ignores unknown options in order to read `-5`. It must not mistake `--typo` for a key.
     if word.startswith("--") and context.ignore_unknown_options and not context.resilient_parsing:
         raise click.NoSuchOption(word.partition("=")[0], ctx=context)
     return word
 
 
 def _without_known_command(context: click.Context, arguments: Sequence[str]) -> list[str]:
-    """Move connection options out of the way, so that the error is about what is really wrong."""
+    """Move connection options after the command, so that the error reports the actual mistake."""
     early: list[str] = []
     rest = list(arguments)
     while rest and rest[0].startswith("-"):

@@ -1,6 +1,6 @@
-"""`shardkv status`: shows nodes and their health, requests, groups with their replicas, and shards.
+"""`shardkv status`: node health, request counters, groups, replicas and shards.
 
-`--events` shows what has happened, by the logs of all nodes.
+`--events` shows the merged event logs of all nodes instead.
 """
 
 import asyncio
@@ -65,7 +65,7 @@ _BETWEEN: Final = re.compile(r"(?<=[,;:]) ")
 
 
 class WrappedLine:
-    """A line of text. A clause that is too long by itself is broken between words."""
+    """A line that wraps between clauses, or between words if a clause is too long."""
 
     def __init__(self, text: str, style: str = "") -> None:
         self._text, self._style = text, style
@@ -76,7 +76,7 @@ class WrappedLine:
 
 
 def wrap_text(text: str, columns: int) -> list[str]:
-    """The text in lines of at most so many columns, as far as its clauses allow."""
+    """Wrap text between clauses to at most `columns`. A longer clause is left intact."""
     lines: list[str] = []
     for clause in _BETWEEN.split(text):
         if lines and len(lines[-1]) + 1 + len(clause) <= columns:
@@ -87,17 +87,20 @@ def wrap_text(text: str, columns: int) -> list[str]:
 
 
 SAME_SECONDS: Final = 15.0
-"""Two nodes may note the same thing so far apart, by their clocks and by how they heard of it."""
+"""Window in which identical events from different nodes count as one.
+
+It allows for clock skew and propagation delay.
+"""
 WATCH_SECONDS: Final = 1.0
 TEXT_CHARACTERS_MAX: Final = 400
 
 
 async def show_events(request: Request, *, watch: bool) -> None:
-    """Print the events; with `watch` those that follow, too, until Ctrl-C."""
+    """Print the event log. With `watch`, follow it until Ctrl-C."""
     from shardkv.cli.failures import refused
 
     told: list[dict[str, Any]] = []
-    last: dict[str, int] = {}  # node -> the number of its last event that was looked at
+    last: dict[str, int] = {}  # node -> sequence number of its last processed event
     async with connect_cluster(request, "status") as reached:
         while True:
             logs = await _logs(reached)
@@ -130,9 +133,9 @@ async def _logs(reached: ClusterConnection) -> dict[str, list[dict[str, Any]]]:
 
 
 def merged(logs: Iterable[Sequence[dict[str, Any]]]) -> list[dict[str, Any]]:
-    """The events of several logs by their times, each once. Pure.
+    """Merge event logs by time and remove duplicates.
 
-    The first log comes first whatever its times are: it was printed already.
+    The first log has already been printed, so it comes first regardless of its timestamps.
     """
     first, *others = logs
     found = list(first)
@@ -154,7 +157,7 @@ def merged(logs: Iterable[Sequence[dict[str, Any]]]) -> list[dict[str, Any]]:
 
 
 def _aspect(event: dict[str, Any]) -> tuple[str, str] | None:
-    """The node, and the side of it that changed; None: it is about something else."""
+    """Return the node and the property that an event changes, or None for other kinds of events."""
     what = event.get("is")
     return (event["node"], ASPECTS[what]) if what in ASPECTS else None
 
@@ -175,9 +178,9 @@ def _print(request: Request, events: Iterable[dict[str, Any]]) -> None:
 
 
 PLAIN_COLUMNS: Final = 160
-"""The width of lines if the output is not a terminal."""
+"""Line width when the output is not a terminal."""
 WRAPPED: Final = ("last seen", "client", "leads", "applied (lag)", "shards")
-"""Columns whose cells may take several lines where the terminal is narrow."""
+"""Columns whose cells may wrap on a narrow terminal."""
 STYLES: Final = {ALIVE: "green", SUSPECT: "yellow", DEAD: "red"}
 
 
@@ -220,7 +223,7 @@ def status(request: Request, watch: bool, events: bool) -> None:
         troubles = run(_watch(request) if watch else _once(request))
     except Failure as failure:
         if watch and failure.code == "Interrupted":
-            return  # the way to end it
+            return  # Ctrl-C is the normal way to exit.
         raise
     if troubles:
         raise refused("; ".join(troubles))
@@ -230,8 +233,7 @@ async def _once(request: Request) -> list[str]:
     async with connect_cluster(request, "status") as reached:
         picture = await _look(reached)
         if picture.faults:
-            # A shard that changes hands is served by nobody for a moment, as is a group that
-            # changes its leader.
+            # A shard is briefly unavailable during a migration or a leader change, so check again.
             await asyncio.sleep(WATCH_SECONDS)
             picture = await _look(reached)
     if request.as_json:
@@ -249,7 +251,7 @@ async def _watch(request: Request) -> list[str]:
                 print_json((await _look(reached)).as_json())
                 await asyncio.sleep(WATCH_SECONDS)
         console = Console()
-        # On such outputs `Live` prints nothing before it ends.
+        # On such outputs, `Live` prints nothing until it exits.
         if not console.is_terminal or console.is_dumb_terminal:
             while True:
                 Console(width=PLAIN_COLUMNS).print((await _look(reached)).render())
@@ -261,7 +263,7 @@ async def _watch(request: Request) -> list[str]:
 
 
 async def _look(reached: ClusterConnection) -> "StatusView":
-    """Ask all nodes how they are, and every group for a key."""
+    """Query the status of all nodes, and read one key from every group."""
     found = await reached.survey()
     clients = [status.client for status in found.seen.values() if status is not None]
     kept = await hinted_writes_by_node(reached, found)
@@ -288,18 +290,18 @@ async def _look(reached: ClusterConnection) -> "StatusView":
 
 
 class StatusView:
-    """The cluster at one moment, by what its nodes said.
+    """A point-in-time view of the cluster, built from the nodes' responses.
 
     Args:
-        found: The answers of the nodes.
-        report: What the controller's leader says; None: nobody does.
-        told: What nodes have done so far.
-        faults: What groups with a leader do not serve.
-        differences: Replicas that differ, and nodes that run twice, as nodes found.
-        locks: Those of the groups that each node leads.
-        stored: What nodes store, by their clients' addresses.
-        kept: Writes that nodes have yet to hand over, by their names.
-        at: The present time.
+        found: The nodes' statuses.
+        report: The controller leader's health report, or None if there is none.
+        told: The nodes' request counters.
+        faults: Shards that are not served although their group has a leader.
+        differences: Divergent replicas and duplicate nodes that the nodes have detected.
+        locks: The locks in the groups that each node leads.
+        stored: Storage statistics, by client address.
+        kept: Undelivered hinted writes, by node name.
+        at: The current time.
     """
 
     def __init__(
@@ -349,12 +351,12 @@ class StatusView:
         self.vitals = node_liveness([node.node for node in self.nodes], self.silent, report)
         there = {r.gid for node in self.nodes for r in node.replicas if not r.superseded}
         config = () if found.config is None else (CONTROLLER, *found.config.groups)
-        self.gids = sorted(there.union(config))  # all nodes of a group may be silent
+        self.gids = sorted(there.union(config))  # All nodes of a group may be unresponsive.
         self.resting = there.difference(config) if config else set()
-        """Groups that are there and take no part."""
+        """Groups that are running but are not in the configuration."""
 
     def replicas(self, gid: int) -> list[tuple[NodeStatus, ReplicaStatus]]:
-        """A group's replicas, each with its node."""
+        """Return a group's replicas, each with its node."""
         return [
             (node, replica)
             for node in self.nodes
@@ -363,18 +365,20 @@ class StatusView:
         ]
 
     def leader(self, gid: int) -> tuple[NodeStatus, ReplicaStatus] | None:
-        """A group's leader. If several replicas say that they lead, the one of the latest term."""
+        """Return a group's leader. If several replicas claim to lead, pick the highest term."""
         leading = [found for found in self.replicas(gid) if found[1].leads]
         return max(leading, key=lambda found: found[1].term, default=None)
 
     def _remedy(self, node: str) -> str:
-        """What starts a silent node, where that is known and is not told below."""
+        """Return how to start an unresponsive node, if known and not already in the outage
+        message.
+        """
         if self.why or node not in self.commands:
             return ""
         return f": if it is down, start it with `{self.commands[node]}`"
 
     def troubles(self) -> list[str]:
-        """What an operator should know, a sentence each."""
+        """Return one message for each problem that needs an operator's attention."""
         found = [
             f"{name} rejected this command: {self.refusing[name]}"
             if name in self.refusing
@@ -403,7 +407,7 @@ class StatusView:
         return [*found, *self.differences, *self.faults, *([self.why] if self.why else [])]
 
     def as_json(self) -> dict[str, Any]:
-        """The picture for programs."""
+        """Convert the view to JSON."""
         return {
             "cluster": self.nodes[0].cluster.hex() if self.nodes else None,
             "config": max((node.config_number for node in self.nodes), default=0),
@@ -487,7 +491,7 @@ class StatusView:
         }
 
     def render(self) -> Group:
-        """The picture for people: a few lines, and tables."""
+        """Render the view as summary lines and tables."""
         config = max((node.config_number for node in self.nodes), default=0)
         cluster = self.nodes[0].cluster.hex() if self.nodes else "unknown"
         served, shards = self._served()
@@ -514,11 +518,11 @@ class StatusView:
         )
 
     def _locks(self) -> tuple[int, int]:
-        """How many locks are held, and how many clients wait for one."""
+        """Return the number of held locks and the number of waiting clients."""
         return sum(one.held for one in self.locks), sum(one.waiting for one in self.locks)
 
     def _served(self) -> tuple[int, int]:
-        """How many shards some leader serves, and how many there are."""
+        """Return the number of served shards and the total number of shards."""
         leaders = [leader[1] for gid in self.gids if (leader := self.leader(gid)) is not None]
         served = {s.shard for r in leaders for s in r.shards if s.phase in SERVED}
         return len(served), max((node.nshards for node in self.nodes), default=0)
@@ -549,7 +553,7 @@ class StatusView:
                 node.node,
                 self._health(standing[node.node], state),
                 format_last_seen(standing[node.node], self.at),
-                Text(node.client),  # no markup: [fd00::1]:7400
+                Text(node.client),  # Prevent Rich from parsing [fd00::1]:7400 as markup.
                 str(node.pid),
                 _duration(node.uptime_ms // 1000),
                 *_storage_words(self.stored.get(node.client)),
@@ -610,7 +614,7 @@ class StatusView:
 
 
 def _storage_words(stored: NodeStorage | None) -> tuple[str, str]:
-    """How large a node's files are, and the share of rows that it read from memory."""
+    """Format a node's disk usage and the percentage of reads served from memory."""
     if stored is None:
         return "", ""
     hits = "" if stored.hit_percent is None else f"{stored.hit_percent:.0f} %"
@@ -618,7 +622,7 @@ def _storage_words(stored: NodeStorage | None) -> tuple[str, str]:
 
 
 def _lag(replica: ReplicaStatus, leader: ReplicaStatus | None) -> int:
-    """How many entries a replica has not applied, of those that its leader knows as committed."""
+    """Return how far a replica's applied index is behind the leader's commit index."""
     return max(0, leader.commit - replica.applied) if leader is not None else 0
 
 
@@ -638,7 +642,7 @@ def _shard_words(leader: ReplicaStatus | None, *, rests: bool) -> str:
 
 
 def _copy_words(shard: ShardStatus) -> str:
-    """How far the copy of an arriving shard has come."""
+    """Format the transfer progress of an incoming shard."""
     if not shard.bytes_per_second:
         return shard.progress
     left, rate = shard.bytes_left / 2**20, shard.bytes_per_second / 2**20

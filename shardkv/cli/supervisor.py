@@ -1,16 +1,16 @@
-"""Stands between a command and whoever holds something for it, and outlives both.
+"""A supervisor process between a lock or lease holder and the command that it runs.
 
-`run_command.py` runs this file as a program of its own, with nothing but the standard library. It
-starts the command, and is the one that orphans come to (`PR_SET_CHILD_SUBREAPER`): so whatever came
-from the command is below it, be it in a group or a session of its own, or a daemon that forked
-twice. It ends all that when the time is over that it was given last, or when nobody is left to give
-any.
+`run_command.py` runs this file as a separate program that uses only the standard library. It starts
+the command and becomes a subreaper (`PR_SET_CHILD_SUBREAPER`), so all of the command's descendants
+stay below it, even those that create a process group or session, or double-fork. It terminates them
+all when the latest deadline passes or its parent exits.
 
-It is in a group of its own. Programs such as `sudo` take no signal from their own group, and what a
-terminal sends to the command does not reach it.
+The supervisor has its own process group, because programs such as `sudo` ignore signals from their
+own group, and so that terminal signals for the command do not reach it.
 
-By a pipe it is told, a line each: `until SECONDS` of the clock below, and `signal NUMBER`. By
-another it says in the end `refused ERRNO`, `over`, or `ended STATUS` as `Popen.returncode` has it.
+It reads one instruction per line from a pipe: `until SECONDS` (on the clock of `now`) or `signal
+NUMBER`. On exit, it writes one result to a second pipe: `refused ERRNO`, `over`, or `ended STATUS`
+with the status in the form of `Popen.returncode`.
 """
 
 import contextlib
@@ -25,10 +25,10 @@ from pathlib import Path
 
 LINUX = sys.platform == "linux"
 SUBREAPER = 36
-"""Of prctl(2)."""
+"""`PR_SET_CHILD_SUBREAPER` from prctl(2)."""
 LOOK_SECONDS = 0.05
 LOOK_SECONDS_MAX = 1.0
-"""A timer stands still while the machine sleeps."""
+"""Longest wait between deadline checks, because timers do not advance during system suspend."""
 TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
 IGNORED = (
     *(signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP, signal.SIGPIPE),
@@ -37,12 +37,12 @@ IGNORED = (
 
 
 def now() -> float:
-    """Seconds that pass while the machine sleeps, too."""
+    """Return monotonic seconds, including time spent in system suspend where supported."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 def adopt_orphans() -> None:
-    """Let this process be the parent of whatever came from it and has lost its own."""
+    """Make this process a subreaper, so that it inherits its orphaned descendants."""
     if LINUX:
         import ctypes
 
@@ -50,7 +50,9 @@ def adopt_orphans() -> None:
 
 
 def new_group() -> int:
-    """Create a process group whose leader has exited. The group lasts until that is reaped."""
+    """Create a process group whose leader has exited. The group lasts until the leader is
+    reaped.
+    """
     reading, writing = os.pipe()
     leader = os.fork()
     if not leader:
@@ -65,16 +67,16 @@ def new_group() -> int:
 
 
 def processes() -> Iterator[tuple[int, int, int]]:
-    """Each process that runs, its parent and its group."""
+    """Yield the PID, parent PID and process group of each running process."""
     if LINUX:
         for place in Path("/proc").glob("[0-9]*/stat"):
             try:
                 state, parent, group = place.read_bytes().rpartition(b")")[2].split()[:3]
             except OSError:
-                continue  # it has ended
+                continue  # The process has exited.
             if state != b"Z":
                 yield int(place.parent.name), int(parent), int(group)
-    else:  # an orphan goes to the first process there, and is not found
+    else:  # On other systems, orphans are reparented to init and cannot be found.
         import subprocess
 
         said = subprocess.run(("/bin/ps", "-A", "-o", "pid=,ppid=,pgid="), stdout=-1, check=True)
@@ -84,7 +86,7 @@ def processes() -> Iterator[tuple[int, int, int]]:
 
 
 def descendants(root: int) -> dict[int, int]:
-    """All that came from a process and still runs, and the group of each."""
+    """Return the running descendants of a process, mapped to their process groups."""
     children: dict[int, list[tuple[int, int]]] = {}
     for pid, parent, group in processes():
         children.setdefault(parent, []).append((pid, group))
@@ -98,7 +100,7 @@ def descendants(root: int) -> dict[int, int]:
 
 
 def send_signal(pid: int, number: int) -> bool:
-    """Whether it may be told."""
+    """Send a signal, and return False if permission is denied."""
     try:
         os.kill(pid, number)
     except ProcessLookupError:
@@ -109,7 +111,7 @@ def send_signal(pid: int, number: int) -> bool:
 
 
 def reap() -> dict[int, int]:
-    """Which children have ended, and how."""
+    """Reap exited children and return their exit codes by PID."""
     found: dict[int, int] = {}
     while True:
         try:
@@ -122,7 +124,7 @@ def reap() -> dict[int, int]:
 
 
 def terminate_descendants(patience: float) -> None:
-    """End all that came from this process, and return when nothing of it runs."""
+    """Terminate all descendants of this process and wait until they have exited."""
     told: set[int] = set()
     until = time.monotonic() + patience
     while True:
@@ -147,10 +149,12 @@ def terminate_descendants(patience: float) -> None:
 
 
 class Supervisor:
-    """Args:
-    told, tells: The pipes.
-    job: The group that a terminal knows, for the command to be in; 0: there is no terminal.
-    patience: Seconds from SIGTERM to SIGKILL.
+    """Run a command and enforce its deadline.
+
+    Args:
+        told, tells: The pipes from and to the parent.
+        job: The terminal's process group for the command to join, or 0 if there is no terminal.
+        patience: Seconds from SIGTERM to SIGKILL.
     """
 
     def __init__(self, told: int, tells: int, job: int, patience: float) -> None:
@@ -164,7 +168,7 @@ class Supervisor:
         self._child = 0
 
     def run(self, command: Sequence[bytes]) -> str:
-        """Returns what to say."""
+        """Run the command and return the result to send to the parent."""
         adopt_orphans()
         woken, wakes = os.pipe()
         os.set_blocking(wakes, False)
@@ -177,7 +181,7 @@ class Supervisor:
         except OSError as error:
             return f"refused {error.errno}"
         nothing = os.open(os.devnull, os.O_RDWR)
-        for end in (0, 1):  # whoever reads what the command writes waits for nobody else
+        for end in (0, 1):  # Do not keep the command's pipes open, so that its reader sees EOF.
             os.dup2(nothing, end)
         while (left := self._until - now()) > 0:
             ready = select.select((self._told, woken), (), (), min(left, LOOK_SECONDS_MAX))[0]
@@ -197,15 +201,15 @@ class Supervisor:
         taken = [number for number in IGNORED if signal.getsignal(number) != signal.SIG_IGN]
         for number in taken:
             signal.signal(number, signal.SIG_IGN)
-        # The command does not lead its group: only then `setsid` runs a program in its place.
+        # The command must not be a group leader, or `setsid` would fork instead of calling exec.
         group = self._job or new_group()
-        usual = (*taken, signal.SIGCHLD, signal.SIGPIPE, signal.SIGXFSZ)  # Python ignores the last
+        usual = (*taken, signal.SIGCHLD, signal.SIGPIPE, signal.SIGXFSZ)  # Python ignores SIGXFSZ.
         return os.posix_spawnp(
             command[0], tuple(command), os.environb, setpgroup=group, setsigdef=usual
         )
 
     def _hear(self) -> bool:
-        """Take what was said; False: there is nobody any more."""
+        """Process instructions from the parent. Return False if the parent has closed the pipe."""
         said = os.read(self._told, 4096)
         *lines, self._text = (self._text + said).split(b"\n")
         for line in lines:
@@ -217,7 +221,7 @@ class Supervisor:
         return bool(said)
 
     def _pass_on(self, number: int) -> None:
-        """Tell the command, and whoever is in its group by now."""
+        """Forward a signal to the command and the current members of its process group."""
         found = descendants(os.getpid())
         group = found.get(self._child)
         if number in (signal.SIGSTOP, signal.SIGCONT):
@@ -238,5 +242,5 @@ if __name__ == "__main__":
     said = Supervisor(int(told), int(tells), int(job), float(patience)).run(
         [os.fsencode(word) for word in sys.argv[5:]]
     )
-    with contextlib.suppress(BrokenPipeError):  # nobody is left
+    with contextlib.suppress(BrokenPipeError):  # The parent has exited.
         os.write(int(tells), said.encode())

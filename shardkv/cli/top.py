@@ -1,4 +1,4 @@
-"""`shardkv top`: shows a cluster live: leaders, rates, latencies, and shards that move."""
+"""`shardkv top`: a live view of leaders, throughput, latencies and shard migrations."""
 
 import asyncio
 import os
@@ -45,16 +45,16 @@ _KIB: Final = 1024.0
 
 
 def render(document: dict[str, Any], *, height: int | None, width: int = 80) -> RenderableType:
-    """Draw the picture.
+    """Render one frame.
+
+    If the cluster is unavailable, the cause and remedy get their own lines.
 
     Args:
-        document: The document of `shardkv.http.cluster.cluster_document`, and in it the field
-            `cluster` with the cluster's id.
-        height: How many lines there are. If rows of a section have no room, its last line says how
-            many. None: as many lines as it takes.
-        width: How many columns there are.
-
-    What keeps the cluster from serving, and what to do, stands in lines of its own.
+        document: The result of `shardkv.http.cluster.cluster_document`, plus the cluster ID in the
+            field `cluster`.
+        height: Number of lines available, or None for no limit. If a section is truncated, its last
+            line gives the number of omitted rows.
+        width: Number of columns available.
     """
     moves = _moves(document["shards"])
     head = [Text(line, no_wrap=True, overflow="ellipsis") for line in _head(document, moves)]
@@ -72,7 +72,7 @@ def render(document: dict[str, Any], *, height: int | None, width: int = 80) -> 
 
 
 def _shares(wanted: tuple[int, int, int], height: int) -> tuple[int, int, int]:
-    """How many rows each section gets. Each has a title line; the last line stays free."""
+    """Divide the rows among the sections, reserving a title line for each and the last line."""
     left = height - _HEAD_LINES - 3 - 1
     given = [0, 0, 0]
     while left > 0 and given != list(wanted):
@@ -108,7 +108,7 @@ def _head(document: dict[str, Any], moves: Sequence[dict[str, Any]]) -> list[str
 
 
 def standing_of(node: dict[str, Any]) -> str:
-    """A node's standing; `shardkv/cli/node_health.py` says what it means."""
+    """Return a node's liveness state, as defined in `shardkv/cli/node_health.py`."""
     if node["state"] != "silent":
         return ALIVE
     return DEAD if node["health"] == Health.DEAD.value else SUSPECT
@@ -179,8 +179,11 @@ def _by_count(phases: dict[str, int]) -> list[tuple[str, int]]:
 
 
 def _member(name: str, group: dict[str, Any], lags: dict[str, int]) -> str:
-    """A replica, by its node: `n2`; `n2(-17)` if it lacks 17 entries; `n2+` if it is a learner; and
-    `n2?` if it is silent."""
+    """Format a replica.
+
+    The forms are `n2`, `n2(-17)` if it lags by 17 entries, `n2+` for a learner, and `n2?` if it is
+    unresponsive.
+    """
     mark = "+" if name in group["learners"] else ""
     if name not in lags:
         return f"{name}{mark}?"
@@ -188,7 +191,7 @@ def _member(name: str, group: dict[str, Any], lags: dict[str, int]) -> str:
 
 
 def _moves(shards: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The shards that move, each with what the group that gets it and the one that gives it say."""
+    """Return the migrating shards, each with its state on the destination and source groups."""
     found = []
     for shard in shards:
         arriving = next((h for h in shard["holders"] if h["phase"] == "arriving"), None)
@@ -222,7 +225,7 @@ def _move_table(moves: Sequence[dict[str, Any]], rows: int) -> Table:
 
 
 def _room(count: int, rows: int) -> int:
-    """How many of a section's rows are shown. If not all fit, one line is needed to say so."""
+    """Return how many rows of a section to show, reserving a line for the count of omitted rows."""
     return count if count <= rows else max(rows - 1, 0)
 
 
@@ -245,7 +248,7 @@ def _bytes(count: float) -> str:
 
 INTERVAL_SECONDS: Final = 1.0
 VIEW_SECONDS: Final = 1.0
-"""How long to wait for the newest configuration. If it does not come, the last one is shown."""
+"""Timeout for fetching the latest configuration. On timeout, the previous one is shown."""
 
 
 @click.command(
@@ -283,7 +286,7 @@ def top(request: Request, interval: float, once: bool) -> None:
 
 
 async def _print(request: Request, interval: float, *, once: bool) -> None:
-    """Print one picture. As JSON, print one after the other until Ctrl-C, unless `once`."""
+    """Print one frame or, with JSON and without `once`, a stream of them until Ctrl-C."""
     async with _looking(request, interval) as pictures:
         async for document in pictures:
             if request.as_json:
@@ -296,7 +299,9 @@ async def _print(request: Request, interval: float, *, once: bool) -> None:
 
 
 async def _live(request: Request, interval: float) -> None:
-    """Show the cluster on a separate screen, which disappears again, however the command ends."""
+    """Show the cluster on the alternate screen, and restore the screen however the command
+    exits.
+    """
     console = Console()
     async with _looking(request, interval) as pictures:
         with (
@@ -311,9 +316,9 @@ async def _live(request: Request, interval: float) -> None:
 
 @contextmanager
 def _keys() -> Iterator[None]:
-    """Within the block `q`, SIGTERM and a terminal that goes away end the view as Ctrl-C does.
+    """Treat `q`, SIGTERM and a terminal hangup like Ctrl-C for the duration of the block.
 
-    Keys that are pressed are not shown. At the end the terminal is as it was.
+    Echo is disabled inside the block, and the terminal settings are restored afterward.
     """
     loop, keyboard = asyncio.get_running_loop(), sys.stdin.fileno()
 
@@ -340,7 +345,7 @@ def _keys() -> Iterator[None]:
             loop.remove_signal_handler(ended)
         if before is not None:
             loop.remove_reader(keyboard)
-            with suppress(termios.error):  # it may be gone
+            with suppress(termios.error):  # The terminal may be gone.
                 termios.tcsetattr(keyboard, termios.TCSANOW, before)
 
 
@@ -348,19 +353,19 @@ def _keys() -> Iterator[None]:
 async def _looking(
     request: Request, interval: float
 ) -> AsyncIterator[AsyncIterator[dict[str, Any]]]:
-    """Connect to the cluster, and give its document (`shardkv/http/cluster.py`) each interval."""
+    """Connect to the cluster and stream its document (`shardkv/http/cluster.py`) every interval."""
     async with controller(request, "top") as (client, reached):
         yield _Poller(client, reached).pictures(interval)
 
 
 class _Poller:
-    """Asks all nodes again and again, and remembers what they said last."""
+    """Poll all nodes, and remember their addresses and when they last responded."""
 
     def __init__(self, client: ControllerClient, reached: ClusterConnection) -> None:
         self._client = client
         self._reached = reached
         self._view: View | None = None
-        self._clients: dict[str, str] = {}  # node -> its address for clients
+        self._clients: dict[str, str] = {}  # node -> client address
         self._last_seen: dict[str, float] = {}
 
     async def pictures(self, interval: float) -> AsyncIterator[dict[str, Any]]:
@@ -382,7 +387,7 @@ class _Poller:
             before = now
 
     async def _look(self) -> Sample:
-        """Ask all nodes at once. A node that does not answer costs a second at most."""
+        """Query all nodes concurrently. An unresponsive node delays this by at most 1 second."""
         addresses = list(self._clients.values() or self._reached.addresses)
         seen, told, view = await asyncio.gather(
             statuses(self._reached.transport, addresses),
@@ -420,7 +425,7 @@ class _Poller:
     async def _newest(self) -> View | None:
         try:
             return await self._client.newest(timeout=VIEW_SECONDS)
-        except ShardCtrlerError:  # the picture shows that nobody leads the controller
+        except ShardCtrlerError:  # The view shows that the controller has no leader.
             if self._view is not None:
                 return None
             nodes = [Address(at) for at in self._reached.addresses]

@@ -1,8 +1,8 @@
-"""Several keys in one step: `shardkv txn`, `add`, `snapshot` and `batch`.
+"""Transaction commands: `shardkv txn`, `add`, `snapshot` and `batch`.
 
-Two things cannot be done as one batch: more than fits into it, and keys of several shards while a
-node runs a version that knows no transactions. Then each shard's writes are a batch, and the output
-says so.
+A batch cannot be atomic if it exceeds the size limits, or if it spans shards while a node runs a
+version without transactions. In those cases, the writes are sent as one batch per shard, and the
+output says so.
 """
 
 import sys
@@ -39,7 +39,7 @@ _SHOWN_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX
 
 
 class Number(WholeNumber):
-    """A whole number of 63 bits, perhaps with a minus."""
+    """A signed integer with a magnitude of up to 63 bits."""
 
     def __init__(self) -> None:
         super().__init__(0, INTEGER_MAX)
@@ -53,7 +53,7 @@ class Number(WholeNumber):
 
 
 def _several(name: str, what: tuple[Any, ...], metavar: str, help_: str) -> Callable[..., Any]:
-    """An option that may be given again and again, with so many words."""
+    """Declare a repeatable option that takes one value for each type in `what`."""
     kind = what[0] if len(what) == 1 else what
     return click.option(
         f"--{name}", name.replace("-", "_"), nargs=len(what), multiple=True, metavar=metavar,
@@ -140,7 +140,7 @@ def txn(request: Request, **given: Any) -> None:
 def _named(
     error: "ShardKVError", checks: Sequence[Checked], changes: Sequence[Written]
 ) -> Exception:
-    """The error, with the key that it is about."""
+    """Add the affected key to an error's message."""
     from shardkv.cli.failures import Failure, report_for
     from shardkv.errors import CheckFailed
 
@@ -231,14 +231,14 @@ TAG_HINT: Final = "keys with the same {tag} are in the same shard: {user:7}name,
 
 
 class ShardBatch(NamedTuple):
-    """The operations of one shard, and what became of them. All of them are done, or none."""
+    """One shard's operations and their outcome. They are applied atomically."""
 
     shard: int
     operations: tuple[BatchOperation, ...]
-    versions: tuple[int, ...] = ()  # one for each operation, if they are done
+    versions: tuple[int, ...] = ()  # one per operation, on success
     error: "ShardKVError | None" = None
     is_all: bool = False
-    """Whether it is done, or not done, as one with the parts of all other shards."""
+    """Whether this part was atomic with the parts of all other shards."""
 
 
 @click.command(
@@ -306,8 +306,10 @@ def _operations(
     deletes: Sequence[str],
     conditions: dict[str, int],
 ) -> list[BatchOperation]:
-    """The operations in their order: puts, appends, deletes. A key's condition goes with the first
-    of its operations."""
+    """Build the operations in order: puts, appends, deletes.
+
+    A key's condition is attached to its first operation.
+    """
     if len(pairs) % 2:
         raise click.UsageError(f"the last key, {quoted(pairs[-1])}, has no value")
     values = [*pairs[1::2], *(value for _, value in appends)]
@@ -334,8 +336,10 @@ def _operations(
 async def _carry_out(
     store: "Clerk", operations: Sequence[BatchOperation], *, atomic: bool
 ) -> tuple[ShardBatch, ...]:
-    """Send all as one batch. If that cannot be, send one for each shard, one after the other, in
-    the order of their first keys."""
+    """Send all operations as one batch if possible.
+
+    Otherwise send one batch per shard, sequentially, in the order in which the shards first appear.
+    """
     from shardkv.errors import BatchCount, BatchTooLong, NotOneShard, ShardKVError
 
     shards: Sequence[int] = await store.shards_of([one.key for one in operations])
@@ -365,8 +369,10 @@ def _as_one(
     shards: Sequence[int],
     outcome: "Sequence[int] | ShardKVError",
 ) -> tuple[ShardBatch, ...]:
-    """What came of one batch of all operations, by shard. An error that is about one of them names
-    it in the part that has it."""
+    """Split the outcome of an atomic batch by shard.
+
+    An error about one operation identifies it only in the part that contains it.
+    """
     parts: list[ShardBatch] = []
     for shard in dict.fromkeys(shards):
         places = [at for at, each in enumerate(shards) if each == shard]
@@ -382,7 +388,7 @@ def _as_one(
 
 
 def _as_text(parts: Sequence[ShardBatch]) -> str:
-    """What became of each shard's operations, for people."""
+    """Format the outcome of each shard's operations for display."""
     lines = []
     if len(parts) > 1 and not parts[0].is_all:
         lines.append(f"not atomic as a whole: the keys span {len(parts)} shards ({TAG_HINT})")
@@ -402,7 +408,7 @@ def _outcome(part: ShardBatch) -> str:
 
 
 def _told(part: ShardBatch) -> list[tuple[str, BatchOperation, int | None]]:
-    """Each operation with its kind, and with the version that its key has after it, if known."""
+    """Return each operation with its type and the key's resulting version, if known."""
     versions = part.versions or (None,) * len(part.operations)
     return [
         (type(one).__name__.lower(), one, version)
@@ -416,7 +422,7 @@ def _words(kind: str, operation: BatchOperation, version: int | None) -> str:
 
 
 def _why(part: ShardBatch) -> str:
-    """A part's error. If it is about one operation, it names that one's key."""
+    """Format a part's error, including the key if the error concerns one operation."""
     assert part.error is not None
     if part.error.operation is None:
         return str(part.error)
@@ -435,7 +441,7 @@ def _is_unknown(error: "ShardKVError") -> bool:
 
 
 def _as_json(parts: Sequence[ShardBatch]) -> dict[str, Any]:
-    """What became of the operations, for programs. `done` is null if nobody knows."""
+    """Convert the outcome to JSON. A shard's `done` is null if its outcome is unknown."""
     return {
         "atomic": len(parts) == 1 or parts[0].is_all,
         "done": all(part.error is None for part in parts),
@@ -461,7 +467,9 @@ def _json_octets(operation: BatchOperation) -> bytes:
 
 
 def _judge(parts: Sequence[ShardBatch]) -> None:
-    """Raise a failure if any part has failed. An unknown outcome decides the exit status first."""
+    """Raise `Failure` if any part failed. An unknown outcome takes precedence for the exit
+    status.
+    """
     from shardkv.cli.failures import Exit, Failure, report_for
 
     failed = [part for part in parts if part.error is not None]
@@ -479,5 +487,5 @@ def _judge(parts: Sequence[ShardBatch]) -> None:
 
 
 def _names_one(part: ShardBatch) -> bool:
-    """Whether its error is about one operation."""
+    """Return whether a part's error concerns a single operation."""
     return part.error is not None and part.error.operation is not None

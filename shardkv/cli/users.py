@@ -1,7 +1,7 @@
-"""`shardkv user` and `shardkv access`: who may do what.
+"""`shardkv user` and `shardkv access`: manage users, permissions and authentication.
 
-No secret is an argument or is printed: `ps` and the shell's history would show it. A password is
-typed, and a token goes into a new file.
+Secrets are never passed as arguments or printed, because `ps` and the shell history would expose
+them. Passwords are read from a prompt or standard input, and tokens are written to new files.
 """
 
 import dataclasses
@@ -47,7 +47,7 @@ from shardkv.util.pem import has_token
 from shardkv.util.text import quoted, shown
 
 SENDER: Final = "shardkv-user"
-"""What these commands call themselves, so that they do not count themselves among the programs."""
+"""The sender name of these commands, used to exclude them from the list of connected clients."""
 _FATE: Final = ("rejected", "allowed")
 
 
@@ -95,7 +95,7 @@ def access() -> None:
 
 
 def operator_options(command: Callable[..., None]) -> Callable[..., None]:
-    """`talks`, and `--as-node`."""
+    """Add `cluster_options` and `--as-node` to a command."""
 
     @click.option(
         "--as-node",
@@ -113,7 +113,7 @@ def operator_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def permission_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command the options for rights, and hand it `rights`."""
+    """Add the permission options to a command, and pass them as `rights`."""
 
     @click.option(
         "--read",
@@ -168,7 +168,7 @@ def permission_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _prefixes(option: str, given: Sequence[str], every: bool, escaped: bool) -> tuple[bytes, ...]:
-    if "" in given:  # a variable that is not set, as a rule
+    if "" in given:  # usually an unset shell variable
         raise usage_error(
             f"{option}: an empty prefix would cover every key; use {option}-all if you intend that"
         )
@@ -479,7 +479,7 @@ def who(request: Request) -> None:
     async def work() -> dict[str, ConnectedClients | RpcError]:
         async with controller(request, SENDER) as (client, reached):
             admin = UserAdmin(reached.transport, client, secrets.token_bytes)
-            await admin.users()  # refuses, in the usual words, who may not operate
+            await admin.users()  # Rejects non-operators with the usual error.
             return await admin.connected()
 
     answers = run(work())
@@ -511,8 +511,10 @@ def who(request: Request) -> None:
 def _programs(
     answers: Mapping[str, ConnectedClients | RpcError],
 ) -> list[tuple[str, ConnectedClient]]:
-    """Connections with their nodes, but for those of the nodes and of this command. A program that
-    counts as a node, by a certificate that it shares with one, is among them."""
+    """Return (node, connection) pairs, excluding connections from nodes and from this command.
+
+    A client that is authenticated as a node because it shares a node's certificate is included.
+    """
     return [
         (node, one)
         for node, said in answers.items()
@@ -554,20 +556,20 @@ def _confirm(question: str) -> None:
         raise refused("nothing was changed")
 
 
-# Changing
+# Applying changes
 
 
 class _AppliedChange(NamedTuple):
-    """A change, and where it was made."""
+    """The result of a user table change, and the cluster that it was applied to."""
 
     changed: UserChangeResult
     cluster: bytes
     by_anybody: bool
-    """Whether who made it was not logged in."""
+    """Whether the caller was unauthenticated."""
 
 
 def _rehearse(request: Request, edit: Edit) -> None:
-    """Fail before somebody has typed a password in vain."""
+    """Dry-run an edit, so that it fails before the user is prompted for a password."""
 
     async def work() -> None:
         async with controller(request, SENDER) as (client, reached):
@@ -651,8 +653,11 @@ def _new_password(name: str) -> str:
 
 
 def _log_in(request: Request, done: _AppliedChange, name: str, typed: str) -> list[str]:
-    """Keep the login of a new password: where the former one was kept, or where an operator got it
-    from somebody who was no user. Returns the line that says so."""
+    """Save a login for a new password if appropriate, and return the lines that report it.
+
+    The login is saved if it replaces a saved login of the same user, or if the user is an operator
+    and the caller was unauthenticated or acting as a node.
+    """
     table, file = done.changed.users.table, token_file(done.cluster)
     try:
         was_kept = read_file(file).name == name
@@ -671,8 +676,11 @@ def _log_in(request: Request, done: _AppliedChange, name: str, typed: str) -> li
 
 @contextmanager
 def _token_file(file: Path | None, token: Credential) -> Iterator[Callable[[], None]]:
-    """Gives what writes a token into a new file. That comes before the change, so that no token
-    holds that nobody has. The file goes again if the change was certainly not made."""
+    """Yield a function that writes a token to a new file.
+
+    Call it before applying the change, so that a token never becomes valid without having been
+    saved. The file is removed if the change definitely failed.
+    """
     if file is not None and has_token(str(file)):
         raise usage_error(
             "specify the name of a new file, not a token; the token is generated for you"
@@ -708,7 +716,7 @@ def _token_lines(file: Path | None) -> list[str]:
     )
 
 
-# Showing
+# Formatting
 
 
 def _count(one: User, kind: SecretKind) -> int:

@@ -1,4 +1,4 @@
-"""`shardkv ctl verify`: whether the replicas of each group hold the same."""
+"""`shardkv ctl verify`: check that the replicas of each group are identical."""
 
 import asyncio
 import sys
@@ -66,14 +66,14 @@ def verify(request: Request, gids: tuple[int, ...]) -> None:
 
 
 def status_of(found: Sequence[Comparison]) -> int:
-    """0 only if every replica of every group was compared, and is like the others."""
+    """Return the exit status, which is 0 only if all replicas were compared and are identical."""
     if any(map(_differs, found)):
         return 1
     return 3 if any(one.trouble or one.skipped for one in found) else 0
 
 
 async def compare(transport: Any, gid: int, survey: Survey, deadline: float) -> Comparison:
-    """Compare the replicas of one group, or say why that cannot be."""
+    """Compare the replicas of one group, or return the reason that they cannot be compared."""
     seen = survey.seen
     leads = leader_of(gid, seen)
     if leads is None:
@@ -96,7 +96,7 @@ def _differs(found: Comparison) -> bool:
 
 
 def lines(found: Comparison) -> list[str]:
-    """A comparison, in sentences."""
+    """Format a comparison as lines of text."""
     gid, name = found.group.gid, title(found.group.gid)
     if found.trouble:
         return [f"{name}: not compared: {found.trouble}"]
@@ -124,7 +124,10 @@ def lines(found: Comparison) -> list[str]:
 
 
 def remedy(gid: int, odd: DivergentReplica) -> str:
-    """The command that replaces a replica. It goes first, so that it can never fill the new one."""
+    """Return the command that replaces a divergent replica.
+
+    The replica is removed first, so that it can never send its state to the replacement.
+    """
     return (
         f"`shardkv ctl remove-replica {gid} {odd.node} --few-copies && "
         f"shardkv ctl add-replica {gid} {odd.node}`"

@@ -1,4 +1,4 @@
-"""`shardkv watch`: prints changes as they happen, or runs a command for each."""
+"""`shardkv watch`: print changes as they happen, or run a command for each."""
 
 import asyncio
 import signal
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 CHANGES_AT_ONCE: Final = 100
 END_SECONDS: Final = 5.0
-"""What a command may take to end after SIGTERM, if `shardkv watch` is killed."""
+"""Grace period between SIGTERM and SIGKILL for the command if `shardkv watch` is killed."""
 _SHOWN_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX
 
 
@@ -84,7 +84,7 @@ def watch(
                             _print(change, request.as_json)
                         elif status := await _run(command, request.for_commands(), change, signals):
                             return status
-                    sys.stdout.flush()  # a pipe's reader gets each change at once
+                    sys.stdout.flush()  # A pipe's reader gets each change immediately.
         return 0
 
     async def running() -> int:
@@ -101,7 +101,7 @@ def watch(
     except Failure as failure:
         if failure.code != "Interrupted":
             raise
-        return  # Ctrl-C is how it ends
+        return  # Ctrl-C is the normal way to exit.
     if status not in (0, -signal.SIGINT):
         exit_like_child(status)
 
@@ -123,7 +123,10 @@ def _print(change: "Change", as_json: bool) -> None:
 async def _run(
     command: Sequence[str], cluster: Mapping[str, str], change: "Change", signals: Signals
 ) -> int:
-    """Run the command for one change; returns how it ended, or that a signal ends the watch."""
+    """Run the command for one change.
+
+    Returns its exit status, or the negated signal number if a signal should stop the watch.
+    """
     named = {
         "SHARDKV_KEY": for_environment(change.key),
         "SHARDKV_KEY_ESCAPED": shown(change.key, KEY_BYTES_MAX),

@@ -1,1 +1,1 @@
-"""Settings and certificates: where values come from, what they must be, what is wrong with them."""
+"""Node settings and TLS certificates: sources, parsing and validation."""

@@ -1,9 +1,9 @@
-"""The node settings that a backup records and a restore carries over to the new cluster. Pure.
+"""The node settings that a backup records and a restore carries over to the new cluster.
 
-They are the settings that decide what the cluster guarantees: which writes survive the loss of a
-quorum, how long revoked permissions can linger, what HTTP may change, and when failover and repair
-start. Addresses, locations, TLS files, logging and storage tuning belong to the machines that run
-the new cluster, so they are not carried over.
+These settings determine the cluster's guarantees: which writes survive the loss of a quorum, how
+long revoked permissions can linger, what HTTP may change, and when failover and repair start.
+Addresses, locations, TLS files, logging and storage tuning belong to the machines that run the new
+cluster, so they are not carried over.
 """
 
 from collections import Counter
@@ -64,11 +64,11 @@ def merged(nodes: Sequence[Carried]) -> Carried:
 
 
 def checked(settings: Carried) -> dict[str, str | tuple[str, ...]]:
-    """Return the settings that this version carries over, as `sources.render` takes them.
+    """Return the settings that this version carries over, in the form that `sources.render` takes.
 
     Raises:
-        ValueError: a value is invalid; the message names its key.
-        ConfigError: the values contradict each other.
+        ValueError: A value is invalid. The message names its key.
+        ConfigError: The values contradict each other.
     """
     texts: dict[str, str | tuple[str, ...]] = {}
     values = {}

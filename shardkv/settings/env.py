@@ -1,6 +1,6 @@
-"""The process environment, and what settings are called there and on the command line.
+"""Access to the process environment, and the variable and flag names of settings.
 
-Clients need only this much of the settings, so it does not import the table of a node's settings.
+Clients need only this part of the package, so it does not import the table of node settings.
 """
 
 import os
@@ -11,15 +11,15 @@ PREFIX: Final = "SHARDKV_"
 
 
 def environment() -> Mapping[str, str]:
-    """Return the process's environment. This is the one place that reads it."""
+    """Return the process environment. No other code reads it directly."""
     return os.environ
 
 
 def variable(key: str) -> str:
-    """Return the name of a setting in the environment."""
+    """Return the environment variable for a setting."""
     return PREFIX + key.upper()
 
 
 def flag(key: str) -> str:
-    """Return the name of a setting on the command line."""
+    """Return the command-line flag for a setting."""
     return "--" + key.replace("_", "-")

@@ -94,7 +94,8 @@ def read_bytes(file: Path, label: str, *, is_public: bool = False) -> bytes:
         del data
         why = f"longer than {FILE_BYTES_MAX} bytes"
     name = one_line(os.fspath(file), PATH_CHARACTERS_MAX) if is_public else name_of(file)
-    raise ConfigError(f"{label}: {name}: {why}")  # outside the handler: an OSError has the name
+    # Raised outside the handler because the OSError contains the name.
+    raise ConfigError(f"{label}: {name}: {why}")
 
 
 def read_line(file: Path, label: str) -> str:
@@ -154,7 +155,7 @@ def _lines(text: str) -> list[str]:
 
 
 def invisible_part(password: str) -> str:
-    """Describe what a person who reads a new password would overlook; "" if there is nothing."""
+    """Describe any invisible character or surrounding space in a new password, or return ""."""
     for character in password:
         if character != " " and unicodedata.category(character) in ("Cc", "Cf", "Zs", "Zl", "Zp"):
             name = unicodedata.name(character, "control character").lower()

@@ -1,9 +1,8 @@
-"""`--config FILE`: one file of settings for any number of nodes, such as an edited copy of
-`config.example.yaml`.
+"""Support for `--config FILE`, a configuration file shared by any number of nodes.
 
-What a node has for itself (its name, addresses, seeds, and the number of shards) is in its own
-`node.yaml`, and stays so where the file does not say it. A file that is taken as it is therefore
-does not put every node on the default ports.
+The file is typically an edited copy of `config.example.yaml`. Per-node settings (name, addresses,
+seeds and shard count) come from each node's own `node.yaml` unless the shared file sets them. An
+unedited copy therefore does not put every node on the default ports.
 """
 
 from collections.abc import Mapping
@@ -16,19 +15,20 @@ from shardkv.settings.table import ConfigError
 from shardkv.util.output_files import is_stream
 
 OWN: Final = ("client", "peer", "http", "seeds", "shards")
-"""What each node has for itself, beside its name."""
+"""Per-node settings, in addition to the name."""
 OF_ONE: Final = ("client", "peer", "http", "seeds")
-"""Of them, what cannot be the same for several nodes on one machine."""
+"""Per-node settings that several nodes on one machine cannot share."""
 IN_ENVIRONMENT: Final = ("tls_cert", "tls_key", "tls_ca")
-"""What `up` itself needs, too, and takes from the environment."""
+"""Settings that `up` itself also needs, and reads from the environment."""
 
 
 def own_settings(own: Path, shared: Path, environment: Mapping[str, str]) -> dict[str, str]:
-    """What a node's own file says about the node itself, and neither `shared` nor the environment
-    does. Its name is always its own.
+    """Return the per-node settings from `own` that neither `shared` nor the environment overrides.
+
+    `shared` never overrides the node's name.
 
     Raises:
-        ConfigError: one of the files is wrong.
+        ConfigError: One of the files is invalid.
     """
     if not own.exists():
         return {}
@@ -40,19 +40,22 @@ def own_settings(own: Path, shared: Path, environment: Mapping[str, str]) -> dic
 
 
 def addresses(shared: Path, environment: Mapping[str, str]) -> dict[str, str]:
-    """The addresses that the file has for the one node that reads it, but for those that the
-    environment has. Raises ConfigError."""
+    """Return the addresses in `shared` that the environment does not override. Raises
+    ConfigError.
+    """
     given = sources.read_file(shared)
     keys = [key for key in OF_ONE if key in given and variable(key) not in environment]
     return {key: _text(given[key]) for key in keys}
 
 
 def check_for_all(shared: Path) -> int | None:
-    """Refuse a file that several nodes on one machine cannot share. Returns the number of shards
-    that it asks for; None if it asks for none.
+    """Check that several nodes on one machine can share a configuration file.
+
+    Returns:
+        The file's shard count, or None if it does not set one.
 
     Raises:
-        ConfigError: it says something that each node must have for itself, or that is wrong.
+        ConfigError: The file is invalid or contains a per-node setting.
     """
     if is_stream(shared):
         raise ConfigError(

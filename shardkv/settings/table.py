@@ -1,12 +1,12 @@
-"""Settings: from files, environment and flags into frozen values.
+"""The table of node settings and their validation.
 
-One table says everything about a setting: the fields of `NodeConfig` with their `_key(...)`.
-Errors, flags, `SHARDKV_...` names and `config.example.yaml` all come from it. A value is taken from
-the first source that has it: flag, environment, file, default. `Settings.origins` says which it
-was.
+Each setting is defined once, as a field of `NodeConfig` with its `_key(...)`. Error messages,
+flags, `SHARDKV_...` variables and `config.example.yaml` are all generated from this table. A value
+comes from the first source that has it: flag, environment, file or default. `Settings.origins`
+records which.
 
-From every source a value comes as text and is read by the same parser. So `1e3` or `5_000` is as
-wrong in a file as on a command line.
+Every source supplies text to the same parser, so `1e3` or `5_000` is rejected in a file just as it
+is on the command line.
 """
 
 import dataclasses
@@ -46,12 +46,12 @@ PROTECT: Final = (
     "--password`, `shardkv user add NAME --write PREFIX --token FILE` for each program, "
     "`shardkv access on`"
 )
-"""Ends the warnings that hold only while the cluster is open."""
+"""The suffix of warnings that apply only while authentication is disabled."""
 NO_COMPRESSION: Final = "none"
 
 
 def pem_or_off(text: str) -> Path | Pem | None:
-    """As `path_or_off`; or the PEM text itself, which is never shown."""
+    """Parse like `path_or_off`, but also accept PEM text, which is never displayed."""
     return source_of(text, path_or_off)
 
 
@@ -61,11 +61,11 @@ SECRET_FILE: Final = ValueType(*PATH_OR_OFF)
 
 
 class Key(NamedTuple):
-    """What the table says about one setting."""
+    """The definition of one setting."""
 
     kind: ValueType
     help: str
-    default: Any = None  # None: no default, or off
+    default: Any = None  # None means no default, or off
     low: int | None = None
     high: int | None = None
     unit: str = ""
@@ -73,7 +73,7 @@ class Key(NamedTuple):
     required: bool = False
 
     def read(self, text: str | list[str]) -> Any:
-        """A value from text; raises ValueError with the rule that it breaks."""
+        """Parse a value, or raise `ValueError` with the rule that it violates."""
         if self.kind.many:
             items = text if isinstance(text, list) else text.split(",") if text else []
             values = tuple(self.kind.read(item) for item in items)
@@ -93,7 +93,7 @@ class Key(NamedTuple):
 
     @property
     def rule(self) -> str:
-        """The accepted values, in words."""
+        """A description of the accepted values."""
         if self.choices:
             return " | ".join(self.choices)
         if self.low is not None:
@@ -102,7 +102,7 @@ class Key(NamedTuple):
 
 
 def _key(key: Key) -> Any:
-    """A dataclass field that carries its row of the table."""
+    """Return a dataclass field that carries its setting's definition."""
     if key.required:
         return dataclasses.field(metadata={"key": key})
     return dataclasses.field(default=key.default, metadata={"key": key})
@@ -113,7 +113,7 @@ RIGHTS_AGE_SECONDS_MIN: Final = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
-    """The settings of one node process. `load` makes it, and checks what must fit together."""
+    """The settings of one node process. `load` creates it and checks cross-setting constraints."""
 
     node: str = _key(Key(NAME, "name of this node; must be unique in the cluster", required=True))
     location: str = _key(
@@ -299,10 +299,10 @@ class NodeConfig:
     )
 
     def check(self) -> list[str]:
-        """Raise for what does not fit together; return warnings for what barely does.
+        """Check the constraints between settings, and return warnings about risky combinations.
 
         Raises:
-            ConfigError: names the keys and the rule.
+            ConfigError: A constraint is violated. The message names the keys and the rule.
         """
         if self.election_min_ms < 3 * self.heartbeat_ms:
             raise ConfigError(
@@ -366,10 +366,10 @@ class NodeConfig:
 
     @property
     def tls(self) -> bool:
-        """Whether the ports speak TLS.
+        """Whether TLS is enabled.
 
         Raises:
-            ConfigError: only some of the files are named.
+            ConfigError: Only some of the TLS files are set.
         """
         files = {"tls_cert": self.tls_cert, "tls_key": self.tls_key, "tls_ca": self.tls_ca}
         lacking = [key for key, file in files.items() if file is None]
@@ -381,7 +381,7 @@ class NodeConfig:
 
     @property
     def open_to(self) -> tuple[str, str] | None:
-        """A setting by which other machines reach this node, and its value; None: they do not."""
+        """The key and value of a setting that exposes this node to other machines, or None."""
         if self.listen_host != OFF:
             return None if is_loopback(self.listen_host) else ("listen_host", self.listen_host)
         for key, value in (("client", self.client), ("peer", self.peer), ("http", self.http)):
@@ -390,7 +390,7 @@ class NodeConfig:
         return None
 
     def bound(self, address: str) -> str:
-        """Where a port of this node is opened."""
+        """Return the address to bind to for one of this node's advertised addresses."""
         if self.listen_host == OFF or address == OFF:
             return address
         host = f"[{self.listen_host}]" if ":" in self.listen_host else self.listen_host
@@ -418,5 +418,5 @@ KEY_BY_NAME: Final[Mapping[str, str]] = {name: key for key in TABLE for name in 
 
 
 def quote_value(text: str) -> str:
-    """A setting's value for a message: quoted, unless it might be a key that was given as text."""
+    """Quote a setting's value for a message, or redact it if it might be a private key."""
     return HIDDEN if is_text(text) else quoted(text)

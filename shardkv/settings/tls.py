@@ -1,10 +1,10 @@
-"""Certificates and keys: from files or texts into what the transports and HTTP use for TLS.
+"""TLS configuration and certificate reloading for the transports and the HTTP server.
 
-There are three, in PEM: the CA's certificates, one's own certificate (followed by those between it
-and the CA), and its key. Each is the path of a file, or the text itself. Files are looked at again
-at most once a second. If they have changed and fit together, they are used from the next handshake
-on. What is worse than what is in use does not take its place, and the log says why
-(`CertificateReloader`).
+There are three PEM inputs: the CA certificates, the local certificate followed by any
+intermediates, and its private key. Each is a file path or the PEM text itself. Files are checked
+for changes at most once per second. If the new files are consistent, they are used from the next
+handshake. `CertificateReloader` never replaces working certificates with worse ones, and logs the
+reason.
 """
 
 import logging
@@ -26,20 +26,21 @@ log = logging.getLogger("shardkv.tls")
 
 LOOK_SECONDS: Final = 1.0
 AGAIN_SECONDS: Final = 60.0
-"""After this long, certificates that were not taken are looked at again: a certificate becomes
-valid, and the one in use expires, without a change of any file."""
+"""Interval for rechecking rejected certificates.
+
+A new certificate can become valid, or the current one can expire, without any file changing.
+"""
 
 
 class TlsFiles(NamedTuple):
-    """Where the certificates are: paths, or PEM texts themselves. A client may have the CA's
-    alone."""
+    """The sources of the certificates, as paths or PEM text. A client may have only the CA."""
 
     ca: Source
     certificate: Source | None = None
     key: Source | None = None
 
     def __repr__(self) -> str:
-        """Shows no text: a trace that did would give the key away."""
+        """Omit PEM text, so that a traceback cannot leak the private key."""
         fields = (
             f"{name}={tls_reading.place(source)}"
             for name, source in zip(self._fields, self, strict=True)
@@ -48,60 +49,59 @@ class TlsFiles(NamedTuple):
         return f"TlsFiles({', '.join(fields)})"
 
     def read(self) -> Material:
-        """Read and check all of them.
+        """Read and validate the certificates and the key.
 
         Raises:
-            ConfigError: names the file, what is wrong with it, and what to do.
+            ConfigError: A file is unusable. The message gives the file, the problem and the remedy.
         """
         return tls_reading.read(self.ca, self.certificate, self.key)
 
     def context(self) -> ssl.SSLContext:
-        """For the end that dials: checks the port's certificate, and shows its own if it has one.
+        """Return a client context that verifies the server and presents the local certificate, if
+        any.
 
         Raises:
-            ConfigError: as `read`.
+            ConfigError: See `read`.
         """
         return tls_contexts.client_context(self.read())
 
     def server_context(self, *, ask: bool) -> ssl.SSLContext:
-        """For a port, see `tls_contexts.server_context`.
+        """Return a server context; see `tls_contexts.server_context`.
 
         Raises:
-            ConfigError: as `read`.
+            ConfigError: See `read`.
         """
         return tls_contexts.server_context(self.read(), ask=ask)
 
     def dialling(self, clock: Callable[[], float] = lambda: 0.0) -> Tls:
-        """For a process that only dials. Without a clock the files are read once.
+        """Return the TLS settings for a client-only process. Without a clock, files are read once.
 
         Raises:
-            ConfigError: as `read`.
+            ConfigError: See `read`.
         """
         watched = CertificateReloader(self._wherever(), clock)
         return Tls(watched.current, context=watched.context, flaw=watched.flaw)
 
     def _wherever(self) -> "TlsFiles":
-        """The same files by absolute paths, since they are read for as long as the process dials,
-        and it may change its directory."""
+        """Make the paths absolute, because the process may change directory before a reload."""
         ca, certificate, key = (None if one is None else _absolute(one) for one in self)
         assert ca is not None
         return TlsFiles(ca, certificate, key)
 
     def flaw(self) -> str:
-        """What others who trust the same CA will find wrong with this end's certificate; "" if
-        nothing.
+        """Return why peers that trust the same CA would reject the local certificate, or "".
 
         Raises:
-            ConfigError: as `read`.
+            ConfigError: See `read`.
         """
         return tls_contexts.flaw(self.read())
 
     def not_after(self) -> float:
-        """Until when the certificate and its CA's are valid, in seconds since the epoch. It may be
+        """Return the Unix time at which the certificate or its CA expires, which may be in the
         past.
 
         Raises:
-            ConfigError: as `read`.
+            ConfigError: See `read`.
         """
         return tls_contexts.not_after(self.read())
 
@@ -114,25 +114,26 @@ def _absolute(source: Source) -> Source:
 
 
 def of_environment(environment: Mapping[str, str]) -> TlsFiles | None:
-    """What a client shows and trusts, by `SHARDKV_TLS_CA`, `_CERT` and `_KEY`. These are the names
-    of a node's settings, so a shell beside a node needs no others. None: the client speaks no TLS.
+    """Return a client's TLS files from `SHARDKV_TLS_CA`, `_CERT` and `_KEY`, or None for no TLS.
+
+    Nodes use the same variables, so a shell in a node's environment needs no extra setup.
 
     Raises:
-        ConfigError: a certificate without the CA, or a path that is none.
+        ConfigError: A certificate was given without a CA, or a path is invalid.
     """
     given = {key: environment.get(variable(key)) for key in ("tls_ca", "tls_cert", "tls_key")}
     return of_texts(given, variable)
 
 
 def of_texts(given: Mapping[str, str | None], named: Callable[[str], str]) -> TlsFiles | None:
-    """What a client shows and trusts; None: it speaks no TLS.
+    """Return a client's TLS files, or None if it does not use TLS.
 
     Args:
-        given: `tls_ca`, `tls_cert`, `tls_key` -> a path, PEM text, `off`, or None.
-        named: How a key is called where it was given, for messages.
+        given: Maps `tls_ca`, `tls_cert` and `tls_key` to a path, PEM text, `off` or None.
+        named: Returns the flag or variable name of a key, for messages.
 
     Raises:
-        ConfigError: a certificate without the CA, or a path that is none.
+        ConfigError: A certificate was given without a CA, or a path is invalid.
     """
     paths = {}
     for key, text in given.items():
@@ -151,11 +152,11 @@ def of_texts(given: Mapping[str, str | None], named: Callable[[str], str]) -> Tl
 
 
 def check_names(files: TlsFiles | None, addresses: Iterable[str]) -> None:
-    """Refuse a certificate for nodes at `addresses` that does not name all of their hosts: nobody
-    could connect to them.
+    """Check that the certificate covers every host in `addresses`; otherwise connections would
+    fail.
 
     Raises:
-        ConfigError: names the hosts.
+        ConfigError: Some hosts are not covered. The message names them.
     """
     if files is None or files.certificate is None:
         return
@@ -171,15 +172,16 @@ def check_names(files: TlsFiles | None, addresses: Iterable[str]) -> None:
 
 
 class CertificateReloader:
-    """What is in the files, read again when they change, unless it is worse than what there was.
+    """Reload certificates when their files change, unless the new ones are worse.
 
-    - What cannot be read, or does not fit together, is not used at all: an exchange is half done.
-    - A new CA always counts: whoever takes one away wants its certificates refused from now on.
-    - A new certificate that others would refuse (it has expired, is not valid yet, or the CA has
-      not signed it) is not used as long as the one before it is still good.
+    - Unreadable or mismatched files are ignored, because a rotation may be in progress.
+    - A new CA file always takes effect, so that removing a CA immediately stops trusting its
+      certificates.
+    - A new certificate that peers would reject (expired, not yet valid, or not signed by the CA) is
+      not used while the previous one is still valid.
 
     Raises:
-        ConfigError: they cannot be used as they are at the beginning.
+        ConfigError: The initial files are unusable.
     """
 
     def __init__(self, files: TlsFiles, clock: Callable[[], float]) -> None:
@@ -188,10 +190,13 @@ class CertificateReloader:
         self._material = files.read()
         self._looked_at = self._judged_at = clock()
         self.not_used = ""
-        """Why what is in the files now is not used; "" if it is."""
+        """The reason that the current files are not in use, or "" if they are."""
 
     def current(self) -> Material:
-        """What is in use: the same object until that changes. gRPC's threads call it too."""
+        """Return the active material, which is the same object until a reload.
+
+        This is also called from gRPC's threads.
+        """
         now = self._clock()
         if now - self._looked_at >= LOOK_SECONDS:
             self._looked_at = now
@@ -203,15 +208,15 @@ class CertificateReloader:
         return self._material
 
     def context(self) -> ssl.SSLContext:
-        """For the end that dials, with what is in use."""
+        """Return a client context for the active material."""
         return tls_contexts.client_context(self.current())
 
     def port_context(self, *, ask: bool) -> ssl.SSLContext:
-        """For a port, with what is in use."""
+        """Return a server context for the active material."""
         return tls_contexts.server_context(self.current(), ask=ask)
 
     def flaw(self) -> str:
-        """What others will find wrong with the certificate in use."""
+        """Return why peers would reject the active certificate, or ""."""
         return tls_contexts.flaw(self.current())
 
     def _renew(self) -> None:
@@ -227,7 +232,7 @@ class CertificateReloader:
             log.info("reloaded certificates", extra={"ca": tls_reading.place(self._files.ca)})
 
     def _better(self, found: Material) -> tuple[Material, str]:
-        """What is to be used, and why that is not all that was found."""
+        """Return the material to use, and the reason if part of `found` was rejected."""
         before = found._replace(certificate=self._material.certificate, key=self._material.key)
         if found == before or not before.certificate or not found.certificate:
             return found, ""
@@ -241,7 +246,7 @@ class CertificateReloader:
 
 
 def _stamp(files: TlsFiles) -> tuple[tuple[int, int, int, int] | None, ...]:
-    """Changes when a file does, or who may read it, or where a link leads."""
+    """Return a fingerprint that changes with a file's contents, permissions or symlink target."""
     found: list[tuple[int, int, int, int] | None] = []
     for source in files:
         status = None

@@ -1,7 +1,8 @@
-"""What Python's TLS makes of certificates: settings for both ends, and what others will find.
+"""Client and server `ssl` contexts, and certificate inspection.
 
-All of it comes from texts in memory. So what a process uses stays whole while the files are being
-exchanged, and a good certificate can be kept where a bad one has taken its place on the disk.
+Everything is built from PEM data in memory. A process therefore keeps a consistent set of
+certificates while the files are rotated, and can keep a valid certificate after an invalid one
+replaces it on disk.
 """
 
 import ssl
@@ -15,12 +16,14 @@ from labrpc.grpc.tls import Material
 from shardkv.util.portable import private_file
 
 X509_V_FLAG_NO_CHECK_TIME: Final = 0x200000
-"""OpenSSL's; Python has no name for it."""
+"""An OpenSSL verification flag that Python does not expose."""
 HANDSHAKE_TURNS: Final = 3
 
 
 def client_context(material: Material) -> ssl.SSLContext:
-    """For the end that dials: checks the port's certificate, and shows its own if it has one."""
+    """Return a client context that verifies the server and presents the local certificate, if
+    any.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(cadata=material.ca.decode())
     if material.certificate:
@@ -30,11 +33,15 @@ def client_context(material: Material) -> ssl.SSLContext:
 
 
 def server_context(material: Material, *, ask: bool) -> ssl.SSLContext:
-    """For a port. With `ask` it asks for a certificate but also takes connections without one:
-    whoever listens decides what those may do."""
+    """Return a server context.
+
+    With `ask`, it requests a client certificate but also accepts connections without one. The
+    server decides what those connections may do.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    # A resumed session shows no certificate again, so an expired one would go on working.
+    # A resumed session skips certificate verification, so an expired certificate would keep
+    # working.
     context.options |= ssl.OP_NO_TICKET
     context.num_tickets = 0
     context.load_verify_locations(cadata=material.ca.decode())
@@ -45,14 +52,16 @@ def server_context(material: Material, *, ask: bool) -> ssl.SSLContext:
 
 
 def load_own_certificate(context: ssl.SSLContext, material: Material) -> None:
-    """Have a context show the process's own certificate. Raises SSLError: it does not fit."""
+    """Load the local certificate and key into a context. Raises SSLError if they do not match."""
     with private_file(material.certificate + material.key) as name:  # `ssl` only takes a path
         context.load_cert_chain(name, password="")
 
 
 def flaw(material: Material) -> str:
-    """What others who trust the same CA will find wrong with this end's certificate; "" if nothing.
-    It is found out by a handshake of this end with itself, in memory."""
+    """Return why peers that trust the same CA would reject the local certificate, or "".
+
+    The check is an in-memory TLS handshake with the process itself.
+    """
     if not material.certificate:
         return "the server requires a client certificate, but none is configured"
     judge = client_context(material)
@@ -67,10 +76,9 @@ def flaw(material: Material) -> str:
 
 
 def not_after(material: Material) -> float:
-    """Until when this end can be trusted, in seconds since the epoch: its certificate, and that of
-    the CA which signed it. It may be past.
+    """Return the Unix time at which the certificate or its issuing CA expires.
 
-    A file of CAs may hold old ones that sign nothing any more: these do not count.
+    The time may be in the past. Other CAs in the CA file are ignored, since they may be obsolete.
     """
     judge = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     judge.load_verify_locations(cadata=material.ca.decode())
@@ -85,7 +93,7 @@ def not_after(material: Material) -> float:
     while issuer not in seen:
         seen.append(issuer)
         signed = [one for one in authorities if one["subject"] == issuer]
-        if signed:  # one that was renewed may stand beside its former self
+        if signed:  # A renewed CA may appear next to its older certificate.
             return min(*ends, max(map(_end, signed)))
         for one in between.get_ca_certs():
             if one["subject"] == issuer:
@@ -96,13 +104,13 @@ def not_after(material: Material) -> float:
 
 
 def names(material: Material) -> list[str]:
-    """The hosts and addresses that this end's certificate names."""
+    """Return the DNS names and IP addresses in the local certificate."""
     found = (_own(material) or {}).get("subjectAltName", ())
     return [str(name) for kind, name in found if kind in ("DNS", "IP Address")]
 
 
 def covers(name: str, host: str) -> bool:
-    """Whether a name in a certificate is that of a host; `*.` stands for one label."""
+    """Return whether a certificate name matches a host. `*.` matches one label."""
     try:
         return ip_address(name) == ip_address(host)
     except ValueError:
@@ -118,20 +126,20 @@ def _end(certificate: dict[str, Any]) -> float:
 
 
 def _own(material: Material) -> dict[str, Any] | None:
-    """This end's certificate, whichever CA signed it, and whenever it is valid."""
+    """Return the parsed local certificate, regardless of its issuer and validity period."""
     if not material.certificate:
         return None
     judge = client_context(material)
     judge.check_hostname = False
     judge.load_verify_locations(cadata=material.certificate.decode())
     judge.verify_flags |= X509_V_FLAG_NO_CHECK_TIME | ssl.VERIFY_X509_PARTIAL_CHAIN
-    with suppress(ssl.SSLError):  # `flaw` says why
+    with suppress(ssl.SSLError):  # `flaw` reports the cause.
         return _shown_to(judge, material)
     return None
 
 
 def _shown_to(judge: ssl.SSLContext, material: Material) -> dict[str, Any] | None:
-    """This end's certificate as `judge`, another end, sees it. Raises SSLError."""
+    """Return the local certificate as verified by the client context `judge`. Raises SSLError."""
     shows = server_context(material, ask=False)
     to_judge, to_shower = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = (

@@ -1,7 +1,7 @@
-"""Reads certificates and keys, and says in one sentence what is wrong with them and what to do.
+"""Read and validate certificates and keys, with actionable error messages.
 
-OpenSSL's own words for most of it are `no start line` or `PEM lib`, which help nobody whose node
-does not start.
+OpenSSL reports most of these problems only as `no start line` or `PEM lib`, which does not help an
+operator whose node fails to start.
 """
 
 import os
@@ -21,18 +21,20 @@ from shardkv.util.text import one_line
 
 PATH_CHARACTERS_MAX: Final = 4096
 OTHERS: Final = S_IRWXO
-"""The rights that nobody else may have on a key: one that anybody on the machine may read is
-refused. Its group may read it, since that is how containers are given theirs."""
+"""Permission bits that a key file must not have.
+
+Group access is allowed, because that is how containers usually receive keys.
+"""
 CERTIFICATES: Final = ("CERTIFICATE", "X509 CERTIFICATE")
 KEYS: Final = ("PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY")
-PKCS12: Final = b"\x02\x01\x03"  # its version, which follows the length
+PKCS12: Final = b"\x02\x01\x03"  # the version field, which follows the length
 
 
 def read(ca: Source, certificate: Source | None, key: Source | None) -> Material:
-    """Read all of them, and check that they can be used together.
+    """Read the certificates and key, and check that they can be used together.
 
     Raises:
-        ConfigError: names the setting and the file, what is wrong, and what to do.
+        ConfigError: One is unusable. The message gives the setting, file, problem and remedy.
     """
     if (certificate is None) != (key is None):
         there, lacks = ("certificate", "key") if key is None else ("key", "certificate")
@@ -55,7 +57,7 @@ def read(ca: Source, certificate: Source | None, key: Source | None) -> Material
 
 
 def place(source: Source) -> str:
-    """How messages call a file; a text is never shown."""
+    """Return a source's name for messages. PEM text is redacted."""
     if pem.text_of(source) is not None:
         return pem.HIDDEN
     return one_line(os.fsdecode(_path(source)), PATH_CHARACTERS_MAX)
@@ -67,7 +69,7 @@ def _path(source: Source) -> str | PathLike[str]:
 
 
 def _read(setting: str, source: Source) -> bytes:
-    """What is there, whatever it is."""
+    """Return the raw contents of a source."""
     text = pem.text_of(source)
     if text is not None:
         return text.encode(errors="replace")
@@ -87,7 +89,7 @@ def _holds_key(data: bytes) -> bool:
 
 
 def _certificates(setting: str, source: Source, data: bytes | None = None) -> list[str]:
-    """The certificates of a file, at least one; what else is in it does not matter."""
+    """Return the certificates in a source, ignoring other contents. There must be at least one."""
     data = _read(setting, source) if data is None else data
     found = [block for label, block in _found(data) if label in CERTIFICATES]
     if not found:
@@ -109,7 +111,7 @@ def _key(source: Source, data: bytes) -> bytes:
 
 
 def _refusal(setting: str, source: Source, data: bytes, wanted: str, tool: str) -> ConfigError:
-    """Say what there is in the place of what is wanted."""
+    """Return an error that describes what a source contains instead of `wanted`."""
     held = [label.lower() for label, _ in _found(data)]
     file = _file(source)
     if held:

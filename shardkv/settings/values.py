@@ -1,4 +1,4 @@
-"""Reads a setting's text as the kind of value that it must be, or says the rule that it breaks."""
+"""Parsers for setting values. Each raises `ValueError` with the rule that the text violates."""
 
 import re
 from collections.abc import Callable, Sequence
@@ -20,7 +20,7 @@ _BOOLEANS: Final = {
 }
 _SYNONYMS: Final = {OFF: (OFF, "none"), "none": (OFF,), "warn": ("warning",)}
 _WHOLE: Final = re.compile(r"-?(0|[1-9][0-9]*)", re.ASCII)
-_DIGITS_MAX: Final = 19  # as many as 2^63 - 1 has
+_DIGITS_MAX: Final = 19  # the number of digits in 2^63 - 1
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,62}", re.ASCII)
 _HOST: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?", re.ASCII)
 _LOCATION: Final = re.compile(r"[A-Za-z0-9._-]{1,63}(/[A-Za-z0-9._-]{1,63}){0,6}", re.ASCII)
@@ -29,20 +29,22 @@ _V6: Final = re.compile(r"[0-9A-Fa-f:.]+(%[A-Za-z0-9]+)?", re.ASCII)
 
 
 class ConfigError(InvalidArgument):
-    """A setting, an argument or a file of settings is wrong: exit status 2. The text is one line
-    that says what, the rule, and what to do."""
+    """An invalid setting, argument or configuration file. The CLI exits with status 2.
+
+    The message is one line that gives the problem, the rule and the remedy.
+    """
 
 
 class ValueType(NamedTuple):
-    """A kind of value: what it is called, and how text is read as one."""
+    """A setting type: its display name and its parser."""
 
     name: str
-    read: Callable[[str], Any]  # raises ValueError with the rule that the text breaks
-    many: bool = False  # a list: in YAML, or as text with commas between
+    read: Callable[[str], Any]  # raises ValueError with the violated rule
+    many: bool = False  # a YAML list or comma-separated text
 
 
 def whole_number(text: str) -> int:
-    """The one form that a number may have: digits, with a sign only if it is below 0."""
+    """Parse a decimal integer. The only sign allowed is a minus."""
     if not _WHOLE.fullmatch(text):
         raise ValueError("must be a decimal integer, such as 5")
     if len(text.removeprefix("-")) > _DIGITS_MAX:
@@ -51,7 +53,7 @@ def whole_number(text: str) -> int:
 
 
 def name(text: str) -> str:
-    """A node's name."""
+    """Validate a node name."""
     if not _NAME.fullmatch(text):
         raise ValueError(
             "must be 1 to 63 characters from a-z, 0-9 and -, and must not start with -"
@@ -60,8 +62,10 @@ def name(text: str) -> str:
 
 
 def location_or_off(text: str) -> str:
-    """Where a node is, from general to particular: `eu/zone-a/host-7`; or `off`. Nothing is `off`,
-    too: an orchestrator hands in a label that not every machine has."""
+    """Parse a failure domain such as `eu/zone-a/host-7`, or `off`.
+
+    Empty text also means `off`, because an orchestrator may pass a label that some machines lack.
+    """
     if not text or (is_off(text) and text.lower() != "no"):  # `no` is also a country code
         return OFF
     if not _LOCATION.fullmatch(text):
@@ -73,7 +77,7 @@ def location_or_off(text: str) -> str:
 
 
 def address(text: str) -> str:
-    """`host:port`, `[IPv6]:port`; the port from 1 to 65535."""
+    """Validate `host:port` or `[IPv6]:port`, with a port from 1 to 65535."""
     form = "must be HOST:PORT, such as 127.0.0.1:7400 or [::1]:7400"
     if "://" in text:
         raise ValueError(f"{form}, without {quoted(text.split('://')[0] + '://')}")
@@ -99,13 +103,15 @@ def address(text: str) -> str:
 
 
 def host_of(address: str) -> str:
-    """The host of `host:port`, without brackets."""
+    """Return the host of `host:port`, without brackets."""
     return address.rpartition(":")[0].removeprefix("[").removesuffix("]")
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine reaches the host: it is a loopback address, or `localhost`. Any
-    other name may be pointed anywhere by a name server."""
+    """Return whether a host is a loopback address or `localhost`.
+
+    Other names do not qualify, because DNS could resolve them to any address.
+    """
     try:
         return ip_address(host).is_loopback
     except ValueError:
@@ -113,12 +119,12 @@ def is_loopback(host: str) -> bool:
 
 
 def address_or_off(text: str) -> str:
-    """As `address`; or `off`."""
+    """Parse an address or `off`."""
     return OFF if is_off(text) else address(text)
 
 
 def url_or_off(text: str) -> str:
-    """`http://HOST:PORT`, https too; or `off`."""
+    """Parse `http://HOST:PORT`, `https://HOST:PORT` or `off`."""
     if is_off(text):
         return OFF
     if not _URL.fullmatch(text):
@@ -127,7 +133,7 @@ def url_or_off(text: str) -> str:
 
 
 def host_or_off(text: str) -> str:
-    """A host or an address of this machine, IPv6 with or without brackets; or `off`."""
+    """Parse a host name, an IP address or `off`. Brackets around an IPv6 address are optional."""
     if is_off(text):
         return OFF
     bare = text.removeprefix("[").removesuffix("]")
@@ -139,7 +145,7 @@ def host_or_off(text: str) -> str:
 
 
 def path(text: str) -> Path:
-    """A path; `~` is the home directory."""
+    """Parse a path, expanding `~`."""
     if not text or "\0" in text or len(text) > PATH_CHARACTERS_MAX:
         raise ValueError(f"must be a path of 1 to {PATH_CHARACTERS_MAX} characters")
     try:
@@ -149,7 +155,7 @@ def path(text: str) -> Path:
 
 
 def path_or_off(text: str) -> Path | None:
-    """As `path`; or `off`."""
+    """Parse a path, or return None for `off`."""
     return None if is_off(text) else path(text)
 
 
@@ -181,7 +187,7 @@ def choice(text: str, choices: Sequence[str]) -> str:
 
 
 def key_prefix(text: str) -> str:
-    """What keys begin with; `*` by itself, which is read as no text at all, means every key."""
+    """Parse a key prefix. A lone `*` means every key and becomes the empty prefix."""
     if text == EVERY_KEY:
         return ""
     if not 1 <= len(text) <= PREFIX_CHARACTERS_MAX or not text.isprintable() or text[0] == " ":
@@ -214,7 +220,7 @@ WORD: Final = ValueType("word", _word)
 
 
 def did_you_mean(word: str, words: list[str]) -> str:
-    """`; did you mean 'x'?`, or nothing when no word is near."""
+    """Return `; did you mean 'x'?`, or "" if no word is similar."""
     import difflib  # Only error messages need it.
 
     near = difflib.get_close_matches(word, words, n=1, cutoff=0.6)

@@ -1,7 +1,7 @@
-"""Files of settings that people edit: YAML, read as text with its lines.
+"""A YAML reader for configuration files that preserves line numbers.
 
-Nothing in a file is turned into objects: a value is text, a list or a mapping, and whoever asks for
-one says what it means. So every error names the file, the line and the key.
+No objects are constructed from the file. Each value is text, a list or a mapping, and the caller
+decides how to parse it. Every error can therefore name the file, line and key.
 """
 
 import re
@@ -33,15 +33,15 @@ _TEMPLATE: Final = "; is `{{ ... }}` an unrendered template placeholder?"
 
 @dataclass(frozen=True, slots=True)
 class YamlValue:
-    """A value in a file, and where it stands."""
+    """A YAML value and its location in the file."""
 
     file: Path
     node: Node | None
-    """None: the file is empty."""
+    """The parsed node, or None if the file is empty."""
     line: int = 0
-    """That of its key; 0 for the whole file."""
+    """The line number of the value's key, or 0 for the whole file."""
     keys: tuple[str, ...] = ()
-    """Its key, after those around it; none for the whole file."""
+    """The path of keys to the value; empty for the whole file."""
 
     @property
     def where(self) -> str:
@@ -50,23 +50,22 @@ class YamlValue:
         return f"{self.file}{line}: {'.'.join(map(shown, self.keys))}".rstrip()
 
     def wrong(self, rule: str) -> ConfigError:
-        """The error for a value that breaks a rule, such as `must be a list`."""
+        """Return the error for a value that violates a rule, such as `must be a list`."""
         is_template = isinstance(self.node, MappingNode) and self.node.flow_style
         return ConfigError(f"{self.where} {rule}{_TEMPLATE if is_template else ''}")
 
     def text(self, rule: str = "must be a plain value") -> str:
-        """The text of a plain value. Raises ConfigError."""
+        """Return the text of a scalar. Raises ConfigError."""
         if not isinstance(self.node, ScalarNode):
             raise self.wrong(rule)
         return str(self.node.value)
 
     def read(self, parse: Callable[[str], T]) -> T:
-        """What a plain value means. `parse` raises ValueError with the rule that a text breaks.
-        Raises ConfigError."""
+        """Parse a scalar, converting a `ValueError` from `parse` to `ConfigError`."""
         return self._parsed(self.text(), parse)
 
     def read_key(self, parse: Callable[[str], T]) -> T:
-        """What its key means, in the same way."""
+        """Parse the value's key, like `read`."""
         return self._parsed(self.keys[-1], parse)
 
     def _parsed(self, text: str, parse: Callable[[str], T]) -> T:
@@ -86,7 +85,7 @@ class YamlValue:
         return isinstance(node, ScalarNode) and node.style is None and node.value in _NULLS
 
     def items(self) -> "list[YamlValue]":
-        """The values in a list. Raises ConfigError."""
+        """Return the items of a list. Raises ConfigError."""
         if not isinstance(self.node, SequenceNode):
             raise self.wrong("must be a list")
         return [
@@ -95,8 +94,11 @@ class YamlValue:
         ]
 
     def fields(self, rule: str = "must be a mapping") -> "dict[str, YamlValue]":
-        """The values of a mapping by their keys. Raises ConfigError, also if a key is there twice
-        or is no plain word."""
+        """Return the values of a mapping by key.
+
+        Raises:
+            ConfigError: The value is not a mapping, or a key is duplicated or is not a scalar.
+        """
         if self.node is None or (isinstance(self.node, ScalarNode) and not self.node.value):
             return {}
         if not isinstance(self.node, MappingNode):
@@ -115,7 +117,7 @@ class YamlValue:
         return found
 
     def field(self, key: str) -> "YamlValue":
-        """A value of a mapping that must have it. Raises ConfigError."""
+        """Return a required field of a mapping. Raises ConfigError."""
         found = self.fields().get(key)
         if found is None:
             raise self.wrong(f"is missing the key {key}")
@@ -123,14 +125,14 @@ class YamlValue:
 
 
 _piped: Final[dict[Path, bytes]] = {}
-"""What came through pipes. That can be read once, and settings are looked at several times."""
+"""Cached contents of pipes, which can be read only once although settings are loaded repeatedly."""
 
 
 def read(file: Path) -> YamlValue:
-    """Read a file.
+    """Read a YAML file.
 
     Raises:
-        ConfigError: it cannot be read, or is no YAML; says in which line.
+        ConfigError: The file is unreadable or is not valid YAML. The message gives the line.
     """
     try:
         if file.is_dir():
@@ -156,7 +158,7 @@ def read(file: Path) -> YamlValue:
         problem, mark = error.problem or error.context, error.problem_mark or error.context_mark
         last = max(1, len(text.rstrip().splitlines()))
         if mark is not None and mark.line >= last - 1 and error.context_mark is not None:
-            mark = error.context_mark  # something does not end: say where it begins
+            mark = error.context_mark  # Point to the start of the unterminated construct.
         line = f" line {min(mark.line + 1, last)}" if mark else ""
         raise ConfigError(f"{file}{line}: invalid YAML: {problem}{_likely_cause(text)}") from error
     except ReaderError as error:
