@@ -94,9 +94,9 @@ class ActionHandlers:
         given = json_of(await asked.body.read(ACTION_BODY_BYTES_MAX), fields)
         missing = [name for name in required if name not in given]
         if missing:
-            raise BadRequest(f"the JSON body must have {', '.join(missing)}")
+            raise BadRequest(f"the JSON body is missing required fields: {', '.join(missing)}")
         node = self._node()
-        log.warning("action over HTTP: %s", action, extra={"by": asked.client})
+        log.warning("operator action requested over HTTP: %s", action, extra={"by": asked.client})
         try:
             return json_reply(await act(node, given))
         except (ConfigError, UnknownNode, GroupIsElsewhere) as error:
@@ -155,16 +155,16 @@ def _expect(given: Fields) -> ConfigNumber | None:
 def _gid(value: object, what: str) -> int:
     gid = json_integer(value, what)
     if not 1 <= gid <= GID_MAX:
-        raise BadRequest(f"field '{what}' must be a group's id from 1 to {GID_MAX}")
+        raise BadRequest(f"field '{what}' must be a group ID from 1 to {GID_MAX}")
     return gid
 
 
 def _gids(value: object, what: str) -> tuple[int, ...]:
     if type(value) is not list or not 1 <= len(value) <= GROUPS_MAX:
-        raise BadRequest(f"field '{what}' must be a list of 1 to {GROUPS_MAX} group ids")
+        raise BadRequest(f"field '{what}' must be a list of 1 to {GROUPS_MAX} group IDs")
     gids = tuple(_gid(item, what) for item in value)
     if len(dict.fromkeys(gids)) != len(gids):
-        raise BadRequest(f"field '{what}' names a group twice")
+        raise BadRequest(f"field '{what}' contains a duplicate group ID")
     return gids
 
 
@@ -174,10 +174,12 @@ def _groups(value: object, what: str) -> tuple[GroupSpec, ...]:
     wishes = []
     for key, nodes in value.items():
         if not (key.isascii() and key.isdigit() and key[0] != "0" and len(key) <= 10):
-            raise BadRequest(f"field '{what}': a group's id is a whole number from 1 to {GID_MAX}")
+            raise BadRequest(
+                f"field '{what}': each group ID must be an integer from 1 to {GID_MAX}"
+            )
         if type(nodes) is not list or not 1 <= len(nodes) <= NODES_OF_GROUP_MAX:
             raise BadRequest(
-                f"field '{what}': a group has a list of 1 to {NODES_OF_GROUP_MAX} nodes"
+                f"field '{what}': each group must have a list of 1 to {NODES_OF_GROUP_MAX} nodes"
             )
         wishes.append(
             GroupSpec(_gid(int(key), what), tuple(json_text(node, what) for node in nodes))

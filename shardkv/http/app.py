@@ -84,7 +84,7 @@ async def _judged(streamed: StreamingReply, by: Principal) -> AsyncIterator[byte
     except ShardKVError as error:
         by.failed(error)
         if streamed.media_type not in _LAST_WORDS:
-            log.info("an answer breaks off: %s", error)
+            log.info("aborting a streaming response: %s", error)
             raise ClientGone from error
         yield _LAST_WORDS[streamed.media_type] % problem_of(error).body()
     finally:
@@ -184,7 +184,7 @@ class App:
             else:
                 await send_streamed(reply, request)
         except ClientGone:
-            log.debug("a client left before its answer")
+            log.debug("client disconnected before the response was sent")
         finally:
             self._measures.ended(kind, status, begun)
 
@@ -252,7 +252,7 @@ class App:
         except ClientGone:
             raise
         except Exception:
-            log.exception("a mistake in answering a request")
+            log.exception("unexpected error while handling a request")
             return problem_reply(internal())
         finally:
             body.close()
@@ -264,8 +264,8 @@ class App:
             raise Problem(
                 403,
                 "certificate-required",
-                "this port takes requests only from who shows a certificate of its CA; without one "
-                "it answers /livez and /readyz",
+                "this port requires a client certificate signed by its CA; only /livez and "
+                "/readyz are available without one",
             )
         if self._host is not None:
             check_host(headers, self._host)
@@ -324,13 +324,13 @@ def error_reply(error: Exception) -> Reply:
         return problem_reply(error)
     if isinstance(error, ShardKVError | ShardCtrlerError):
         return problem_reply(problem_of(error))
-    log.error("a mistake in answering a request", exc_info=error)
+    log.error("unexpected error while handling a request", exc_info=error)
     return problem_reply(internal())
 
 
 def method_not_allowed(handlers: Iterable[str]) -> Reply:
     name, allowed = _allow(handlers)
-    words = f"this path takes {allowed.decode()}"
+    words = f"method not allowed; this path accepts {allowed.decode()}"
     return problem_reply(Problem(405, "method-not-allowed", words, ((name, allowed),)))
 
 

@@ -80,8 +80,8 @@ def check_host(headers: Headers, own: str) -> None:
         raise Problem(
             421,
             "wrong-host",
-            f"this node is not {quoted(host_name(value))}: use localhost, its address, or "
-            f"{quoted(own)}",
+            f"host {quoted(host_name(value))} does not match this node; use localhost, the "
+            f"node's IP address, or {quoted(own)}",
         )
 
 
@@ -111,19 +111,17 @@ def check_same_origin(headers: Headers) -> None:
     site = header(headers, b"sec-fetch-site")
     origin = header(headers, b"origin")
     if site is not None and site not in _OWN:
-        raise Problem(403, "cross-origin", "a page of another origin may not change anything here")
+        raise Problem(403, "cross-origin", "cross-origin writes are not allowed")
     if origin is not None:
         host = header(headers, b"host") or b""
         if origin.partition(b"://")[2].lower() != host.lower():
-            raise Problem(
-                403, "cross-origin", "a page of another origin may not change anything here"
-            )
+            raise Problem(403, "cross-origin", "cross-origin writes are not allowed")
     elif _is_unknown_page(headers):
         raise Problem(
             403,
             "unknown-page",
-            "over plain HTTP a browser does not say which page asks for this, so it changes "
-            "nothing: use the node's own page at /, or HTTPS",
+            "the write was rejected because browsers do not identify the requesting page over "
+            "plain HTTP; use the node's web UI at /, or HTTPS",
         )
 
 
@@ -137,7 +135,11 @@ def check_not_embedded(headers: Headers) -> None:
     if site is None or site in _OWN:
         return
     if header(headers, b"sec-fetch-dest") != b"document":
-        raise Problem(403, "cross-origin", "a page of another origin may not look at anything here")
+        raise Problem(
+            403,
+            "cross-origin",
+            "cross-origin pages are not allowed to fetch or embed this resource",
+        )
 
 
 class UnknownOrigin(Problem):
@@ -147,8 +149,9 @@ class UnknownOrigin(Problem):
         super().__init__(
             403,
             "unknown-page",
-            "over plain HTTP a browser does not say which page asks for this, so it gets no key: "
-            "use the node's own page at /, or HTTPS; a page of this origin sends Shardkv-Page: 1",
+            "the read was rejected because browsers do not identify the requesting page over "
+            "plain HTTP; use the node's web UI at /, use HTTPS, or send Shardkv-Page: 1 from "
+            "a same-origin page",
         )
 
 
@@ -225,20 +228,26 @@ def check_action(headers: Headers, client: str, action: str, allowed: str) -> No
         Problem: 403, or 428 where the confirmation is missing.
     """
     if allowed == "off":
-        raise Problem(403, "actions-off", "this node's setting http_actions is off")
+        raise Problem(
+            403,
+            "actions-off",
+            "operator actions are disabled on this node because http_actions is off",
+        )
     forwarded = [name.decode() for name, _ in headers if name in _FORWARDED]
     if allowed == "loopback" and (forwarded or not is_loopback(client)):
         by = f" (forwarded: {forwarded[0]})" if forwarded else ""
         raise Problem(
             403,
             "not-loopback",
-            f"actions are taken from the machine itself only, not from {quoted(client)}{by}; "
-            "see the setting http_actions",
+            "operator actions are accepted only from the local machine, not from "
+            f"{quoted(client)}{by}; see the http_actions setting",
         )
     confirmed = header(headers, CONFIRM)
     if confirmed is None:
         raise Problem(
-            428, "not-confirmed", f"an action needs the header {CONFIRM.decode()}: {action}"
+            428,
+            "not-confirmed",
+            f"this action must be confirmed with the header {CONFIRM.decode()}: {action}",
         )
     if confirmed != action.encode():
         raise BadRequest(f"the header {CONFIRM.decode()} must be {action}, not {quoted(confirmed)}")
@@ -252,9 +261,9 @@ _HEADERS: Final = (
 _PAGE: Final = b"""<!doctype html><html lang=en><meta charset=utf-8>
 <meta name=viewport content='width=device-width'><title>Show this key?</title>
 <h1>Show this key?</h1>
-<p>Over plain HTTP your browser does not say whether you ask for it, or a page of somebody else.
+<p>Over plain HTTP, the node cannot tell whether this request came from you or from another site.
 <p><a href="">Yes, show it</a>
-<p><a href="/">The page of this node</a>
+<p><a href="/">Open this node's web UI</a>
 """
 
 

@@ -109,7 +109,7 @@ class ClusterMonitor:
 
     def start(self) -> None:
         self._task = start_supervised_task(
-            self._run, "the cluster is no longer watched by this node"
+            self._run, "the cluster monitor on this node has stopped"
         )
 
     async def close(self) -> None:
@@ -146,7 +146,7 @@ class ClusterMonitor:
                 async with asyncio.timeout(LATE_SECONDS):
                     await asyncio.shield(news)
         except TimeoutError:
-            log.warning("the cluster was not looked at in time")
+            log.warning("closing an event stream because the cluster poll timed out")
         finally:
             self.watchers -= 1
             self._last_wanted = self._loop.time()

@@ -49,8 +49,8 @@ NOTHING: Final = ResourceState(is_free=True)
 class Verdict(Enum):
     """What a request's conditions make of it."""
 
-    GO_ON = "do it"
-    KNOWN = "the client has it: 304"
+    GO_ON = "proceed with the request"
+    KNOWN = "not modified: 304"
     UNMET = "412"
 
 
@@ -177,7 +177,7 @@ def _tags(headers: Headers, name: bytes, words: str) -> EntityTags:
     if value == b"*":
         return _EVERY
     if b'"' not in value or _TAG.sub(b"", value).strip(b", \t"):
-        raise BadRequest(f'{words} must be *, or tags as ETag gave them, such as "3"')
+        raise BadRequest(f'{words} must be * or a list of quoted ETags, such as "3"')
     weakly = name == b"if-none-match"
     return EntityTags(
         frozenset([tag for prefix, tag in _TAG.findall(value) if weakly or not prefix])
@@ -219,20 +219,20 @@ _KNOWN: Final = frozenset({b"shardkv-session", b"shardkv-ttl", b"shardkv-page", 
 _ADDING: Final = frozenset({b"shardkv-page", b"shardkv-confirm"})
 """These change no write: who asks, and that it is meant."""
 
-_WHOLE: Final = "what is written comes whole"
-_METHOD: Final = "the request's own method counts"
+_WHOLE: Final = "partial writes are not supported"
+_METHOD: Final = "method overrides are not supported"
 _DEMANDS: Final[Mapping[bytes, str]] = {
     b"if-match": "",
     b"if-none-match": "",
-    b"if-unmodified-since": "a value has no date: If-Match takes its ETag",
-    b"if-range": "it is for reads",
+    b"if-unmodified-since": "values have no modification date; use If-Match with the ETag",
+    b"if-range": "it applies only to reads",
     b"range": _WHOLE,
     b"content-range": _WHOLE,  # `curl -T FILE -C 100` sends the rest
     b"idempotency-key": "",
     # What clients of WebDAV and of S3 ask for.
-    b"if": "If-Match takes an ETag",
-    b"overwrite": "If-None-Match: * writes only where nothing is",
-    b"x-amz-copy-source": "what is written is the request's body",
+    b"if": "use If-Match with an ETag",
+    b"overwrite": "use If-None-Match: * to write only if the key does not exist",
+    b"x-amz-copy-source": "send the content as the request body",
     b"x-http-method": _METHOD,
     b"x-http-method-override": _METHOD,
     b"x-method-override": _METHOD,
@@ -265,7 +265,7 @@ def check_write(headers: Headers, takes: frozenset[bytes], instead: str) -> None
             if name in _ADDING or (name == b"if-unmodified-since" and b"if-match" in names):
                 continue  # the second one counts only without the first (section 13.1.4)
             words = instead or _DEMANDS.get(name, "")
-            raise BadRequest(f"this route does not take {_shown(name)}{words and f': {words}'}")
+            raise BadRequest(f"this route does not accept {_shown(name)}{words and f': {words}'}")
         if name == b"content-encoding":
             check_not_compressed(headers)
 
@@ -283,15 +283,17 @@ def check_any(headers: Headers, *, reads: bool) -> None:
     for name, value in headers:
         if name == b"expect" and value.strip().lower() != b"100-continue":
             raise Problem(
-                417, "expectation-failed", f"nothing is known of Expect: {quoted(value[:40])}"
+                417, "expectation-failed", f"unsupported Expect value {quoted(value[:40])}"
             )
         if not name.startswith(OURS):
             continue
         if name == b"shardkv-ttl" and reads:
-            raise BadRequest("a read gives a key no other ttl: PUT /ttl/KEY does")
+            raise BadRequest("a read cannot change a key's TTL; use PUT /ttl/KEY")
         if name not in _KNOWN:
             known = ", ".join(_shown(one) for one in sorted(_KNOWN))
-            raise BadRequest(f"unknown header {quoted(_shown(name))}; of ours there are {known}")
+            raise BadRequest(
+                f"unknown header {quoted(_shown(name))}; the supported Shardkv headers are {known}"
+            )
 
 
 def _may_have_ours(headers: Headers) -> bool:
@@ -306,7 +308,7 @@ def check_not_compressed(headers: Headers) -> None:
         raise Problem(
             415,
             "unsupported-encoding",
-            "a body must not be compressed",
+            "the request body must not be compressed",
             ((b"accept-encoding", b"identity"),),
         )
 

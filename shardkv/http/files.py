@@ -110,7 +110,7 @@ class FileHandlers:
             place = b"bytes %d-%d/%d" % (part.begin, part.end - 1, info.size)
             headers = (*headers, (b"content-range", place))
         if self._streams >= STREAMS_MAX:
-            words = f"{STREAMS_MAX} files are being sent"
+            words = f"the limit of {STREAMS_MAX} concurrent downloads has been reached; retry later"
             raise Problem(429, "overloaded", words, retry_after())
         try:
             first = await source.read(min(size, PIECE_BYTES))  # so that an error has its own status
@@ -146,7 +146,7 @@ class FileHandlers:
             try:
                 wanted = await allowed()
             except RequestNameReused:
-                assert name is not None, "it has one"
+                assert name is not None, "only a request with an idempotency key can reuse one"
                 written = await _note_of(asked.body.pieces())
                 return await _done_before(clerk, key, name, written, seconds)
         if condition is ALWAYS:
@@ -161,7 +161,7 @@ class FileHandlers:
             try:
                 version = await out.close()
             except RequestNameReused:  # it was sent twice at a time
-                assert name is not None, "it has one"
+                assert name is not None, "only a request with an idempotency key can reuse one"
                 written = IdempotencyRecord(bytes.fromhex(out.etag), out.size)
                 return await _done_before(clerk, key, name, written, seconds)
         return _written(IdempotencyRecord(bytes.fromhex(out.etag), out.size), version)
@@ -250,9 +250,9 @@ def _check(condition: Condition, there: ResourceState) -> None:
 
 def _unmet(there: ResourceState) -> Problem:
     if there.tags:
-        words = f"the file's ETag is {_tag(there).decode()}"
+        words = f"precondition failed: the file's ETag is {_tag(there).decode()}"
     else:
-        words = "there is no file" if there.is_free else "there is a value, and no file"
+        words = "the file does not exist" if there.is_free else "the key holds a value, not a file"
     return Problem(412, "version-mismatch", words)
 
 
@@ -293,7 +293,7 @@ async def _pieces(source: FileReader, first: bytes, size: int) -> AsyncIterator[
             size -= len(piece)
             piece = await source.read(min(size, PIECE_BYTES))
     except ShardKVError as error:
-        log.warning("a file breaks off while it is sent: %s", error)
+        log.warning("aborting a file download: %s", error)
         raise ClientGone from error
     finally:
         await source.close()
@@ -323,7 +323,12 @@ def parse_range(headers: RequestHeaders, size: int) -> ByteRange | None:
         part = ByteRange(first, min(last + 1, size))
     if part.begin >= part.end:
         place = ((b"content-range", b"bytes */%d" % size),)
-        raise Problem(416, "no-such-range", f"the file has {size} bytes", place)
+        raise Problem(
+            416,
+            "no-such-range",
+            f"the range is outside the file, which is {size} bytes long",
+            place,
+        )
     return part
 
 

@@ -66,8 +66,11 @@ class IdempotencyHeader(NamedTuple):
         except RequestNameReused:
             return self.old
         except OutcomeUnknown:
-            raise not_ready("the shard did not say in time whether it knows this name") from None
-        raise AssertionError(f"a key at version {_NEVER}")
+            raise not_ready(
+                "timed out checking whether the idempotency key was already used; the write "
+                "was not applied"
+            ) from None
+        raise AssertionError(f"a key unexpectedly has version {_NEVER}")
 
 
 def parse_idempotency_key(headers: Headers) -> IdempotencyHeader | None:

@@ -49,7 +49,7 @@ class KeyWatches:
         timeout = timeout_of(query)
         prefix, key = query.get("prefix", b""), query.get("key")
         if key is not None and prefix:
-            raise BadRequest("watch a prefix or a key, not both")
+            raise BadRequest("specify either prefix or key, not both")
         clerk = self._clerk(asked.by)
         self._take_place()
         try:
@@ -113,7 +113,12 @@ class KeyWatches:
 
     def _take_place(self) -> None:
         if self.count >= STREAMS_MAX:
-            raise Problem(429, "overloaded", f"{STREAMS_MAX} watch already", retry_after())
+            raise Problem(
+                429,
+                "overloaded",
+                f"the limit of {STREAMS_MAX} concurrent watches has been reached; retry later",
+                retry_after(),
+            )
         self.count += 1
 
     async def close(self) -> None:

@@ -213,7 +213,7 @@ class KeyHandlers:
                 timeout=how.timeout,
             )
             if row.value is None:
-                raise Problem(404, "key-not-found", "the key is absent")
+                raise Problem(404, "key-not-found", "the key does not exist")
             if (known := _as_known(row, condition)) is not None:
                 return with_session_token(known, session)
             text_or_406(row.value)
@@ -228,9 +228,10 @@ class KeyHandlers:
             raise Problem(
                 403,
                 "get-does-not-write",
-                "a GET writes only if curl, wget or HTTPie ask for it on the node's own machine. "
-                "Use POST (curl -X POST); or set http_get_writes: true in the node's node.yaml, or "
-                "SHARDKV_HTTP_GET_WRITES=true in its environment, and start it again",
+                "GET /set is accepted only from curl, wget or HTTPie on the node's own "
+                "machine. Use POST (curl -X POST), or set http_get_writes: true in the node's "
+                "node.yaml or SHARDKV_HTTP_GET_WRITES=true in its environment and restart the "
+                "node",
             )
         query = query_of(asked.query, "key", "value", "timeout")
         key, timeout = _query_key(query), timeout_of(query)
@@ -252,10 +253,12 @@ def _wait_of(
     """The seconds of the parameter `wait`, of a read that says which versions it knows."""
     if condition.none_match is None or condition.match is not None:
         raise BadRequest(
-            'wait is for another version than those that If-None-Match names, such as "3"'
+            'wait requires If-None-Match with the known versions, such as "3", and no If-Match'
         )
     if session is not None or "consistency" in query:
-        raise BadRequest("a read that waits is linearizable, and takes no session")
+        raise BadRequest(
+            "wait is always linearizable and cannot be used with a session or consistency"
+        )
     seconds = seconds_in(query["wait"], "wait")
     if seconds > TIMEOUT_SECONDS_MAX:
         raise BadRequest(f"wait must be at most {TIMEOUT_SECONDS_MAX:g} seconds")
@@ -270,7 +273,10 @@ def _wants_life(query: Mapping[str, bytes], session: ReadSession | None) -> bool
     if asked != b"true":
         raise BadRequest(f"on a read, ttl must be true or false; {SETS_TTL}")
     if session is not None or not {"consistency", "max_age", "wait"}.isdisjoint(query):
-        raise BadRequest("with ttl the leader answers at once: no session, consistency or wait")
+        raise BadRequest(
+            "ttl=true reads from the leader and cannot be used with a session, consistency, "
+            "max_age or wait"
+        )
     return True
 
 
@@ -338,12 +344,15 @@ async def _on_terms(
     if is_plain and name is None:
         return await write(condition.if_version, None, timeout)
     if condition.match is not None and not (condition.match.any or condition.match.versions):
-        raise Problem(412, "version-mismatch", "If-Match names no version that this key can have")
+        raise Problem(412, "version-mismatch", "If-Match contains no valid key version")
     deadline = Deadline(timeout)
     if name is not None:
         if not is_plain:
             # Sent again it would find the version that it made itself, and so be another request.
-            raise BadRequest("with an Idempotency-Key, If-Match names one version, as ETag gave it")
+            raise BadRequest(
+                "with an Idempotency-Key, the condition must be If-Match with a single ETag, "
+                "or If-None-Match: *"
+            )
         once = await name.token(clerk, key, timeout)
         return await write(condition.if_version, once, deadline.left)
     while True:
@@ -421,7 +430,7 @@ def text_or_406(value: bytes) -> None:
         value.decode()
     except UnicodeDecodeError:
         raise Problem(
-            406, "value-not-text", f"the value is not UTF-8: ask /kv/ for it as {OCTETS}"
+            406, "value-not-text", f"the value is not valid UTF-8; request it from /kv/ as {OCTETS}"
         ) from None
 
 
@@ -430,7 +439,7 @@ def session_of(clerk: Store, headers: Headers) -> ReadSession | None:
     token = header(headers, SESSION)
     if token is None:
         return None
-    return clerk.session(None if token == b"new" else text_of(token, "the session's token"))
+    return clerk.session(None if token == b"new" else text_of(token, "the session token"))
 
 
 def with_session_token(reply: Reply, session: ReadSession | None) -> Reply:

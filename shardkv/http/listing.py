@@ -51,12 +51,12 @@ class ListHandler:
         values = query_flag(query, "values")
         form = negotiate_media_type(asked.headers, JSON, LINES)
         if header(asked.headers, SESSION) is not None:
-            raise BadRequest("a list takes no session over HTTP")
+            raise BadRequest("listing keys over HTTP does not support sessions")
         prefix, after = query.get("prefix", b""), query.get("after")
         clerk = self._clerk(asked.by)
         if form == LINES:
             if "token" in query:
-                raise BadRequest("a stream takes after=KEY instead of a token")
+                raise BadRequest("a streamed list does not accept a token; use after=KEY")
             limit = query_integer(query, "limit", 0, 1, INTEGER_MAX) or None
             rows = clerk.list(
                 prefix,
@@ -85,7 +85,13 @@ class ListHandler:
         """Stream a list. The answer begins only once the first row has come, so that an earlier
         error still gets its own status."""
         if self._streams >= LISTINGS_MAX:
-            raise Problem(429, "overloaded", f"{LISTINGS_MAX} lists are being sent", retry_after())
+            raise Problem(
+                429,
+                "overloaded",
+                f"the limit of {LISTINGS_MAX} concurrent streamed lists has been reached; "
+                "retry later",
+                retry_after(),
+            )
         self._streams += 1
         try:
             first = await anext(rows, None)

@@ -43,7 +43,7 @@ class LoadHistory:
 
         self._around.transport.serve(PAST, answer)
         self._task = start_supervised_task(
-            self._run, "the node remembers no longer how busy it was"
+            self._run, "the node has stopped recording its load history"
         )
 
     async def close(self) -> None:

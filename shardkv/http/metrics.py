@@ -141,7 +141,8 @@ class _NodeCollector(Collector):
         if start.tls_not_after is not None:
             yield _gauge(
                 "shardkv_tls_not_after_seconds",
-                "When the first of the node's certificates expires, its CA's too, since the epoch.",
+                "Earliest expiry time of the node's certificates, including its CA's, in "
+                "seconds since the epoch.",
                 start.tls_not_after(),
             )
         if node is not None:
@@ -161,51 +162,77 @@ class _NodeCollector(Collector):
 
 def _node(status: NodeStatus, owed: Sequence[int], well: Collection[int] = ()) -> Iterator[Family]:
     info = GaugeMetricFamily(
-        "shardkv_node_info", "Which node this is; always 1.", labels=("node", "cluster", "version")
+        "shardkv_node_info",
+        "Node name, cluster ID and version, as labels; the value is always 1.",
+        labels=("node", "cluster", "version"),
     )
     info.add_metric((status.node, status.cluster.hex(), status.version), 1)
     yield info
     ready = not reasons_not_ready(status, owed, well)
-    yield _gauge("shardkv_ready", "1 if the node is ready, as /readyz says.", int(ready))
-    yield _gauge("shardkv_tasks", "Tasks of the node's event loop.", len(asyncio.all_tasks()))
-    yield _gauge("shardkv_uptime_seconds", "Since the process started.", status.uptime_ms / 1000)
+    yield _gauge("shardkv_ready", "1 if the node is ready according to /readyz.", int(ready))
     yield _gauge(
-        "shardkv_config_number", "The newest configuration heard of.", status.config_number
+        "shardkv_tasks", "Number of tasks on the node's event loop.", len(asyncio.all_tasks())
+    )
+    yield _gauge(
+        "shardkv_uptime_seconds", "Seconds since the process started.", status.uptime_ms / 1000
+    )
+    yield _gauge(
+        "shardkv_config_number",
+        "Number of the latest configuration known to this node.",
+        status.config_number,
     )
 
 
 def _access(access: AccessStats) -> Iterator[Family]:
     yield _gauge(
-        "shardkv_access_version", "Of the table of users that holds here; 0: there is none.",
+        "shardkv_access_version", "Version of the user table in effect on this node; 0 if there "
+        "is none.",
         access.version,
     )  # fmt: skip
     yield _gauge(
-        "shardkv_access_age_seconds", "For how long this node may have missed a change of users.",
+        "shardkv_access_age_seconds", "Seconds for which this node may have missed changes to "
+        "the user table.",
         access.age,
     )  # fmt: skip
     refusals = CounterMetricFamily(
-        "shardkv_access_refusals", "Logins and calls that were refused; audit.log says whose.",
+        "shardkv_access_refusals", "Rejected logins and calls, by endpoint (door); audit.log has "
+        "the details.",
         labels=("door",),
     )  # fmt: skip
     for door in DOORS:
         refusals.add_metric((door,), access.refusals.get(door, 0))
     yield refusals
     yield _counter(
-        "shardkv_audit_lost", "Lines of audit.log that the disk did not take in time, or at all.",
+        "shardkv_audit_lost", "Lines of audit.log lost because the disk was too slow or the "
+        "write failed.",
         access.lines_lost,
     )  # fmt: skip
 
 
 def _kept(keeper: HintedWriteQueue) -> Iterator[Family]:
     about = keeper.about()
-    yield _gauge("shardkv_kept_keys", "Keys with writes that only this node has.", about.keys)
-    yield _gauge("shardkv_kept_bytes", "About what these take.", about.size)
-    yield _gauge("shardkv_kept_age_seconds", "Of the oldest of them.", about.age_ms / 1000)
-    yield _gauge("shardkv_kept_damaged", "Kept writes that cannot be read.", about.damaged)
+    yield _gauge(
+        "shardkv_kept_keys",
+        "Number of keys with hinted writes stored only on this node.",
+        about.keys,
+    )
+    yield _gauge(
+        "shardkv_kept_bytes", "Approximate size of the hinted writes in bytes.", about.size
+    )
+    yield _gauge(
+        "shardkv_kept_age_seconds",
+        "Age of the oldest hinted write in seconds.",
+        about.age_ms / 1000,
+    )
+    yield _gauge(
+        "shardkv_kept_damaged",
+        "Number of hinted writes that are corrupt and cannot be read.",
+        about.damaged,
+    )
     writes = CounterMetricFamily(
         "shardkv_kept_writes",
-        "Writes that were hinted here (kept), that reached their key (delivered) or became "
-        "siblings (copied), and the deletes among those siblings (dropped).",
+        "Hinted writes accepted by this node (kept), applied to their key (delivered) or "
+        "stored as siblings (copied), and the deletes among those siblings (dropped).",
         labels=("what",),
     )
     for what, count in keeper.counts.items():
@@ -215,13 +242,14 @@ def _kept(keeper: HintedWriteQueue) -> Iterator[Family]:
 
 def _inspected(compared: int, differing: int) -> Iterator[Family]:
     total = CounterMetricFamily(
-        "shardkv_shards_compared", "Shards of groups led here whose replicas were compared."
+        "shardkv_shards_compared",
+        "Shards whose replicas were compared, for groups that this node leads.",
     )
     total.add_metric((), compared)
     yield total
     yield _gauge(
         "shardkv_shards_differing",
-        "Shards of groups led here of which a replica holds something else than another.",
+        "Number of shards whose replicas have diverged, for groups that this node leads.",
         differing,
     )
 
@@ -229,36 +257,40 @@ def _inspected(compared: int, differing: int) -> Iterator[Family]:
 def _http(http: HttpStats) -> Iterator[Family]:
     measures = http.measures
     requests = CounterMetricFamily(
-        "shardkv_http_requests", "HTTP requests answered; 499: the client left before.",
+        "shardkv_http_requests", "Completed HTTP requests; status 499 means that the client "
+        "disconnected first.",
         labels=("kind", "status"),
     )  # fmt: skip
     for (kind, status), count in sorted(measures.requests.items()):
         requests.add_metric((kind, str(status)), count)
     yield requests
     yield _histograms(
-        "shardkv_http_request_seconds", "From a request's headers to the end of its answer.",
+        "shardkv_http_request_seconds", "HTTP request latency, from receiving the headers to the "
+        "end of the response.",
         "kind", measures.latency,
     )  # fmt: skip
     yield _gauge(
-        "shardkv_http_requests_under_way", "HTTP requests being answered.", measures.under_way
+        "shardkv_http_requests_under_way", "Number of HTTP requests in flight.", measures.under_way
     )
-    yield _gauge("shardkv_http_connections", "Open HTTP connections.", http.connections)
+    yield _gauge("shardkv_http_connections", "Number of open HTTP connections.", http.connections)
     refused = CounterMetricFamily(
         "shardkv_http_refused_connections",
-        "Connections closed for what came by them, before any request.",
+        "HTTP connections that the server rejected or evicted before handling a request, by "
+        "reason.",
         labels=("why",),
     )
     for why, count in sorted({"bad-request": 0, **http.refused}.items()):
         refused.add_metric((why,), count)
     yield refused
-    yield _gauge("shardkv_http_watchers", "Readers of /events.", http.watchers)
+    yield _gauge("shardkv_http_watchers", "Number of clients reading /events.", http.watchers)
 
 
 def _operations(node: RunningNode) -> Iterator[Family]:
     service = node.assembly.service
     meter = service.meter
     operations = CounterMetricFamily(
-        "shardkv_operations", "Operations answered by groups on this node, for whatever client.",
+        "shardkv_operations", "Operations completed by the groups on this node, for clients of "
+        "any protocol.",
         labels=("kind",),
     )  # fmt: skip
     for kind, count in zip(("read", "write"), meter.operations, strict=True):
@@ -266,47 +298,57 @@ def _operations(node: RunningNode) -> Iterator[Family]:
     yield operations
     yield _histograms(
         "shardkv_operation_seconds",
-        "How long the frames took that held these operations; with a write in it: a write.",
+        "Latency of the frames (batched RPCs) that carried the operations; a frame that "
+        "contains a write counts as a write.",
         "kind", {"read": meter.reads, "write": meter.writes},
     )  # fmt: skip
     yield _gauge(
-        "shardkv_operations_in_flight", "Operations waiting for their answer.", service.operations
+        "shardkv_operations_in_flight", "Number of operations in flight.", service.operations
     )
     yield _gauge(
         "shardkv_watches",
-        "Watches that wait here for a change, one for each group led here that they follow.",
+        "Number of watches waiting for a change, counted once for each watched group that "
+        "this node leads.",
         node.assembly.news.questions,
     )
     proposals = GaugeMetricFamily(
-        "shardkv_proposals_waiting", "Commands that wait to be committed and applied.",
+        "shardkv_proposals_waiting", "Number of proposals waiting to be committed and applied.",
         labels=("group",),
     )  # fmt: skip
     for gid, group in sorted(node.assembly.groups.items()):
         proposals.add_metric((str(gid),), group.server.rsm.pending)
     yield proposals
     rejected = CounterMetricFamily(
-        "shardkv_operations_rejected", "Operations turned away before anything was done.",
+        "shardkv_operations_rejected", "Operations rejected before they had any effect, by "
+        "reason.",
         labels=("why",),
     )  # fmt: skip
     for why in sorted({"node_full": 0, "group_late": 0, "no_room": 0, **meter.rejected}):
         rejected.add_metric((why,), meter.rejected.get(why, 0))
     yield rejected
     yield _histograms(
-        "shardkv_apply_seconds", "Batches of committed entries, applied in memory.", "", meter.apply
+        "shardkv_apply_seconds",
+        "Time to apply a batch of committed entries in memory.",
+        "",
+        meter.apply,
     )
 
 
 _RAFT: Final[tuple[tuple[str, str, Callable[[ReplicaStatus], int]], ...]] = (
-    ("term", "The replica's term.", lambda r: r.term),
-    ("commit_index", "Known to be committed.", lambda r: r.commit),
-    ("applied_index", "Applied here.", lambda r: r.applied),
-    ("last_index", "The end of the log here.", lambda r: r.last),
-    ("lag_entries", "Known to be committed and not applied.", lambda r: r.commit - r.applied),
-    ("log_bytes", "What the log holds here.", lambda r: r.log_bytes),
-    ("leads", "1 if this replica leads its group.", lambda r: int(r.leads)),
-    ("has_leader", "1 if this replica hears a leader.", lambda r: int(bool(r.leader))),
-    ("stopped", "1 if this replica fell silent; its log says why.", lambda r: int(bool(r.stopped))),
-    ("voters", "Voters of the group.", lambda r: len(r.voters)),
+    ("term", "Current Raft term of the replica.", lambda r: r.term),
+    ("commit_index", "Highest log index known to be committed.", lambda r: r.commit),
+    ("applied_index", "Highest log index applied by this replica.", lambda r: r.applied),
+    ("last_index", "Index of the last entry in this replica's log.", lambda r: r.last),
+    ("lag_entries", "Number of committed entries not yet applied.", lambda r: r.commit - r.applied),
+    ("log_bytes", "Size of this replica's log in bytes.", lambda r: r.log_bytes),
+    ("leads", "1 if this replica is the leader of its group.", lambda r: int(r.leads)),
+    ("has_leader", "1 if this replica has a live leader.", lambda r: int(bool(r.leader))),
+    (
+        "stopped",
+        "1 if this replica has stopped; the node's log has the reason.",
+        lambda r: int(bool(r.stopped)),
+    ),
+    ("voters", "Number of voters in the group.", lambda r: len(r.voters)),
 )
 
 
@@ -324,7 +366,7 @@ def _placement(current: str | None) -> Family:
 def _wished(status: NodeStatus, wished: Callable[[int], int]) -> Family:
     family = GaugeMetricFamily(
         "shardkv_raft_voters_wished",
-        "Voters that the group is to have; 0 if nobody has said.",
+        "Desired number of voters in the group (replication factor); 0 if not set.",
         labels=("group",),
     )
     for replica in status.replicas:
@@ -344,11 +386,13 @@ def _replicas(status: NodeStatus) -> Iterator[Family]:
 
 def _raft(host: Host) -> Iterator[Family]:
     led = CounterMetricFamily(
-        "shardkv_raft_elections_won", "How often this replica became leader.", labels=("group",)
+        "shardkv_raft_elections_won",
+        "Number of times this replica has become leader.",
+        labels=("group",),
     )
     behind = GaugeMetricFamily(
         "shardkv_raft_follower_lag_entries",
-        "Of a leader: what a member has not acknowledged.",
+        "Number of entries that a member has not acknowledged; reported by the leader.",
         labels=("group", "member"),
     )
     for gid, own in sorted(host.replicas.items()):
@@ -363,13 +407,16 @@ def _raft(host: Host) -> Iterator[Family]:
     yield led
     yield behind
     yield _counter(
-        "shardkv_raft_frames_sent", "Frames to other nodes, the messages of many groups in each.",
+        "shardkv_raft_frames_sent", "Frames sent to other nodes; each frame can batch the "
+        "messages of many groups.",
         host.frames_sent,
     )  # fmt: skip
-    yield _counter("shardkv_raft_messages_sent", "What the frames held.", host.messages_sent)
+    yield _counter(
+        "shardkv_raft_messages_sent", "Raft messages sent to other nodes.", host.messages_sent
+    )
     reads = CounterMetricFamily(
         "shardkv_raft_log_reads",
-        "How often entries of the log were read: from memory (hit) or from the disk (miss).",
+        "Raft log reads, served from memory (hit) or from disk (miss).",
         labels=("group", "result"),
     )
     for gid, own in sorted(host.replicas.items()):
@@ -378,7 +425,8 @@ def _raft(host: Host) -> Iterator[Family]:
         reads.add_metric((str(gid), "miss"), read.reads_back)
     yield reads
     dropped = CounterMetricFamily(
-        "shardkv_raft_messages_dropped", "What came from other nodes and was not taken.",
+        "shardkv_raft_messages_dropped", "Raft messages from other nodes that were dropped, by "
+        "reason.",
         labels=("why",),
     )  # fmt: skip
     for why, count in sorted({"no such replica": 0, **host.messages_dropped()}.items())[:50]:
@@ -389,8 +437,8 @@ def _raft(host: Host) -> Iterator[Family]:
 def _frames(counts: Mapping[str, int]) -> Family:
     frames = CounterMetricFamily(
         "shardkv_peer_frames",
-        "Frames between nodes: sent, dropped because a channel was full or lost its connection; "
-        "received, and of these failed (a bug of either end: see the log).",
+        "Frames exchanged with other nodes: sent, dropped (the channel was full or "
+        "disconnected), received, and received but failed (a bug on either side; see the log).",
         labels=("outcome",),
     )
     for outcome, count in sorted(counts.items()):
@@ -400,7 +448,7 @@ def _frames(counts: Mapping[str, int]) -> Family:
 
 def _shards(status: NodeStatus, node: RunningNode) -> Iterator[Family]:
     shards = GaugeMetricFamily(
-        "shardkv_shards", "Shards of a group by phase, as this replica knows it.",
+        "shardkv_shards", "Number of shards in each phase, as seen by this replica of the group.",
         labels=("group", "phase"),
     )  # fmt: skip
     for replica in status.replicas:
@@ -412,27 +460,29 @@ def _shards(status: NodeStatus, node: RunningNode) -> Iterator[Family]:
     yield shards
     missing = GaugeMetricFamily(
         "shardkv_shards_not_served",
-        "Of a group that is led here: shards that the newest configuration gives it, and that it "
-        "neither serves nor gets.",
+        "Number of shards that the latest configuration assigns to the group but that it is "
+        "neither serving nor receiving; reported by the leader.",
         labels=("group",),
     )
     for gid, those in sorted(node.missing().items()):
         missing.add_metric((str(gid),), len(those))
     yield missing
     yield _counter(
-        "shardkv_migration_received_bytes", "Rows of shards that were copied to groups led here.",
+        "shardkv_migration_received_bytes", "Bytes of shard data received by groups that this "
+        "node leads.",
         node.assembly.copied_bytes,
     )  # fmt: skip
     yield _counter(
-        "shardkv_migration_sent_bytes", "Rows of shards that other groups were given from here.",
+        "shardkv_migration_sent_bytes", "Bytes of shard data sent from this node to other groups.",
         node.assembly.service.given_bytes,
     )  # fmt: skip
 
 
 _UNFINISHED: Final = {
-    "parts": "Parts of transactions over groups that keep keys locked.",
-    "outcomes": "Transactions that are done and not yet finished by all.",
-    "unheard": "Parts whose keys stay locked, since the home does not answer.",
+    "parts": "Number of prepared participants of cross-group transactions that hold key locks.",
+    "outcomes": "Number of committed transactions that not all participants have finished.",
+    "unheard": "Number of prepared participants whose keys stay locked because the home shard "
+    "(coordinator) is not responding.",
 }
 
 
@@ -443,7 +493,7 @@ def _transactions(assembly: GroupServices) -> Iterator[Family]:
     }
     settled = CounterMetricFamily(
         "shardkv_transactions_settled",
-        "What leaders here have finished because its client did not.",
+        "Transactions that leaders on this node resolved because the client did not finish them.",
         labels=("group",),
     )
     for gid, group in sorted(assembly.groups.items()):
@@ -459,8 +509,8 @@ def _transactions(assembly: GroupServices) -> Iterator[Family]:
 def _levels(assembly: GroupServices) -> Family:
     family = GaugeMetricFamily(
         "shardkv_command_format",
-        "The newest format of commands that the group has taken: programs that do not know it "
-        "cannot run the group any more.",
+        "Feature level (newest command format) of the group; releases that do not support it "
+        "can no longer run the group.",
         labels=("group",),
     )
     for gid, group in sorted(assembly.groups.items()):
@@ -470,13 +520,13 @@ def _levels(assembly: GroupServices) -> Family:
 
 def _databases(databases: NodeDatabases | None) -> Iterator[Family]:
     waiting = GaugeMetricFamily(
-        "shardkv_fsync_waiting", "Batches that wait for the disk.", labels=("database",)
+        "shardkv_fsync_waiting", "Number of write batches waiting for fsync.", labels=("database",)
     )
     syncs: dict[str, Histogram] = {}
     reads = CounterMetricFamily(
         "shardkv_row_reads",
-        "Single rows read by state machines: from memory, where the latest writes gather, or by "
-        "LevelDB.",
+        "Single-record reads by state machines, served from the in-memory write buffer or "
+        "from LevelDB.",
         labels=("source",),
     )
     if databases is not None:
@@ -485,14 +535,17 @@ def _databases(databases: NodeDatabases | None) -> Iterator[Family]:
         reads.add_metric(("leveldb",), databases.data_disk.reads_of_tables)
         reads.add_metric(("memory",), databases.data_disk.reads_of_memory)
     yield waiting
-    yield _histograms("shardkv_fsync_seconds", "Synced batches.", "database", syncs)
+    yield _histograms(
+        "shardkv_fsync_seconds", "Time to write and fsync a batch.", "database", syncs
+    )
     yield reads
 
 
 def _disk(node: StartingNode, database_bytes: Mapping[str, int]) -> Iterator[Family]:
     sizes = GaugeMetricFamily(
         "shardkv_database_bytes",
-        "Files of a database, up to a minute ago. Large values that both have count in each.",
+        "Size of a database's files, up to 1 minute old. Large values shared by both "
+        "databases count toward each.",
         labels=("database",),
     )  # fmt: skip
     for name, size in sorted(database_bytes.items()):
@@ -500,20 +553,24 @@ def _disk(node: StartingNode, database_bytes: Mapping[str, int]) -> Iterator[Fam
     yield sizes
     yield _gauge(
         "shardkv_disk_full",
-        "1 while less than free_percent_min of the disk is free: clients' writes are refused.",
+        "1 while less than free_percent_min of the disk is free and client writes are rejected.",
         int(not node.roomy()),
     )
     space = disk_usage(node.directory)
-    yield _gauge("shardkv_disk_free_bytes", "Free where the node keeps its data.", space.free)
-    yield _gauge("shardkv_disk_total_bytes", "All that this volume holds.", space.total)
+    yield _gauge("shardkv_disk_free_bytes", "Free space on the data volume in bytes.", space.free)
+    yield _gauge("shardkv_disk_total_bytes", "Capacity of the data volume in bytes.", space.total)
 
 
 def _locks(assembly: GroupServices) -> Iterator[Family]:
     held = GaugeMetricFamily(
-        "shardkv_locks_held", "Locks of a group that is led here.", labels=("group",)
+        "shardkv_locks_held",
+        "Number of locks held; reported by the group's leader.",
+        labels=("group",),
     )
     waiting = GaugeMetricFamily(
-        "shardkv_locks_waiting", "Clients that wait for a lock of such a group.", labels=("group",)
+        "shardkv_locks_waiting",
+        "Number of clients waiting for a lock; reported by the group's leader.",
+        labels=("group",),
     )
     for gid, locks in sorted(assembly.locks().items()):
         held.add_metric((str(gid),), len(locks))

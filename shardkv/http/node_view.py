@@ -111,7 +111,7 @@ class RunningNode(NamedTuple):
         that have fewer copies than were wished for; and writes that it keeps."""
         survey = self.noticing.survey if self.noticing is not None else None
         missing = [
-            f"group {gid}, led here, does not serve {len(shards)} of its shards"
+            f"group {gid}, which this node leads, is not serving {len(shards)} of its shards"
             for gid, shards in self.missing().items()
             if shards
         ]

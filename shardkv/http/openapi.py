@@ -37,31 +37,34 @@ TEXT: Final = "text/plain"
 
 
 WHY: Final[Mapping[int, str]] = {
-    400: "The request is wrong; nothing was done.",
-    401: "This cluster asks who you are, or knows no user with this name and secret.",
-    403: "Not allowed: to this user, by a setting, or from where it comes.",
-    404: "The key is absent, or there is nothing at this path.",
-    405: "The path does not take this method; `Allow` says which it takes.",
-    406: "The answer cannot be shown in a form that the client accepts.",
-    408: "The body came too slowly.",
-    409: "It conflicts with what is there: with the request that had this `Idempotency-Key`, a "
-    "value that is no number, or the configuration.",
-    412: "The key has another version, or a check is not true; nothing was done.",
-    413: "The value is, or would become, too long; nothing was done.",
-    414: "The key or the URL is too long; nothing was done.",
-    415: "The body's type is not taken.",
-    416: "The file has none of these bytes.",
-    417: "`Expect` asks for something else than `100-continue`.",
-    421: "The request was addressed to a name that is not this node's.",
-    428: "An action needs its confirmation.",
-    429: "Too much is under way; nothing was done. Again after `Retry-After`.",
-    431: "The headers are too many or too long; nothing was done.",
-    500: "The node made a mistake, and its log says which: a write **may have been done**.",
-    501: "HTTP/2, or a method or transfer coding that is not known; nothing was done.",
-    503: "Nobody could do it in time; nothing was done. Again after `Retry-After`.",
-    504: "No answer came in time: **it may have been done**, or may yet be.",
-    505: "Neither HTTP/1.1 nor HTTP/1.0.",
-    507: "The disk that leads the key's group is full; nothing was written.",
+    400: "The request is invalid and had no effect.",
+    401: "The cluster requires authentication, and the credentials are missing or invalid.",
+    403: "The user's permissions, a node setting or the request's origin do not allow the request.",
+    404: "The key or the path does not exist.",
+    405: "The path does not support this method; `Allow` lists the supported methods.",
+    406: "The response cannot be represented in a media type that the client accepts.",
+    408: "The request body arrived too slowly.",
+    409: "The request conflicts with the current state: an earlier request with the same "
+    "`Idempotency-Key`, a value that is not a number, or the configuration.",
+    412: "The key has a different version, or a check failed. The request had no effect.",
+    413: "The value is, or would become, too long. The request had no effect.",
+    414: "The key or the URL is too long. The request had no effect.",
+    415: "The media type of the body is not supported.",
+    416: "The requested range is outside the file.",
+    417: "`Expect` has a value other than `100-continue`.",
+    421: "The request was addressed to a host name that does not belong to this node.",
+    428: "The action requires the `Shardkv-Confirm` header.",
+    429: "Too many requests are in flight. The request had no effect; retry after `Retry-After`.",
+    431: "The headers are too many or too long. The request had no effect.",
+    500: "An internal error occurred; see the node's log. A write **may have been applied**.",
+    501: "The request uses HTTP/2, an unknown method or an unknown transfer coding, and had no "
+    "effect.",
+    503: "The cluster could not serve the request in time. The request had no effect; retry "
+    "after `Retry-After`.",
+    504: "The request timed out and its outcome is unknown: **it may have been applied**, or may "
+    "be applied later.",
+    505: "Only HTTP/1.1 and HTTP/1.0 are supported.",
+    507: "The leader of the key's group is out of disk space. Nothing was written.",
 }
 COMMON_PROBLEMS: Final = (400, 401, 403, 421, 429, 503)
 """The statuses that the door may answer on any route, before its handler is called."""
@@ -95,70 +98,80 @@ def parameter(place: str, name: str, description: str, value: Spec, **more: Any)
 KEY: Final = parameter(
     "path",
     "key",
-    f"the rest of the raw path, percent-decoded once: 1 to {KEY_BYTES_MAX} bytes, `/` and all",
+    f"The key: the rest of the raw path, percent-decoded once. It is 1 to {KEY_BYTES_MAX} "
+    "bytes long and may contain `/`.",
     {"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX},
     required=True,
 )
 TIMEOUT: Final = parameter(
     "query",
     "timeout",
-    "seconds that it may take; 10 where not given",
+    "Request timeout in seconds (default: 10).",
     {"type": "number", "minimum": TIMEOUT_SECONDS_MIN, "maximum": TIMEOUT_SECONDS_MAX},
 )
 CONSISTENCY: Final = parameter(
     "query",
     "consistency",
-    "`linearizable`: all that was acknowledged before; `spread`: the same, from any replica; "
-    "`stale`: from any replica by itself, at most `max_age` old; `one`: stale, but of keys that "
-    "the setting `hinted_handoff_prefixes` names what this node has, however old",
+    "Read consistency. `linearizable` returns every write acknowledged before the read. "
+    "`spread` gives the same guarantee from any replica. `stale` reads the local state of any "
+    "replica, at most `max_age` old. `one` is like `stale`, but for keys under "
+    "`hinted_handoff_prefixes` it returns this node's data regardless of age.",
     {"type": "string", "enum": [*(one.value for one in Consistency), *REPLICAS]},
 )
 KEEPING: Final = parameter(
     "query",
     "consistency",
-    "`one`: while a majority is away this node keeps the write, if the setting "
-    "`hinted_handoff_prefixes` names the key and no header asks for more; then 202",
+    "With `one`, the node accepts the write without a quorum if necessary (hinted handoff) "
+    "and returns 202. The key must be under `hinted_handoff_prefixes`, and no header may "
+    "request a stronger guarantee.",
     {"type": "string", "enum": ["linearizable", *REPLICAS]},
 )
 MAX_AGE: Final = parameter(
     "query",
     "max_age",
-    "seconds; how old a stale answer may be, 10 where not given",
+    "Maximum age of a stale read in seconds (default: 10).",
     {"type": "number", "minimum": 0, "maximum": STALE_SECONDS_MAX},
 )
 SESSION: Final = parameter(
     "header",
     "Shardkv-Session",
-    "`new`, or the token of an earlier answer: reads show at least what the session has seen",
+    "`new`, or the session token from an earlier response. Reads return data at least as "
+    "recent as the session has already seen.",
     {"type": "string"},
 )
 IF_MATCH: Final = parameter(
     "header",
     "If-Match",
-    'only at this version: `"3"`; or at one of a list, or `*`: at any; else 412',
+    'Require the key to have this version (such as `"3"`), one of a list of versions, or '
+    "any version (`*`). Otherwise the response is 412.",
     {"type": "string"},
 )
 IF_NONE_MATCH: Final = parameter(
     "header",
     "If-None-Match",
-    "`*`: do it only if the key is absent; or only if it has none of these versions",
+    "Write only if the key does not exist (`*`) or has none of the listed versions.",
     {"type": "string"},
 )
 KNOWN: Final = parameter(
-    "header", "If-None-Match", "versions that the client has: 304 if one is it", {"type": "string"}
+    "header",
+    "If-None-Match",
+    "Versions that the client already has. The response is 304 if one of them is current.",
+    {"type": "string"},
 )
 
 IDEMPOTENCY_KEY: Final = parameter(
     "header",
     "Idempotency-Key",
-    "a name for this request: sent again within 24 hours, through any node, it is not done again",
+    "A unique key for this request. A retry with the same key within 24 hours, through any "
+    "node, is not applied again.",
     {"type": "string", "minLength": 1, "maxLength": 255, "pattern": "^[!-~]([ -~]{0,253}[!-~])?$"},
 )
 
 TTL: Final = parameter(
     "header",
     "Shardkv-Ttl",
-    "seconds after which the key ends by itself; `keep`: when it would have; without it it stays",
+    "TTL of the key in seconds, or `keep` to retain its current expiry time. Without this "
+    "header, the key does not expire.",
     {
         "anyOf": [
             {"type": "number", "minimum": TTL_SECONDS_MIN, "maximum": TTL_SECONDS_MAX},
@@ -169,11 +182,12 @@ TTL: Final = parameter(
 WITH_TTL: Final = parameter(
     "query",
     "ttl",
-    "`true`: tell with the value how many seconds the key still lives (`ttl`, `Shardkv-Ttl`)",
+    "If `true`, also return the remaining TTL in seconds, in the `ttl` field and the "
+    "`Shardkv-Ttl` header.",
     {"type": "boolean"},
 )
 
-ETAG: Final[Spec] = {"ETag": {"description": "the key's version", "schema": {"type": "string"}}}
+ETAG: Final[Spec] = {"ETag": {"description": "The key's version.", "schema": {"type": "string"}}}
 _BYTES: Final[Spec] = {"schema": {"type": "string", "format": "binary"}}
 
 
@@ -201,7 +215,10 @@ def done(name: str, description: str, *, raw: str = "204") -> Spec:
     if raw == "200":
         answers["200"]["content"][OCTETS] = _BYTES
     else:
-        answers["204"] = {"description": f"{description} Asked for as octets.", "headers": ETAG}
+        answers["204"] = {
+            "description": f"{description} Returned if the client requested raw bytes.",
+            "headers": ETAG,
+        }
     return answers
 
 
@@ -230,15 +247,15 @@ _WRITE: Final = (406, 408, 412, 413, 414, 415, 429, 503, 504, 507)
 WAIT: Final = parameter(
     "query",
     "wait",
-    "seconds to wait for another version than those that `If-None-Match` names; then 304 as ever. "
-    '`"0"` waits until the key is there; then 404 as ever',
+    "Seconds to wait for a version that `If-None-Match` does not list (long polling); 304 on "
+    'timeout. With the tag `"0"`, wait until the key exists; 404 on timeout.',
     {"type": "number", "minimum": 0, "maximum": TIMEOUT_SECONDS_MAX},
 )
 GET_KEY: Final[Spec] = {
     "parameters": [KEY, CONSISTENCY, MAX_AGE, TIMEOUT, SESSION, IF_MATCH, KNOWN, WAIT, WITH_TTL],
     "responses": {
         **done("Pair", "The key's value.", raw="200"),
-        "304": {"description": "The client has this version."},
+        "304": {"description": "The client already has the current version."},
         **problems(*_READ, 412),
     },
 }
@@ -258,7 +275,9 @@ def with_links(responses: Spec) -> Spec:
 
 
 _KEPT: Final = document(
-    "KeptAnswer", "Kept on the disk of one node, `Shardkv-Kept-By`, which hands it over later.", 202
+    "KeptAnswer",
+    "Stored as a hinted write on the disk of one node, `Shardkv-Kept-By`, which delivers it later.",
+    202,
 )
 PUT_KEY: Final[Spec] = {
     "parameters": [KEY, KEEPING, TIMEOUT, SESSION, IF_MATCH, IF_NONE_MATCH, IDEMPOTENCY_KEY, TTL],
@@ -273,7 +292,7 @@ APPEND_KEY: Final[Spec] = {
 DELETE_KEY: Final[Spec] = {
     "parameters": [KEY, KEEPING, TIMEOUT, SESSION, IF_MATCH, IF_NONE_MATCH, IDEMPOTENCY_KEY],
     "responses": {
-        **done("KeyAnswer", "The key is absent now."),
+        **done("KeyAnswer", "The key was deleted or did not exist."),
         **_KEPT,
         **problems(406, 408, 409, 412, 413, 414, 429, 503, 504),
     },
@@ -298,7 +317,8 @@ BATCH: Final[Spec] = {
     "responses": {
         **document(
             "BatchAnswer",
-            "All of it is done: the new version of each operation's key, in order; 0 of a delete.",
+            "All operations were applied. Returns the new version of each operation's key, in "
+            "order, with 0 for a delete.",
         ),
         **problems(406, 408, 409, 412, 413, 415, 429, 503, 504, 507),
     },
@@ -322,7 +342,9 @@ TXN: Final[Spec] = {
         },
     ),
     "responses": {
-        **document("TxnAnswer", "All of it is done: the new version of each write's key."),
+        **document(
+            "TxnAnswer", "The transaction committed. Returns the new version of each write's key."
+        ),
         **problems(406, 408, 409, 412, 413, 415, 429, 503, 504, 507),
     },
 }
@@ -330,7 +352,7 @@ ADD: Final[Spec] = {
     "parameters": [TIMEOUT, SESSION],
     "requestBody": json_body("AddRequest", {"key": "visits"}),
     "responses": {
-        **document("AddAnswer", "Added: the sum, and the key's new version."),
+        **document("AddAnswer", "The sum and the key's new version."),
         **problems(406, 408, 409, 413, 415, 429, 503, 504, 507),
     },
 }
@@ -338,11 +360,13 @@ RENEW: Final[Spec] = {
     "parameters": [TIMEOUT],
     "requestBody": json_body("RenewRequest", {"keys": [["service/web/7", 1712]]}),
     "responses": {
-        **document("RenewAnswer", "Renewed, all but those that it names."),
+        **document("RenewAnswer", "All keys were renewed except those listed in `gone`."),
         **problems(406, 408, 413, 414, 415, 429, 503),
     },
 }
-_TOLD: Final = document("TtlAnswer", "How many seconds the key lives from now on; null: it stays.")
+_TOLD: Final = document(
+    "TtlAnswer", "The remaining TTL in seconds, or null if the key does not expire."
+)
 GET_TTL: Final[Spec] = {
     "parameters": [KEY, TIMEOUT],
     "responses": {**_TOLD, **problems(404, 406, 414, 429, 503)},
@@ -360,23 +384,23 @@ SNAPSHOT: Final[Spec] = {
     "parameters": [TIMEOUT],
     "requestBody": json_body("SnapshotRequest", {"keys": ["stock", "order/7"]}),
     "responses": {
-        **document("SnapshotAnswer", "The rows, all of one instant."),
+        **document("SnapshotAnswer", "The keys and values at a single point in time."),
         **problems(406, 408, 413, 415, 429, 503),
     },
 }
-_QUERY_KEY: Final = {**KEY, "in": "query", "description": "the key"}
+_QUERY_KEY: Final = {**KEY, "in": "query", "description": "The key."}
 OLD_GET: Final[Spec] = {
     "parameters": [_QUERY_KEY, CONSISTENCY, MAX_AGE, TIMEOUT, SESSION, IF_MATCH, KNOWN],
     "responses": {
         **plain("The key's value."),
-        "304": {"description": "The client has this version."},
+        "304": {"description": "The client already has the current version."},
         **problems(*_READ, 412),
     },
 }
 OLD_SET: Final[Spec] = {
     "parameters": [
         _QUERY_KEY,
-        parameter("query", "value", "the value", {"type": "string"}, required=True),
+        parameter("query", "value", "The value.", {"type": "string"}, required=True),
         TIMEOUT,
         SESSION,
         TTL,
@@ -392,29 +416,36 @@ _GID: Final[Spec] = {"type": "integer", "minimum": 1, "maximum": 2**31 - 1}
 _NAMES: Final[Spec] = {"type": "array", "items": {"type": "string"}, "minItems": 1, "maxItems": 9}
 _EXPECT: Final[Spec] = {
     **_WHOLE,
-    "description": "the configuration that was looked at: if it is past, nothing is done",
+    "description": "The expected configuration number. If the cluster has a newer configuration, "
+    "the action has no effect.",
 }
 
 LIST: Final[Spec] = {
     "parameters": [
-        parameter("query", "prefix", "what the keys begin with", {"type": "string"}),
-        parameter("query", "after", "begin after this key", {"type": "string", "minLength": 1}),
+        parameter("query", "prefix", "List only keys with this prefix.", {"type": "string"}),
+        parameter("query", "after", "Start after this key.", {"type": "string", "minLength": 1}),
         parameter(
             "query",
             "limit",
-            "keys at most; a page has at most 1,000",
+            "Maximum number of keys. A page holds at most 1,000.",
             {"type": "integer", "minimum": 1, "maximum": INTEGER_MAX},
         ),
-        parameter("query", "token", "of the page before", {"type": "string", "minLength": 1}),
-        parameter("query", "values", "whether values are shown", {"type": "boolean"}),
+        parameter(
+            "query",
+            "token",
+            "Pagination token from the previous page.",
+            {"type": "string", "minLength": 1},
+        ),
+        parameter("query", "values", "Whether to include values.", {"type": "boolean"}),
         CONSISTENCY,
         MAX_AGE,
         TIMEOUT,
     ],
     "responses": {
         "200": {
-            "description": "A page of keys in their order, or all of them, one a line; then the "
-            'last line is `{"end":true,...}`, or `{"problem":...}` if it could not be finished.',
+            "description": "A page of keys in order, or a stream of all keys, one per line. The "
+            'last line of a stream is `{"end":true,...}`, or `{"problem":...}` if the '
+            "listing failed.",
             "content": {
                 JSON: {"schema": schema("Keys")},
                 "application/x-ndjson": {"schema": {"type": "string"}},
@@ -425,77 +456,90 @@ LIST: Final[Spec] = {
 }
 LIST_COPIES: Final[Spec] = {
     "parameters": [
-        parameter("query", "prefix", "what the keys begin with", {"type": "string"}),
+        parameter("query", "prefix", "List only keys with this prefix.", {"type": "string"}),
         TIMEOUT,
     ],
     "responses": {
-        **document("KeysWithCopies", "The first 1,000 of them, and how many there are."),
+        **document(
+            "KeysWithCopies", "The first 1,000 keys that have siblings, and the total count."
+        ),
         **problems(406, 429, 503),
     },
 }
 GET_COPIES: Final[Spec] = {
     "parameters": [KEY, TIMEOUT],
     "responses": {
-        **document("Copies", "The key, at version 0 if it is absent, and its copies."),
+        **document("Copies", "The key (version 0 if it does not exist) and its siblings."),
         **problems(406, 409, 414, 429, 503),
     },
 }
 _SEEN: Final = parameter(
     "query",
     "seen",
-    "what `GET /copies/{key}` said: if the key or its copies have changed since, 412",
+    "The `seen` token from `GET /copies/{key}`. The response is 412 if the key or its "
+    "siblings have changed since then.",
     {"type": "string"},
     required=True,
 )
 DELETE_COPIES: Final[Spec] = {
     "parameters": [KEY, _SEEN, TIMEOUT],
     "responses": {
-        **document("Merged", "The key's version, and how many copies went."),
+        **document("Merged", "The key's version and the number of siblings deleted."),
         **problems(*_WRITE, 409),
     },
 }
 PUT_COPIES: Final[Spec] = {**DELETE_COPIES, "requestBody": value_body()}
 WATCH: Final[Spec] = {
     "parameters": [
-        parameter("query", "prefix", "what the keys begin with", {"type": "string"}),
-        parameter("query", "key", "or a single key", {"type": "string", "minLength": 1}),
+        parameter("query", "prefix", "Watch the keys with this prefix.", {"type": "string"}),
+        parameter(
+            "query",
+            "key",
+            "Watch a single key instead of a prefix.",
+            {"type": "string", "minLength": 1},
+        ),
         parameter(
             "query",
             "existing",
-            "whether it begins with all keys that are there",
+            "Whether to send all existing keys first.",
             {"type": "boolean"},
         ),
-        {**TIMEOUT, "description": "seconds within which it has to begin; 10 where not given"},
+        {**TIMEOUT, "description": "Timeout for starting the watch, in seconds (default: 10)."},
     ],
     "responses": {
         "200": {
-            "description": "Server-sent events for as long as the client stays: `change` (a key's "
-            "newest state, as in a list with values; version 0: it is gone) and `ready` (it has "
-            "begun, and what was there has been told).",
+            "description": "Server-sent events until the client disconnects. `change` carries a "
+            "key's latest state, in the format of a list with values; version 0 means that "
+            "the key was deleted. `ready` means that the watch has started and any existing "
+            "keys have been sent.",
             "content": {"text/event-stream": {"schema": {"type": "string"}}},
         },
         **problems(414, 429, 503),
     },
 }
-STATUS: Final[Spec] = {"responses": {**document("Status", "The node."), **problems()}}
+STATUS: Final[Spec] = {"responses": {**document("Status", "The node's status."), **problems()}}
 HEALTH: Final[Spec] = {
     "responses": {
-        **document("Health", "It is ready."),
-        **document("Health", "It is not; `reasons` says why.", 503),
+        **document("Health", "The node is ready."),
+        **document("Health", "The node is not ready; see `reasons`.", 503),
         **problems(),
     }
 }
-ALIVE: Final[Spec] = {"responses": {**plain("The process runs."), **problems()}}
-METRICS: Final[Spec] = {"responses": {**plain("Figures for Prometheus."), **problems()}}
+ALIVE: Final[Spec] = {"responses": {**plain("The process is running."), **problems()}}
+METRICS: Final[Spec] = {
+    "responses": {**plain("Metrics in the Prometheus text format."), **problems()}
+}
 CLUSTER: Final[Spec] = {
     "responses": {
-        **document("Cluster", "The cluster, as of the last second or so."),
+        **document("Cluster", "The state of the cluster, at most 1.5 seconds old."),
         **problems(503),
     }
 }
 PAST: Final[Spec] = {
     "responses": {
-        **document("Past", "A sample for each step that any node remembers, oldest first."),
+        **document(
+            "Past", "One sample for each time step that any node has recorded, oldest first."
+        ),
         **problems(503),
     }
 }
@@ -504,15 +548,16 @@ EVENTS: Final[Spec] = {
         parameter(
             "header",
             "Last-Event-ID",
-            "the number of the last `log` event that the client has; browsers send it themselves",
+            "Number of the last `log` event that the client received. Browsers send it "
+            "automatically.",
             {"type": "string", "pattern": "^(0|[1-9][0-9]{0,14})$"},
         ),
     ],
     "responses": {
         "200": {
-            "description": "Server-sent events for as long as the client stays: `cluster` (a "
-            "Cluster document, each second) and `log` (an Event document, as things happen; those "
-            "of the recent past first).",
+            "description": "Server-sent events until the client disconnects. `cluster` carries a "
+            "Cluster document every second. `log` carries an Event document for each event, "
+            "starting with the recent history.",
             "content": {"text/event-stream": {"schema": {"type": "string"}}},
         },
         **problems(429, 503),
@@ -527,7 +572,7 @@ def _action(action: str, properties: Spec, required: Sequence[str]) -> Spec:
             parameter(
                 "header",
                 "Shardkv-Confirm",
-                "the action's name, such as `move`: it is meant",
+                "The name of the action, such as `move`, to confirm it.",
                 {"type": "string", "const": action},
                 required=True,
             )
@@ -546,7 +591,7 @@ def _action(action: str, properties: Spec, required: Sequence[str]) -> Spec:
             },
         },
         "responses": {
-            **document("Done", "It is done."),
+            **document("Done", "The action succeeded."),
             **problems(408, 409, 413, 415, 428, 503, 504),
         },
     }
@@ -565,8 +610,8 @@ JOIN: Final = _action(
         "few_copies": {
             "type": "boolean",
             "default": False,
-            "description": "Let a new group have fewer than three copies, though there are nodes "
-            "for more.",
+            "description": "Allow a new group to have fewer than 3 replicas even though there "
+            "are enough nodes for more.",
         },
         "expect": _EXPECT,
     },
@@ -586,53 +631,65 @@ TRANSFER: Final = _action("transfer", {"gid": _WHOLE, "node": {"type": "string"}
 
 _CONTENT: Final[Spec] = {OCTETS: {"schema": {"type": "string", "format": "binary"}}}
 _ETAG: Final[Spec] = {
-    "ETag": {"description": "the same for the same content", "schema": {"type": "string"}}
+    "ETag": {"description": "A digest of the content.", "schema": {"type": "string"}}
 }
-_STEP: Final[Spec] = {**TIMEOUT, "description": "seconds for each half MiB; 60 where not given"}
+_STEP: Final[Spec] = {
+    **TIMEOUT,
+    "description": "Timeout in seconds for each 512 KiB (default: 60).",
+}
 _TEXT: Final[Spec] = {"type": "string"}
 _IF_MATCH: Final = parameter(
-    "header", "If-Match", "only if the file has this `ETag`, or one of these; `*`: any", _TEXT
+    "header", "If-Match", "Require the file to have one of these ETags, or to exist (`*`).", _TEXT
 )
 _IF_UNMODIFIED: Final = parameter(
     "header",
     "If-Unmodified-Since",
-    "only if it was not written after this date; `If-Match` says more, and counts alone",
+    "Require that the file was not modified after this date. Ignored if `If-Match` is present.",
     _TEXT,
 )
 _IF_NEW: Final = parameter(
     "header",
     "If-None-Match",
-    "`*`: only if nothing is there; or only if the file has none of these ETags",
+    "Write only if the key does not exist (`*`) or the file has none of these ETags.",
     _TEXT,
 )
 _ABOUT: Final[Spec] = {
     "size": {"type": "integer", "minimum": 0},
-    "etag": {"type": "string", "description": "as in `ETag`, without the quotes"},
-    "version": {"type": "integer", "description": "the key's"},
+    "etag": {"type": "string", "description": "The `ETag` without its quotes."},
+    "version": {"type": "integer", "description": "The key's version."},
 }
 
 GET_FILE: Final[Spec] = {
     "parameters": [
         KEY,
-        parameter("header", "Range", "one range, such as `bytes=0-99`; not of a HEAD", _TEXT),
         parameter(
-            "header", "If-Range", "the range only of this `ETag`, or date; else all of it", _TEXT
+            "header", "Range", "A single byte range, such as `bytes=0-99`. Ignored for HEAD.", _TEXT
+        ),
+        parameter(
+            "header",
+            "If-Range",
+            "Return the range only if the file matches this `ETag` or date; otherwise return "
+            "the whole file.",
+            _TEXT,
         ),
         _IF_MATCH,
         _IF_UNMODIFIED,
-        parameter("header", "If-None-Match", "304 if the file has one of these ETags", _TEXT),
+        parameter(
+            "header", "If-None-Match", "Return 304 if the file has one of these ETags.", _TEXT
+        ),
         parameter(
             "header",
             "If-Modified-Since",
-            "304 if it was not written after this date; only without `If-None-Match`",
+            "Return 304 if the file was not modified after this date. Ignored if "
+            "`If-None-Match` is present.",
             _TEXT,
         ),
         _STEP,
     ],
     "responses": {
         "200": {"description": "The file, streamed.", "headers": _ETAG, "content": _CONTENT},
-        "206": {"description": "The range of it.", "headers": _ETAG, "content": _CONTENT},
-        "304": {"description": "The client has this content."},
+        "206": {"description": "The requested range.", "headers": _ETAG, "content": _CONTENT},
+        "304": {"description": "The client already has the current content."},
         **problems(404, 409, 412, 414, 416, 429, 500, 503),
     },
 }
@@ -648,7 +705,8 @@ PUT_FILE: Final[Spec] = {
     "requestBody": {"required": True, "content": _CONTENT},
     "responses": {
         "200": {
-            "description": "It is there, whole. Until then nobody sees any of it.",
+            "description": "The file was stored. No part of it is visible until the upload "
+            "completes.",
             "headers": _ETAG,
             "content": {
                 JSON: {
@@ -667,20 +725,27 @@ PUT_FILE: Final[Spec] = {
 DELETE_FILE: Final[Spec] = {
     "parameters": [KEY, _IF_MATCH, _IF_UNMODIFIED, _IF_NEW, _STEP],
     "responses": {
-        "204": {"description": "It is gone. Who reads it may go on."},
+        "204": {"description": "The file was deleted. Downloads in progress can continue."},
         **problems(404, 408, 409, 412, 413, 414, 415, 429, 503, 504),
     },
 }
 _USER: Final[dict[str, Spec]] = {
     "name": {"type": "string"},
-    "operate": {"type": "boolean", "description": "Whether the user may do everything."},
-    "read": {"type": "array", "items": {"type": "string"}, "description": "Prefixes of keys."},
-    "write": {"type": "array", "items": {"type": "string"}, "description": "Prefixes of keys."},
+    "operate": {
+        "type": "boolean",
+        "description": "Whether the user is an operator, with all permissions.",
+    },
+    "read": {"type": "array", "items": {"type": "string"}, "description": "Readable key prefixes."},
+    "write": {
+        "type": "array",
+        "items": {"type": "string"},
+        "description": "Writable key prefixes.",
+    },
 }
 WHOAMI: Final[Spec] = {
     "responses": {
         "200": {
-            "description": "The user; `anybody` is who shows nothing.",
+            "description": "The current user; `anybody` for an unauthenticated client.",
             "content": {JSON: {"schema": _object(_USER)}},
         },
         **problems(),
@@ -695,32 +760,33 @@ LOGIN: Final[Spec] = {
     },
     "responses": {
         "200": {
-            "description": "A cookie, and `page`: the page sends it as `Shardkv-Page`. Programs "
-            "send `Authorization` with each request instead.",
+            "description": "Sets a session cookie and returns `page`, which the web UI sends as "
+            "`Shardkv-Page`. Other clients should send `Authorization` with each request "
+            "instead.",
             "content": {JSON: {"schema": _object({**_USER, "page": {"type": "string"}})}},
         },
         **problems(408, 413, 415),
     },
 }
 LOGOUT: Final[Spec] = {
-    "responses": {"204": {"description": "The cookie means nothing any more."}, **problems()}
+    "responses": {"204": {"description": "The session cookie is no longer valid."}, **problems()}
 }
 LIST_FILES: Final[Spec] = {
     "parameters": [
-        parameter("query", "prefix", "what the keys begin with", {"type": "string"}),
-        parameter("query", "after", "begin after this key", {"type": "string"}),
+        parameter("query", "prefix", "List only keys with this prefix.", {"type": "string"}),
+        parameter("query", "after", "Start after this key.", {"type": "string"}),
         parameter(
             "query",
             "limit",
-            "files at most",
+            "Maximum number of files.",
             {"type": "integer", "minimum": 1, "maximum": PAGE_ROWS_MAX},
         ),
         TIMEOUT,
     ],
     "responses": {
         "200": {
-            "description": "Files in the order of their keys. If there are as many as `limit`, ask "
-            "again with `after`.",
+            "description": "Files in key order. If the page holds `limit` files, request the "
+            "next page with `after`.",
             "content": {
                 JSON: {
                     "schema": {
@@ -736,12 +802,12 @@ LIST_FILES: Final[Spec] = {
                                         "key": {"type": "string"},
                                         "key_base64": {
                                             "type": "string",
-                                            "description": "of a key that is not UTF-8",
+                                            "description": "Replaces `key` if it is not UTF-8.",
                                         },
                                         **_ABOUT,
                                         "modified": {
                                             "type": "number",
-                                            "description": "seconds since 1970",
+                                            "description": "Seconds since the epoch.",
                                         },
                                     },
                                     "additionalProperties": False,
@@ -774,7 +840,7 @@ def page(document: dict[str, Any]) -> str:
         f"<title>{escape(info['title'])} HTTP</title><style>{_STYLE}</style>",
         f"<h1>{escape(info['title'])} {escape(info['version'])}</h1>",
         *(f"<p>{_words(p)}</p>" for p in info["description"].split("\n\n")),
-        "<p>The document for programs: <a href=/openapi.json>/openapi.json</a>.</p>",
+        "<p>OpenAPI document: <a href=/openapi.json>/openapi.json</a>.</p>",
     ]
     for path, methods in document["paths"].items():
         for method, operation in methods.items():
@@ -823,8 +889,10 @@ def _plain(text: str) -> str:
 
 DESCRIPTION: Final = """Any node serves any key. Errors are problem documents (RFC 9457).
 
-A 503 was certainly not done and may be repeated; a 504 or 500 **may have been done**. A protected
-cluster asks who you are: by `Authorization: Bearer TOKEN`, or Basic with your name and secret."""
+After a 503, the request had no effect and can be retried. After a 504 or 500, it
+**may have been applied**. If the cluster requires authentication, send
+`Authorization: Bearer TOKEN`, or use Basic authentication with your user name and a password or
+token."""
 _PAGE_HEADERS: Final[Headers] = (
     (b"content-type", b"text/html; charset=utf-8"),
     (b"content-security-policy", b"default-src 'none'; style-src 'unsafe-inline'"),

@@ -104,7 +104,9 @@ class Page:
             case Verdict.KNOWN:
                 return Reply(304, b"", sent, kept=True)
             case Verdict.UNMET:
-                raise Problem(412, "version-mismatch", f"its ETag is {tag.decode()}")
+                raise Problem(
+                    412, "version-mismatch", f"precondition failed: the ETag is {tag.decode()}"
+                )
         if is_zipped:
             return Reply(200, asset.zipped, (*sent, (b"content-encoding", b"gzip")), kept=True)
         return Reply(200, asset.body, sent, kept=True)

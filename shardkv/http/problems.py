@@ -81,7 +81,7 @@ _CHALLENGE: Final = b'Bearer realm="shardkv"'
 ASK: Final = ((b"www-authenticate", _CHALLENGE),)
 _INVALID_TOKEN: Final = ((b"www-authenticate", _CHALLENGE + b', error="invalid_token"'),)
 _INSUFFICIENT_SCOPE: Final = ((b"www-authenticate", _CHALLENGE + b', error="insufficient_scope"'),)
-ANY_SIZE: Final = "PUT /files/KEY takes any size"
+ANY_SIZE: Final = "use PUT /files/KEY for data of any size"
 
 
 class Problem(Exception):
@@ -203,7 +203,9 @@ def _problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:
         case SequenceReused():
             return Problem(409, "request-id-reused", text)
         case OutcomeUnknown() | ChangeUnknown():
-            return Problem(504, "outcome-unknown", f"{text}; look before you repeat it")
+            return Problem(
+                504, "outcome-unknown", f"{text}; check whether it was applied before retrying"
+            )
         case WrongLogin():
             return Problem(401, "wrong-login", text, _INVALID_TOKEN)
         case NotLoggedIn():
@@ -219,11 +221,11 @@ def _problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:
 
 
 def no_such_path() -> Problem:
-    return Problem(404, "no-such-path", "there is nothing at this path; see /docs")
+    return Problem(404, "no-such-path", "this path does not exist; see /docs")
 
 
 def internal() -> Problem:
     """A fault of ours. The client is told no more than that; the node's log has the details."""
     return Problem(
-        500, "internal-error", "the node made a mistake; its log says more. A write may be done"
+        500, "internal-error", "internal error; see the node's log. A write may have been applied"
     )

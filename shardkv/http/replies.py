@@ -37,7 +37,7 @@ RETRY_MS: Final = 1000
 STORED: Final = "Key-value pair stored successfully"
 APPENDED: Final = "Value appended successfully"
 DELETED: Final = "Key-value pair deleted successfully"
-KEPT: Final = "Kept on one node, until a majority is back"
+KEPT: Final = "Stored on one node until a quorum is available"
 
 
 class StreamingReply(NamedTuple):
@@ -102,7 +102,9 @@ def key_text(key: bytes) -> str:
         return key.decode()
     except UnicodeDecodeError:
         raise Problem(
-            406, "key-not-text", f"the key is not UTF-8, which JSON needs: ask for {OCTETS}"
+            406,
+            "key-not-text",
+            f"the key is not valid UTF-8, so it cannot be returned as JSON; request {OCTETS}",
         ) from None
 
 
@@ -113,7 +115,7 @@ def row_reply(key: bytes, row: Row, form: str) -> Reply:
         Problem: the key is absent, or JSON cannot hold it or its value.
     """
     if row.value is None:
-        raise Problem(404, "key-not-found", "the key is absent")
+        raise Problem(404, "key-not-found", "the key does not exist")
     if form == OCTETS:
         return Reply(200, row.value, (*_OCTETS_HEADERS, *etag(row.version), BY_FORM))
     name = key_text(key)
@@ -121,7 +123,9 @@ def row_reply(key: bytes, row: Row, form: str) -> Reply:
         value = row.value.decode()
     except UnicodeDecodeError:
         raise Problem(
-            406, "value-not-text", f"the value is not UTF-8, which JSON needs: ask for {OCTETS}"
+            406,
+            "value-not-text",
+            f"the value is not valid UTF-8, so it cannot be returned as JSON; request {OCTETS}",
         ) from None
     # Formatting the fields directly takes a third of the time that `json_reply` needs.
     body = f'{{"key":{_quoted(name)},"value":{_quoted(value)},"version":{row.version}}}'

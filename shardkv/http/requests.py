@@ -79,7 +79,10 @@ def percent_decoded(raw: bytes, what: str = "the path") -> bytes:
     def byte(match: re.Match[bytes]) -> bytes:
         digits = match[1]
         if digits is None:
-            raise BadRequest(f"{what} has a % that two hexadecimal digits do not follow; write %25")
+            raise BadRequest(
+                f"{what} contains a % that is not followed by two hexadecimal digits; encode "
+                "it as %25"
+            )
         return bytes.fromhex(digits.decode())
 
     return _HEX.sub(byte, raw)
@@ -111,7 +114,7 @@ def query_of(raw: bytes, *known: str) -> dict[str, bytes]:
     if not raw:
         return {}
     if len(raw) > URL_BYTES_MAX:
-        raise Problem(414, "url-too-long", f"a URL is at most {URL_BYTES_MAX} bytes")
+        raise Problem(414, "url-too-long", f"the URL exceeds the limit of {URL_BYTES_MAX} bytes")
     found: dict[str, bytes] = {}
     for part in raw.split(b"&"):
         if not part:
@@ -119,11 +122,11 @@ def query_of(raw: bytes, *known: str) -> dict[str, bytes]:
         left, _, right = part.replace(b"+", b" ").partition(b"=")
         name = percent_decoded(left, "the query").decode("utf-8", "replace")
         if name not in known:
-            names = ", ".join(known) or "nothing"
-            hint = _SENT_ELSEWHERE.get(name, f"here it may be: {names}")
+            names = ", ".join(known) or "none"
+            hint = _SENT_ELSEWHERE.get(name, f"allowed parameters: {names}")
             raise BadRequest(f"unknown query parameter {quoted(name)}; {hint}")
         if name in found:
-            raise BadRequest(f"query parameter {quoted(name)} is given twice")
+            raise BadRequest(f"duplicate query parameter {quoted(name)}")
         found[name] = percent_decoded(right, f"query parameter {name}")
     return found
 
@@ -144,7 +147,7 @@ def timeout_of(query: Mapping[str, bytes]) -> float:
     seconds = seconds_in(raw, "timeout")
     if not TIMEOUT_SECONDS_MIN <= seconds <= TIMEOUT_SECONDS_MAX:
         raise BadRequest(
-            f"timeout must be {TIMEOUT_SECONDS_MIN:g} to {TIMEOUT_SECONDS_MAX:g} seconds"
+            f"timeout must be between {TIMEOUT_SECONDS_MIN:g} and {TIMEOUT_SECONDS_MAX:g} seconds"
         )
     return seconds
 
@@ -182,7 +185,7 @@ def header(headers: Headers, name: bytes) -> bytes | None:
         BadRequest: it is there twice. A proxy on the way may have taken the other one.
     """
     if headers.has_repeats and len(headers.values(name)) > 1:
-        raise BadRequest(f"header {name.decode()} is given twice")
+        raise BadRequest(f"duplicate header {name.decode()}")
     return headers.by_name.get(name)
 
 
@@ -209,7 +212,7 @@ def _media_type(value: bytes) -> str:
     name, _, rest = value.decode("latin-1").partition(";")
     charset = rest.lower().replace(" ", "").replace('"', "")
     if "charset=" in charset and "charset=utf-8" not in charset:
-        raise Problem(415, "unsupported-charset", "text must be UTF-8")
+        raise Problem(415, "unsupported-charset", "the charset must be UTF-8")
     return name.strip().lower()
 
 
@@ -233,7 +236,7 @@ def _best_offer(value: bytes, offered: tuple[str, ...]) -> str:
         if quality > best_quality:
             best, best_quality = offer, quality
     if not best:
-        raise Problem(406, "not-acceptable", f"the answer can be {' or '.join(offered)}")
+        raise Problem(406, "not-acceptable", f"the Accept header must allow {' or '.join(offered)}")
     return best
 
 
@@ -286,7 +289,7 @@ def json_of(
         raise BadRequest("the JSON body is not valid UTF-8") from None
     except (ValueError, RecursionError) as error:
         place = f": {error}" if isinstance(error, json.JSONDecodeError) else ""
-        raise BadRequest(f"the body is no JSON{place}") from None
+        raise BadRequest(f"the body is not valid JSON{place}") from None
     if type(document) is not dict:
         raise BadRequest(
             "the JSON body must be an object" + (needed and f' with the field "{needed}"')
@@ -300,12 +303,12 @@ def json_of(
 def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) != len(pairs):
-        raise BadRequest("the JSON body has a field twice")
+        raise BadRequest("the JSON body has a duplicate field")
     return found
 
 
 def _no_constant(name: str) -> NoReturn:
-    raise BadRequest(f"{name} is no JSON")
+    raise BadRequest(f"{name} is not valid JSON")
 
 
 _DECODER: Final = json.JSONDecoder(object_pairs_hook=_without_repeats, parse_constant=_no_constant)
@@ -319,7 +322,7 @@ def json_fields(
     for name in document:
         if name not in fields:
             known = ", ".join(fields)
-            hint = f"it may have: {known}"
+            hint = f"allowed fields: {known}"
             if known == "value" and name in _SENT_ELSEWHERE:  # the body of a single write
                 hint = _SENT_ELSEWHERE[name]
             raise BadRequest(f"unknown field {quoted(name)} in the JSON body; {hint}")
@@ -342,7 +345,7 @@ def json_text(value: object, what: str) -> str:
 def json_integer(value: object, what: str) -> int:
     """A field that must be a whole number from 0 to 2^63 - 1."""
     if type(value) is not int or not 0 <= value <= INTEGER_MAX:
-        raise BadRequest(f"field {quoted(what)} must be a whole number from 0 to 2^63 - 1")
+        raise BadRequest(f"field {quoted(what)} must be an integer from 0 to 2^63 - 1")
     return value
 
 
@@ -372,9 +375,7 @@ def query_integer(
         return default
     text = raw.decode("utf-8", "replace")
     if not _WHOLE.fullmatch(text) or not least <= int(text) <= most:
-        raise BadRequest(
-            f"{name} must be a whole number from {least} to {most}, not {quoted(text)}"
-        )
+        raise BadRequest(f"{name} must be an integer from {least} to {most}, not {quoted(text)}")
     return int(text)
 
 
@@ -418,7 +419,10 @@ class BodyBudget:
         """Count `size` bytes more. Raises Problem if there is no room for them."""
         if size > self._left:
             raise Problem(
-                503, "busy", "too many large requests at a time", (*retry_after(), *CLOSE)
+                503,
+                "busy",
+                "too many large requests are in flight; retry later",
+                (*retry_after(), *CLOSE),
             )
         self._left -= size
 
@@ -497,7 +501,7 @@ class Body:
         try:
             piece = await self._request.receive(seconds)
         except TimeoutError:
-            words = "the body comes too slowly, or has stopped: nothing was done"
+            words = "timed out reading the request body; the request had no effect"
             raise Problem(408, "body-too-slow", words, CLOSE) from None
         is_last = self._request.is_complete  # More may arrive during the next line.
         await self._still()
@@ -532,7 +536,9 @@ def ttl_of(headers: Headers) -> float | Keep | None:
     if text == KEEP.value:
         return KEEP
     if not _SECONDS.fullmatch(text):
-        raise BadRequest(f"Shardkv-Ttl must be `keep`, or seconds such as 60, not {quoted(text)}")
+        raise BadRequest(
+            f"Shardkv-Ttl must be `keep` or a number of seconds such as 60, not {quoted(text)}"
+        )
     return checked_ttl(float(text))
 
 

@@ -56,11 +56,14 @@ _OPEN, _USER, _KEYS, _OPERATE = (
     AccessRule.KEYS,
     AccessRule.OPERATE,
 )
-_LIVES: Final = "POST /renew takes versions"
-_SEEN: Final = "seen is its condition, and keeps it from being done twice"
+_LIVES: Final = "use POST /renew to renew a key at a specific version"
+_SEEN: Final = (
+    "the seen parameter already makes the request conditional and prevents it from being "
+    "applied twice"
+)
 _IN_ITS_BODY: Final = (
-    'conditions are its "if"; and in the place of an Idempotency-Key let it check that a key of '
-    "your own is absent, and write that key, too"
+    'put conditions in "if"; instead of an Idempotency-Key, check that a marker key does '
+    "not exist and write it in the same transaction"
 )
 ROUTES: Final = (
     Route("GET", "/kv/{key}", "get", KeyHandlers.get, _KEYS, "keys", "Read a key.",
@@ -69,36 +72,37 @@ ROUTES: Final = (
         openapi.PUT_KEY),
     Route(
         "DELETE", "/kv/{key}", "delete", KeyHandlers.delete, _KEYS,
-        "keys", "Make a key absent.", openapi.DELETE_KEY,
+        "keys", "Delete a key.", openapi.DELETE_KEY,
     ),
     Route(
         "POST", "/append/{key}", "append", KeyHandlers.append, _KEYS,
-        "keys", "Add to the end of a value.", openapi.APPEND_KEY,
-        "POST /batch appends on a condition, if_version",
+        "keys", "Append to a value.", openapi.APPEND_KEY,
+        "for a conditional append, use POST /batch with if_version",
     ),
     Route(
         "GET", "/ttl/{key}", "ttl", TtlHandlers.get, _KEYS,
-        "keys", "See how long a key still lives.", openapi.GET_TTL,
+        "keys", "Get a key's remaining TTL.", openapi.GET_TTL,
     ),
     Route(
         "PUT", "/ttl/{key}", "ttl", TtlHandlers.put, _KEYS,
-        "keys", "Let a key that is there end.", openapi.PUT_TTL, _LIVES,
+        "keys", "Set the TTL of an existing key.", openapi.PUT_TTL, _LIVES,
     ),
     Route(
         "DELETE", "/ttl/{key}", "ttl", TtlHandlers.delete, _KEYS,
-        "keys", "Let a key that is there stay.", openapi.DELETE_TTL, _LIVES,
+        "keys", "Remove the TTL of an existing key.", openapi.DELETE_TTL, _LIVES,
     ),
     Route(
         "GET", "/files/{key}", "file", FileHandlers.get, _KEYS,
-        "files", "Read a file, or a part of it.", openapi.GET_FILE,
+        "files", "Download a file or a byte range.", openapi.GET_FILE,
     ),
     Route(
         "PUT", "/files/{key}", "file", FileHandlers.put, _KEYS,
-        "files", "Write a file of any size.", openapi.PUT_FILE, "a file stays until it is deleted",
+        "files", "Upload a file of any size.", openapi.PUT_FILE, "files have no TTL and remain "
+        "until they are deleted",
     ),
     Route(
         "DELETE", "/files/{key}", "file", FileHandlers.delete, _KEYS,
-        "files", "Delete a file.", openapi.DELETE_FILE, "If-Match keeps it from being done twice",
+        "files", "Delete a file.", openapi.DELETE_FILE, "use If-Match to make retries safe",
     ),
     Route(
         "GET", "/kv", "list", ListHandler.list_, _KEYS, "keys", "List keys by prefix.",
@@ -106,121 +110,121 @@ ROUTES: Final = (
     ),
     Route(
         "GET", "/copies", "list", SiblingHandlers.keys, _KEYS,
-        "keys", "List the keys that have copies.", openapi.LIST_COPIES,
+        "keys", "List the keys that have siblings.", openapi.LIST_COPIES,
     ),
     Route(
         "GET", "/copies/{key}", "list", SiblingHandlers.get, _KEYS,
-        "keys", "Read a key, and what nodes kept while others wrote it.", openapi.GET_COPIES,
+        "keys", "Read a key and its siblings (conflicting hinted writes).", openapi.GET_COPIES,
     ),
     Route(
         "PUT", "/copies/{key}", "txn", SiblingHandlers.put, _KEYS,
-        "keys", "Write a key, and delete its copies.", openapi.PUT_COPIES, _SEEN,
+        "keys", "Write a key and delete its siblings.", openapi.PUT_COPIES, _SEEN,
     ),
     Route(
         "DELETE", "/copies/{key}", "txn", SiblingHandlers.delete, _KEYS,
-        "keys", "Delete the copies of a key.", openapi.DELETE_COPIES, _SEEN,
+        "keys", "Delete the siblings of a key.", openapi.DELETE_COPIES, _SEEN,
     ),
     Route(
         "GET", "/watch", "watch", KeyWatches.watch, _KEYS,
-        "keys", "Hear of changes of keys.", openapi.WATCH,
+        "keys", "Watch keys for changes.", openapi.WATCH,
     ),
     Route(
         "POST", "/batch", "batch", TransactionHandlers.batch, _KEYS,
-        "keys", "Write several keys: all of them, or none.", openapi.BATCH,
-        "its operations have fields for that, if_version and ttl",
+        "keys", "Write several keys atomically.", openapi.BATCH,
+        "use the if_version and ttl fields of each operation",
     ),
     Route(
         "POST", "/txn", "txn", TransactionHandlers.txn, _KEYS,
-        "keys", "If all checks are true do all writes, else nothing.", openapi.TXN, _IN_ITS_BODY,
+        "keys", "Apply all writes atomically if all checks pass.", openapi.TXN, _IN_ITS_BODY,
     ),
     Route(
         "POST", "/add", "add", TransactionHandlers.add, _KEYS,
         "keys", "Add to a number.", openapi.ADD,
-        f"it has the field ttl; POST /txn adds on conditions: {_IN_ITS_BODY}",
+        f"use the ttl field for a TTL, or POST /txn for a conditional add: {_IN_ITS_BODY}",
     ),
     Route(
         "POST", "/snapshot", "snapshot", TransactionHandlers.snapshot, _KEYS,
-        "keys", "Read several keys as they are at one instant.", openapi.SNAPSHOT,
+        "keys", "Read several keys at a single point in time.", openapi.SNAPSHOT,
     ),
     Route(
         "POST", "/renew", "renew", TtlHandlers.renew, _KEYS,
-        "keys", "Let keys live for their whole ttl again.", openapi.RENEW,
-        "each key comes with its version",
+        "keys", "Reset the TTL of keys to its full duration.", openapi.RENEW,
+        "send each key's version in the body",
     ),
     Route(
         "GET", "/get", "get", KeyHandlers.old_get, _KEYS,
-        "keys", "Read a key, as text.", openapi.OLD_GET,
+        "keys", "Read a key as text.", openapi.OLD_GET,
     ),
     Route(
         "POST", "/set", "put", KeyHandlers.old_set, _KEYS,
-        "keys", "Write a key.", openapi.OLD_SET, "PUT /kv/ does",
+        "keys", "Write a key.", openapi.OLD_SET, "use PUT /kv/KEY",
     ),
     Route(
         "GET", "/set", "put", KeyHandlers.old_set, _KEYS,
-        "keys", "Write a key by a GET, typed on the node's own machine.", openapi.OLD_SET,
-        "PUT /kv/ does",
+        "keys", "Write a key with GET, from a shell on the node's machine.", openapi.OLD_SET,
+        "use PUT /kv/KEY",
     ),
     Route("GET", "/files", "list", FileHandlers.list_, _KEYS, "files", "List files.",
         openapi.LIST_FILES),
     Route(
         "GET", "/status", "status", StatusHandlers.status, _USER,
-        "node", "The node and its replicas.", openapi.STATUS,
+        "node", "Get the status of the node and its replicas.", openapi.STATUS,
     ),
     Route(
         "GET", "/health", "probe", StatusHandlers.health, _USER,
-        "node", "Whether it is ready, and why not.", openapi.HEALTH,
+        "node", "Check readiness, with reasons and warnings.", openapi.HEALTH,
     ),
     Route(
         "GET", "/readyz", "probe", StatusHandlers.health, _OPEN,
-        "node", "Whether it is ready.", openapi.HEALTH,
+        "node", "Check readiness.", openapi.HEALTH,
     ),
     Route(
         "GET", "/livez", "probe", StatusHandlers.alive, _OPEN,
-        "node", "Whether the process runs.", openapi.ALIVE,
+        "node", "Check liveness.", openapi.ALIVE,
     ),
     Route(
         "GET", "/metrics", "metrics", StatusHandlers.metrics, _USER,
-        "node", "What the node counts.", openapi.METRICS,
+        "node", "Get Prometheus metrics.", openapi.METRICS,
     ),
     Route(
         "GET", "/cluster", "cluster", StatusHandlers.cluster, _USER,
-        "cluster", "All nodes, groups and shards, once.", openapi.CLUSTER,
+        "cluster", "Get a snapshot of all nodes, groups and shards.", openapi.CLUSTER,
     ),
     Route(
         "GET", "/events", "events", StatusHandlers.events, _USER,
-        "cluster", "The cluster each second, and what happens.", openapi.EVENTS,
+        "cluster", "Stream cluster snapshots and events.", openapi.EVENTS,
     ),
     Route(
         "GET", "/cluster/past", "cluster", StatusHandlers.past, _USER,
-        "cluster", "How busy it was in the last minutes.", openapi.PAST,
+        "cluster", "Get the load history of the last 5 minutes.", openapi.PAST,
     ),
     Route(
         "POST", "/cluster/join", "join", ActionHandlers.join, _OPERATE,
-        "actions", "Let groups take part; new ones are born on their nodes.", openapi.JOIN,
+        "actions", "Add groups to the cluster, bootstrapping new ones.", openapi.JOIN,
     ),
     Route(
         "POST", "/cluster/leave", "leave", ActionHandlers.leave, _OPERATE,
-        "actions", "Let groups take part no more.", openapi.LEAVE,
+        "actions", "Remove groups from the cluster.", openapi.LEAVE,
     ),
     Route(
         "POST", "/cluster/move", "move", ActionHandlers.move, _OPERATE,
-        "actions", "Give one shard to one group.", openapi.MOVE,
+        "actions", "Move a shard to a group.", openapi.MOVE,
     ),
     Route(
         "POST", "/cluster/transfer", "transfer", ActionHandlers.transfer, _OPERATE,
-        "actions", "Let a node lead a group.", openapi.TRANSFER,
+        "actions", "Transfer a group's leadership to a node.", openapi.TRANSFER,
     ),
     Route(
         "GET", "/whoami", "login", PageLogins.whoami, _USER,
-        "users", "Who you are, and what you may do.", openapi.WHOAMI,
+        "users", "Get the current user and permissions.", openapi.WHOAMI,
     ),
     Route(
         "POST", "/login", "login", PageLogins.login, _OPEN,
-        "users", "Log in at the node's page.", openapi.LOGIN,
+        "users", "Log in to the web UI.", openapi.LOGIN,
     ),
     Route(
         "POST", "/logout", "login", PageLogins.logout, _OPEN,
-        "users", "Log out of the node's page.", openapi.LOGOUT,
+        "users", "Log out of the web UI.", openapi.LOGOUT,
     ),
     Route("GET", "/openapi.json", "other", OpenApiHandlers.openapi, _USER),
     Route("GET", "/docs", "other", OpenApiHandlers.docs, _USER),

@@ -18,7 +18,7 @@ _SCHEMAS: Final = "#/components/schemas/"
 _BASE64: Final[Spec] = {"type": "string", "contentEncoding": "base64"}
 _KEY: Final[Spec] = {
     "key": {"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX},
-    "key_base64": {**_BASE64, "description": "instead of `key`: bytes that are not text"},
+    "key_base64": {**_BASE64, "description": "Replaces `key` for binary keys."},
 }
 _NUMBER: Final[Spec] = {"type": "integer", "minimum": -INTEGER_MAX, "maximum": INTEGER_MAX}
 _VERSION: Final[Spec] = {"type": "integer", "minimum": 0, "maximum": INTEGER_MAX}
@@ -26,12 +26,12 @@ _LIFE: Final[Spec] = {
     "type": "number",
     "minimum": TTL_SECONDS_MIN,
     "maximum": TTL_SECONDS_MAX,
-    "description": "seconds from now on",
+    "description": "TTL in seconds, counted from now.",
 }
 _TTL: Final[Spec] = {
     "anyOf": [_LIFE, {"type": "string", "enum": ["keep"]}],
-    "description": "seconds after which the key ends by itself; `keep`: when it would have; "
-    "without it the key stays",
+    "description": "TTL of the key in seconds, or `keep` to retain its current expiry time. "
+    "Without this field, the key does not expire.",
 }
 _OPEN: Final[Spec] = {"type": "object", "additionalProperties": True}
 
@@ -53,7 +53,7 @@ def text_fields(*names: str) -> Spec:
 def row_fields(*names: str) -> Spec:
     """An object of these strings, and the key's version."""
     fields = text_fields(*names)
-    version = {"type": "integer", "description": "the key's version, as in `ETag`"}
+    version = {"type": "integer", "description": "The key's version, as in `ETag`."}
     return {**fields, "properties": {**fields["properties"], "version": version}}
 
 
@@ -61,12 +61,21 @@ PROBLEM: Final[Spec] = {
     "type": "object",
     "required": ["type", "title", "status", "detail"],
     "properties": {
-        "type": {"type": "string", "description": "stable, for programs"},
+        "type": {"type": "string", "description": "Stable, machine-readable identifier."},
         "title": {"type": "string"},
         "status": {"type": "integer"},
-        "detail": {"type": "string", "description": "what, which limit, what to do"},
-        "operation": {"type": "integer", "description": "which one of a batch, from 0"},
-        "check": {"type": "integer", "description": "which one of a transaction, from 0"},
+        "detail": {
+            "type": "string",
+            "description": "What failed, the applicable limit, and what to do.",
+        },
+        "operation": {
+            "type": "integer",
+            "description": "Zero-based index of the failed operation in a batch.",
+        },
+        "check": {
+            "type": "integer",
+            "description": "Zero-based index of the failed check in a transaction.",
+        },
     },
 }
 COMPONENTS: Final[Mapping[str, Spec]] = {
@@ -94,7 +103,10 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         "properties": {
             "own": schema("ListedKey"),
             "copies": {"type": "array", "items": schema("ListedKey")},
-            "seen": {"type": "string", "description": "stands for all of this, in a merge"},
+            "seen": {
+                "type": "string",
+                "description": "Token that identifies this state; send it with a merge.",
+            },
         },
         "additionalProperties": False,
     },
@@ -113,8 +125,8 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
                 "minItems": 1,
                 "maxItems": BATCH_OPERATIONS_MAX,
                 "items": schema("BatchOperation"),
-                "description": "done in this order, each sees those before it; 1 MiB of keys and "
-                "values together",
+                "description": "Applied in order; each operation sees the effects of earlier "
+                "ones. Keys and values are limited to 1 MiB in total.",
             }
         },
         "additionalProperties": False,
@@ -125,15 +137,15 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         "properties": {
             "op": {"enum": ["put", "append", "delete"]},
             "key": {"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX},
-            "key_base64": {**_BASE64, "description": "instead of `key`: bytes that are not text"},
-            "value": {"type": "string", "description": "of a put or an append"},
-            "value_base64": {**_BASE64, "description": "instead of `value`"},
+            "key_base64": {**_BASE64, "description": "Replaces `key` for binary keys."},
+            "value": {"type": "string", "description": "The value to put or append."},
+            "value_base64": {**_BASE64, "description": "Replaces `value` for binary values."},
             "if_version": {
                 "type": "integer",
                 "minimum": 0,
                 "maximum": INTEGER_MAX,
-                "description": "the whole batch is done only if the key has this version when its "
-                "turn comes; 0: only if it is absent",
+                "description": "The batch is applied only if the key has this version after the "
+                "preceding operations. 0 means that the key must not exist.",
             },
             "ttl": _TTL,
         },
@@ -152,14 +164,15 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
                 "type": "array",
                 "maxItems": TRANSACTION_OPERATIONS_MAX,
                 "items": schema("Check"),
-                "description": "what must be true before it",
+                "description": "Checks that must pass before the writes are applied.",
             },
             "then": {
                 "type": "array",
                 "maxItems": TRANSACTION_OPERATIONS_MAX,
                 "items": schema("TxnOperation"),
-                "description": "done in this order, each sees those before it; with the checks at "
-                f"most {TRANSACTION_OPERATIONS_MAX}, and 960 KiB of keys and values",
+                "description": "Applied in order; each write sees the effects of earlier ones. A "
+                f"transaction is limited to {TRANSACTION_OPERATIONS_MAX} checks and writes, "
+                "and to 960 KiB of keys and values.",
             },
         },
         "additionalProperties": False,
@@ -170,12 +183,15 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
             **_KEY,
             "version": {
                 **_VERSION,
-                "description": "the key has this version; 0: it is absent. No other field: it is "
-                "there",
+                "description": "The required version, or 0 if the key must not exist. A check "
+                "with only a key requires the key to exist.",
             },
-            "at_least": {**_NUMBER, "description": "its number is not below; absent counts as 0"},
-            "value": {"type": "string", "description": "the key has this value"},
-            "value_base64": {**_BASE64, "description": "instead of `value`"},
+            "at_least": {
+                **_NUMBER,
+                "description": "The minimum numeric value. A missing key counts as 0.",
+            },
+            "value": {"type": "string", "description": "The required value."},
+            "value_base64": {**_BASE64, "description": "Replaces `value` for binary values."},
         },
         "additionalProperties": False,
     },
@@ -185,10 +201,13 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         "properties": {
             "op": {"enum": ["put", "append", "delete", "add"]},
             **_KEY,
-            "value": {"type": "string", "description": "of a put or an append"},
-            "value_base64": {**_BASE64, "description": "instead of `value`"},
-            "number": {**_NUMBER, "default": 1, "description": "what is added"},
-            "if_version": {**_VERSION, "description": "a check of the key when its turn comes"},
+            "value": {"type": "string", "description": "The value to put or append."},
+            "value_base64": {**_BASE64, "description": "Replaces `value` for binary values."},
+            "number": {**_NUMBER, "default": 1, "description": "The amount to add."},
+            "if_version": {
+                **_VERSION,
+                "description": "The version that the key must have after the preceding writes.",
+            },
             "ttl": _TTL,
         },
         "additionalProperties": False,
@@ -201,7 +220,7 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
             "numbers": {
                 "type": "array",
                 "items": {"type": ["integer", "null"]},
-                "description": "the sum of each `add`",
+                "description": "The result of each `add`.",
             },
         },
         "additionalProperties": False,
@@ -244,8 +263,8 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
                     "minItems": 2,
                     "maxItems": 2,
                 },
-                "description": "each with the version that it has: one that was written since is "
-                "not renewed",
+                "description": "Pairs of a key and its expected version. A key that has been "
+                "written since is not renewed.",
             }
         },
         "additionalProperties": False,
@@ -257,7 +276,8 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
             "gone": {
                 "type": "array",
                 "items": {"type": "integer"},
-                "description": "which keys, from 0, are gone or have another version",
+                "description": "Zero-based indexes of the keys that no longer exist or have a "
+                "different version.",
             }
         },
         "additionalProperties": False,
@@ -303,8 +323,8 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
             "keys": {
                 "type": "array",
                 "items": schema("ListedKey"),
-                "description": "one for each key, in order; at version 0 and without a value: it "
-                "is absent",
+                "description": "One entry per key, in order. A missing key has version 0 and no "
+                "value.",
             }
         },
         "additionalProperties": False,
@@ -314,7 +334,7 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         "required": ["keys", "token"],
         "properties": {
             "keys": {"type": "array", "items": schema("ListedKey")},
-            "token": {"type": ["string", "null"], "description": "asks for what follows"},
+            "token": {"type": ["string", "null"], "description": "Token for the next page."},
         },
         "additionalProperties": False,
     },
@@ -323,13 +343,16 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         "required": ["version"],
         "properties": {
             "key": {"type": "string"},
-            "key_base64": {"type": "string", "description": "of a key that is not UTF-8"},
+            "key_base64": {"type": "string", "description": "Replaces `key` if it is not UTF-8."},
             "version": {"type": "integer"},
             "value": {"type": "string"},
-            "value_base64": {"type": "string", "description": "of a value that is not UTF-8"},
+            "value_base64": {
+                "type": "string",
+                "description": "Replaces `value` if it is not UTF-8.",
+            },
             "deletion": {
                 "type": "boolean",
-                "description": "true for a sibling that stands for a conflicting hinted delete",
+                "description": "True for a sibling that represents a conflicting hinted delete.",
             },
         },
         "additionalProperties": False,
@@ -337,7 +360,7 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
     "Done": {
         "type": "object",
         "properties": {
-            "config": {"type": "integer", "description": "the configuration that this made"},
+            "config": {"type": "integer", "description": "Number of the new configuration."},
             "gid": {"type": "integer"},
             "leader": {"type": "string"},
         },
@@ -347,12 +370,19 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         "type": "object",
         "required": ["number", "at", "kind", "text"],
         "properties": {
-            "number": {"type": "integer", "description": "counts up in one life of the node"},
-            "at": {"type": "string", "format": "date-time", "description": "when it was noticed"},
+            "number": {
+                "type": "integer",
+                "description": "Sequence number that increases while the node is running.",
+            },
+            "at": {
+                "type": "string",
+                "format": "date-time",
+                "description": "When the event was observed.",
+            },
             "kind": {
                 "enum": ["leader", "leaderless", "config", "shard", "node", "members", "replica"]
             },
-            "text": {"type": "string", "description": "for people"},
+            "text": {"type": "string", "description": "Human-readable description."},
         },
         "additionalProperties": True,
     },
@@ -362,22 +392,23 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         "properties": {
             "number": {"type": "integer"},
             "at": {"type": "string", "format": "date-time"},
-            "by": {"type": "string", "description": "the node that looked"},
+            "by": {"type": "string", "description": "The node that collected the snapshot."},
             "config": _OPEN,
             "outage": {
                 "type": ["string", "null"],
-                "description": "which nodes are missing for a majority, and what starts them",
+                "description": "The nodes that are needed to restore quorum, and the commands "
+                "that start them.",
             },
             "warnings": {
                 "type": "array",
                 "items": {"type": "string"},
-                "description": "groups that the loss of one zone, rack or host would stop, and "
-                "need not; writes that a node keeps",
+                "description": "Groups that would avoidably lose quorum if one zone, rack or "
+                "host failed, and undelivered hinted writes.",
             },
             "healing": {
                 "type": "array",
                 "items": {"type": "string"},
-                "description": "what the cluster does next by itself, and why",
+                "description": "The next self-healing steps and their reasons.",
             },
             "nodes": {"type": "array", "items": _OPEN},
             "groups": {"type": "array", "items": _OPEN},
@@ -394,8 +425,8 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
             "samples": {
                 "type": "array",
                 "items": _OPEN,
-                "description": "rates and latencies as in `rates` of the Cluster document, of the "
-                "step that ended `at`",
+                "description": "Rates and latencies for the time step that ended at `at`, in the "
+                "format of `rates` in the Cluster document.",
             },
         },
         "additionalProperties": False,

@@ -78,8 +78,8 @@ many. They may have more, until the port is full: at first every connection is a
 _NO_UPGRADE: Final = Problem(
     501,
     "no-upgrade",
-    "a request with a body, or with others behind it, asks for no other protocol: let the client "
-    "speak HTTP/1.1",
+    "a request that has a body or is followed by pipelined requests cannot ask for a protocol "
+    "upgrade; configure the client to use HTTP/1.1",
 )
 _HOST: Final = re.compile(rb"(\[[0-9A-Za-z.:%~-]+\]|[0-9A-Za-z._~!$&'()*+,;=%-]*)(:[0-9]*)?")
 """What a `Host` header may be (RFC 9110, section 7.2)."""
@@ -93,7 +93,10 @@ def _bad(detail: str) -> Problem:
 
 
 def _too_many(connections_max: int) -> Problem:
-    words = f"this node has {connections_max} connections, its limit: ask another, or again"
+    words = (
+        f"this node has reached its limit of {connections_max} connections; use another node "
+        "or retry later"
+    )
     return Problem(503, "too-many-connections", words, retry_after())
 
 
@@ -173,7 +176,7 @@ class HttpConnection(asyncio.Protocol):
                 except (Exception, asyncio.CancelledError):
                     if self._task is not None and self._task.cancelling():
                         raise  # The server is stopping.
-                    app_log.exception("unexpected error while answering an HTTP request")
+                    app_log.exception("unexpected error while handling an HTTP request")
                     if not request.is_closed and not self._is_streaming:
                         self._send_problem(internal(), request.method == "HEAD")
                 if not request.is_closed:
@@ -360,7 +363,9 @@ class HttpConnection(asyncio.Protocol):
         self._url += url
         self._method = self._parser.get_method()
         if len(self._url) > URL_BYTES_MAX:
-            self._stop(Problem(414, "url-too-long", f"a URL is at most {URL_BYTES_MAX} bytes"))
+            self._stop(
+                Problem(414, "url-too-long", f"the URL exceeds the limit of {URL_BYTES_MAX} bytes")
+            )
 
     def on_header(self, name: bytes, value: bytes) -> None:
         # The parser keeps trailing whitespace, which is not part of the value (RFC 9110, 5.5).
@@ -368,11 +373,20 @@ class HttpConnection(asyncio.Protocol):
         self._lines.append((name, value))
         self._header_bytes += len(name) + len(value) + 4
         if self._header_bytes > HEADERS_BYTES_MAX or len(self._lines) > HEADERS_MAX:
-            words = f"a request has at most {HEADERS_MAX} headers of {HEADERS_BYTES_MAX} bytes"
+            words = (
+                f"a request is limited to {HEADERS_MAX} headers and {HEADERS_BYTES_MAX} bytes "
+                "of headers"
+            )
             self._stop(Problem(431, "headers-too-long", words))
         if name == b"transfer-encoding" and value.strip().lower() != b"chunked":
             # A proxy may have interpreted this header differently, and seen a different body.
-            self._stop(Problem(501, "unknown-transfer-coding", "a body comes whole or chunked"))
+            self._stop(
+                Problem(
+                    501,
+                    "unknown-transfer-coding",
+                    "the only supported Transfer-Encoding is chunked",
+                )
+            )
 
     def on_headers_complete(self) -> None:
         self._unread_bytes = 0
@@ -397,7 +411,7 @@ class HttpConnection(asyncio.Protocol):
         if len(self._requests) > 1:
             self._pause_reading()
             if len(self._requests) - 1 > PIPELINE_MAX:
-                words = f"at most {PIPELINE_MAX} requests of a connection wait for their answers"
+                words = f"a connection is limited to {PIPELINE_MAX} pipelined requests"
                 self._stop(Problem(503, "too-many-requests", words, retry_after()))
         elif self._task is not None:
             self._wake()
@@ -407,7 +421,7 @@ class HttpConnection(asyncio.Protocol):
     def on_body(self, body: bytes) -> None:
         self._unread_bytes = 0
         request = self._incoming
-        assert request is not None, "a body follows its headers"
+        assert request is not None, "the body must follow the headers"
         if request.is_closed:  # It was answered early, so the body is discarded.
             self.idle_since = self._loop.time()
         elif not request.feed(body):
@@ -417,7 +431,7 @@ class HttpConnection(asyncio.Protocol):
         self._unread_bytes = 0
         self._in_message = False
         request, self._incoming = self._incoming, None
-        assert request is not None, "a request ends after its headers"
+        assert request is not None, "the request must end after its headers"
         request.feed_end()
 
     def _checked_headers(self, version: str) -> Headers:
@@ -426,30 +440,30 @@ class HttpConnection(asyncio.Protocol):
         A target with a scheme and a host is reduced to its path, and its host replaces `Host`.
         """
         if version not in ("1.1", "1.0"):
-            self._stop(Problem(505, "http-version", "this node speaks HTTP/1.1 and HTTP/1.0"))
+            self._stop(Problem(505, "http-version", "only HTTP/1.1 and HTTP/1.0 are supported"))
         headers = Headers(self._lines)
         hosts = headers.values(b"host")
         if len(hosts) != 1 and (hosts or version == "1.1"):
-            self._stop(_bad("a request has one Host header"))
+            self._stop(_bad("the request must have exactly one Host header"))
         is_path = self._url.startswith(b"/")
         if not is_path and (absolute := _ABSOLUTE.fullmatch(self._url)):
             scheme, host, _, rest = absolute.groups()
             if scheme.lower() == b"https" and self.peer.scheme == "http":
-                self._stop(Problem(421, "wrong-scheme", "this port speaks HTTP, not HTTPS"))
+                self._stop(Problem(421, "wrong-scheme", "this port serves HTTP, not HTTPS"))
             hosts, is_path, self._url = [host], True, b"/" + rest
             headers = Headers([*(line for line in headers if line[0] != b"host"), (b"host", host)])
         elif self._url == b"*" and self._method == b"OPTIONS":
             is_path, self._url = True, b"/"
         if hosts and hosts[0] != self._valid_host:
             if not _HOST.fullmatch(hosts[0]):
-                self._stop(_bad("the Host header is a host, and a port if you like"))
+                self._stop(_bad("the Host header must be a host with an optional port"))
             self._valid_host = hosts[0]
         if not is_path:  # CONNECT
-            self._stop(_bad("the request's target must be a path"))
+            self._stop(_bad("the request target must be a path"))
         if _HASH in self._url:  # Dropping the fragment would address a different key.
-            self._stop(_bad("a target has no '#'; in a key it is %23"))
+            self._stop(_bad("the request target must not contain '#'; encode it as %23 in a key"))
         if version == "1.0" and b"transfer-encoding" in headers.by_name:
-            self._stop(_bad("HTTP/1.0 has no Transfer-Encoding: send a Content-Length"))
+            self._stop(_bad("HTTP/1.0 does not support Transfer-Encoding; send a Content-Length"))
         if self._parser.should_upgrade() and _announces_body(headers):
             # The parser would take the body for the other protocol: the value would be empty, and
             # its bytes would be read as further requests.
@@ -468,23 +482,23 @@ class HttpConnection(asyncio.Protocol):
             return  # `_stop` has refused it.
         is_first = self._unread_bytes == len(data)  # Nothing in `data` was complete.
         if isinstance(error, HttpParserInvalidURLError):
-            words = "a URL is plain ASCII: percent-encode the rest (`curl -G --data-urlencode`)"
+            words = "the URL must be ASCII; percent-encode other bytes (`curl -G --data-urlencode`)"
             self._refuse(_bad(words))
         elif (
             isinstance(error, HttpParserInvalidMethodError)
             and is_first
             and _REQUEST_LINE.match(data)
         ):
-            self._refuse(Problem(501, "unknown-method", "this node knows no such method"))
+            self._refuse(Problem(501, "unknown-method", "unknown HTTP method"))
         else:
-            self._refuse(_bad("this is no HTTP/1.1 request"))
+            self._refuse(_bad("malformed HTTP/1.1 request"))
 
     def _refuse(self, problem: Problem) -> None:
         """Send a problem and close, after answering the requests that have arrived completely."""
         self._stop_awaiting_headers()
         if self._transport.is_closing():
             return
-        log.debug("refusing an HTTP connection: %s", problem.name)
+        log.debug("rejecting an HTTP connection: %s", problem.name)
         self._state.count_refusal(problem.name)
         if self._incoming is not None and not self._incoming.is_closed:
             # The rest of its body will not arrive. Its handler sees a disconnect, so it does not
@@ -534,7 +548,13 @@ class HttpConnection(asyncio.Protocol):
         ):  # The server is busy with earlier requests; the client is not slow.
             self._await_headers()
             return
-        self._refuse(Problem(408, "headers-too-slow", f"no request within {HEADERS_SECONDS:g} s"))
+        self._refuse(
+            Problem(
+                408,
+                "headers-too-slow",
+                f"no complete request headers arrived within {HEADERS_SECONDS:g} s",
+            )
+        )
 
     def _is_sending(self) -> bool:
         """Return whether to wait for the client to finish sending before closing the socket."""

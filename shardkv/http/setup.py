@@ -147,7 +147,7 @@ class NodeHttp:
         except OSError as error:  # somebody has taken the port since it was probed
             raise CannotListen(self._config.address, str(error)) from error
         self._server = server
-        log.debug("HTTP is served", extra={"address": str(self._config.address)})
+        log.debug("HTTP server started", extra={"address": str(self._config.address)})
 
     def run(self, node: RunningNode) -> None:
         """Serve everything from here on, since the node runs now."""

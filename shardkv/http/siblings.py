@@ -22,7 +22,7 @@ from shardkv.limits import PAGE_ROWS_MAX
 from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.lists import Listed
 
-_NOT_SEEN: Final = "the query parameter seen is missing: GET /copies/KEY tells it"
+_NOT_SEEN: Final = "the query parameter seen is missing; get its value from GET /copies/KEY"
 
 
 class SiblingHandlers:

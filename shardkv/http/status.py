@@ -27,8 +27,8 @@ def health_document(
     reasons = reasons_not_ready(status, owed, well)
     deserted = [f"group {one.gid} has no leader" for one in leaderless_replicas(status, well)]
     former = [
-        f"it keeps a replica of the former group {replica.gid}, which `shardkv ctl retire "
-        f"{replica.gid} {status.node}` deletes"
+        f"this node still has a replica of the former group {replica.gid}; delete it with "
+        f"`shardkv ctl retire {replica.gid} {status.node}`"
         for replica in status.replicas
         if replica.superseded
     ]
@@ -163,10 +163,16 @@ class StatusHandlers:
         query_of(asked.query)
         raw = header(asked.headers, b"last-event-id") or b"0"
         if not _NUMBER.fullmatch(raw):
-            raise BadRequest("Last-Event-ID must be the number of an event")
+            raise BadRequest("Last-Event-ID must be an event number")
         watching = self._watching()
         if watching.watchers >= STREAMS_MAX:
-            raise Problem(429, "overloaded", f"{STREAMS_MAX} watch already", retry_after())
+            raise Problem(
+                429,
+                "overloaded",
+                f"the limit of {STREAMS_MAX} concurrent event streams has been reached; retry "
+                "later",
+                retry_after(),
+            )
         return StreamingReply(EVENT_STREAM, watching.stream(int(raw)), lambda: None)
 
     async def past(self, asked: RequestContext) -> Reply:

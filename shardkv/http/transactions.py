@@ -71,13 +71,13 @@ def operation(at: int, value: object) -> BatchOperation:
     """Operation `at`, from JSON. Raises BadRequest."""
     try:
         if type(value) is not dict:
-            raise BadRequest("it must be an object")
+            raise BadRequest("expected a JSON object")
         given = json_fields(value, _FIELDS)
         op, if_version, ttl = given.get("op"), given.get("if_version"), given.get("ttl")
         key = bytes_from_field(given, "key")
         if op == "delete":
             if "value" in given or "value_base64" in given or "ttl" in given:
-                raise BadRequest("a delete has no value, and no ttl")
+                raise BadRequest("a delete must not have a value or a ttl")
             return Delete(key, if_version)
         if op not in _WRITES:
             raise BadRequest('field "op" must be "put", "append" or "delete"')
@@ -90,7 +90,7 @@ def bytes_from_field(given: Mapping[str, Any], name: str) -> bytes:
     """Bytes, from the field `name` or from its base64 form: there must be exactly one of them."""
     both = f"{name}_base64"
     if (name in given) == (both in given):
-        raise BadRequest(f'it must have either "{name}" or "{both}"')
+        raise BadRequest(f'exactly one of "{name}" and "{both}" is required')
     data: bytes = given[name] if name in given else given[both]
     return data
 
@@ -103,7 +103,7 @@ def _base64(value: object, what: str) -> bytes:
     try:
         return b64decode(json_text(value, what), validate=True)
     except (binascii.Error, ValueError):
-        raise BadRequest(f"field {quoted(what)} is no base64") from None
+        raise BadRequest(f"field {quoted(what)} is not valid base64") from None
 
 
 KEY_FIELDS: Final[Mapping[str, Callable[[object, str], Any]]] = {
@@ -203,12 +203,12 @@ def _check(at: int, value: object) -> Checked:
     """Which kind it is says the field beside the key."""
     try:
         if type(value) is not dict:
-            raise BadRequest("it must be an object")
+            raise BadRequest("expected a JSON object")
         given = json_fields(value, _CHECK_FIELDS)
         key = bytes_from_field(given, "key")
         (kind, *more) = [name for name in given if name not in KEY_FIELDS] or [""]
         if more:
-            raise BadRequest(f'it has both "{kind}" and "{more[0]}": a check is one of them')
+            raise BadRequest(f'"{kind}" and "{more[0]}" cannot be combined in one check')
         match kind:
             case "version":
                 return Version(key, given["version"])
@@ -253,13 +253,13 @@ def _keys(value: object, what: str) -> tuple[bytes, ...]:
 def _several(value: object, what: str) -> list[object]:
     if type(value) is not list or len(value) > TRANSACTION_OPERATIONS_MAX:
         most = TRANSACTION_OPERATIONS_MAX
-        raise BadRequest(f"field {quoted(what)} must be a list of at most {most}")
+        raise BadRequest(f"field {quoted(what)} must be a list of at most {most} items")
     return value
 
 
 def _signed(value: object, what: str) -> int:
     if type(value) is not int or not -INTEGER_MAX <= value <= INTEGER_MAX:
-        raise BadRequest(f"field {quoted(what)} must be a whole number of at most 63 bits")
+        raise BadRequest(f"field {quoted(what)} must be an integer of at most 63 bits")
     return value
 
 

@@ -35,7 +35,7 @@ from shardkv.protocol.commands import check_key
 from shardkv.types import Version
 from shardkv.util.text import quoted
 
-ABSENT: Final = "the key is absent"
+ABSENT: Final = "the key does not exist"
 
 
 RENEWED_MAX: Final = 1024
@@ -105,7 +105,7 @@ def _keys(value: object, what: str) -> dict[bytes, Version]:
     found: dict[bytes, Version] = {}
     for at, pair in enumerate(value):
         if type(pair) is not list or len(pair) != 2:
-            raise BadRequest(f"key {at} must come with its version, as in [KEY, 3]")
+            raise BadRequest(f"key {at} must be a pair of a key and its version, such as [KEY, 3]")
         name, version = pair
         if type(name) is dict:  # bytes that are no text
             key = bytes_from_field(json_fields(name, KEY_FIELDS), "key")
@@ -116,8 +116,10 @@ def _keys(value: object, what: str) -> dict[bytes, Version]:
         except InvalidArgument as error:
             raise problem_of(error) from None
         if key in found:
-            raise BadRequest(f"key {at} is given twice")
+            raise BadRequest(f"key {at} is a duplicate")
         if json_integer(version, f"version of key {at}") == 0:
-            raise BadRequest(f"version of key {at} is 0: an absent key has no ttl")
+            raise BadRequest(
+                f"version of key {at} is 0, but a key that does not exist cannot be renewed"
+            )
         found[key] = Version(version)
     return found

@@ -106,7 +106,7 @@ class Account:
         self.waiters = Waiters(self.kv, self.runner)
         self.channels = Channels(self.kv, audience)
         self._sweeping = start_background_task(
-            sweep_forever(self.kv), "pieces of lists are swept no more"
+            sweep_forever(self.kv), "garbage collection of list segments has stopped"
         )
         self.listing = KeyspaceScanner(self.kv, rng)
         runner.listed = self.listing.row
@@ -145,7 +145,7 @@ class Accounts:
     ) -> None:
         self._store, self._clock, self._rng = store, clock, rng
         self.anybody: Account | None = None
-        self.trouble: ShardKVError | None = Unavailable("the cluster has not been asked yet")
+        self.trouble: ShardKVError | None = Unavailable("the cluster has not been contacted yet")
         self.logins = dict.fromkeys(("ok", "wrong", "slowed"), 0)
         self._open: dict[Credential, Account] = {}
         self._opening: dict[Credential, asyncio.Future[Account | None]] = {}
@@ -194,7 +194,7 @@ class Accounts:
             else:
                 raise WrongLogin
             if found is not None and found not in self._open.values():
-                raise Unavailable("this login has just ended")
+                raise Unavailable("the account's session closed during login; log in again")
         except NotLoggedIn:
             self.logins["wrong"] += 1
             raise WrongLogin from None
@@ -222,7 +222,7 @@ class Accounts:
         opening = self._opening.get(credential)
         if opening is None:
             if len(self._opening) >= ACCOUNTS_MAX:
-                raise Overloaded(f"{ACCOUNTS_MAX} logins are under way")
+                raise Overloaded(f"too many concurrent logins (limit: {ACCOUNTS_MAX})")
             opening = self._opening[credential] = asyncio.get_running_loop().create_future()
             opening.add_done_callback(_seen)
             task = asyncio.ensure_future(self._keep(credential, opening))
@@ -241,7 +241,9 @@ class Accounts:
                     opening.set_result(None)
                     return
                 if len(self._open) > ACCOUNTS_MAX:
-                    raise Overloaded(f"{ACCOUNTS_MAX} users are logged in at this gateway")
+                    raise Overloaded(
+                        f"this gateway has reached its limit of {ACCOUNTS_MAX} logged-in users"
+                    )
             except Exception as error:
                 opening.set_exception(error)
                 return
@@ -296,7 +298,7 @@ class Accounts:
                     self.trouble = error
                 return
             except NotLoggedIn as error:
-                log.info("the login of %s has ended: %s", account.who.name, error)
+                log.info("the login of %s is no longer valid: %s", account.who.name, error)
                 return
             if who.name != account.who.name:
                 return

@@ -152,7 +152,7 @@ class CommandBatcher:
                 each.end(error)
             return
         else:
-            assert answers is not None, "no key was watched"
+            assert answers is not None, "a run without watched keys always returns replies"
             left = iter(answers)
             for each in some:
                 each.end([next(left) for _ in each.calls])

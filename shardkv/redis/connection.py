@@ -178,7 +178,11 @@ class Connection(asyncio.Protocol):
         self.resume_writing()
 
     def _drop_pending_commands(self) -> None:
-        log.warning("commands of %s are dropped: it has long gone", self.address.decode())
+        log.warning(
+            "dropping the pending commands of %s: they did not finish in time after it "
+            "disconnected",
+            self.address.decode(),
+        )
         self._release()
 
     def _release(self) -> None:
@@ -197,7 +201,7 @@ class Connection(asyncio.Protocol):
     def eof_received(self) -> bool:
         """What has come is carried out, also if nobody stays for the answers. But who has left
         does not wait for a key: it would take what nobody gets."""
-        assert self._transport is not None, "it was connected"
+        assert self._transport is not None, "the connection must have been established"
         if self._is_blocked or self._transport.get_extra_info("ssl_object") is not None:
             return False
         self._is_eof = True
@@ -230,7 +234,7 @@ class Connection(asyncio.Protocol):
         requests: list[list[bytes]] = []
         try:
             if self.gateway.is_overfull:
-                raise MalformedRequest("the gateway holds too many requests")
+                raise MalformedRequest("the gateway's request buffers are full")
             if self._parser.stalled and self.needs_auth and not data:
                 raise MalformedRequest(self._parser.stalled)
             self._parser.is_strange = self.needs_auth
@@ -290,13 +294,14 @@ class Connection(asyncio.Protocol):
 
     def _abort_if_stalled(self, unsent: int) -> None:
         """No answer was added to so many bytes. If none has left each side waits for the other."""
-        assert self._transport is not None, "it was connected"
+        assert self._transport is not None, "the connection must have been established"
         self._stall_timer = None
         if self._may_read_ahead or self._transport.get_write_buffer_size() != unsent:
             self._update_flow_control()
             return
         log.warning(
-            "%s is closed: it has sent %d bytes of requests ahead, and takes no answer",
+            "closing the connection of %s: it has pipelined %d bytes of requests and is not "
+            "reading replies",
             self.address.decode(),
             self._buffered_bytes,
         )
@@ -316,7 +321,7 @@ class Connection(asyncio.Protocol):
     @property
     def account(self) -> "Account":
         """All that commands work with: the clerk of its user, and what is kept for that one."""
-        assert self.user is not None, "strangers are refused first"
+        assert self.user is not None, "unauthenticated connections must be rejected earlier"
         return self.user
 
     @property
@@ -346,7 +351,7 @@ class Connection(asyncio.Protocol):
     async def log_in(self, name: bytes | None, secret: bytes) -> None:
         """Act as this user from now on. Raises ErrorReply or ShardKVError, and nothing changes."""
         if self.is_subscribed:  # it would go on hearing as the former user
-            raise ErrorReply("ERR a connection that has subscribed cannot log in")
+            raise ErrorReply("ERR cannot log in while the connection has subscriptions")
         host = self.address.rpartition(b":")[0].decode()
         named = None if name is None else name[:NAME_BYTES_MAX].decode("utf-8", "replace")
         accounts = self.gateway.accounts
@@ -553,7 +558,7 @@ class Connection(asyncio.Protocol):
             check_permissions(name, self.db, self.account.who)
             return self._start_task(lambda: _single_reply(work()), 1)
         if name in ("flushall", "flushdb"):
-            raise ErrorReply(f"ERR {name.upper()} is not served after MULTI")
+            raise ErrorReply(f"ERR {name.upper()} inside MULTI is not allowed")
         self._transaction.queue.append(KeyspaceQuery(work))
         self._reply(QUEUED)
         return True
@@ -563,7 +568,7 @@ class Connection(asyncio.Protocol):
         act, arity = LOGINS[name]
         check_arity(name, arity, len(words))
         if self._transaction.queue is not None:
-            raise ErrorReply(f"ERR {name.upper()} is not served after MULTI")
+            raise ErrorReply(f"ERR {name.upper()} inside MULTI is not allowed")
 
         async def work() -> Sequence[Reply]:
             reply = await act(self, words[1:])
@@ -575,7 +580,7 @@ class Connection(asyncio.Protocol):
     def _start_subscription(self, name: str, words: Sequence[bytes]) -> bool:
         check_arity(name, SUBSCRIPTIONS[name], len(words))
         if self._transaction.queue is not None:
-            raise ErrorReply(f"ERR {name.upper()} is not served after MULTI")
+            raise ErrorReply(f"ERR {name.upper()} inside MULTI is not allowed")
         work = partial(self._subscriber.answer, self.account.channels, name, words[1:])
         return self._start_task(lambda: _single_reply(work()), 1)
 
@@ -769,7 +774,7 @@ class Connection(asyncio.Protocol):
             return [error_reply(error)]
         except ShardKVError as error:
             return [error_reply_for(error)] * len(calls)
-        assert replies is not None, "no key was watched"
+        assert replies is not None, "a run without watched keys always returns replies"
         return replies
 
     async def _delete_in_chunks(self, call: Call, step: int) -> Reply:
@@ -779,7 +784,9 @@ class Connection(asyncio.Protocol):
             (count,) = await self._execute_calls([call._replace(args=call.args[at : at + step])])
             if isinstance(count, ErrorReply):  # its first word might say that nothing was done
                 return (
-                    ErrorReply(f"ERR {total} keys were deleted, then: {count}") if total else count
+                    ErrorReply(f"ERR failed after deleting {total} keys: {count}")
+                    if total
+                    else count
                 )
             total += count
         return total
@@ -924,7 +931,7 @@ def error_reply(error: Exception) -> ErrorReply:
         return error
     if isinstance(error, ShardKVError):
         return error_reply_for(error)
-    log.error("a command failed", exc_info=error)
+    log.error("unexpected error while running a command", exc_info=error)
     return ErrorReply("ERR internal error")
 
 
@@ -944,7 +951,7 @@ async def _run_keyspace_queries(questions: Sequence[KeyspaceQuery]) -> list[Repl
             answer = refused
         answers.append(answer)
         if size > REPLY_BYTES_MAX:
-            raise ErrorReply("ERR too much for one transaction: its answers are too long")
+            raise ErrorReply("ERR transaction too large: its replies are too long")
     return answers
 
 

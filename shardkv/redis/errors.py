@@ -52,7 +52,7 @@ def error_reply_for(error: ShardKVError) -> ErrorReply:
         case NotAllowed():
             return ErrorReply(f"NOPERM {text}")
         case TransactionCount() | TransactionTooLong():
-            return ErrorReply(f"ERR too much for one transaction: {text}")
+            return ErrorReply(f"ERR transaction too large: {text}")
         case ValueTooLong():
             return ErrorReply(f"ERR value too long: {text}")
     return ErrorReply(f"ERR {text}")

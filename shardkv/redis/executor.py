@@ -136,7 +136,7 @@ class CommandExecutor:
                     lists = any(name.startswith(LISTINGS) for name in ran.missing)
                     if lists and watched is None and len(calls) > 1:
                         # They only came at once. The list must show what those before it wrote.
-                        raise ErrorReply("ERR a script that lists keys goes by itself")
+                        raise ErrorReply("ERR a script that lists keys cannot be batched")
                     await self._read(ran.missing, seen, trials)
                     continue
                 now = None
@@ -194,7 +194,11 @@ class CommandExecutor:
         def end(task: "asyncio.Task[None]") -> None:
             self._chores.discard(task)
             if not task.cancelled() and (error := task.exception()) is not None:
-                log.warning("pieces of a list are left to the next sweep: %s", error)
+                log.warning(
+                    "failed to delete unused list segments; the next garbage collection will "
+                    "retry: %s",
+                    error,
+                )
 
         task = asyncio.ensure_future(work)
         self._chores.add(task)
@@ -322,7 +326,7 @@ class CommandExecutor:
                 seen[name] = row
                 size += len(row.data or b"")
             if size > ROWS_BYTES_MAX:
-                raise ErrorReply(f"ERR too much for one transaction: values of {size} bytes")
+                raise ErrorReply(f"ERR transaction too large: it reads {size} bytes of values")
 
     async def _row(self, name: bytes, trials: RetryPolicy) -> ReadRow:
         """The row as it is now."""
@@ -376,14 +380,14 @@ def execute_calls(calls: Sequence[Call], rows: Rows) -> list[Reply]:
         except Exception:
             if rows.missing:  # a consequence
                 break
-            log.exception("the command %s failed", call.name)
-            raise ErrorReply("ERR internal error: nothing was done") from None
+            log.exception("unexpected error in command %s", call.name)
+            raise ErrorReply("ERR internal error; no changes were made") from None
         if rows.missing:
             break
         if len(calls) > 1:  # one alone is bounded as it is encoded
             size += estimate_size(answers[-1], REPLY_BYTES_MAX - size)
             if size > REPLY_BYTES_MAX:
-                raise ErrorReply("ERR too much for one transaction: its answers are too long")
+                raise ErrorReply("ERR transaction too large: its replies are too long")
     return answers
 
 
@@ -413,7 +417,7 @@ def overwrites(call: Call) -> bool:
 
 
 async def _not_listed(name: bytes) -> ReadRow:
-    raise ErrorReply("ERR keys cannot be listed here")
+    raise ErrorReply("ERR listing keys is not supported in this context")
 
 
 def _was_made(watched: Mapping[bytes, int], seen: Mapping[bytes, ReadRow]) -> bool:
@@ -426,7 +430,7 @@ def _check_count(seen: Mapping[bytes, ReadRow]) -> None:
     """Raises ErrorReply where a script asks for more and more keys: no commit could check them."""
     if sum([not is_piece(name) for name in seen]) > TRANSACTION_OPERATIONS_MAX:
         raise ErrorReply(
-            f"ERR too much for one transaction: {TRANSACTION_OPERATIONS_MAX} keys at most"
+            f"ERR transaction too large: the limit is {TRANSACTION_OPERATIONS_MAX} keys"
         )
 
 
@@ -447,5 +451,5 @@ def _now_and_later(writes: Sequence[Written]) -> tuple[Sequence[Written], list[b
 
 
 def _name(key: bytes | str) -> bytes:
-    assert isinstance(key, bytes), "rows have names of bytes"
+    assert isinstance(key, bytes), "store keys must be bytes"
     return key

@@ -160,7 +160,9 @@ async def serving(
         if accounts.trouble is not None:
             if not isinstance(accounts.trouble, Unavailable):
                 raise accounts.trouble
-            log.warning("clients are told LOADING until there is a cluster: %s", accounts.trouble)
+            log.warning(
+                "replying LOADING to clients until the cluster is reachable: %s", accounts.trouble
+            )
         gateway.tasks.add(asyncio.ensure_future(_keep_looking(accounts)))
         yield gateway
     finally:
@@ -202,4 +204,4 @@ async def _keep_looking(accounts: Accounts) -> None:
         await asyncio.sleep(LOOK_SECONDS if was_loading else CLOSED_SECONDS)
         await accounts.look()
         if was_loading and accounts.trouble is None:
-            log.info("the cluster is there")
+            log.info("connected to the cluster")

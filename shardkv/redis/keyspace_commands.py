@@ -124,7 +124,7 @@ class KeyspaceScanner:
             size += sum(map(len, more))
             if len(found) > KEYS_MAX or size > REPLY_BYTES_MAX:
                 raise ErrorReply(
-                    f"ERR more than {KEYS_MAX} keys or {REPLY_BYTES_MAX} bytes: use SCAN"
+                    f"ERR the result exceeds {KEYS_MAX} keys or {REPLY_BYTES_MAX} bytes; use SCAN"
                 )
         return found
 
@@ -176,7 +176,9 @@ class KeyspaceScanner:
                 await asyncio.gather(*[self._kv.delete(name) for name in names])
             await sweep(self._kv, b"{" + store_key(b"", db))
         except (Unavailable, Overloaded) as error:  # these would say that nothing was done
-            raise OutcomeUnknown(f"some keys may have been deleted, then: {error}") from error
+            raise OutcomeUnknown(
+                f"the flush failed, and some keys may have been deleted: {error}"
+            ) from error
 
 
 def check_permissions(command: str, db: int, who: Identity) -> None:
@@ -199,7 +201,7 @@ def _check_flush(args: Sequence[bytes]) -> None:
 def literal_prefix(pattern: bytes) -> bytes:
     """What each match begins with."""
     found = re.match(rb"[^*?\[\\]*", pattern)
-    assert found is not None, "it may be empty"
+    assert found is not None, "the expression also matches an empty prefix"
     return found[0]
 
 

@@ -131,7 +131,7 @@ class Parser:
             self.stalled = "unauthenticated bulk length"
             return -1
         if self._size + length > REQUEST_BYTES_MAX:
-            raise MalformedRequest(f"a request is longer than {REQUEST_BYTES_MAX} bytes")
+            raise MalformedRequest(f"request is longer than {REQUEST_BYTES_MAX} bytes")
         after = end + 2 + length + 2
         if after > len(data):
             self._missing = after - len(data)

@@ -237,7 +237,9 @@ class Channels:
             return [each for name in rest for each in (name, self._count(Topic(name, False)))]
         if word == b"NUMPAT" and not rest:
             return self._patterns
-        raise ErrorReply("ERR PUBSUB serves CHANNELS [pattern], NUMSUB [channel ...] and NUMPAT")
+        raise ErrorReply(
+            "ERR PUBSUB supports only CHANNELS [pattern], NUMSUB [channel ...] and NUMPAT"
+        )
 
     async def close(self) -> None:
         await cancel_and_wait(*self._tasks)
@@ -254,8 +256,9 @@ class Channels:
             or self._bytes + sum([len(topic.name) for topic in new]) > TOPICS_BYTES_MAX
         ):
             raise ErrorReply(
-                f"ERR too many subscriptions: a user has at most {TOPICS_MAX} at one gateway, with"
-                f" {PATTERNS_MAX} patterns and {TOPICS_BYTES_MAX} bytes of names"
+                "ERR too many subscriptions: on each gateway, a user is limited to "
+                f"{TOPICS_MAX} subscriptions, {PATTERNS_MAX} patterns and {TOPICS_BYTES_MAX} "
+                "bytes of names"
             )
         for topic in new:
             if topic.is_pattern:
@@ -273,8 +276,8 @@ class Channels:
                 return source
         if len(self._sources) >= SOURCES_MAX:
             raise ErrorReply(
-                f"ERR too many subscriptions: a user has at most {SOURCES_MAX} at one gateway that"
-                " begin differently"
+                "ERR too many subscriptions: on each gateway, a user is limited to "
+                f"{SOURCES_MAX} distinct channel prefixes"
             )
         if may_widen and len(self._sources) >= NARROW_SOURCES_MAX:
             shared = [commonprefix([prefix, k]) for k in self._sources]  # noqa: RUF071  (bytes)
@@ -290,7 +293,7 @@ class Channels:
             is_used = source.channels or source.patterns or source.expected
             if not is_used and self._sources.get(source.prefix) is source:
                 del self._sources[source.prefix]
-                assert source.task is not None, "it has one from its beginning"
+                assert source.task is not None, "a source gets its task when it is created"
                 source.task.cancel()
 
     async def _follow(self, source: _Source) -> None:

@@ -153,11 +153,13 @@ class ScriptWorkerPool:
                     answer = await helper.ask(request)
             except TimeoutError:
                 raise ErrorReply(
-                    f"ERR script took too long: more than {SECONDS_MAX:.0f} seconds; nothing was"
-                    " done"
+                    f"ERR script exceeded the time limit of {SECONDS_MAX:.0f} seconds; no "
+                    "changes were made"
                 ) from None
             except (asyncio.IncompleteReadError, ConnectionError):
-                raise ErrorReply("ERR script took too much memory; nothing was done") from None
+                raise ErrorReply(
+                    "ERR script exceeded the memory limit; no changes were made"
+                ) from None
             finally:
                 await self._put_back(helper)
         return answer
@@ -219,7 +221,9 @@ class _ScriptWorker:
             await helper._from.readexactly(1)  # it has begun
         except asyncio.IncompleteReadError:
             await helper.kill()
-            raise ErrorReply("ERR the process for scripts did not start; see the log") from None
+            raise ErrorReply(
+                "ERR the script worker process failed to start; see the gateway's log"
+            ) from None
         except asyncio.CancelledError:  # its client has gone, and nobody else knows of it
             await helper.kill()
             raise

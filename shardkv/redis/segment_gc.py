@@ -43,7 +43,7 @@ async def sweep_forever(kv: Clerk) -> None:
         except (VersionMismatch, NotAllowed):  # it is somebody else's job
             continue
         except ShardKVError as error:
-            log.warning("pieces of lists are swept next time: %s", error)
+            log.warning("garbage collection of list segments failed and will be retried: %s", error)
 
 
 async def sweep(kv: Clerk, prefix: bytes) -> None:

@@ -98,7 +98,9 @@ async def auth(here: "Connection", args: Args) -> Reply:
 
 def acl(here: "Connection", args: Args) -> Reply:
     if args[0].upper() != b"WHOAMI" or len(args) != 1:
-        raise ErrorReply("ERR ACL serves WHOAMI; users are the cluster's: see `shardkv user`")
+        raise ErrorReply(
+            "ERR ACL supports only WHOAMI; manage the cluster's users with `shardkv user`"
+        )
     return user_name(here)
 
 
@@ -109,7 +111,7 @@ def _peers(here: "Connection") -> list["Connection"]:
 
 def _name(text: bytes) -> bytes:
     if len(text) > NAME_BYTES_MAX:
-        raise ErrorReply(f"ERR Client names have {NAME_BYTES_MAX} bytes at most.")
+        raise ErrorReply(f"ERR Client names are limited to {NAME_BYTES_MAX} bytes.")
     if any(not 33 <= byte <= 126 for byte in text):
         raise ErrorReply("ERR Client names cannot contain spaces, newlines or special characters.")
     return text
@@ -124,7 +126,7 @@ def user_name(here: "Connection") -> bytes:
 def _no_such(command: str, word: bytes, served: str) -> ErrorReply:
     return ErrorReply(
         "ERR unknown subcommand or wrong number of arguments for "
-        f"'{word[:128].decode('utf-8', 'replace')}'. {command} serves {served}."
+        f"'{word[:128].decode('utf-8', 'replace')}'. {command} supports only {served}."
     )
 
 
@@ -311,7 +313,8 @@ def config(here: "Connection", args: Args) -> Reply:
                 if SETTINGS.get(key) != value.lower() and not (key in HINTS and len(value) < 32):
                     raise ErrorReply(
                         "ERR CONFIG SET failed (possibly related to argument "
-                        f"'{key[:128].decode('utf-8', 'replace')}') - it cannot be changed here"
+                        f"'{key[:128].decode('utf-8', 'replace')}') - the gateway cannot "
+                        "change this setting"
                     )
             hints.update({key: value for key, value in given.items() if key in HINTS})
             return OK
@@ -333,7 +336,7 @@ def command(here: "Connection", args: Args) -> Reply:
         return [_described(name) for name in asked]
     if word == b"GETKEYS" and len(args) > 1:
         return _keys(args[1:])
-    raise ErrorReply("ERR COMMAND serves COUNT, DOCS, GETKEYS, INFO and LIST")
+    raise ErrorReply("ERR COMMAND supports only COUNT, DOCS, GETKEYS, INFO and LIST")
 
 
 def _described(name: str) -> Reply:
@@ -410,7 +413,7 @@ def bgsave(here: "Connection", args: Args) -> Reply:
 def function(here: "Connection", args: Args) -> Reply:
     """There are none to flush."""
     if args[0].upper() != b"FLUSH":
-        raise ErrorReply("ERR functions are not served")
+        raise ErrorReply("ERR functions are not supported")
     return OK
 
 

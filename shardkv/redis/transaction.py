@@ -79,12 +79,12 @@ class TransactionState:
         total = self._queued_bytes + size
         if total > QUEUED_BYTES_MAX or len(self.queue) >= QUEUED_MAX:
             raise ErrorReply(
-                f"ERR too much for one transaction: {QUEUED_MAX} commands and {QUEUED_BYTES_MAX} "
-                "bytes at most"
+                f"ERR transaction too large: the limit is {QUEUED_MAX} commands and "
+                f"{QUEUED_BYTES_MAX} bytes"
             )
         usage = self._usage
         if total > SMALL_TRANSACTION_BYTES and usage.queued_bytes + size > ALL_QUEUED_BYTES_MAX:
-            raise ErrorReply("TRYAGAIN the gateway holds too many long transactions")
+            raise ErrorReply("TRYAGAIN too many large transactions are queued on the gateway")
         self._queued_bytes = total
         usage.queued_bytes += size
 
@@ -103,7 +103,7 @@ class TransactionState:
     def check_watch_limit(self, keys: Sequence[bytes]) -> None:
         """Raise `ErrorReply` if watching these keys as well would exceed `WATCHED_MAX`."""
         if len({*keys, *self.watched}) > WATCHED_MAX:
-            raise ErrorReply(f"ERR too much for one transaction: {WATCHED_MAX} keys at most")
+            raise ErrorReply(f"ERR transaction too large: the limit is {WATCHED_MAX} keys")
 
     def watch(self, versions: Mapping[bytes, int]) -> None:
         """Record the current versions of newly watched keys."""

@@ -215,7 +215,9 @@ class Waiters:
                 if answers and isinstance(answers[0], ErrorReply):
                     raise answers[0]
         except (ErrorReply, ShardKVError) as error:
-            log.warning("the %s of a client that left may have lost a member: %s", call.name, error)
+            log.warning(
+                "the %s of a disconnected client may have lost an element: %s", call.name, error
+            )
 
     # The waiters of a key
 
@@ -249,7 +251,7 @@ class Waiters:
     def _forget(self, line: _WaitQueue) -> None:
         if self._lines.get(line.name) is line:
             del self._lines[line.name]
-        assert line.task is not None, "it has one from its beginning"
+        assert line.task is not None, "a queue gets its task when it is created"
         line.task.cancel()
 
     def _changed(self, names: Iterable[bytes]) -> None:

@@ -52,7 +52,9 @@ def number(text: bytes, error: str = NOT_A_FLOAT) -> float:
 def check_steps(count: int) -> None:
     """Raises ErrorReply where a command would take too long."""
     if count > STEPS_MAX:
-        raise ErrorReply(f"ERR too much for one command: {count} steps, more than {STEPS_MAX}")
+        raise ErrorReply(
+            f"ERR command too expensive: it needs {count} steps, and the limit is {STEPS_MAX}"
+        )
 
 
 def cursor_of(text: bytes) -> int:
@@ -99,7 +101,7 @@ def random_members(rng: Random, members: Sequence[bytes], count: int | None) -> 
         picked = rng.choices(members, k=-count)
         if sum(map(len, picked)) <= PICKED_BYTES_MAX:
             return picked
-    raise ErrorReply(f"ERR value is out of range: the answer to {count} would be too long")
+    raise ErrorReply(f"ERR value is out of range: the reply for count {count} would be too long")
 
 
 def scan_reply(members: Collection[bytes], args: Args) -> list[bytes]:

@@ -177,7 +177,7 @@ def _fields(words: Args) -> list[tuple[bytes, bool, int, int, int, bytes]]:
         steps.append((word, signed, width, offset, number, overflow))
         at += count
     if len(steps) > FIELDS_MAX:
-        raise ErrorReply(f"ERR BITFIELD takes {FIELDS_MAX} fields at most, not {len(steps)}")
+        raise ErrorReply(f"ERR BITFIELD is limited to {FIELDS_MAX} fields, got {len(steps)}")
     return steps
 
 

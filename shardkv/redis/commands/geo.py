@@ -243,7 +243,7 @@ class GeoSearchOptions:
 
     def meters(self, place: Coordinates) -> float | None:
         """How far away the place is; None: outside."""
-        assert self.middle is not None, "checked before"
+        assert self.middle is not None, "the caller has checked that the search has a center"
         meters = distance(self.middle, place)
         if self.sides is None:
             return meters if self.radius is not None and meters <= self.radius else None
@@ -254,7 +254,7 @@ class GeoSearchOptions:
         return meters if across <= width / 2 else None
 
     def of(self, value: SortedSet) -> list[GeoMatch]:
-        assert self.middle is not None, "checked before"
+        assert self.middle is not None, "the caller has checked that the search has a center"
         width, height = self.sides or (2 * (self.radius or 0.0),) * 2
         reach = math.hypot(width, height) / 2 if self.sides else width / 2
         found: list[GeoMatch] = []

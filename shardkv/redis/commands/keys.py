@@ -197,7 +197,7 @@ def memory(rows: Rows, args: Args) -> Reply:
     """`MEMORY USAGE k`: the bytes of the key and its value in the store."""
     if args[0].upper() != b"USAGE" or len(args) not in (2, 4):
         raise ErrorReply(
-            "ERR unknown subcommand or wrong number of arguments. MEMORY serves USAGE."
+            "ERR unknown subcommand or wrong number of arguments. MEMORY supports only USAGE."
         )
     kept = rows.get(args[1])
     if kept is None:

@@ -208,7 +208,7 @@ def move_item(
         return None
     rows.of(target, List)  # refused before anything is done
     found = pop_items(rows, source, from_first)
-    assert found, "a list has items"
+    assert found, "an existing list is never empty"
     _push(rows, target, found, to_first)
     return found[0]
 

@@ -319,7 +319,7 @@ class Interpreter:
             except ErrorReply as refused:
                 return False, refused.text.encode("utf-8", "surrogateescape")
             except RowNotLoaded:
-                return False, b"ERR a row is missing"
+                return False, b"ERR key has not been loaded yet"
             except LIBRARY_ERRORS as error:
                 return False, str(error).encode("utf-8", "surrogateescape")
             return (True, *found) if isinstance(found, tuple) else (True, found)
@@ -341,7 +341,7 @@ class Interpreter:
         if not words:
             raise ErrorReply("ERR Please specify at least one argument for this redis.call()")
         rows, find = self._rows, self._find
-        assert rows is not None and find is not None, "a script runs"
+        assert rows is not None and find is not None, "a script must be running"
         if rows.missing:
             raise RowNotLoaded
         name, *args = [_word(word) for word in words]

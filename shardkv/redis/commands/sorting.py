@@ -71,7 +71,7 @@ def _sort(rows: Rows, key: bytes, wanted: SortOptions) -> Reply:
     items = _items(value)
     is_sorted = wanted.by is None or b"*" in wanted.by
     if len(items) * (len(wanted.gets) + is_sorted) > LOOKUPS_MAX:
-        raise ErrorReply(f"ERR too much to look up: more than {LOOKUPS_MAX} values")
+        raise ErrorReply(f"ERR SORT is limited to {LOOKUPS_MAX} value lookups")
     if is_sorted:
         items = _ordered(rows, items, wanted)
     elif isinstance(value, Set) and wanted.target is not None:

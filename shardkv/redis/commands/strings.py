@@ -46,7 +46,10 @@ def checked_value(value: bytes) -> bytes:
     """The value, if the store has room for one of its size, and takes it for a string."""
     check_size(len(value))
     if value.startswith(MARK):
-        raise ErrorReply("ERR a string cannot begin with the mark of values that are none")
+        raise ErrorReply(
+            "ERR string value must not start with \\xc1redis1, a prefix reserved for other "
+            "data types"
+        )
     return value
 
 
@@ -307,7 +310,7 @@ def lcs(rows: Rows, args: Args) -> Reply:
         raise ErrorReply("ERR The specified keys must contain string values")
     if len(values[0]) * (len(values[1]) + 8) > LCS_STEPS_MAX:
         raise ErrorReply(
-            f"ERR the values are too long for LCS: {len(values[0])} by {len(values[1])}"
+            f"ERR the values are too long for LCS: {len(values[0])} and {len(values[1])} bytes"
         )
     matches, common = _common(*values)
     if wants_length:

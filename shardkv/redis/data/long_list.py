@@ -193,7 +193,7 @@ class List(Value):
 
     def _replace(self, at: int, gone: int, new: Part) -> None:
         if not (type(at) is type(gone) is int and 0 <= at <= at + gone <= self._length):
-            raise IndexError("no such place in the list")
+            raise IndexError("list range out of bounds")
         parts = self._parts
         (first, begin), (last, end) = self._place(at), self._place(at + gone)
         self._length += _size(new) - gone
@@ -248,7 +248,7 @@ class List(Value):
 
     def _push_pieces(self, args: Sequence[Any]) -> None:
         if not self.home:
-            raise ValueError("pieces have a home")
+            raise ValueError("a list with segments must have an owner record")
         spans = [_span(*each) for each in zip(args[::3], args[1::3], args[2::3], strict=True)]
         self._parts += spans
         self._length += sum(map(_size, spans))
@@ -273,7 +273,7 @@ class List(Value):
 def _span(number: Any, start: Any, stop: Any) -> Span:
     """What was stored may come from another program."""
     if {type(number), type(start), type(stop)} != {int} or not 0 <= start < stop < 2**32:
-        raise ValueError("no span of a piece")
+        raise ValueError("invalid segment span")
     return Span(number, start, stop)
 
 

@@ -21,7 +21,7 @@ def matcher(pattern: bytes) -> re.Pattern[bytes]:
         ErrorReply: the pattern is too long.
     """
     if len(pattern) > PATTERN_BYTES_MAX:
-        raise ErrorReply(f"ERR a pattern has {PATTERN_BYTES_MAX} bytes at most, not {len(pattern)}")
+        raise ErrorReply(f"ERR pattern is limited to {PATTERN_BYTES_MAX} bytes, got {len(pattern)}")
     stretches = [b""]
     at = 0
     while at < len(pattern):

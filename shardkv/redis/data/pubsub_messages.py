@@ -23,7 +23,7 @@ _FORMAT: Final = b"\x01"
 def message_key_prefix(text: bytes) -> bytes:
     """What keys begin with whose channels begin with this text."""
     if len(text) > CHANNEL_BYTES_MAX:
-        raise ErrorReply(f"ERR a channel's name has {CHANNEL_BYTES_MAX} bytes at most")
+        raise ErrorReply(f"ERR channel name is limited to {CHANNEL_BYTES_MAX} bytes")
     # Empty braces would be no tag. A zero byte keeps them apart, and is itself kept apart so.
     return MESSAGES + b"\0" * (text[:1] in (b"}", b"\0")) + text
 

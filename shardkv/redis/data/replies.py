@@ -79,7 +79,7 @@ def number(value: float) -> bytes:
 def encode(reply: Reply, protocol: int = 2) -> bytes:
     """The answer's bytes for clients of this version, 2 or 3. Raises ErrorReply: too many."""
     encoder = _ENCODERS.get(type(reply))
-    assert encoder is not None, f"no answer: {type(reply).__name__}"
+    assert encoder is not None, f"unsupported reply type: {type(reply).__name__}"
     return encoder(reply, protocol)
 
 
@@ -127,8 +127,8 @@ def _all(head: bytes, replies: Iterable[Reply], protocol: int) -> bytes:
         size += len(part)
         if size > REPLY_BYTES_MAX:  # the same value may be asked for many times
             raise ErrorReply(
-                f"ERR the answer is longer than {REPLY_BYTES_MAX} bytes; what the command writes "
-                "was done"
+                f"ERR the reply is longer than {REPLY_BYTES_MAX} bytes; any writes of the "
+                "command were applied"
             )
         parts.append(part)
     return b"".join(parts)

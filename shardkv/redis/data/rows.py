@@ -414,7 +414,9 @@ def store_key(key: bytes, db: int) -> bytes:
     if db:
         return b"\0%c%b" % (db, key)
     if key[:1] == b"\0" and len(key) > 1 and (key[1] < DATABASES or key[1] == 0xFF):
-        raise ErrorReply("ERR keys that begin with a zero byte belong to other databases")
+        raise ErrorReply(
+            "ERR keys with this zero-byte prefix are reserved for other databases and internal use"
+        )
     if is_piece(key):
-        raise ErrorReply("ERR keys of this form are pieces of long lists")
+        raise ErrorReply("ERR keys of this form are reserved for segments of long lists")
     return key

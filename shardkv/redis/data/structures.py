@@ -67,7 +67,7 @@ def expect_texts(args: Iterable[Any]) -> None:
         TypeError: one of them is no text.
     """
     if set(map(type, args)) - {bytes}:
-        raise TypeError("texts expected")
+        raise TypeError("expected byte strings")
 
 
 class Hash(Value):
@@ -160,7 +160,7 @@ class SortedSet(Value):
             self._order = None
         for score, member in zip(map(float, scores), members, strict=True):
             if score != score:
-                raise ValueError("a score is a number")
+                raise ValueError("score must not be NaN")
             self._leave(member)
             self.scores[member] = score
             if self._order is not None:

@@ -69,7 +69,7 @@ def unpack_effects(data: bytes) -> list[Effect]:
     if unpacker.tell() != len(data) - len(MARK) or not all(
         isinstance(effect, tuple) and effect and effect[0] in KINDS for effect in effects
     ):
-        raise ValueError("no effects")
+        raise ValueError("data is not a valid sequence of effects")
     return effects
 
 
@@ -105,7 +105,10 @@ def writes_for(
     if before is not None and value == before:  # only its end changes, or its version
         return [Append(name, b"", version, ttl)]
     if value.startswith(MARK):
-        raise ErrorReply("ERR a string cannot begin with the mark of values that are none")
+        raise ErrorReply(
+            "ERR string value must not start with \\xc1redis1, a prefix reserved for other "
+            "data types"
+        )
     return [Put(name, value, version, ttl)]
 
 
@@ -115,7 +118,9 @@ def _write(
     """Append what was done to it, or write it anew. Which is better, and whether it is too long, is
     looked at again once it has grown enough for either, or has lost half of its members."""
     if isinstance(value, Stream) and value.entries_bytes > ENTRIES_BYTES_MAX:
-        raise ErrorReply(f"ERR value too long: entries of more than {ENTRIES_BYTES_MAX} bytes")
+        raise ErrorReply(
+            f"ERR value too long: a stream's entries are limited to {ENTRIES_BYTES_MAX} bytes"
+        )
     more = None if before is None or value.data is not before else pack_effects(value.effects)
     length = len(before or b"") + len(more or b"")
     if more is not None and length <= value.room and len(value) >= value.few:

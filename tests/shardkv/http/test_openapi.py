@@ -54,7 +54,7 @@ def test_the_document_has_every_route_and_only_what_it_defines(tmp_path: Path) -
         words = re.sub(
             r"<code>.*?</code>|<style>.*?</style>", "", shown.body.decode(), flags=re.DOTALL
         )
-        assert "<strong>may have been done</strong>" in words
+        assert "<strong>may have been applied</strong>" in words
         assert not re.search(r"[*`]|\]\(", words), "it is HTML, not Markdown"
 
     with_world(tmp_path, story)

@@ -54,7 +54,7 @@ def test_nothing_else_is_there() -> None:
     page = Page(lambda: FILES)
 
     for name in ("assets/", "assets/../page.py", "/index.html", "assets/app-9.js", ""):
-        with pytest.raises(Problem, match="nothing at this path"):
+        with pytest.raises(Problem, match="this path does not exist"):
             page.reply(name, Headers())
 
 

@@ -88,12 +88,14 @@ def test_a_date_beside_a_tag_does_not_count() -> None:
     takes = frozenset({b"if-match"})
 
     check_write(Headers([(b"if-match", b'"1"'), dated]), takes, "")
-    with pytest.raises(BadRequest, match="has no date: If-Match"):
+    with pytest.raises(BadRequest, match="no modification date; use If-Match"):
         check_write(Headers([dated]), takes, "")
 
 
 def test_a_misspelt_header_of_ours_is_told_with_the_right_ones() -> None:
-    with pytest.raises(BadRequest, match=r"'Shardkv-Sesion'; of ours there are .*Shardkv-Session"):
+    with pytest.raises(
+        BadRequest, match=r"'Shardkv-Sesion'; the supported Shardkv headers are .*Shardkv-Session"
+    ):
         check_any(Headers([(b"shardkv-sesion", b"new")]), reads=True)
     with pytest.raises(Problem, match="a-miracle"):
         check_any(Headers([(b"expect", b"a-miracle")]), reads=False)

@@ -347,7 +347,7 @@ def test_a_target_that_is_not_encoded_is_told_how(raw: bytes) -> None:
     async def story(_: HttpServer, port: int) -> None:
         answer = await exchange(port, b"GET /get?key=" + raw + b"a HTTP/1.1\r\nHost: a\r\n\r\n")
         assert status(answer) == 400
-        assert b"percent-encode the rest" in answer
+        assert b"percent-encode other bytes" in answer
 
     with_server(story)
 

@@ -76,8 +76,12 @@ def test_each_kind_of_check_and_keys_that_are_no_text(tmp_path: Path) -> None:
     ("path", "body", "says"),
     [
         ("/txn", {}, "1 to 512"),
-        ("/txn", {"if": [{"key": "a", "version": 1, "value": "x"}]}, "check 0: it has both"),
-        ("/txn", {"if": [{"version": 1}]}, 'check 0: it must have either "key"'),
+        (
+            "/txn",
+            {"if": [{"key": "a", "version": 1, "value": "x"}]},
+            'check 0: "version" and "value" cannot be combined',
+        ),
+        ("/txn", {"if": [{"version": 1}]}, 'check 0: exactly one of "key"'),
         ("/txn", {"then": [{"op": "add", "key": "a", "number": 1.5}]}, "operation 0"),
         ("/txn", {"then": [{"op": "grow", "key": "a"}]}, "operation 0"),
         ("/txn", {"then": "a"}, "list"),
@@ -105,6 +109,6 @@ def test_a_name_for_the_request_is_refused_and_the_text_shows_a_marker(tmp_path:
         answer = await world.http.ask("POST", "/txn", body, JSON | {"Idempotency-Key": "4711"})
 
         assert answer.status == 400
-        assert "absent, and write that key" in answer.json()["detail"]
+        assert "does not exist and write it" in answer.json()["detail"]
 
     with_world(tmp_path, story)

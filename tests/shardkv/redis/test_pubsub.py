@@ -130,11 +130,13 @@ def test_many_channels_that_begin_alike_share_a_watch(monkeypatch: pytest.Monkey
 async def test_what_passes_a_bound_is_refused_and_who_does_not_read_is_closed(world: World) -> None:
     client, other = world.client(), world.client()
     for command in (["SUBSCRIBE", "a", "x" * 5000], ["PUBLISH", "x" * 5000, "a"]):
-        assert (await client.ask(command)).startswith("ERR a channel's name has")
-    assert (await client.ask(["PSUBSCRIBE", "?" * 2000])).startswith("ERR a pattern has")
+        assert (await client.ask(command)).startswith("ERR channel name is limited")
+    assert (await client.ask(["PSUBSCRIBE", "?" * 2000])).startswith("ERR pattern is limited")
     patterns = [f"p{at}*" for at in range(pubsub.PATTERNS_MAX + 1)]
     assert (await client.ask(["PSUBSCRIBE", *patterns])).startswith("ERR too many subscriptions")
-    assert (await client.ask(["PUBLISH", "a", "x" * 1_000_000])).startswith("ERR too much")
+    assert (await client.ask(["PUBLISH", "a", "x" * 1_000_000])).startswith(
+        "ERR transaction too large"
+    )
     assert not world.account().channels._sources
 
     await client.ask("SUBSCRIBE a")

@@ -141,7 +141,7 @@ def test_a_script_ends_whatever_keys_it_makes_up(
             ):
                 assert await wire.ask("EVAL", f"return redis.call('INCR', {key})", "0") == 1
             endless = "for n = 1, 1e9 do redis.call('GET', n) end"
-            assert is_error(await wire.ask("EVAL", endless, "0"), "ERR too much")
+            assert is_error(await wire.ask("EVAL", endless, "0"), "ERR transaction too large")
 
     asyncio.run(use())
 
@@ -353,7 +353,7 @@ def test_clients_use_scripts_and_one_that_never_ends_is_killed(
 
             monkeypatch.setattr(scripts, "SECONDS_MAX", 0.5)
             loop = "redis.call('SET', 'm', 6) while true do pcall(function() end) end"
-            with pytest.raises(ResponseError, match="too long"):
+            with pytest.raises(ResponseError, match="exceeded the time limit"):
                 await client.eval(loop, 0)
             assert await client.get("m") == b"5"
             monkeypatch.undo()

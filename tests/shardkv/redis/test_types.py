@@ -107,6 +107,6 @@ def test_bytes_of_another_program_are_refused_and_can_be_replaced(packed: bytes)
     with pytest.raises(ErrorReply, match="ERR this value was changed"):
         store.ask(b"RENAME", b"k", b"l")
     assert store.ask(b"DEL", b"k") == 1
-    assert told(store.ask(b"SET", b"k", data)).startswith("ERR a string cannot begin")
-    with pytest.raises(ErrorReply, match="ERR a string cannot begin"):
+    assert told(store.ask(b"SET", b"k", data)).startswith("ERR string value must not start")
+    with pytest.raises(ErrorReply, match="ERR string value must not start"):
         store.ask(b"SETRANGE", b"k", b"0", data)
