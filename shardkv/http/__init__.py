@@ -1,12 +1,14 @@
-"""HTTP on a node: the store, the operators' view and actions, and metrics.
+"""A node's HTTP API: key/value access, cluster status, operator actions and metrics.
 
-- The path of a request: `server.py` parses it and enforces the connection's limits, and
-  `message.py` defines what it passes on. `app.py` checks the request, finds its route, maps errors
-  to responses and counts. `routes.py` lists every route and its handler.
-- What answers: `keys.py`, `ttl_keys.py`, `transactions.py`, `listing.py`, `key_watches.py` and
-  `files.py` ask the store; `status.py`, `cluster_events.py`, `load_history.py` and `metrics.py`
-  show the node and its cluster; `actions.py` changes it; `page.py` is the web page.
-- What that takes: `requests.py` and `replies.py` turn bytes into values and back, `problems.py` has
-  the errors, `conditions.py` headers such as `If-Match`, `browser_origin.py` which pages may ask.
-- `setup.py` puts it together on a node, and `node_view.py` is what it sees of that.
+- Request path: `server.py` parses a request and enforces the connection limits, and `message.py`
+  defines the types that it passes on. `app.py` validates and routes the request, maps errors to
+  responses and records metrics. `routes.py` lists every route and its handler.
+- Handlers: `keys.py`, `ttl_keys.py`, `transactions.py`, `listing.py`, `key_watches.py` and
+  `files.py` call the store. `status.py`, `cluster_events.py`, `load_history.py` and `metrics.py`
+  report on the node and its cluster. `actions.py` reconfigures the cluster, and `page.py` serves
+  the web UI.
+- Support: `requests.py` decodes requests and `replies.py` encodes responses. `problems.py` defines
+  the errors, `conditions.py` evaluates headers such as `If-Match`, and `browser_origin.py` blocks
+  cross-origin requests.
+- Wiring: `setup.py` assembles the HTTP stack, and `node_view.py` is its interface to the node.
 """

@@ -1,9 +1,9 @@
-"""Operators' actions over HTTP: join, leave, move and transfer, as `shardkv ctl` does them.
+"""Operator actions over HTTP: the equivalents of `shardkv ctl` join, leave, move and transfer.
 
-Each has a JSON body, and needs the header `Shardkv-Confirm` with the action's own name. By default
-actions are only taken from this machine (`browser_origin.py` says why). `expect` in the body is the
-number of the configuration that the operator has looked at: if there is a newer one, nothing is
-done (409).
+Each action takes a JSON body and requires a `Shardkv-Confirm` header that holds the action's name.
+By default, actions are accepted only from the local machine (see `browser_origin.py`). The optional
+`expect` field is the configuration number that the operator last saw. If the cluster has a newer
+configuration, the action fails with 409 and has no effect.
 """
 
 import asyncio
@@ -49,11 +49,11 @@ Fields = dict[str, Any]
 
 
 class ActionHandlers:
-    """The handlers of `/cluster/...`.
+    """Handlers for `/cluster/...`.
 
     Args:
-        node: Gives the node's parts. Raises Problem while it is starting.
-        allowed: The setting `http_actions`.
+        node: Returns the running node, or raises `Problem` while the node is starting.
+        allowed: The `http_actions` setting.
     """
 
     def __init__(self, node: Callable[[], RunningNode], allowed: str) -> None:
@@ -61,22 +61,22 @@ class ActionHandlers:
         self._allowed = allowed
 
     async def join(self, asked: RequestContext) -> Reply:
-        """Let groups take part; new ones are born on their nodes."""
+        """Add groups to the configuration, bootstrapping new groups on their nodes."""
         fields = {"groups": _groups, "few_copies": json_flag, "expect": json_integer}
         return await self._carry_out(asked, "join", self._join, fields, "groups")
 
     async def leave(self, asked: RequestContext) -> Reply:
-        """Let groups take part no more."""
+        """Remove groups from the configuration."""
         fields = {"gids": _gids, "expect": json_integer}
         return await self._carry_out(asked, "leave", self._leave, fields, "gids")
 
     async def move(self, asked: RequestContext) -> Reply:
-        """Give one shard to one group."""
+        """Assign a shard to a group."""
         fields = {"shard": json_integer, "gid": _gid, "expect": json_integer}
         return await self._carry_out(asked, "move", self._move, fields, "shard", "gid")
 
     async def transfer(self, asked: RequestContext) -> Reply:
-        """Let a node lead a group."""
+        """Transfer a group's leadership to a node."""
         fields = {"gid": json_integer, "node": json_text}
         return await self._carry_out(asked, "transfer", self._transfer, fields, "gid", "node")
 

@@ -1,9 +1,9 @@
-"""What every request passes: it is checked, handed to its route, answered and counted.
+"""The HTTP application, which validates, routes and counts every request.
 
-Routes are found by the *raw* path, because a framework would decode keys, and so change them. Each
-request gets one answer, whatever happens: an error of the store becomes its problem document, and a
-fault of ours becomes a 500 that tells no details; the node's log has the traceback. An answer that
-comes piece by piece is sent for as long as the client stays.
+Routing uses the *raw* path, because decoding it, as a web framework would, could change keys. Every
+request gets exactly one response. A store error becomes the matching problem document. An
+unexpected exception becomes a 500 without details, and its traceback goes to the node's log. A
+streaming response continues for as long as the client stays connected.
 """
 
 import logging
@@ -50,9 +50,9 @@ if TYPE_CHECKING:
 
 
 async def send_streamed(streamed: StreamingReply, request: Request) -> None:
-    """Send all pieces, or only the headers in response to HEAD, and close the pieces' source.
+    """Send a streaming response (only its headers for HEAD), then close its source.
 
-    If the client does not read, this waits until the server cuts the client off.
+    If the client stops reading, this blocks until the server closes the connection.
 
     Raises:
         ClientGone: The client disconnected.
@@ -71,8 +71,11 @@ async def send_streamed(streamed: StreamingReply, request: Request) -> None:
 
 
 async def _judged(streamed: StreamingReply, by: Principal) -> AsyncIterator[bytes]:
-    """The pieces, each only if the client may still have it. If not, a stream that has words for it
-    ends with them, and any other breaks off."""
+    """Yield the chunks of a stream for as long as the client remains authorized.
+
+    If authorization or the store fails, the stream ends with an in-band problem document if its
+    media type supports one. Any other stream is aborted.
+    """
     pieces = cast(AsyncGenerator[bytes, None], streamed.pieces)
     try:
         while True:
@@ -105,38 +108,41 @@ def _stream_headers(streamed: StreamingReply) -> tuple[Header, ...]:
 log = logging.getLogger("shardkv.http.door")
 
 Methods: TypeAlias = "dict[str, Route]"
-"""The routes of one path."""
+"""The routes of one path, by HTTP method."""
 
 TRACE: Final = b"traceparent"
 GONE: Final = 499
-"""Counted as the status if the client left before its answer. It is never sent."""
+"""Status recorded in metrics if the client disconnected before the response. It is never sent."""
 
 
 PROBES: Final = (b"/livez", b"/readyz")
-"""Answered even without a client certificate: probes have none, and the answers tell no secret.
-(A protected cluster asks for a user instead, whatever shows who that is.)"""
+"""Paths served without a client certificate, because probes have none and learn nothing secret.
+
+A cluster with authentication requires a user instead of a certificate, and accepts any kind of
+credential for that user.
+"""
 
 
 _OPERATE: Final = (
     AccessRule.OPERATE
 )  # Looking up an enum member is slow, and every request needs it.
 _LASTING: Final = frozenset({"file", "list", "snapshot", "watch"})
-"""Kinds of routes whose answers may take long."""
+"""Kinds of routes whose responses can be long-running."""
 
 
 KEYS: Final = (b"/kv", b"/get", b"/watch", b"/files")
-"""Where paths begin whose answers show which keys there are."""
+"""Prefixes of the paths whose responses reveal which keys exist."""
 
 
 class App:
-    """The HTTP application of a node; a `shardkv.http.message.Application`.
+    """A node's HTTP application, which implements `shardkv.http.message.Application`.
 
     Args:
-        routes: With their handlers bound.
-        visitors: Says who asks.
-        host: The configured host, which `Host` must fit. None: any `Host` is accepted, since the
-            port is open to other machines, under names that the node does not know.
-        tracing: Where spans of requests go; None: nothing is traced.
+        routes: The routes, with bound handlers.
+        visitors: Identifies the sender of each request.
+        host: The configured host, against which `Host` is checked. None accepts any `Host`, for a
+            port that other machines reach under names that the node does not know.
+        tracing: The destination of request spans, or None to disable tracing.
     """
 
     def __init__(
@@ -168,7 +174,7 @@ class App:
         route = methods.get(request.method)
         kind = "other" if route is None else route.kind
         if request.query and kind == "get" and b"wait=" in request.query:
-            kind = "wait"  # how long that takes says nothing of the node
+            kind = "wait"  # A long poll's duration says nothing about the node's latency.
         begun = self._measures.began()
         status = GONE
         try:
@@ -189,7 +195,7 @@ class App:
             self._measures.ended(kind, status, begun)
 
     def _found(self, raw: bytes) -> tuple[Methods, bytes]:
-        """The routes of a raw path, none if there is nothing; and what follows their own path."""
+        """Return the routes that match a raw path (possibly none), and the rest of the path."""
         for path, methods in self._below:
             if raw.startswith(path):
                 return methods, raw[len(path) :]
@@ -236,12 +242,14 @@ class App:
             reply = await (_noted(route, asked) if rule is _OPERATE else route.handler(asked))
             if isinstance(reply, StreamingReply):
                 return reply._replace(pieces=_judged(reply, by))
-            if route.takes is None:  # it may have waited long, and what it tells is not told yet
+            # The read may have waited a long time, so authorize again before revealing its result.
+            if route.takes is None:
                 await by.still()
             return reply
         except (Problem, ShardKVError, ShardCtrlerError) as error:
             by.failed(error)
-            if isinstance(error, Problem) and error.status == 403:  # its words may quote headers
+            # Audit only the problem's name, because its detail may quote request headers.
+            if isinstance(error, Problem) and error.status == 403:
                 by.audit.refusal(by.deed, error.name)
             if isinstance(error, UnknownOrigin) and accepts_html(request.headers):
                 return unknown_page_reply()
@@ -282,15 +290,18 @@ class App:
 
 
 async def _noted(route: "Route", asked: RequestContext) -> Reply | StreamingReply:
-    """Carry out an operator's action, and tell the audit who asked for it. What was changed is told
-    by the node that changes it, in the name of this node."""
+    """Run an operator action, and record in the audit log which user requested it.
+
+    The node that applies the change audits the change itself, under this node's name.
+    """
     outcome: str | None = "unknown"
     try:
         reply = await route.handler(asked)
         outcome = OK
     except (Problem, ShardKVError, ShardCtrlerError) as error:
         problem = error if isinstance(error, Problem) else problem_of(error)
-        outcome = None if problem.status == 403 else problem.name  # that is told as a refusal
+        # A 403 is audited separately, as a rejection.
+        outcome = None if problem.status == 403 else problem.name
         raise
     finally:
         if outcome is not None:
@@ -299,12 +310,15 @@ async def _noted(route: "Route", asked: RequestContext) -> Reply | StreamingRepl
 
 
 def _is_event_source(headers: Headers) -> bool:
-    """Whether a browser asks for a stream of events. Programs look at the status of an answer."""
+    """Return whether the request comes from a browser's `EventSource`.
+
+    Other clients can act on the status code, so they need no special handling.
+    """
     return (b"accept", EVENT_STREAM.encode()) in headers and may_be_from_browser(headers)
 
 
 def _about(request: Request) -> dict[str, str | int]:
-    """What traces say of a request besides its route: nothing that may hold a key or a value."""
+    """Return a request's trace attributes, omitting anything that could hold a key or value."""
     peer = request.connection.peer
     about: dict[str, str | int] = {
         "url.scheme": peer.scheme,
@@ -319,7 +333,7 @@ def _about(request: Request) -> dict[str, str | int]:
 
 
 def error_reply(error: Exception) -> Reply:
-    """The answer that an error stands for."""
+    """Return the response for an error."""
     if isinstance(error, Problem):
         return problem_reply(error)
     if isinstance(error, ShardKVError | ShardCtrlerError):

@@ -1,4 +1,4 @@
-"""Says who sends a request."""
+"""Authentication of HTTP requests."""
 
 from functools import partial
 from typing import Final
@@ -17,15 +17,18 @@ AUTHORIZATION: Final = b"authorization"
 
 
 class RequestAuthenticator:
-    """Finds out who it is: by the header `Authorization`, else by a login at the node's page, else
-    by the connection's certificate."""
+    """Identifies the sender of a request.
+
+    The sources, in order of precedence, are the `Authorization` header, a web UI login and the
+    connection's client certificate.
+    """
 
     def __init__(self, logins: CredentialVerifier, pages: PageLogins) -> None:
         self._logins, self._pages = logins, pages
 
     @property
     def is_open(self) -> bool:
-        """Whether everybody may do everything, as far as this node has heard."""
+        """Whether the cluster runs without authentication, as far as this node knows."""
         try:
             return self._logins.keeper.users.is_open
         except Unavailable:
@@ -49,7 +52,7 @@ class RequestAuthenticator:
         elif not peer.is_certified:
             raise NotLoggedIn
         else:
-            # A proxy would lend its own certificate to everybody who comes through it.
+            # Ignore a proxy's certificate, or every client behind the proxy would get its identity.
             names = () if is_forwarded(headers) else peer.names
             user = await self._logins.who((), peer.address, names)
         if user.name != ANYBODY:

@@ -1,26 +1,27 @@
-"""Decides whether a request may come from where it comes from. Pure.
+"""Protection against cross-site request forgery (CSRF), cross-site leaks and DNS rebinding.
 
-`authentication.py` says who somebody is. But a *web page* of somebody else must not reach the node
-through the browser of a person who may:
+`authentication.py` identifies the user. This module prevents a third-party *web page* from reaching
+the node through the browser of a legitimate user:
 
-- A page of another origin may not write. Browsers say where a request comes from (`Origin`,
-  `Sec-Fetch-Site`); programs that are no browsers say nothing. No CORS header is ever sent.
-- Nor may such a page embed or fetch anything. It could not read the answer, but an `<object>` loads
-  or fails, and that would tell whether a key exists. A link that a person follows is served.
-- If the name of a page is pointed at our address (DNS rebinding), the browser takes us for the
-  page's own origin. So on a loopback address `Host` must be `localhost`, a literal address or the
-  configured host.
-- Where the browser does not say who asks (`Sec-Fetch-Site` is sent over HTTPS and to loopback
-  addresses only, and a GET has no `Origin`), only the node's own pages get keys, or may write.
-  Those show that it is them by a header that no page may send to another origin, or by `Referer`.
-- An operator's action also needs a header that no page may send to another origin. By default it
-  must come from this machine, and not through a proxy.
+- A cross-origin page may not write. Browsers report a request's origin in `Origin` and
+  `Sec-Fetch-Site`; other clients send neither. The node never sends CORS headers.
+- A cross-origin page may not embed or fetch anything either. It could not read the response, but
+  whether an `<object>` loads or fails would reveal whether a key exists. Following a link is
+  allowed.
+- If an attacker points a domain name at the node's address (DNS rebinding), the browser treats the
+  node as the attacker's own origin. On a loopback address, `Host` must therefore be `localhost`, an
+  IP literal or the configured host.
+- Browsers send `Sec-Fetch-Site` only over HTTPS and to loopback addresses, and a GET has no
+  `Origin`. If the browser does not identify the origin, only the node's own pages may read keys or
+  write. They identify themselves with `Referer`, or with a custom header that no page can send
+  cross-origin.
+- An operator action also requires a custom header that no page can send cross-origin. By default,
+  it must come from the local machine and not through a proxy.
 
-Somebody may type the address of a key into a browser that does not say so. Over plain HTTP a node
-cannot tell such a request from one that a foreign page makes. So it is refused, whether there is
-the key or not, and the refusal is a page with a link to the same address. If that is followed, the
-browser says that it comes from here. The page may be shown in nobody's frame, so nobody can have it
-clicked unseen.
+Over plain HTTP, the node cannot distinguish a key's URL typed into the address bar from a request
+made by a third-party page. It rejects both, whether or not the key exists, with a confirmation page
+that links to the same URL. When the user follows that link, the browser sends a same-origin
+`Referer`. The confirmation page cannot be framed, which prevents clickjacking.
 """
 
 from functools import lru_cache
@@ -34,21 +35,21 @@ from shardkv.http.requests import header, list_header, qualities
 from shardkv.util.text import quoted
 
 PAGE: Final = b"shardkv-page"
-"""The node's own web page sends it with each request. No other page may, to another origin."""
+"""Header that the web UI sends with every request. No page can send it cross-origin."""
 SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 CONFIRM: Final = b"shardkv-confirm"
 _OWN: Final = (b"same-origin", b"none")
-"""Good values of `Sec-Fetch-Site`: the node's own page, and an address that a person typed."""
+"""Trusted values of `Sec-Fetch-Site`: the node's own page, and a URL that the user typed."""
 _FORWARDED: Final = (b"forwarded", b"x-forwarded-for", b"x-forwarded-host", b"x-real-ip", b"via")
 
 
 def is_forwarded(headers: Headers) -> bool:
-    """Whether a proxy has sent the request on, and says so."""
+    """Return whether the headers show that a proxy forwarded the request."""
     return any(name in _FORWARDED or name.startswith(b"x-forwarded-") for name, _ in headers)
 
 
 def host_name(value: bytes) -> str:
-    """The host of a `Host` header, without its port, in small letters."""
+    """Return the host in a `Host` header, in lower case and without the port."""
     text = value.decode("latin-1").strip().lower()
     if text.startswith("["):
         return text[1:].partition("]")[0]
@@ -56,7 +57,7 @@ def host_name(value: bytes) -> str:
 
 
 def is_address(name: str) -> bool:
-    """Whether a host is a literal address, which no name server can point elsewhere."""
+    """Return whether a host is an IP literal, which DNS cannot redirect."""
     try:
         ip_address(name.partition("%")[0])
     except ValueError:
@@ -65,18 +66,18 @@ def is_address(name: str) -> bool:
 
 
 def check_host(headers: Headers, own: str) -> None:
-    """Refuse a request whose `Host` is not one of our names.
+    """Reject a request whose `Host` is not one of this node's names.
 
     Args:
         own: The configured host.
 
     Raises:
-        Problem: 421.
+        Problem: With status 421.
     """
     value = header(headers, b"host")
     if value is not None and not _is_ours(
         value, own
-    ):  # HTTP/1.0 may have none; no browser speaks it
+    ):  # HTTP/1.0 may omit `Host`, but no browser uses HTTP/1.0.
         raise Problem(
             421,
             "wrong-host",
@@ -85,7 +86,7 @@ def check_host(headers: Headers, own: str) -> None:
         )
 
 
-@lru_cache(64)  # the same few with every request
+@lru_cache(64)  # Clients send the same few values with every request.
 def _is_ours(value: bytes, own: str) -> bool:
     name = host_name(value)
     return name == own.lower() or _is_literal(name)
@@ -95,18 +96,18 @@ _TELLING: Final = frozenset({b"accept-language", b"origin", b"sec-fetch-site"})
 
 
 def may_be_from_browser(headers: Headers) -> bool:
-    """Whether a browser may have sent it. Else no page has asked, and there is no more to check.
+    """Return whether a browser may have sent the request. If not, origin checks are unnecessary.
 
-    Every browser sends at least one of these headers, and no page can keep it from that.
+    Every browser sends at least one of the headers in `_TELLING`, and a page cannot suppress them.
     """
     return not _TELLING.isdisjoint(headers.by_name)
 
 
 def check_same_origin(headers: Headers) -> None:
-    """Refuse a request that a browser sends for a page of another origin.
+    """Reject a request that a browser sends on behalf of a cross-origin page.
 
     Raises:
-        Problem: 403.
+        Problem: With status 403.
     """
     site = header(headers, b"sec-fetch-site")
     origin = header(headers, b"origin")
@@ -126,10 +127,10 @@ def check_same_origin(headers: Headers) -> None:
 
 
 def check_not_embedded(headers: Headers) -> None:
-    """Refuse a request that a page of another origin makes without the person going to our page.
+    """Reject a cross-origin request unless it is a top-level navigation.
 
     Raises:
-        Problem: 403.
+        Problem: With status 403.
     """
     site = header(headers, b"sec-fetch-site")
     if site is None or site in _OWN:
@@ -143,7 +144,7 @@ def check_not_embedded(headers: Headers) -> None:
 
 
 class UnknownOrigin(Problem):
-    """A browser does not say for which page it asks for a key."""
+    """A browser requested a key without identifying the requesting page."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -156,20 +157,20 @@ class UnknownOrigin(Problem):
 
 
 def check_known_page(headers: Headers) -> None:
-    """Refuse a browser's request for keys that a page of another origin may have made.
+    """Reject a browser's request for keys if a cross-origin page may have made it.
 
     Raises:
-        UnknownOrigin: 403.
+        UnknownOrigin: With status 403.
     """
     if _is_unknown_page(headers):
         raise UnknownOrigin
 
 
 def _is_unknown_page(headers: Headers) -> bool:
-    """Whether a browser asks, and does not say for which page.
+    """Return whether a browser sent the request without identifying the requesting page.
 
-    Browsers are told by two headers that no page can take away. Some programs that are none send
-    such a `User-Agent`, too (PowerShell), but no `Accept-Language`.
+    Browsers are recognized by `User-Agent` and `Accept-Language`, which a page cannot remove. Some
+    other clients, such as PowerShell, send a browser-like `User-Agent` but no `Accept-Language`.
     """
     given = headers.by_name
     if b"accept-language" not in given or b"sec-fetch-site" in given or PAGE in given:
@@ -181,14 +182,15 @@ def _is_unknown_page(headers: Headers) -> bool:
 
 
 _TYPED: Final = (b"curl/", b"wget/", b"httpie/")
-"""Clients that people type a URL to. No page, document or mail can have them load one."""
+"""User agents of command-line clients. No page, document or email can make them load a URL."""
 
 
 def is_local_command_line(headers: Headers, client: str) -> bool:
-    """Whether somebody at a prompt of this machine asks: then a GET may write.
+    """Return whether a command-line client on this machine sent the request, so a GET may write.
 
-    Else whatever follows links would write. A browser is never taken for that. A page can name its
-    requests as it likes only to its own origin, and an address or `localhost` is none but ours.
+    If any GET could write, so would anything that follows links. A browser never passes this check:
+    a page can forge `User-Agent` only in requests to its own origin, and the origin of an IP
+    literal or `localhost` can only be this node.
     """
     given = headers.by_name
     return (
@@ -203,12 +205,12 @@ _OF_BROWSERS: Final = (b"origin", b"referer", b"sec-fetch-site", b"sec-fetch-mod
 
 
 def _is_literal(name: str) -> bool:
-    """Whether no name server can point the name elsewhere."""
+    """Return whether the name is immune to DNS rebinding."""
     return name == "localhost" or is_address(name)
 
 
 def is_loopback(client: str) -> bool:
-    """Whether a client's address is a loopback address."""
+    """Return whether a client's address is a loopback address."""
     try:
         address = ip_address(client.partition("%")[0])
     except ValueError:
@@ -218,14 +220,14 @@ def is_loopback(client: str) -> bool:
 
 
 def check_action(headers: Headers, client: str, action: str, allowed: str) -> None:
-    """Refuse an operator's action that is not confirmed, or that comes from elsewhere.
+    """Reject an operator action that is unconfirmed or comes from a disallowed source.
 
     Args:
-        client: The address that the request comes from.
-        allowed: The setting `http_actions`: "loopback", "any" or "off".
+        client: The request's source address.
+        allowed: The `http_actions` setting: "loopback", "any" or "off".
 
     Raises:
-        Problem: 403, or 428 where the confirmation is missing.
+        Problem: With status 403, or 428 if the confirmation is missing.
     """
     if allowed == "off":
         raise Problem(
@@ -268,7 +270,7 @@ _PAGE: Final = b"""<!doctype html><html lang=en><meta charset=utf-8>
 
 
 def accepts_html(headers: Headers) -> bool:
-    """Whether the client would show a page."""
+    """Return whether the client lists HTML in `Accept`."""
     return "text/html" in dict(qualities(list_header(headers, b"accept") or b""))
 
 

@@ -1,5 +1,7 @@
-"""Makes the document of a cluster at one moment, which `/events` sends and `/cluster` answers.
-Pure."""
+"""The JSON snapshot of a cluster that `/cluster` returns and `/events` streams.
+
+This module performs no I/O.
+"""
 
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
@@ -33,13 +35,13 @@ _HISTOGRAMS: Final = {
 
 
 class Sample(NamedTuple):
-    """What all nodes said at one moment."""
+    """The results of polling all nodes once."""
 
-    at: float  # seconds of a clock that only goes forward
+    at: float  # Monotonic time in seconds.
     seen: Seen
     loads: Mapping[str, NodeLoad | None]
-    last_seen: Mapping[str, float]  # node -> when it answered last, by the same clock
-    health: HealthReport | None = None  # the controller's leader's; None: it did not answer
+    last_seen: Mapping[str, float]  # The monotonic time of each node's last response.
+    health: HealthReport | None = None  # From the controller's leader; None if it did not respond.
     storage: Mapping[str, NodeStorage | None] = MappingProxyType({})
     kept: Mapping[str, HintQueueStatus | None] = MappingProxyType({})
 
@@ -54,14 +56,14 @@ def cluster_document(
     number: int,
     homes: Iterable[NodeLocation] = (),
 ) -> dict[str, Any]:
-    """The cluster as a JSON document.
+    """Return a snapshot of the cluster as a JSON document.
 
     Args:
-        by: The node that has looked.
-        before: An earlier sample, which rates are computed from; None: there is none.
-        when: The time of `now`, as people read it.
-        number: The document's number.
-        homes: The nodes whose directories are known.
+        by: The node that polled the cluster.
+        before: An earlier sample for computing rates, or None if there is none.
+        when: The time of `now`, in human-readable form.
+        number: The document's sequence number.
+        homes: The nodes whose data directories are known.
     """
     nodes = [_node(name, view, before, now) for name in now.seen]
     missing = {one.gid: one for one in outages(now.seen, members_of(view))}
@@ -128,7 +130,7 @@ def placement_of(view: View | None, node: str) -> str | None:
 
 
 def storage_json(stored: NodeStorage | None) -> dict[str, Any]:
-    """What a node keeps, and how much of what it read was in memory; nulls if that is not known."""
+    """Return a node's storage sizes and cache hit rate, or nulls if they are unknown."""
     return {
         "data_bytes": stored and stored.data_bytes,
         "log_bytes": stored and stored.log_bytes,
@@ -137,7 +139,7 @@ def storage_json(stored: NodeStorage | None) -> dict[str, Any]:
 
 
 def hinted_writes_json(about: HintQueueStatus | None) -> dict[str, Any] | None:
-    """The writes that a node has yet to hand over, and of which keys it keeps any."""
+    """Return a node's undelivered hinted writes and the prefixes for which it accepts them."""
     return about and {
         "prefixes": list(about.prefixes),
         "keys": about.keys,
@@ -148,7 +150,7 @@ def hinted_writes_json(about: HintQueueStatus | None) -> dict[str, Any] | None:
 
 
 def _health(name: str, report: HealthReport | None) -> dict[str, Any]:
-    """What the controller's leader says about a node; nulls if it says nothing."""
+    """Return a node's health according to the controller's leader, or nulls if unknown."""
     known = next((each for each in report.nodes if each.node == name), None) if report else None
     return {
         "health": known and known.health,
@@ -158,7 +160,7 @@ def _health(name: str, report: HealthReport | None) -> dict[str, Any]:
 
 
 def _span(name: str, before: Sample | None, now: Sample) -> tuple[NodeLoad, NodeLoad] | None:
-    """A node's numbers in both samples; None if one lacks them, or the node was restarted since."""
+    """Return a node's counters in both samples, or None if one is missing or it restarted."""
     new = now.loads.get(name)
     old = before.loads.get(name) if before is not None else None
     if before is None or old is None or new is None:
@@ -167,7 +169,7 @@ def _span(name: str, before: Sample | None, now: Sample) -> tuple[NodeLoad, Node
 
 
 def _rates(name: str, before: Sample | None, now: Sample) -> dict[str, Any]:
-    """One node's rates since the earlier sample; nulls if they are not known."""
+    """Return a node's rates since the earlier sample, or nulls if they are unknown."""
     new = now.loads.get(name)
     rates: dict[str, Any] = {"waiting": new.waiting if new is not None else None}
     span = _span(name, before, now)
@@ -182,12 +184,11 @@ def _rates(name: str, before: Sample | None, now: Sample) -> dict[str, Any]:
 
 
 def _latencies(spans: list[tuple[NodeLoad, NodeLoad]]) -> dict[str, Any]:
-    """Percentiles over all operations that these nodes have answered between the samples, and over
-    all batches that they have synced."""
+    """Return operation and fsync latency percentiles across nodes, between two samples."""
     found: dict[str, Any] = {}
     for name, kind in _HISTOGRAMS.items():
         pairs = [(getattr(old, kind), getattr(new, kind)) for old, new in spans]
-        # A node of another version, or one that was just starting, may have other buckets.
+        # A node that runs another version, or was still starting, may have different buckets.
         alike = [(old, new) for old, new in pairs if len(old) == len(new) == BUCKETS]
         before = tuple(sum(old[n] for old, _ in alike) for n in range(BUCKETS))
         now = tuple(sum(new[n] for _, new in alike) for n in range(BUCKETS))
@@ -249,7 +250,7 @@ def _most_applied(replicas: list[tuple[NodeStatus, ReplicaStatus]]) -> ReplicaSt
 
 
 def _shards(view: View | None, now: Sample) -> list[dict[str, Any]]:
-    """Each shard: its owner by the configuration, and the groups that have it, in which phase."""
+    """Return each shard's configured owner, and its phase in every group that holds it."""
     holders: dict[int, list[dict[str, Any]]] = {}
     for gid in _gids(view, now):
         found = leader_of(gid, now.seen)
@@ -279,7 +280,7 @@ def _shards(view: View | None, now: Sample) -> list[dict[str, Any]]:
 
 
 def _phase(owner: int, holders: list[dict[str, Any]]) -> str:
-    """ "serving", "moving", "unassigned", or "unknown" if no leader says anything about it."""
+    """Return "serving", "moving", "unassigned", or "unknown" if no leader reports the shard."""
     if owner == NO_GROUP:
         return "unassigned"
     if any(held["gid"] == owner and held["phase"] == SERVING for held in holders):

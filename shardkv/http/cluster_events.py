@@ -1,9 +1,9 @@
-"""Looks at the cluster while somebody watches, and tells all watchers the same.
+"""The cluster monitor, which polls all nodes and broadcasts the results to `/events` clients.
 
-While nobody watches, a node asks no other one, so an idle cluster stays idle; and the log of events
-is kept all the same (`shardkv/node/event_log.py`). With watchers it looks at all nodes once a
-second, for all watchers together. While shards move it looks four times a second, so that the
-phases of a move are seen.
+Without clients, the monitor does not poll other nodes, so an idle cluster stays idle. The event log
+is maintained regardless (`shardkv/node/event_log.py`). With clients, the monitor polls all nodes
+once per second, and all clients share the result. During a shard migration it polls 4 times per
+second, so that the migration's phases are visible.
 """
 
 import asyncio
@@ -38,21 +38,21 @@ log = logging.getLogger("shardkv.http.watching")
 
 LOOK_SECONDS: Final = 1.0
 CLOSE_LOOK_SECONDS: Final = 0.25
-"""The time between two looks while shards move."""
+"""Polling interval while shards are migrating."""
 CLOSELY_SECONDS: Final = 3.0
-"""How long to look that often after a new configuration: its moves may begin a little later."""
+"""How long to poll at the fast rate after a new configuration, whose migrations may start late."""
 ASK_SECONDS: Final = 0.8
-"""A node that does not answer within this time is shown as silent."""
+"""A node that does not respond within this time is reported as `silent`."""
 LINGER_SECONDS: Final = 3.0
-"""How long to go on looking after the last watcher has left: a page may only be reloading."""
+"""How long to keep polling after the last client disconnects, in case a page is reloading."""
 LATE_SECONDS: Final = 10.0
-"""A stream that has had no news for this long is ended. The browser then connects again."""
+"""A stream is closed after this long without an update. The browser then reconnects."""
 FRESH_SECONDS: Final = 1.5
-"""How old the answer of `/cluster` may be."""
+"""Maximum age of the snapshot that `/cluster` returns."""
 
 
 class MonitorContext(NamedTuple):
-    """What watching needs of its node."""
+    """The parts of the node that the monitor uses."""
 
     node: str
     status: Callable[[], NodeStatus]
@@ -62,13 +62,13 @@ class MonitorContext(NamedTuple):
     view: Callable[[], View | None]
     transport: Transport
     events: EventLog | None = None
-    """The node's log; None: one of its own, for as long as it watches."""
+    """The node's event log. If None, the monitor keeps a private log for its own lifetime."""
     homes: Callable[[], Iterable[NodeLocation]] = tuple
     kept: Callable[[], HintQueueStatus | None] = lambda: None
 
 
 class NodeReport(NamedTuple):
-    """A node's answers; None where it did not answer."""
+    """A node's replies to one poll. A field is None if its RPC got no reply."""
 
     status: NodeStatus | None
     load: NodeLoad | None
@@ -77,13 +77,13 @@ class NodeReport(NamedTuple):
 
 
 class WallClock(Protocol):
-    """Gives the present time, as people read it."""
+    """Returns the current time in human-readable form."""
 
     def __call__(self) -> str: ...
 
 
 class ClusterMonitor:
-    """Watches the cluster for one node's clients."""
+    """Polls the cluster on behalf of one node's HTTP clients."""
 
     def __init__(self, around: MonitorContext, when: WallClock) -> None:
         self.events = around.events if around.events is not None else EventLog()
@@ -97,7 +97,7 @@ class ClusterMonitor:
         self._local: dict[int, LocalGroupView] = {}
         self._sample: Sample | None = None
         self._earlier: deque[Sample] = deque()
-        """The samples of the last second, since rates are always computed over at least that."""
+        """The samples of the last second, because rates are computed over at least 1 second."""
         self._last_seen: dict[str, float] = {}
         self._number = 0
         self._document: dict[str, Any] = {}
@@ -118,15 +118,18 @@ class ClusterMonitor:
         await cancel_and_wait(self._task, self._looking)
 
     async def document(self) -> dict[str, Any]:
-        """The cluster's document, at most `FRESH_SECONDS` old."""
+        """Return a snapshot of the cluster that is at most `FRESH_SECONDS` old."""
         sample = self._sample
         if sample is None or self._loop.time() - sample.at > FRESH_SECONDS:
             await self._look()
         return self._document
 
     async def stream(self, after: int) -> AsyncIterator[bytes]:
-        """Server-sent events: `log` for each event after number `after`, and `cluster` for each new
-        document."""
+        """Yield server-sent events until the monitor closes.
+
+        The stream has a `log` event for each event numbered above `after`, and a `cluster` event
+        for each new snapshot.
+        """
         self.watchers += 1
         told, number = after, -1
         try:
@@ -137,7 +140,7 @@ class ClusterMonitor:
                 for document in self.events.after(told):
                     told = document["number"]
                     pieces.append(_message("log", _json(document), told))
-                told = min(told, self.events.last)  # `after` may be from before a restart
+                told = min(told, self.events.last)  # `after` may predate a restart.
                 if self._number != number:
                     number = self._number
                     pieces.append(_message("cluster", self._text))
@@ -168,16 +171,17 @@ class ClusterMonitor:
                 self._sample is None or now - self._sample.at > pause - CLOSE_LOOK_SECONDS / 2
             ):
                 await self._look()
-            # More often than it looks, so that watchers see a new configuration soon.
+            # Wake more often than the polling interval, so that clients see a new configuration
+            # promptly.
             await asyncio.sleep(CLOSE_LOOK_SECONDS if wanted else LOOK_SECONDS)
 
     def _local_events(self) -> list[LocalGroupView]:
-        """The node's own replicas that have changed since the last call."""
+        """Return the local replicas whose state has changed since the last call."""
         before, self._local = self._local, {one.gid: one for one in self._around.replicas()}
         return [one for one in self._local.values() if before.get(one.gid) != one]
 
     async def _look(self) -> None:
-        """Look at all nodes. Calls that come meanwhile share the same look."""
+        """Poll all nodes. Concurrent callers share a single poll."""
         if self._looking is None or self._looking.done():
             self._looking = self._loop.create_task(self._take())
         await asyncio.shield(self._looking)
@@ -201,7 +205,7 @@ class ClusterMonitor:
         for name, told in zip(others, answers, strict=True):
             seen[name], loads[name], storage[name], kept[name] = told
             if (status := seen[name]) is not None and status.node != name:
-                # Another node has taken over the address, so this one is silent.
+                # Another node has taken over the address, so this node counts as unresponsive.
                 seen[name] = loads[name] = storage[name] = kept[name] = None
         names = sorted(seen)
         for name in names:
@@ -236,14 +240,14 @@ class ClusterMonitor:
         self._tell()
 
     def _base(self, now: float) -> Sample | None:
-        """The sample to begin rates at: the newest that is about a second old, or the oldest."""
+        """Return the baseline for rates: the newest sample about 1 second old, or the oldest."""
         least = now - LOOK_SECONDS + CLOSE_LOOK_SECONDS / 2
         while len(self._earlier) > 1 and self._earlier[1].at <= least:
             self._earlier.popleft()
         return self._earlier[0] if self._earlier else None
 
     async def _health(self, places: Mapping[str, str]) -> HealthReport | None:
-        """What the controller's leader says about each node; None if it does not answer."""
+        """Return the health report of the controller's leader, or None if it is unavailable."""
         found = leader_of(CONTROLLER, self._sample.seen) if self._sample is not None else None
         to = places.get(found[0]) if found is not None else None
         if to is None:
@@ -278,6 +282,6 @@ def _json(document: dict[str, Any]) -> bytes:
 
 
 def _message(kind: str, data: bytes, number: int | None = None) -> bytes:
-    """One server-sent event. Its data is JSON, so it has no line ends."""
+    """Encode one server-sent event. `data` is JSON, so it contains no line breaks."""
     named = b"" if number is None else b"id: %d\n" % number
     return b"event: %b\n%bdata: %b\n\n" % (kind.encode(), named, data)

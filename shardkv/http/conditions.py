@@ -1,17 +1,20 @@
-"""Judges what headers make of a request: its conditions, and what a route does not do. Pure.
+"""Conditional requests, and rejection of headers that a route does not support.
 
-Conditions are the same for values, files and pages.
+Preconditions work the same way for values, files and web UI assets. They are evaluated in the order
+of RFC 9110, section 13.2.2:
 
-RFC 9110, section 13.2.2, has the order: first whether it is still what the client means
-(`If-Match`, else `If-Unmodified-Since`), then whether the client has it already (`If-None-Match`;
-else, of a read, `If-Modified-Since`). Only then counts `If-Range`. A read of what is not there is a
-404, whatever its conditions are (section 13.2.1).
+1. Is the resource still in the state that the client expects? (`If-Match`, or else
+   `If-Unmodified-Since`)
+2. Does the client already have it? (`If-None-Match`, or else, for reads, `If-Modified-Since`)
+3. Does the range apply? (`If-Range`)
 
-A write that asks for something its route does not do is refused. A server ignores headers that it
-does not know (RFC 9110, section 5.1), and that is right where they only add something. But a
-condition that nobody looks at, or a part that is taken for the whole, and what somebody has stored
-is gone. So what would change the meaning of a write is done, or the write is refused. A route does
-what its parameters in the OpenAPI document say.
+Reading a missing resource returns 404 regardless of preconditions (section 13.2.1).
+
+A write is rejected if it has a header that its route does not implement. A server normally ignores
+unknown headers (section 5.1), which is harmless if they only add information. But ignoring a
+precondition, or storing a partial body as the whole value, would lose data. A header that changes
+the meaning of a write must therefore be either honored or rejected. A route's parameters in the
+OpenAPI document define the headers that it honors.
 """
 
 import re
@@ -33,21 +36,21 @@ _VERSION: Final = re.compile(rb"[1-9][0-9]{0,18}")
 
 
 class ResourceState(NamedTuple):
-    """What is there, as far as conditions ask."""
+    """The state of a resource, as far as preconditions depend on it."""
 
     tags: Sequence[bytes] = ()
-    """Its entity tags; none: there is nothing of the kind that was asked for."""
+    """The resource's entity tags. Empty if no resource of the requested kind exists."""
     modified: int | None = None
-    """In whole seconds since 1970; None: nobody knows."""
+    """Modification time in whole seconds since the epoch, or None if unknown."""
     is_free: bool = False
-    """Whether there is nothing of any kind."""
+    """Whether the key holds neither a value nor a file."""
 
 
 NOTHING: Final = ResourceState(is_free=True)
 
 
 class Verdict(Enum):
-    """What a request's conditions make of it."""
+    """The result of evaluating a request's preconditions."""
 
     GO_ON = "proceed with the request"
     KNOWN = "not modified: 304"
@@ -55,7 +58,7 @@ class Verdict(Enum):
 
 
 class EntityTags(NamedTuple):
-    """The entity tags that a condition names, without their quotes."""
+    """The entity tags listed in a precondition, without their quotes."""
 
     named: frozenset[bytes] = frozenset()
     any: bool = False  # `*`
@@ -65,13 +68,13 @@ class EntityTags(NamedTuple):
 
     @property
     def versions(self) -> frozenset[int]:
-        """Those that a key's version may have."""
+        """The tags that are valid key versions, as integers."""
         found = [int(tag) for tag in self.named if _VERSION.fullmatch(tag)]
         return frozenset([version for version in found if version <= INTEGER_MAX])
 
 
 class Condition(NamedTuple):
-    """The conditions of one request."""
+    """The preconditions of one request."""
 
     match: EntityTags | None = None
     none_match: EntityTags | None = None
@@ -79,10 +82,10 @@ class Condition(NamedTuple):
     modified_since: int | None = None
 
     def judge(self, there: ResourceState, *, reads: bool = False) -> Verdict:
-        """What becomes of a request.
+        """Evaluate the preconditions against the state of a resource.
 
         Args:
-            reads: Whether it is a GET or a HEAD.
+            reads: Whether the method is GET or HEAD.
         """
         match, none_match, modified = self.match, self.none_match, there.modified
         if match is not None:
@@ -102,21 +105,24 @@ class Condition(NamedTuple):
         return Verdict.GO_ON
 
     def holds(self, version: int) -> bool:
-        """Whether a key may be written at this version; 0: it is absent."""
+        """Return whether a key at this version (0 if it does not exist) may be written."""
         return self.judge(at_version(version)) is Verdict.GO_ON
 
     def awaits(self, version: int) -> bool:
-        """Whether this is what a read waits for that knows the versions in `If-None-Match`. There
-        `"0"` means that the client knows the key to be absent; no version has this tag."""
+        """Return whether this version ends a long poll, given the versions in `If-None-Match`.
+
+        The tag `"0"` means that the client knows that the key does not exist. No real version has
+        this tag.
+        """
         if version or self.none_match is None:
             return self.holds(version)
         return b"0" not in self.none_match.named
 
     @property
     def if_version(self) -> int | None:
-        """The one version at which it holds; None if there are more, or none at all.
+        """The only version that satisfies the preconditions, or None if there is not exactly one.
 
-        Such a condition goes with the write, and costs nothing.
+        Such a precondition is sent along with the write and needs no extra read.
         """
         match, none_match = self.match, self.none_match
         if match is None:
@@ -127,12 +133,12 @@ class Condition(NamedTuple):
 
 
 ALWAYS: Final = Condition()
-"""That of a request without one."""
+"""The condition of a request without preconditions."""
 _EVERY: Final = EntityTags(any=True)
 
 
 def at_version(version: int) -> ResourceState:
-    """A key at this version; 0: it is absent."""
+    """Return the state of a key at this version, where 0 means that it does not exist."""
     return ResourceState((b"%d" % version,)) if version else NOTHING
 
 
@@ -142,15 +148,15 @@ _CONDITIONS: Final = frozenset(
 
 
 def condition_of(headers: Headers, *, reads: bool = False) -> Condition:
-    """The condition of a request.
+    """Parse the preconditions of a request.
 
     Args:
-        reads: Whether it is a GET or a HEAD. Then a date that is none is ignored (sections 13.1.3
-            and 13.1.4): the answer does no harm. A write must not be done without the condition
-            that its client thinks it has.
+        reads: Whether the method is GET or HEAD. A read ignores an invalid date (sections 13.1.3
+            and 13.1.4), because its response is harmless. A write must never be applied without the
+            precondition that the client intended.
 
     Raises:
-        BadRequest: a list of tags is none; or of a write a date is none.
+        BadRequest: A list of tags is malformed, or a write has an invalid date.
     """
     found = ALWAYS
     if _CONDITIONS.isdisjoint(headers.by_name):
@@ -171,8 +177,11 @@ def condition_of(headers: Headers, *, reads: bool = False) -> Condition:
 
 
 def _tags(headers: Headers, name: bytes, words: str) -> EntityTags:
-    """The tags that a header names. `If-None-Match` compares weakly, so `W/"3"` is `"3"` there. In
-    `If-Match` it is nothing's (section 13.1)."""
+    """Parse the entity tags in a header.
+
+    `If-None-Match` uses weak comparison, so `W/"3"` equals `"3"`. In `If-Match`, a weak tag never
+    matches (section 13.1).
+    """
     value = (list_header(headers, name) or b"").strip()
     if value == b"*":
         return _EVERY
@@ -188,10 +197,13 @@ EXAMPLE: Final = "Sun, 06 Nov 1994 08:49:37 GMT"
 
 
 def date_of(value: bytes) -> int | None:
-    """Seconds since 1970 of a date, in any of the three forms (section 5.6.7); None: it is none."""
+    """Parse an HTTP date into seconds since the epoch, or return None if it is invalid.
+
+    All three formats of section 5.6.7 are accepted.
+    """
     try:
         moment = parsedate_to_datetime(value.decode("latin-1"))
-        if moment.tzinfo is None:  # the form of C's asctime does not say that it is UTC
+        if moment.tzinfo is None:  # The asctime format has no time zone but means UTC.
             moment = moment.replace(tzinfo=UTC)
         return int(moment.timestamp())
     except (ValueError, OverflowError):
@@ -199,10 +211,10 @@ def date_of(value: bytes) -> int | None:
 
 
 def if_range_matches(headers: Headers, there: ResourceState, now: float) -> bool:
-    """Whether a range of what is there is wanted: `If-Range` names it, or is not given.
+    """Return whether to honor `Range`: `If-Range` is absent or matches the resource.
 
-    A date says less than a tag: within the second that it names there may be another content yet.
-    So until that is over it names nothing (section 13.1.5).
+    A date is a weaker validator than a tag, because the content can change again within the same
+    second. A date therefore matches only after that second has passed (section 13.1.5).
     """
     value = header(headers, b"if-range")
     if value is None:
@@ -217,7 +229,7 @@ def if_range_matches(headers: Headers, there: ResourceState, now: float) -> bool
 OURS: Final = b"shardkv-"
 _KNOWN: Final = frozenset({b"shardkv-session", b"shardkv-ttl", b"shardkv-page", b"shardkv-confirm"})
 _ADDING: Final = frozenset({b"shardkv-page", b"shardkv-confirm"})
-"""These change no write: who asks, and that it is meant."""
+"""Headers that only identify the sender or confirm intent, and do not change a write."""
 
 _WHOLE: Final = "partial writes are not supported"
 _METHOD: Final = "method overrides are not supported"
@@ -227,9 +239,9 @@ _DEMANDS: Final[Mapping[bytes, str]] = {
     b"if-unmodified-since": "values have no modification date; use If-Match with the ETag",
     b"if-range": "it applies only to reads",
     b"range": _WHOLE,
-    b"content-range": _WHOLE,  # `curl -T FILE -C 100` sends the rest
+    b"content-range": _WHOLE,  # `curl -T FILE -C 100` sends only the rest of the file.
     b"idempotency-key": "",
-    # What clients of WebDAV and of S3 ask for.
+    # Headers that WebDAV and S3 clients send.
     b"if": "use If-Match with an ETag",
     b"overwrite": "use If-None-Match: * to write only if the key does not exist",
     b"x-amz-copy-source": "send the content as the request body",
@@ -237,25 +249,25 @@ _DEMANDS: Final[Mapping[bytes, str]] = {
     b"x-http-method-override": _METHOD,
     b"x-method-override": _METHOD,
 }
-"""Headers that change what a write means, and what to say where a route has no words of its own."""
+"""Headers that change the meaning of a write, with the hint to show if the route has none."""
 _CHECKED: Final = frozenset({*_DEMANDS, b"content-encoding"})
 
 
 def accepted_headers(spec: Mapping[str, Any]) -> frozenset[bytes]:
-    """The headers that a route takes, by what the document says of it."""
+    """Return the headers that a route accepts according to its OpenAPI specification."""
     parameters = spec.get("parameters", ())
     return frozenset([p["name"].lower().encode() for p in parameters if p["in"] == "header"])
 
 
 def check_write(headers: Headers, takes: frozenset[bytes], instead: str) -> None:
-    """Refuse a write that asks for more than its route does.
+    """Reject a write that has a header which its route does not implement.
 
     Args:
-        takes: The headers that the route takes.
-        instead: How to get there by this route.
+        takes: The headers that the route accepts.
+        instead: A hint on how to get the same effect with this route.
 
     Raises:
-        Problem: it does.
+        Problem: The write has an unsupported header.
     """
     names = headers.by_name
     if _CHECKED.isdisjoint(names) and not _may_have_ours(headers):
@@ -263,7 +275,7 @@ def check_write(headers: Headers, takes: frozenset[bytes], instead: str) -> None
     for name in names:
         if (name in _DEMANDS or name.startswith(OURS)) and name not in takes:
             if name in _ADDING or (name == b"if-unmodified-since" and b"if-match" in names):
-                continue  # the second one counts only without the first (section 13.1.4)
+                continue  # `If-Match` overrides `If-Unmodified-Since` (section 13.1.4).
             words = instead or _DEMANDS.get(name, "")
             raise BadRequest(f"this route does not accept {_shown(name)}{words and f': {words}'}")
         if name == b"content-encoding":
@@ -271,12 +283,12 @@ def check_write(headers: Headers, takes: frozenset[bytes], instead: str) -> None
 
 
 def check_any(headers: Headers, *, reads: bool) -> None:
-    """What holds for each request.
+    """Run the header checks that apply to every request.
 
-    A read may name a session wherever it goes: those that do not look at it are linearizable.
+    Any read may carry a session token, because the routes that ignore it are linearizable.
 
     Raises:
-        Problem: it expects something that is not known here, or has a header that is misspelt.
+        Problem: `Expect` has an unsupported value, or a `Shardkv-` header is unknown or misused.
     """
     if b"expect" not in headers.by_name and not _may_have_ours(headers):
         return
@@ -302,7 +314,7 @@ def _may_have_ours(headers: Headers) -> bool:
 
 
 def check_not_compressed(headers: Headers) -> None:
-    """Raises Problem if the body is compressed."""
+    """Raise `Problem` if the body is compressed."""
     encoding = header(headers, b"content-encoding")
     if encoding is not None and encoding.strip().lower() not in {b"identity", b""}:
         raise Problem(

@@ -1,8 +1,8 @@
-"""Serves files of any size: `/files/{key}`, streamed in both directions, and `/files`.
+"""Handlers for files of any size: streaming `/files/{key}` and the listing at `/files`.
 
-What a client sends goes on to the store while it comes, and is seen once all of it is there. If the
-client or this node dies before, nobody sees any of it. So nothing here is kept whole in memory, and
-how much is on its way at a time is bounded for each request, and for all together.
+An upload is forwarded to the store as it arrives and becomes visible only when it is complete. If
+the client or this node crashes first, no part of it is ever visible. A file is therefore never held
+in memory as a whole, and the data in flight is limited both per request and in total.
 """
 
 import logging
@@ -56,21 +56,21 @@ log = logging.getLogger(__name__)
 
 PIECE_BYTES: Final = 256 * KIB
 _RANGE: Final = re.compile(rb"bytes=[ \t,]*([0-9]*)-([0-9]*)[ \t,]*", re.IGNORECASE)
-"""One range. A list may have empty places (RFC 9110, section 5.6.1)."""
+"""A single range. The list may contain empty elements (RFC 9110, section 5.6.1)."""
 
 
 class ByteRange(NamedTuple):
-    """Bytes `begin` to `end`, which is the first one not asked for."""
+    """The half-open byte range `[begin, end)`."""
 
     begin: int
     end: int
 
 
 class FileHandlers:
-    """The handlers of files.
+    """Handlers for `/files`.
 
     Args:
-        wall_clock: Seconds since the epoch.
+        wall_clock: Returns seconds since the epoch.
     """
 
     def __init__(self, clerk: ClerkOf, wall_clock: Callable[[], float]) -> None:
@@ -80,14 +80,14 @@ class FileHandlers:
         self._streams = 0
 
     async def get(self, asked: RequestContext) -> Reply | StreamingReply:
-        """`GET /files/{key}`, all of it or a range."""
+        """Handle `GET /files/{key}`: return the whole file or a range."""
         key, seconds = key_of(asked.rest), _seconds(asked, "timeout")
         condition = condition_of(asked.headers, reads=True)
         source = await self._clerk(asked.by).files.open(key, timeout=seconds)
         source.ahead_max = CHUNKS_EACH
         info = source.info
         now = self._wall_clock()
-        # No answer is older than what it shows (RFC 9110, section 8.8.2.1).
+        # `Last-Modified` must not be later than the response (RFC 9110, section 8.8.2.1).
         there = ResourceState((info.etag.encode(),), int(min(info.modified, now)))
         about = _about(there)
         match condition.judge(there, reads=True):
@@ -95,7 +95,7 @@ class FileHandlers:
                 raise _unmet(there)
             case Verdict.KNOWN:
                 return Reply(304, b"", about)
-        if asked.method == "HEAD":  # `Range` is for GET alone (section 14.2)
+        if asked.method == "HEAD":  # `Range` applies only to GET (section 14.2).
             nothing = _pieces(source, b"", 0)
             return StreamingReply(OCTETS, nothing, lambda: None, 200, _long(about, info.size))
         part = (
@@ -113,7 +113,8 @@ class FileHandlers:
             words = f"the limit of {STREAMS_MAX} concurrent downloads has been reached; retry later"
             raise Problem(429, "overloaded", words, retry_after())
         try:
-            first = await source.read(min(size, PIECE_BYTES))  # so that an error has its own status
+            # Read before sending the headers, so that an early error gets its own status.
+            first = await source.read(min(size, PIECE_BYTES))
         except BaseException:
             await source.close()
             raise
@@ -125,14 +126,17 @@ class FileHandlers:
         self._streams -= 1
 
     async def put(self, asked: RequestContext) -> Reply:
-        """`PUT /files/{key}`: the body is the file."""
+        """Handle `PUT /files/{key}`: store the body as a file."""
         key, seconds = key_of(asked.rest), _seconds(asked, "timeout")
         condition, name = condition_of(asked.headers), parse_idempotency_key(asked.headers)
         clerk = self._clerk(asked.by)
 
         async def allowed() -> Version:
-            """The version at which it may be written. Raises RequestNameReused if a request of this
-            name was done."""
+            """Check the preconditions, and return the key version at which they hold.
+
+            Raises:
+                RequestNameReused: A request with this idempotency key was already applied.
+            """
             if name is not None and await clerk.files.noted(key, name.once, seconds) is not None:
                 raise RequestNameReused
             there, version = await _look(clerk, key, seconds)
@@ -141,8 +145,8 @@ class FileHandlers:
 
         wanted: Version | None = None
         if condition is not ALWAYS or name is not None:
-            # Looked at before all the bytes come. If it has changed by the time that they are there
-            # it is looked at again.
+            # Check before receiving the body. If the key changes during the upload, the check is
+            # repeated.
             try:
                 wanted = await allowed()
             except RequestNameReused:
@@ -160,31 +164,33 @@ class FileHandlers:
                 await out.write(piece)
             try:
                 version = await out.close()
-            except RequestNameReused:  # it was sent twice at a time
+            except RequestNameReused:  # A concurrent duplicate of this request finished first.
                 assert name is not None, "only a request with an idempotency key can reuse one"
                 written = IdempotencyRecord(bytes.fromhex(out.etag), out.size)
                 return await _done_before(clerk, key, name, written, seconds)
         return _written(IdempotencyRecord(bytes.fromhex(out.etag), out.size), version)
 
     async def delete(self, asked: RequestContext) -> Reply:
-        """`DELETE /files/{key}`."""
+        """Handle `DELETE /files/{key}`."""
         key, seconds = key_of(asked.rest), _seconds(asked, "timeout")
         condition = condition_of(asked.headers)
         clerk = self._clerk(asked.by)
-        await asked.body.read(JSON_BODY_BYTES_MAX)  # unused, but a broken one spoils the request
+        # The body is unused, but a malformed one must fail the request.
+        await asked.body.read(JSON_BODY_BYTES_MAX)
         while True:
             there, version = await _look(clerk, key, seconds)
-            if not there.tags:  # that comes before all conditions (RFC 9110, section 13.2.1)
+            # This takes precedence over preconditions (RFC 9110, section 13.2.1).
+            if not there.tags:
                 raise NoSuchFile(key) if there.is_free else NotAFile(key)
             _check(condition, there)
             try:
                 await clerk.delete(key, if_version=version, timeout=seconds)
             except VersionMismatch:
-                continue  # it was written meanwhile: look again what it is
+                continue  # The key was written concurrently, so check it again.
             return Reply(204)
 
     async def list_(self, asked: RequestContext) -> Reply:
-        """`GET /files`: a page of files in the order of their keys."""
+        """Handle `GET /files`: return a page of files in key order."""
         query = query_of(asked.query, "prefix", "after", "limit", "timeout")
         found = self._clerk(asked.by).files.list(
             query.get("prefix", b""),
@@ -196,7 +202,7 @@ class FileHandlers:
 
 
 async def _note_of(pieces: AsyncIterator[bytes]) -> IdempotencyRecord:
-    """What a file with these bytes would be."""
+    """Return the digest and size that a file with this content would have."""
     whole, chunk, size = Digest(), bytearray(), 0
     async for piece in pieces:
         size += len(piece)
@@ -212,10 +218,10 @@ async def _note_of(pieces: AsyncIterator[bytes]) -> IdempotencyRecord:
 async def _done_before(
     clerk: Store, key: bytes, name: IdempotencyHeader, sent: IdempotencyRecord, seconds: float
 ) -> Reply:
-    """The answer to a request that is sent again: the first one's, whatever is there by now.
+    """Return the original response to a retried upload, whatever the key holds now.
 
     Raises:
-        RequestNameReused: The first one had another content.
+        RequestNameReused: The original request had different content.
     """
     if await clerk.files.noted(key, name.once, seconds) != sent:
         raise RequestNameReused
@@ -224,7 +230,7 @@ async def _done_before(
 
 
 def _written(note: IdempotencyRecord, version: int | None) -> Reply:
-    """The answer to a write; without a version if something else is there since."""
+    """Return the response to an upload. `version` is None if the file was since replaced."""
     tag = note.digest.hex()
     facts: dict[str, object] = {"size": note.size, "etag": tag}
     if version is not None:
@@ -233,8 +239,11 @@ def _written(note: IdempotencyRecord, version: int | None) -> Reply:
 
 
 async def _look(clerk: Store, key: bytes, seconds: float) -> tuple[ResourceState, Version]:
-    """What is there, and at which version of the key. A write names that version, so it replaces
-    what was judged."""
+    """Return the state and version of a key.
+
+    A write is conditional on this version, so it replaces exactly the state that its preconditions
+    were checked against.
+    """
     value, version = await clerk.row_of(key, seconds)
     if value is None or not is_head(value):
         return ResourceState(is_free=not version), version
@@ -243,7 +252,7 @@ async def _look(clerk: Store, key: bytes, seconds: float) -> tuple[ResourceState
 
 
 def _check(condition: Condition, there: ResourceState) -> None:
-    """Raises Problem if a write's condition does not hold."""
+    """Raise `Problem` if a write's preconditions do not hold."""
     if condition.judge(there) is not Verdict.GO_ON:
         raise _unmet(there)
 
@@ -257,7 +266,7 @@ def _unmet(there: ResourceState) -> Problem:
 
 
 def _seconds(asked: RequestContext, *known: str) -> float:
-    """How long each step may take."""
+    """Return the timeout of each step, in seconds."""
     query = query_of(asked.query, *known)
     return timeout_of(query) if "timeout" in query else STEP_SECONDS
 
@@ -284,8 +293,11 @@ def _long(about: Headers, size: int) -> Headers:
 
 
 async def _pieces(source: FileReader, first: bytes, size: int) -> AsyncIterator[bytes]:
-    """The bytes of an answer. If they cannot all be read the connection breaks: a client must not
-    take what it has for the whole."""
+    """Yield the body of a download.
+
+    If a read fails, the connection is aborted, so that the client cannot mistake a partial body for
+    the whole file.
+    """
     try:
         piece = first
         while piece:
@@ -300,11 +312,14 @@ async def _pieces(source: FileReader, first: bytes, size: int) -> AsyncIterator[
 
 
 def parse_range(headers: RequestHeaders, size: int) -> ByteRange | None:
-    """What `Range` asks for of a file of `size` bytes; None: everything, also where it asks for
-    several parts, or for a part of an empty file (RFC 9110, section 14.2, allows both).
+    """Return the range that `Range` requests from a file of `size` bytes.
+
+    Returns:
+        None to send the whole file. This includes requests for several ranges and for a range of an
+        empty file, as RFC 9110, section 14.2, allows.
 
     Raises:
-        Problem: the file has none of these bytes.
+        Problem: The range is outside the file.
     """
     value = header(headers, b"range")
     wanted = None if value is None else _RANGE.fullmatch(value.strip())
@@ -318,7 +333,7 @@ def parse_range(headers: RequestHeaders, size: int) -> ByteRange | None:
     elif last is None:
         part = ByteRange(first, size)
     elif last < first:
-        return None  # it is no range (section 14.1.1)
+        return None  # An invalid range is ignored (section 14.1.1).
     else:
         part = ByteRange(first, min(last + 1, size))
     if part.begin >= part.end:
@@ -333,7 +348,7 @@ def parse_range(headers: RequestHeaders, size: int) -> ByteRange | None:
 
 
 def _number(digits: bytes) -> int | None:
-    """A place in a file, which may be past all files."""
+    """Parse a file offset, clamping one that is larger than any file."""
     if not digits:
         return None
     return int(digits) if len(digits) <= len(str(INTEGER_MAX)) else INTEGER_MAX

@@ -1,18 +1,20 @@
-"""Reads `Idempotency-Key`, the name that a client gives its request
-(`shardkv/statemachine/idempotency.py`).
+"""The `Idempotency-Key` header (see `shardkv/statemachine/idempotency.py`).
 
-`"order-7"` and `order-7` are one name: the quotes are the syntax of a string (RFC 9651, section
-3.3.3). Version 0.1 took them for a part of the name. So what it has done for `"order-7"` is known
-by another token than ours, and in an upgrade its nodes still do such requests.
+`"order-7"` and `order-7` are the same idempotency key, because the quotes are string syntax (RFC
+9651, section 3.3.3). Version 0.1 treated the quotes as part of the key. It therefore recorded
+`"order-7"` under a different token, and its nodes keep doing so during a rolling upgrade.
 
-What must hold: of all requests with this name one is done, whatever node they come by, old or new.
-Without quotes that is so, as the token is the same. With quotes a new node first takes the old
-token out of use: by a delete that no version of the key can meet, under that very token. It is a
-command in the log of the shard, so one of the two comes first:
+Invariant: at most one request with a given idempotency key is applied, whether it goes through an
+old node or a new one.
 
-- The delete. An old node's request finds the name taken, and nothing is done (409).
-- The request of an old node. Then the delete is refused, as a name that is used. The new request
-  goes by the old token, too, and gets the answer that is recorded there.
+Without quotes, this holds because both versions use the same token. With quotes, a new node first
+retires the old token by using it for a delete whose version condition can never hold. That delete
+and any request from an old node are ordered by the shard's Raft log, so there are two cases:
+
+- The delete comes first. The old node's request finds the token in use and fails with 409, without
+  effect.
+- The old node's request comes first. The delete is rejected because the token is in use. The new
+  node then sends its request under the old token too, and gets the recorded result.
 """
 
 import asyncio
@@ -32,26 +34,26 @@ from shardkv.types import BatchOperation, Delete
 IDEMPOTENCY: Final = b"idempotency-key"
 _NAME: Final = re.compile(rb"[\x21-\x7e]([\x20-\x7e]{0,253}[\x21-\x7e])?")
 _NEVER: Final = INTEGER_MAX
-"""No key comes to this version."""
+"""A version that no key ever reaches."""
 
 
 class IdempotencyHeader(NamedTuple):
-    """The name of a request."""
+    """A parsed `Idempotency-Key` header."""
 
     once: IdempotencyKey
-    old: IdempotencyKey | None  # what version 0.1 knows it by, if that is something else
+    old: IdempotencyKey | None  # The token that version 0.1 uses, if it differs.
 
     async def token(
         self, clerk: Store, written: bytes | Sequence[BatchOperation], timeout: float
     ) -> IdempotencyKey:
-        """What the request is to go by.
+        """Return the token under which to send the request.
 
         Args:
-            written: The key that it writes; or its operations, if it is a batch, since the names of
-                batches count in the whole shard.
+            written: The key being written, or the operations of a batch, whose idempotency key is
+                scoped to the whole shard.
 
         Raises:
-            Problem: nobody could say it in time; nothing was done.
+            Problem: The shard did not respond in time. The request had no effect.
         """
         if self.old is None:
             return self.once
@@ -74,10 +76,10 @@ class IdempotencyHeader(NamedTuple):
 
 
 def parse_idempotency_key(headers: Headers) -> IdempotencyHeader | None:
-    """The name in a request's headers; None if the client gave it none.
+    """Parse the `Idempotency-Key` header, or return None if it is absent.
 
     Raises:
-        BadRequest: it is empty or too long, or not printable.
+        BadRequest: The key is empty, too long or not printable.
     """
     given = header(headers, IDEMPOTENCY)
     if given is None:
@@ -94,7 +96,7 @@ def parse_idempotency_key(headers: Headers) -> IdempotencyHeader | None:
 
 
 class Deadline:
-    """What is left of a request's time, for one that takes several steps."""
+    """Tracks the remaining time of a request that takes several steps."""
 
     def __init__(self, seconds: float) -> None:
         self._loop = asyncio.get_running_loop()

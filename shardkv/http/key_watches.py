@@ -1,9 +1,9 @@
-"""Tells clients what changes: `GET /watch` as a stream, `GET /kv/{key}?wait=` as one answer.
+"""Key watches: streaming with `GET /watch`, and long polling with `GET /kv/{key}?wait=`.
 
-A stream has an event `change` for each key that changed, with its newest state as JSON. An event
-`ready` says that it has begun and that all keys which were there, if they were asked for, have been
-told. A browser that lost its connection connects again by itself, and begins anew: with
-`existing=true` it misses nothing, and what it did not hear of before `ready` is gone.
+A stream has a `change` event for each changed key, with the key's latest state as JSON. The `ready`
+event signals that the watch has started and that the existing keys, if requested, have all been
+sent. A browser that loses its connection reconnects automatically and starts a new watch. With
+`existing=true` it misses nothing: any key that is not sent before `ready` has been deleted.
 """
 
 import asyncio
@@ -27,15 +27,15 @@ from shardkv.protocol.lists import Listed
 from shardkv.types import Row
 
 QUIET_SECONDS: Final = 10.0
-"""After this long without a change the client is sent a sign of life."""
+"""A keepalive is sent after this long without a change."""
 CHANGES_AT_ONCE: Final = 100
 PART_BYTES: Final = 256 * KIB
-"""Changes that are sent together have about so much, as a client may be slow."""
+"""Approximate maximum size of the changes sent in one write, because a client may be slow."""
 READY: Final = b"event: ready\ndata: {}\n\n"
 
 
 class KeyWatches:
-    """The watches that a node keeps for its clients over HTTP."""
+    """The watches that a node runs for its HTTP clients."""
 
     def __init__(self, clerk: ClerkOf) -> None:
         self.count = 0
@@ -43,7 +43,7 @@ class KeyWatches:
         self._open: dict[Watch, None] = {}
 
     async def watch(self, asked: RequestContext) -> StreamingReply:
-        """`GET /watch?prefix=`, or `?key=`."""
+        """Handle `GET /watch?prefix=` and `GET /watch?key=`."""
         query = query_of(asked.query, "prefix", "key", "existing", "timeout")
         existing = query_flag(query, "existing")
         timeout = timeout_of(query)
@@ -90,8 +90,10 @@ class KeyWatches:
     async def another(
         self, clerk: Store, key: bytes, condition: Condition, seconds: float, timeout: float
     ) -> Row:
-        """The key, as soon as it is gone or has a version that the condition awaits; after so many
-        seconds, as it is then."""
+        """Wait until the key is deleted or has a version that `condition` awaits, and return it.
+
+        After `seconds`, return the key's current state.
+        """
         until = asyncio.get_running_loop().time() + seconds
         self._take_place()
         try:
@@ -122,7 +124,7 @@ class KeyWatches:
         self.count += 1
 
     async def close(self) -> None:
-        """End all streams, so that nobody waits for them."""
+        """End all streams, so that shutdown does not wait for them."""
         for watch in list(self._open):
             await watch.aclose()
 

@@ -1,7 +1,7 @@
-"""Serves single keys: `/kv/{key}`, `/append/{key}`, and the older `/get` and `/set`.
+"""Handlers for single keys: `/kv/{key}`, `/append/{key}`, and the legacy `/get` and `/set`.
 
-Each handler reads the request, asks the clerk once, and answers what became of it. All that is
-wrong with the request itself is found before the clerk is asked.
+Each handler parses the request, calls the clerk (the node's store client) and returns the result. A
+request is fully validated before the clerk is called.
 """
 
 import json
@@ -67,7 +67,7 @@ from shardkv.types import Row
 T = TypeVar("T")
 
 SESSION: Final = b"shardkv-session"
-"""`new`, or an earlier answer's token: reads show at least what the session has seen."""
+"""Header with `new` or an earlier response's token. A session's reads never go back in time."""
 
 _FORM: Final = "application/x-www-form-urlencoded"
 _DEFAULT_TYPES: Final = (_FORM, "text/plain", "")
@@ -75,7 +75,7 @@ _DEFAULT_TYPES: Final = (_FORM, "text/plain", "")
 
 
 class VersionWaiter(Protocol):
-    """Waits until a key has a version that a condition awaits, for so many seconds."""
+    """Waits up to `seconds` for a key to have a version that the condition awaits."""
 
     async def __call__(
         self, clerk: Store, key: bytes, condition: Condition, seconds: float, timeout: float
@@ -83,13 +83,13 @@ class VersionWaiter(Protocol):
 
 
 class KeyHandlers:
-    """The handlers of single keys.
+    """Handlers for single keys.
 
     Args:
-        clerk: Gives this node's clerk, or raises Problem. It reaches all groups, so any node serves
-            any key.
-        get_writes: Whether `GET /set` may write (setting `http_get_writes`).
-        another: Waits for another version of a key (`key_watches.py`).
+        clerk: Returns this node's clerk, or raises `Problem`. The clerk reaches all groups, so any
+            node can serve any key.
+        get_writes: Whether `GET /set` may write (the `http_get_writes` setting).
+        another: Waits for a new version of a key (`key_watches.py`).
     """
 
     def __init__(self, clerk: ClerkOf, *, get_writes: bool, another: VersionWaiter) -> None:
@@ -98,7 +98,7 @@ class KeyHandlers:
         self._another = another
 
     async def get(self, asked: RequestContext) -> Reply:
-        """`GET /kv/{key}`."""
+        """Handle `GET /kv/{key}`."""
         key = key_of(asked.rest)
         query = query_of(asked.query, "consistency", "max_age", "timeout", "ttl", "wait")
         how = parse_read_options(query)
@@ -128,7 +128,7 @@ class KeyHandlers:
             return with_session_token(reply, session)
 
     async def put(self, asked: RequestContext) -> Reply:
-        """`PUT /kv/{key}`: JSON `{"value": TEXT}`, or raw bytes."""
+        """Handle `PUT /kv/{key}`. The body is JSON (`{"value": TEXT}`) or raw bytes."""
         key, timeout, condition, is_one = _write_of(asked, "consistency")
         name, ttl = parse_idempotency_key(asked.headers), ttl_of(asked.headers)
         value, sent = await value_of(asked)
@@ -153,7 +153,7 @@ class KeyHandlers:
         return with_session_token(written_reply(key, form, version, STORED, shown), session)
 
     async def append(self, asked: RequestContext) -> Reply:
-        """`POST /append/{key}`: the body goes to the end of the value."""
+        """Handle `POST /append/{key}`: append the body to the value."""
         key, timeout, condition, _ = _write_of(asked)
         name, ttl = parse_idempotency_key(asked.headers), ttl_of(asked.headers)
         value, sent = await value_of(asked)
@@ -173,13 +173,14 @@ class KeyHandlers:
         return with_session_token(written_reply(key, form, version, APPENDED, None), session)
 
     async def delete(self, asked: RequestContext) -> Reply:
-        """`DELETE /kv/{key}`. An absent key is a success, too, unless there is an `If-Match`."""
+        """Handle `DELETE /kv/{key}`. Without `If-Match`, deleting a missing key succeeds."""
         key, timeout, condition, is_one = _write_of(asked, "consistency")
         name = parse_idempotency_key(asked.headers)
         form = negotiate_media_type(asked.headers, JSON, OCTETS)
         if form == JSON:
             key_text(key)
-        await asked.body.read(JSON_BODY_BYTES_MAX)  # unused, but a broken one spoils the request
+        # The body is unused, but a malformed one must fail the request.
+        await asked.body.read(JSON_BODY_BYTES_MAX)
         clerk = self._clerk(asked.by)
         session = session_of(clerk, asked.headers)
         if is_one and condition is ALWAYS and allows_hinted_write(ONE, name, session):
@@ -198,7 +199,7 @@ class KeyHandlers:
         return with_session_token(written_reply(key, form, 0, DELETED, None), session)
 
     async def old_get(self, asked: RequestContext) -> Reply:
-        """`GET /get?key=`: the value, as text."""
+        """Handle `GET /get?key=`: return the value as text."""
         query = query_of(asked.query, "key", "consistency", "max_age", "timeout")
         key, how = _query_key(query), parse_read_options(query)
         condition = condition_of(asked.headers, reads=True)
@@ -220,7 +221,7 @@ class KeyHandlers:
             return with_session_token(text_reply(row.value, etag(row.version)), session)
 
     async def old_set(self, asked: RequestContext) -> Reply:
-        """`POST /set?key=&value=`; `GET` too, where it is typed or the configuration allows it."""
+        """Handle `/set?key=&value=`. GET needs a local command-line client or `get_writes`."""
         if asked.method != "POST" and not (
             asked.method == "GET"
             and (self._get_writes or is_local_command_line(asked.headers, asked.client))
@@ -250,7 +251,7 @@ class KeyHandlers:
 def _wait_of(
     query: Mapping[str, bytes], condition: Condition, session: ReadSession | None
 ) -> float:
-    """The seconds of the parameter `wait`, of a read that says which versions it knows."""
+    """Validate a long poll, and return its `wait` parameter in seconds."""
     if condition.none_match is None or condition.match is not None:
         raise BadRequest(
             'wait requires If-None-Match with the known versions, such as "3", and no If-Match'
@@ -266,7 +267,7 @@ def _wait_of(
 
 
 def _wants_life(query: Mapping[str, bytes], session: ReadSession | None) -> bool:
-    """Whether a read is to tell how long the key still lives. Raises BadRequest."""
+    """Return whether a read requests the remaining TTL. Raise `BadRequest` on misuse."""
     asked = query["ttl"].lower()
     if asked == b"false":
         return False
@@ -281,10 +282,10 @@ def _wants_life(query: Mapping[str, bytes], session: ReadSession | None) -> bool
 
 
 def _as_known(row: Row, condition: Condition) -> Reply | None:
-    """304 if the client has this version; None if it is to be shown.
+    """Return a 304 response if the client has this version, or None to send the value.
 
     Raises:
-        VersionMismatch: `If-Match` does not name it.
+        VersionMismatch: `If-Match` does not list this version.
     """
     if condition is ALWAYS or row.value is None:
         return None
@@ -297,10 +298,10 @@ def _as_known(row: Row, condition: Condition) -> Reply | None:
 
 
 def _write_of(asked: RequestContext, *more: str) -> tuple[bytes, float, Condition, bool]:
-    """Its key, seconds and condition, and whether it says `consistency=one`.
+    """Return a write's key, timeout and preconditions, and whether it has `consistency=one`.
 
     Args:
-        more: The parameters that it may have besides `timeout`.
+        more: The query parameters allowed in addition to `timeout`.
     """
     key = key_of(asked.rest)
     query = query_of(asked.query, "timeout", *more)
@@ -317,17 +318,17 @@ def _carried_out(
     timeout: float,
     write: Callable[[int | None, IdempotencyKey | None, float], Awaitable[T]],
 ) -> Awaitable[T]:
-    """Do a write with its condition and its name.
+    """Perform a write, honoring its preconditions and idempotency key.
 
-    A condition that names one version goes with the write. For any other the key is looked at, and
-    written only if it still has the version at which the condition was found to hold. If somebody
-    else was faster, it is looked at again.
+    A precondition that requires a single version is sent along with the write. Any other
+    precondition uses compare-and-swap: read the key, evaluate the precondition, and write only if
+    the version is unchanged. If another client wrote the key first, start over.
 
     Args:
-        write: Does it, given the version that the key must have, the request's token, and how many
-            seconds it may take.
+        write: Performs the write, given the required version, the idempotency token and the timeout
+            in seconds.
     """
-    if condition is ALWAYS and name is None:  # most writes: nothing more is made for them
+    if condition is ALWAYS and name is None:  # Fast path for most writes.
         return write(None, None, timeout)
     return _on_terms(clerk, key, condition, name, timeout, write)
 
@@ -348,7 +349,8 @@ async def _on_terms(
     deadline = Deadline(timeout)
     if name is not None:
         if not is_plain:
-            # Sent again it would find the version that it made itself, and so be another request.
+            # A retry would read the version that the first attempt wrote, and so be a different
+            # request.
             raise BadRequest(
                 "with an Idempotency-Key, the condition must be If-Match with a single ETag, "
                 "or If-None-Match: *"
@@ -356,7 +358,8 @@ async def _on_terms(
         once = await name.token(clerk, key, timeout)
         return await write(condition.if_version, once, deadline.left)
     while True:
-        row = await clerk.row_of(key, deadline.left)  # of a file, too: a write replaces that
+        # This also reads a file's version, because a write replaces a file.
+        row = await clerk.row_of(key, deadline.left)
         if not condition.holds(row.version):
             raise VersionMismatch(row.version)
         try:
@@ -411,7 +414,7 @@ def _unsupported(reason: str) -> Problem:
 
 
 def _write_form(headers: Headers, sent: str) -> str:
-    """The media type to answer a write in: that of its value, unless the client prefers another."""
+    """Return the media type for a write's response: the body's, unless `Accept` overrides it."""
     other = OCTETS if sent == JSON else JSON
     return negotiate_media_type(headers, sent, other)
 
@@ -425,7 +428,7 @@ def _query_key(query: dict[str, bytes]) -> bytes:
 
 
 def text_or_406(value: bytes) -> None:
-    """Refuse a value that is not text. Raises Problem: 406."""
+    """Raise `Problem` with status 406 if the value is not valid UTF-8."""
     try:
         value.decode()
     except UnicodeDecodeError:
@@ -435,7 +438,7 @@ def text_or_406(value: bytes) -> None:
 
 
 def session_of(clerk: Store, headers: Headers) -> ReadSession | None:
-    """The session that a request belongs to; None: none."""
+    """Return the request's session, or None if it has none."""
     token = header(headers, SESSION)
     if token is None:
         return None
@@ -443,7 +446,7 @@ def session_of(clerk: Store, headers: Headers) -> ReadSession | None:
 
 
 def with_session_token(reply: Reply, session: ReadSession | None) -> Reply:
-    """The reply with the session's token as it is now."""
+    """Return the response with the session's current token added."""
     if session is None:
         return reply
     return reply._replace(headers=(*reply.headers, (SESSION, str(session).encode())))

@@ -1,8 +1,8 @@
-"""Serves `GET /kv?prefix=`: keys in order, as a page or as a stream.
+"""Handler for `GET /kv?prefix=`, which lists keys in order as a page or a stream.
 
-A key or value that is not UTF-8 is shown as `key_base64` or `value_base64`. A stream has one JSON
-object on each line. Its last line says that it is complete (`{"end":true,...}`), or why it is not
-(`{"problem":...}`). So a connection that breaks is never taken for the end.
+A key or value that is not UTF-8 is returned as `key_base64` or `value_base64`. A stream has one
+JSON object per line. Its last line reports either completion (`{"end":true,...}`) or an error
+(`{"problem":...}`), so a client cannot mistake a broken connection for the end of the list.
 """
 
 import json
@@ -31,11 +31,11 @@ from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.lists import Listed
 
 _PIECE_BYTES: Final = 16 * 1024
-"""Lines are gathered until they have this many bytes, and sent together."""
+"""Lines are buffered until they reach this size, and then sent together."""
 
 
 class ListHandler:
-    """The handler of `GET /kv`."""
+    """Handler for `GET /kv`."""
 
     def __init__(self, clerk: ClerkOf) -> None:
         self._clerk = clerk
@@ -82,8 +82,7 @@ class ListHandler:
         return json_reply({"keys": [row_document(row) for row in page.rows], "token": page.token})
 
     async def _stream(self, rows: AsyncIterator[Listed]) -> StreamingReply:
-        """Stream a list. The answer begins only once the first row has come, so that an earlier
-        error still gets its own status."""
+        """Stream a list, fetching the first key up front so that an early error gets its status."""
         if self._streams >= LISTINGS_MAX:
             raise Problem(
                 429,
@@ -132,7 +131,7 @@ class ListHandler:
 
 
 def row_document(row: Listed) -> dict[str, Any]:
-    """One row of a list, as JSON."""
+    """Return one list entry as a JSON object."""
     document: dict[str, Any] = {**bytes_field("key", row.key), "version": row.version}
     if row.value is not None:
         document |= bytes_field("value", row.value)
@@ -140,7 +139,7 @@ def row_document(row: Listed) -> dict[str, Any]:
 
 
 def bytes_field(name: str, data: bytes) -> dict[str, str]:
-    """A field of JSON for bytes."""
+    """Return a JSON field `name` for UTF-8 data, or `name_base64` for other data."""
     try:
         return {name: data.decode()}
     except UnicodeDecodeError:
@@ -152,7 +151,7 @@ def _line(document: dict[str, Any]) -> bytes:
 
 
 def query_flag(query: Mapping[str, bytes], name: str) -> bool:
-    """A query parameter that is a flag; false where it is absent."""
+    """Parse a Boolean query parameter that defaults to false."""
     raw = query.get(name, b"false").lower()
     if raw not in {b"true", b"false"}:
         raise BadRequest(f"{name} must be true or false")

@@ -1,9 +1,9 @@
-"""How busy the cluster was in the last minutes, for a page that is opened only now.
+"""Recent load history of the cluster, so that a newly opened web UI can draw its charts.
 
-Each node notes its own numbers every five seconds, and asks nobody. When somebody wants to know,
-all nodes are asked for what they have noted, and it is put together step by step. A node that does
-not answer, or is too old to be asked, is missing in the sums. Steps are those of the wall clock, so
-that the nodes' steps cover the same time; a clock that is wrong shifts only what its own node adds.
+Each node samples its own counters every 5 seconds, without any RPCs. On request, the history is
+fetched from all nodes and summed for each time step. A node that does not respond, or whose version
+lacks this RPC, is left out of the sums. Steps are aligned to the wall clock so that they cover the
+same period on all nodes. A wrong clock shifts only that node's contribution.
 """
 
 import asyncio
@@ -21,15 +21,15 @@ from shardkv.protocol.load_history import PAST, LoadSample, LoadSamples
 
 STEP_SECONDS: Final = 5
 STEPS_MAX: Final = 60
-"""Five minutes, as much as the page draws."""
+"""Number of steps in the 5 minutes that the web UI draws."""
 ASK_SECONDS: Final = 0.8
 
 
 class LoadHistory:
-    """A node's own past, and the way to all others'.
+    """Records this node's load history, and fetches that of the other nodes.
 
     Args:
-        wall_clock: Seconds since the epoch.
+        wall_clock: Returns seconds since the epoch.
     """
 
     def __init__(self, around: MonitorContext, wall_clock: Callable[[], float]) -> None:
@@ -62,7 +62,7 @@ class LoadHistory:
         )
 
     async def document(self) -> dict[str, Any]:
-        """The rates and latencies of the whole cluster, step by step."""
+        """Return the cluster-wide rates and latencies for each time step."""
         answers = await asyncio.gather(*(self._ask(to) for to in self._others()))
         known = [self.notes(), *(answer for answer in answers if answer is not None)]
         return {"step_seconds": STEP_SECONDS, "samples": samples(known, self._step())}
@@ -81,13 +81,15 @@ class LoadHistory:
             await asyncio.sleep(STEP_SECONDS - self._wall_clock() % STEP_SECONDS)
 
     async def _ask(self, to: str) -> LoadSamples | None:
-        # Without an answer the page has a gap, and says elsewhere who is silent.
+        # A missing reply leaves a gap in the chart. The web UI shows unresponsive nodes elsewhere.
         return await ask(self._around.transport, to, PAST, LoadSamples, seconds=ASK_SECONDS)
 
 
 def samples(known: Sequence[LoadSamples], step: int) -> list[dict[str, Any]]:
-    """What all nodes have noted, as one series; the oldest first. Steps of which nobody knows both
-    ends are left out."""
+    """Merge the samples of all nodes into one series, oldest first.
+
+    A step is omitted if no node has samples for both its start and its end.
+    """
     by_step = [{one.ago: one.load for one in notes.notes} for notes in known]
     found = []
     for ago in range(STEPS_MAX - 1, -1, -1):

@@ -1,11 +1,12 @@
-"""Logins at the node's own web page: `POST /login`, `POST /logout`, and `GET /whoami`.
+"""Web UI login sessions: `POST /login`, `POST /logout` and `GET /whoami`.
 
-A browser shows a cookie to every port of a host, and so to whatever else runs there. So the cookie
-alone only shows the cluster (`/events` and `/cluster`, which a page cannot send headers with). All
-else also needs a second secret, which the page keeps for its tab and sends as `Shardkv-Page`.
+A browser sends a cookie to every port of a host, so any other service on that host can read it. The
+cookie alone therefore grants only a view of the cluster (`/events` and `/cluster`, which the page
+requests without custom headers). Everything else also requires a second secret, which the page
+stores per tab and sends as `Shardkv-Page`.
 
-Both mean something to this node alone, until it ends. A login ends with the secrets that its user
-had then.
+Both secrets are valid only on this node, and only until it stops. A login also becomes invalid when
+its user's credentials change.
 """
 
 import hmac
@@ -27,26 +28,26 @@ LOGIN_SECONDS: Final = 12 * 3600
 LOGINS_MAX: Final = 1024
 SECRET_BYTES: Final = 32
 COOKIE_SHOWS: Final = (b"/events", b"/cluster")
-"""What is answered by the cookie alone."""
+"""The paths for which the cookie alone is sufficient."""
 
 
 class Login(NamedTuple):
-    """Somebody who has logged in at the page."""
+    """One web UI login session."""
 
     user: User
-    """As he or she was then."""
+    """The user's record at the time of login."""
     page: str
-    """The second secret."""
+    """The second secret, sent as `Shardkv-Page`."""
     ends: float
 
 
 class PageLogins:
-    """The logins of this node's page, and their handlers.
+    """This node's web UI login sessions and their handlers.
 
     Args:
-        port: Of this node's HTTP. It is in the cookie's name: nodes of one host share their
-            cookies.
-        is_secure: Whether it speaks HTTPS.
+        port: The node's HTTP port. It is part of the cookie's name, because browsers share cookies
+            among the nodes on one host.
+        is_secure: Whether the node serves HTTPS.
     """
 
     def __init__(self, logins: CredentialVerifier, port: int, *, is_secure: bool) -> None:
@@ -56,7 +57,7 @@ class PageLogins:
         self._open: dict[str, Login] = {}
 
     def who(self, path: bytes, headers: Headers) -> User | None:
-        """Who has logged in and sends a request to `path`; None: the headers do not say."""
+        """Return the logged-in user of a request, or None if it has no valid login for `path`."""
         login = self._open.get(self._cookie(headers))
         if login is None:
             return None
@@ -69,7 +70,7 @@ class PageLogins:
         return user
 
     async def login(self, asked: RequestContext) -> Reply:
-        """`POST /login`: a name, and a password or a token."""
+        """Handle `POST /login`, which takes a user name and a password or token."""
         query_of(asked.query)
         expect_json(asked.headers)
         fields = {"name": json_text, "secret": json_text}
@@ -77,7 +78,8 @@ class PageLogins:
         if len(given) < len(fields):
             raise BadRequest('the JSON body must have the fields "name" and "secret"')
         user = await self._logins.password(given["name"], given["secret"], asked.client)
-        if user.name != given["name"]:  # an open cluster lets everybody in, under no name
+        # A cluster without authentication accepts any login, but as the anonymous user.
+        if user.name != given["name"]:
             raise WrongLogin
         asked.by.logged_in(user)
         cookie, page = self._drawn(), self._drawn()
@@ -86,13 +88,13 @@ class PageLogins:
         return json_reply({**_told(user), "page": page}, headers=self._set(cookie, LOGIN_SECONDS))
 
     async def logout(self, asked: RequestContext) -> Reply:
-        """`POST /logout`."""
+        """Handle `POST /logout`."""
         query_of(asked.query)
         self._open.pop(self._cookie(asked.headers), None)
         return Reply(204, b"", self._set("", 0))
 
     async def whoami(self, asked: RequestContext) -> Reply:
-        """`GET /whoami`: who asks, and what he or she may do."""
+        """Handle `GET /whoami`: return the current user and the user's permissions."""
         query_of(asked.query)
         return json_reply(_told(asked.by.user))
 

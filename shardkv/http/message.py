@@ -1,7 +1,7 @@
-"""An HTTP request as the server hands it to an application, and the connection that answers it.
+"""The request and connection types that the HTTP server passes to an application.
 
-The server (`server.py`) creates a `Request` when httptools has parsed the headers, and feeds it the
-body as that arrives. The application reads the body with `Request.receive` and sends exactly one
+The server (`server.py`) creates a `Request` once httptools has parsed the headers, and feeds it the
+body as it arrives. The application reads the body with `Request.receive` and sends exactly one
 response through `Request.connection`.
 """
 
@@ -19,7 +19,7 @@ BUFFER_BYTES_MAX: Final = 64 * 1024
 
 
 class ClientGone(Exception):
-    """The client has closed the connection, so the request cannot be answered."""
+    """The client has closed the connection, so no response can be sent."""
 
 
 class Headers:
@@ -48,13 +48,13 @@ class Headers:
 
 
 class Peer(NamedTuple):
-    """What is known about a client from its connection alone."""
+    """The properties of a client that are known from its connection alone."""
 
     client: tuple[str, int] | None = None
     server: tuple[str, int] | None = None
     scheme: str = "http"
     is_certified: bool = True
-    """False if the port asks for client certificates and this client presented none."""
+    """False if the port requests client certificates and this client presented none."""
     names: Sequence[str] = ()
     """The names in the client's certificate."""
     address: str = ""
@@ -62,7 +62,7 @@ class Peer(NamedTuple):
 
 
 class Connection(Protocol):
-    """What an application may do with a request's connection.
+    """The interface through which an application responds to a request.
 
     A response to a client that has disconnected is dropped without an error. The connection adds
     the `Date` header and the framing, and omits the body if the request's method is HEAD.
@@ -79,10 +79,10 @@ class Connection(Protocol):
         """Send the head of a response. The body is chunked unless `headers` give its length."""
 
     async def write_stream(self, request: "Request", piece: bytes) -> None:
-        """Send a piece of the body, after waiting for the client to take the earlier ones."""
+        """Send a chunk of the body, waiting first if the client has not read earlier chunks."""
 
     def end_stream(self, request: "Request") -> None:
-        """Complete the response that `start_stream` began."""
+        """Complete the response that `start_stream` started."""
 
     def want_input(self, request: "Request") -> None:
         """Resume reading, and send `100 Continue` if the client is waiting for that."""
@@ -92,7 +92,7 @@ class Connection(Protocol):
 
 
 class Request:
-    """One request.
+    """An HTTP request.
 
     Attributes:
         path: The raw path. It is not percent-decoded, because that could change a key.
@@ -100,7 +100,7 @@ class Request:
         keep_alive: Whether the connection may stay open after the response.
         expects_continue: Whether the client sent `Expect: 100-continue`.
         is_complete: Whether the whole body has arrived.
-        is_closed: Whether the request has been answered, or can no longer be answered.
+        is_closed: Whether the response has been sent, or can no longer be sent.
     """
 
     __slots__ = (
@@ -140,7 +140,7 @@ class Request:
         self._waiter: asyncio.Future[None] | None = None
 
     async def receive(self, seconds: float) -> bytes:
-        """Return the next piece of the body. It is the last one if `is_complete` is true now.
+        """Return the next chunk of the body. It is the last one if `is_complete` is now true.
 
         Raises:
             TimeoutError: Nothing arrived within `seconds`.
@@ -175,7 +175,7 @@ class Request:
     # The server calls the following methods.
 
     def feed(self, piece: bytes) -> bool:
-        """Buffer a piece of the body, and return whether the buffer has room for more."""
+        """Buffer a chunk of the body, and return whether the buffer can take more."""
         self._buffer += piece
         if self._waiter is not None:
             self._wake()
@@ -188,7 +188,7 @@ class Request:
             self._wake()
 
     def close(self) -> None:
-        """Record that the request has been answered, or that its client is gone."""
+        """Record that the response has been sent or that the client has disconnected."""
         self.is_closed = True
         if self._waiter is not None:
             self._wake()
@@ -200,4 +200,4 @@ class Request:
 
 
 Application = Callable[[Request], Awaitable[None]]
-"""Answers one request. The server calls it for one request of a connection at a time."""
+"""Handles one request. The server handles the requests of a connection one at a time."""

@@ -1,8 +1,8 @@
-"""Counts requests, and serves `/metrics`: the node's numbers, in the form that Prometheus reads.
+"""HTTP request metrics, and the Prometheus exporter behind `/metrics`.
 
-While requests are served, nothing is done for Prometheus. A scrape reads plain numbers that the
-parts of the node keep anyway. A group's figures have its id as the label `group`. There are no
-figures for single shards or keys, so that a scrape stays small.
+The request path does no Prometheus-specific work. A scrape reads plain counters that the node's
+components maintain anyway. Per-group metrics carry the group ID in the `group` label. There are no
+per-shard or per-key metrics, which keeps a scrape small.
 """
 
 import asyncio
@@ -33,10 +33,10 @@ from shardkv.protocol.admin import NodeStatus, ReplicaStatus
 
 
 class HttpMetrics:
-    """Requests by kind and status, their latency by kind, and how many are under way.
+    """Request counts by kind and status, latency by kind, and the number in flight.
 
     Args:
-        clock: Seconds that only go forward.
+        clock: Returns monotonic time in seconds.
     """
 
     __slots__ = ("_clock", "latency", "requests", "under_way")
@@ -48,16 +48,16 @@ class HttpMetrics:
         self.under_way = 0
 
     def began(self) -> float:
-        """Count a request that has come; returns what `ended` needs."""
+        """Record the start of a request, and return the start time to pass to `ended`."""
         self.under_way += 1
         return self._clock()
 
     def ended(self, kind: str, status: int, begun: float) -> None:
-        """Count the request's answer.
+        """Record the end of a request.
 
         Args:
-            kind: The route's name in metrics: one of a fixed few.
-            begun: What `began` has returned.
+            kind: The route's metric label, from a small fixed set.
+            begun: The value that `began` returned.
         """
         self.under_way -= 1
         label = (kind, status)
@@ -73,7 +73,7 @@ class HttpMetrics:
 
     @property
     def errors(self) -> int:
-        """How many requests were answered with a status of 500 or more."""
+        """The number of responses with a status of 500 or higher."""
         return sum(n for (_, status), n in self.requests.items() if status >= 500)
 
 
@@ -84,19 +84,19 @@ Family = CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily
 
 
 class HttpStats(NamedTuple):
-    """What the node's HTTP counts."""
+    """Statistics of the node's HTTP server."""
 
     measures: HttpMetrics
     connections: int
-    refused: Mapping[str, int]  # why -> connections
+    refused: Mapping[str, int]  # Rejected connections by reason.
     watchers: int
 
 
 class NodeMetrics:
-    """The text of `/metrics`.
+    """Renders the body of `/metrics`.
 
     Args:
-        running: Gives the node's parts; None while it is starting.
+        running: Returns the running node, or None while the node is starting.
     """
 
     def __init__(
@@ -602,7 +602,7 @@ def _histograms(
 
 
 def buckets_of(histogram: Histogram) -> list[Any]:
-    """Pairs of an upper bound in seconds, and how many were not above it; the last has no bound."""
+    """Return cumulative `(upper bound in seconds, count)` buckets, ending with `+Inf`."""
     found, sofar = [], 0
     bounds = [f"{bound / 1e6:g}" for bound in BOUNDS_US]
     for bound, count in zip([*bounds, "+Inf"], histogram.buckets, strict=True):

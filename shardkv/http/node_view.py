@@ -1,4 +1,4 @@
-"""What HTTP sees of its node: little while that is starting, and all of its parts once it runs."""
+"""The HTTP layer's view of its node: limited during startup, and complete once the node runs."""
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -27,19 +27,19 @@ if TYPE_CHECKING:
 
 
 class AccessStats(NamedTuple):
-    """What a node counts of who may do what."""
+    """A node's access control statistics."""
 
     version: int = 0
-    """Of the table of users; 0: there is none, or it was not heard."""
+    """Version of the user table, or 0 if there is none or the node has not received it."""
     age: float = 0.0
-    """For how many seconds the node may have missed a change of it."""
+    """Seconds for which the node may have missed changes to the user table."""
     refusals: Mapping[Door, int] = MappingProxyType({})
     lines_lost: int = 0
-    """Of `audit.log`."""
+    """Number of lines lost from `audit.log`."""
 
 
 class StartingNode(NamedTuple):
-    """What there is of a node from the first moment on."""
+    """The parts of a node that are available from the start of the process."""
 
     node: str
     directory: Path
@@ -49,44 +49,45 @@ class StartingNode(NamedTuple):
     storage: Callable[[], Awaitable[NodeStorage]]
     tracing: "Tracing | None" = None
     frames: Callable[[], Mapping[str, int]] = dict
-    """Counts what became of frames to and from other nodes (`GrpcTransport.frames`)."""
+    """Returns the counts of peer frames by outcome (`GrpcTransport.frames`)."""
     roomy: Callable[[], bool] = lambda: True
-    """Whether enough of the disk is free for clients' writes."""
+    """Returns whether there is enough free disk space for client writes."""
     homes: Callable[[], Iterable[NodeLocation]] = tuple
-    """The directories of nodes, as far as this one knows them."""
+    """Returns the data directories of the nodes, as far as this node knows them."""
     tls_not_after: Callable[[], float] | None = None
-    """Until when the node's certificates are valid (`NodeTls.not_after`); None: it has none."""
+    """Returns when the node's certificates expire (`NodeTls.not_after`). None without TLS."""
     access: Callable[[], AccessStats] = AccessStats
 
 
 class RunningNode(NamedTuple):
-    """The parts of a node, made when all of them are there."""
+    """The components of a node that has finished starting."""
 
     start: StartingNode
     clerk: Clerk
     host: Host
     assembly: GroupServices
     databases: NodeDatabases | None = None
-    """None: all is kept in memory."""
+    """None if the node keeps everything in memory."""
     noticing: EventRecorder | None = None
-    """Keeps the log of events; None: nobody does."""
+    """Maintains the event log. None if the node has no event recorder."""
     inspector: Scrubber | None = None
-    """Compares replicas; None: nobody does."""
+    """Compares replicas. None if the node has no scrubber."""
 
     @property
     def view(self) -> View | None:
-        """The newest configuration that was heard of."""
+        """The latest configuration known to this node."""
         return self.assembly.feed.view
 
     def surroundings(self) -> MonitorContext:
-        """What watching the cluster needs."""
+        """Return the context for the cluster monitor."""
         start, noticing = self.start, self.noticing
         return MonitorContext(
             start.node,
             start.status,
             start.load,
             start.storage,
-            self._replicas if noticing is None else tuple,  # else they are looked at already
+            # An event recorder already tracks the local replicas.
+            self._replicas if noticing is None else tuple,
             lambda: self.view,
             start.transport,
             EventLog() if noticing is None else noticing.events,
@@ -95,7 +96,7 @@ class RunningNode(NamedTuple):
         )
 
     def kept(self) -> HintQueueStatus | None:
-        """The writes that this node keeps."""
+        """Return the status of this node's hinted writes."""
         return None if self.assembly.keeper is None else self.assembly.keeper.about()
 
     def owed(self) -> list[int]:
@@ -103,12 +104,14 @@ class RunningNode(NamedTuple):
         return [] if self.view is None else missing_replicas(self.start.node, self.host, self.view)
 
     def well(self) -> Collection[int]:
-        """Groups whose replica here was up to date once since the node started."""
+        """Return the groups whose local replica has caught up at least once since startup."""
         return () if self.noticing is None else self.noticing.well
 
     def warnings(self) -> tuple[str, ...]:
-        """What keeps shards from being served, as far as this node knows without asking; groups
-        that have fewer copies than were wished for; and writes that it keeps."""
+        """Return the warnings that this node can determine without any RPCs.
+
+        They cover under-replicated groups, unserved shards, outages and undelivered hinted writes.
+        """
         survey = self.noticing.survey if self.noticing is not None else None
         missing = [
             f"group {gid}, which this node leads, is not serving {len(shards)} of its shards"
@@ -126,7 +129,7 @@ class RunningNode(NamedTuple):
         return missing_here(view.config if view is not None else None, self.start.status())
 
     def copies_wished(self, gid: int) -> int:
-        """How many copies a group is to have; 0: nobody has said."""
+        """Return a group's desired replication factor, or 0 if none is set."""
         view = self.view
         takes_part = view is not None and gid in (CONTROLLER, *view.config.groups)
         return desired_replication(view.directory).of(gid) if view is not None and takes_part else 0

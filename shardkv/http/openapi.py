@@ -1,9 +1,9 @@
-"""The OpenAPI document: what it says of each route, `/openapi.json`, and `/docs` made from it.
+"""The OpenAPI document: the route specifications, `/openapi.json` and the `/docs` page.
 
-The handlers read raw paths and headers themselves, so that nothing is decoded twice. So nothing can
-derive the document from them. It is written here, and tests compare it with what a node really
-answers. `routes.py` says which of it belongs to which route, `schemas.py` has the bodies. The page
-fetches nothing from elsewhere.
+The handlers parse raw paths and headers themselves so that nothing is decoded twice, which means
+that the document cannot be derived from them. It is written by hand, and tests compare it with a
+real node's responses. `routes.py` assigns the specifications to routes, and `schemas.py` defines
+the bodies. The `/docs` page loads no external resources.
 """
 
 import json
@@ -67,11 +67,11 @@ WHY: Final[Mapping[int, str]] = {
     507: "The leader of the key's group is out of disk space. Nothing was written.",
 }
 COMMON_PROBLEMS: Final = (400, 401, 403, 421, 429, 503)
-"""The statuses that the door may answer on any route, before its handler is called."""
+"""The statuses that any route can return before its handler is called."""
 
 
 def problems(*statuses: int) -> Spec:
-    """Answers that are problem documents: these, and those that every route has."""
+    """Return the problem responses for `statuses` and for `COMMON_PROBLEMS`."""
     return {
         str(status): {
             "description": f"{TITLES[status]}. {WHY[status]}",
@@ -82,7 +82,7 @@ def problems(*statuses: int) -> Spec:
 
 
 def _object(properties: Mapping[str, Spec]) -> Spec:
-    """An object with all of these fields, and no others."""
+    """Return the schema of an object that has exactly these properties."""
     return {
         "type": "object",
         "required": [*properties],
@@ -204,7 +204,7 @@ def value_body() -> Spec:
 
 
 def done(name: str, description: str, *, raw: str = "204") -> Spec:
-    """200 with a JSON document, or 204 (raw: 200) for octets."""
+    """Return the success responses: 200 for JSON, and the status `raw` for raw bytes."""
     answers: Spec = {
         "200": {
             "description": description,
@@ -262,7 +262,7 @@ GET_KEY: Final[Spec] = {
 
 
 def with_links(responses: Spec) -> Spec:
-    """The answers of a write, with what a client may do next with the key and the version."""
+    """Add links to a write's responses, for follow-up operations on the key and version."""
     key = {"key": "$request.path.key"}
     at_version = {**key, "header.If-Match": "$response.header.ETag"}
     links = {
@@ -566,7 +566,7 @@ EVENTS: Final[Spec] = {
 
 
 def _action(action: str, properties: Spec, required: Sequence[str]) -> Spec:
-    """What is said of `/cluster/ACTION`."""
+    """Return the specification of `/cluster/ACTION`."""
     return {
         "parameters": [
             parameter(
@@ -832,7 +832,7 @@ a{color:#8bf}}"""
 
 
 def page(document: dict[str, Any]) -> str:
-    """The whole page."""
+    """Render the OpenAPI document as an HTML page."""
     info = document["info"]
     parts = [
         "<!doctype html><html lang=en><meta charset=utf-8>",
@@ -878,7 +878,7 @@ _STRESSED: Final = re.compile(r"\*(.+?)\*")
 
 
 def _words(text: str) -> str:
-    """What the document says in Markdown, as HTML: `code`, **strong** and *stressed* words."""
+    """Convert Markdown code spans, strong emphasis and emphasis to HTML."""
     pieces = escape(text).split("`")
     return "".join(f"<code>{p}</code>" if n % 2 else _plain(p) for n, p in enumerate(pieces))
 
@@ -906,7 +906,7 @@ _SHOWN: Final[Spec] = {
 
 
 def document_of(routes: Iterable["Route"]) -> dict[str, Any]:
-    """The document of these routes."""
+    """Return the OpenAPI document for these routes."""
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
         if route.spec is None:
@@ -919,7 +919,7 @@ def document_of(routes: Iterable["Route"]) -> dict[str, Any]:
             "security": [{}]
             if route.rule is AccessRule.OPEN
             else [{"token": []}, {"password": []}, {}],
-            # Links between operations go by it (`with_links`), and so do programs.
+            # Links between operations (`with_links`) and client programs depend on this ID.
             "operationId": route.method.lower() + name.replace("/", "_"),
             **route.spec,
         }
@@ -932,7 +932,7 @@ def document_of(routes: Iterable["Route"]) -> dict[str, Any]:
 
 
 class OpenApiHandlers:
-    """Serves `/openapi.json` and `/docs`; both are made when they are first asked for."""
+    """Handlers for `/openapi.json` and `/docs`. Each is rendered on first request and cached."""
 
     def __init__(self, routes: Iterable["Route"]) -> None:
         self._routes = routes

@@ -1,12 +1,12 @@
-"""Serves the web page at `/`: built files that come with the package, kept in memory.
+"""Serves the web UI at `/` from prebuilt files that ship with the package and are cached in memory.
 
-The sources are in `web/`, the built files in `shardkv/http/static/` (`make web`). A file in
-`assets/` has a hash of its content in its name, so a browser may keep it for ever. The browser asks
-for the page itself each time, and is answered 304 while it has not changed.
+The sources are in `web/`, and `make web` builds them into `shardkv/http/static/`. A file in
+`assets/` has a content hash in its name, so browsers may cache it forever. Browsers revalidate the
+page itself on every load, and get 304 if it has not changed.
 
-By its policy the page may only load from, and talk to, the node that it came from; it may run no
-scripts but its own files, and be shown in nobody's frame. So if its node ends, it cannot go on with
-another one: that would be another origin, and no node answers pages of another origin.
+The Content Security Policy lets the page load from and connect to only the node that served it. It
+also forbids framing and any scripts other than the page's own files. The page therefore cannot fail
+over when its node stops: another node is another origin, and nodes reject cross-origin requests.
 """
 
 from collections.abc import Callable, Mapping
@@ -46,17 +46,17 @@ _ALWAYS: Final[Headers] = (
 
 
 class Asset(NamedTuple):
-    """A file of the page, ready to be sent."""
+    """A static file, prepared for sending."""
 
     body: bytes
     zipped: bytes
     headers: Headers
     tag: bytes
-    zipped_tag: bytes  # another one, since these are other bytes (RFC 9110, section 8.8.3.3)
+    zipped_tag: bytes  # The compressed form needs its own ETag (RFC 9110, section 8.8.3.3).
 
 
 def bundled_assets() -> dict[str, bytes]:
-    """The built files by their path, such as `index.html`; empty if none were built."""
+    """Return the built files by relative path, such as `index.html`. Empty if none were built."""
     return {
         path.relative_to(STATIC).as_posix(): path.read_bytes()
         for path in sorted(STATIC.rglob("*"))
@@ -65,10 +65,10 @@ def bundled_assets() -> dict[str, bytes]:
 
 
 class Page:
-    """Serves the page's files.
+    """Handlers for the web UI's static files.
 
     Args:
-        files: Reads all files; called once, when the first of them is asked for.
+        files: Reads all files. It is called once, on the first request.
     """
 
     def __init__(self, files: Callable[[], Mapping[str, bytes]] = bundled_assets) -> None:
@@ -83,14 +83,14 @@ class Page:
         return self.reply("favicon.svg", asked.headers)
 
     async def asset(self, asked: RequestContext) -> Reply:
-        """A file whose name has its hash."""
+        """Serve a file from `assets/`, whose name contains its content hash."""
         return self.reply(HASHED + asked.rest.decode("latin-1"), asked.headers)
 
     def reply(self, name: str, headers: RequestHeaders) -> Reply:
-        """The answer to a request for a file.
+        """Return the response to a request for a file.
 
         Raises:
-            Problem: 404, there is no such file.
+            Problem: With status 404 if the file does not exist.
         """
         asset = self._asset(name)
         if asset is None:
@@ -122,7 +122,7 @@ class Page:
 
 
 def asset_of(name: str, body: bytes) -> Asset:
-    """Prepare a file to be sent."""
+    """Compress a file, and compute its headers and ETags."""
     digest = blake2b(body, digest_size=12).hexdigest().encode()
     kept = b"public, max-age=31536000, immutable" if name.startswith(HASHED) else b"no-cache"
     return Asset(

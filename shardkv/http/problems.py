@@ -1,9 +1,8 @@
-"""The answers to requests that were not done: problem documents (RFC 9457), and which error gives
-which of them.
+"""Error responses as problem documents (RFC 9457), and the mapping from store errors to them.
 
-`type` is `/problems/` and a short name, which stays the same, so that programs can tell problems
-apart. `detail` says what was wrong, which limit there is, and what to do. It has nothing but the
-store's own messages. For a fault of ours it tells no details at all.
+`type` is `/problems/` followed by a short, stable name that clients can match. `detail` says what
+failed, which limit applies and what to do. It contains only the store's own messages, and reveals
+nothing about an internal error.
 """
 
 import json
@@ -43,8 +42,10 @@ from shardkv.http.limits import RETRY_SECONDS
 
 MEDIA_TYPE: Final = "application/problem+json"
 NAMES_SECONDS: Final = 60.0
-"""When to try again if a shard keeps too many names of requests: old ones are dropped each minute,
-a day after they came."""
+"""`Retry-After` for a shard that has reached its limit of idempotency keys.
+
+Keys older than 24 hours are dropped once a minute.
+"""
 DETAIL_CHARACTERS_MAX: Final = 400
 
 TITLES: Final = {
@@ -85,15 +86,15 @@ ANY_SIZE: Final = "use PUT /files/KEY for data of any size"
 
 
 class Problem(Exception):
-    """Why a request was refused or has failed, as its client is told.
+    """An error to report to the client as a problem document.
 
     Args:
         status: The HTTP status.
-        name: The name for programs, such as `key-not-found`. It never changes.
-        detail: The text for people: what was wrong, which limit there is, what to do.
-        headers: Headers of the answer besides the usual ones.
-        operation: In a batch, the place of the operation that it is about, from 0.
-        check: In a transaction, the place of the check that is not true, from 0.
+        name: The machine-readable name, such as `key-not-found`. It never changes.
+        detail: The human-readable text: what failed, which limit applies and what to do.
+        headers: Additional response headers.
+        operation: The zero-based index of the failed operation in a batch.
+        check: The zero-based index of the failed check in a transaction.
     """
 
     def __init__(
@@ -112,7 +113,7 @@ class Problem(Exception):
         self.detail = detail[:DETAIL_CHARACTERS_MAX]
 
     def body(self) -> bytes:
-        """The problem document, as JSON."""
+        """Return the problem document as JSON."""
         fields: dict[str, object] = {
             "type": f"/problems/{self.name}",
             "title": TITLES[self.status],
@@ -127,7 +128,7 @@ class Problem(Exception):
 
 
 class BadRequest(Problem):
-    """The request itself is wrong: 400."""
+    """An invalid request (status 400)."""
 
     def __init__(
         self, detail: str, name: str = "bad-request", *, operation: int | None = None
@@ -136,20 +137,20 @@ class BadRequest(Problem):
 
 
 def retry_after(seconds: float = RETRY_SECONDS) -> tuple[tuple[bytes, bytes], ...]:
-    """The header `Retry-After`, in whole seconds, at least one."""
+    """Return a `Retry-After` header, rounded to whole seconds and at least 1."""
     return ((b"retry-after", b"%d" % max(1, round(seconds))),)
 
 
 def not_ready(detail: str) -> Problem:
-    """The node cannot serve now; nothing was done."""
+    """Return the 503 problem for a request that cannot be served now and had no effect."""
     return Problem(503, "unavailable", detail, retry_after())
 
 
 def problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:
-    """An error of the store or its controller, as a problem.
+    """Convert a store or controller error to a problem.
 
-    `OutcomeUnknown` is 504 and never 503: programs repeat a request by themselves after a 503, and
-    this one must not be repeated like that.
+    `OutcomeUnknown` maps to 504, never 503. Clients retry a 503 automatically, which is unsafe for
+    a request that may have been applied.
     """
     problem = _problem_of(error)
     if isinstance(error, ShardKVError):
@@ -225,7 +226,7 @@ def no_such_path() -> Problem:
 
 
 def internal() -> Problem:
-    """A fault of ours. The client is told no more than that; the node's log has the details."""
+    """Return the problem for an internal error. The details go only to the node's log."""
     return Problem(
         500, "internal-error", "internal error; see the node's log. A write may have been applied"
     )

@@ -1,4 +1,4 @@
-"""Makes answers, and shows rows of the store in them. Pure."""
+"""Construction of HTTP responses, including those that carry keys and values."""
 
 import json
 from collections.abc import AsyncIterator, Callable
@@ -20,19 +20,19 @@ _ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 
 AS_IT_IS: Final[Headers] = ((b"x-content-type-options", b"nosniff"),)
 ALWAYS: Final[Headers] = (*AS_IT_IS, (b"cache-control", b"no-store"))
-"""Values come from users: so no browser may take one for a page, and no cache may keep one."""
+"""Default headers. Values are user data, so browsers must not sniff them, nor caches store them."""
 
 AT_ONCE: Final[Headers] = (
     *AS_IT_IS,
     (b"cache-control", b"no-store, no-transform"),
     (b"x-accel-buffering", b"no"),
 )
-"""Of streams of events: no proxy on the way may gather them, nor pack them, which gathers, too."""
+"""Headers for event streams. Proxies must not buffer them, or compress them, which also buffers."""
 
 EVENT_STREAM: Final = "text/event-stream"
 LINES: Final = "application/x-ndjson"
 RETRY_MS: Final = 1000
-"""After so long a browser connects again to a stream of events."""
+"""Delay before a browser reconnects to an event stream."""
 
 STORED: Final = "Key-value pair stored successfully"
 APPENDED: Final = "Value appended successfully"
@@ -41,22 +41,22 @@ KEPT: Final = "Stored on one node until a quorum is available"
 
 
 class StreamingReply(NamedTuple):
-    """An answer whose body comes piece by piece."""
+    """A response whose body is sent in chunks."""
 
     media_type: str
     pieces: AsyncIterator[bytes]
-    ended: Callable[[], None]  # called once, when the answer has ended
+    ended: Callable[[], None]  # Called once, when the response has ended.
     status: int = 200
     headers: Headers = ()
 
 
 class Reply(NamedTuple):
-    """A whole answer."""
+    """A complete response."""
 
     status: int
     body: bytes = b""
     headers: Headers = ()
-    kept: bool = False  # whether `headers` say how long caches may keep it; else they must not
+    kept: bool = False  # Whether `headers` set a cache policy. If not, caching is disabled.
 
 
 def problem_reply(problem: Problem) -> Reply:
@@ -68,10 +68,10 @@ def json_reply(document: object, status: int = 200, headers: Headers = ()) -> Re
 
 
 def event_stream_retry_reply(refusal: Reply) -> Reply:
-    """What a browser's `EventSource` is told in the place of a refusal for the moment.
+    """Wrap a temporary error in an event stream, so that a browser's `EventSource` retries.
 
-    After any status but 200 it never connects again (HTML standard, section 9.2.3). After a stream
-    that ends it does.
+    `EventSource` never reconnects after a status other than 200 (HTML standard, section 9.2.3), but
+    it does reconnect after a stream ends.
     """
     body = b"retry: %d\n\nevent: problem\ndata: %b\n\n" % (RETRY_MS, refusal.body)
     return Reply(200, body, ((b"content-type", EVENT_STREAM.encode()),))
@@ -82,21 +82,24 @@ def text_reply(body: bytes, headers: Headers = ()) -> Reply:
 
 
 BY_FORM: Final = (b"vary", b"accept")
-"""The same key is shown as JSON and as bytes."""
+"""A key has two representations, JSON and raw bytes, selected by `Accept`."""
 
 
 def etag(version: int) -> Headers:
-    """The header `ETag`: the key's version, whatever form the value is shown in, since clients read
-    it as a number. None comes twice, so it is a strong validator. No answer has a part of a value,
-    so the parts of two forms are never put together."""
+    """Return the `ETag` header for a key version.
+
+    The tag is the same for every representation, because clients parse it as a number. It is a
+    strong validator because versions are never reused. Values do not support range requests, so a
+    client can never combine parts of different representations.
+    """
     return ((b"etag", b'"%d"' % version),)
 
 
 def key_text(key: bytes) -> str:
-    """The key as text, for JSON.
+    """Decode a key for use in JSON.
 
     Raises:
-        Problem: it is not UTF-8.
+        Problem: The key is not valid UTF-8.
     """
     try:
         return key.decode()
@@ -109,10 +112,10 @@ def key_text(key: bytes) -> str:
 
 
 def row_reply(key: bytes, row: Row, form: str) -> Reply:
-    """The answer to a read.
+    """Return the response to a read.
 
     Raises:
-        Problem: the key is absent, or JSON cannot hold it or its value.
+        Problem: The key does not exist, or the key or value cannot be represented in JSON.
     """
     if row.value is None:
         raise Problem(404, "key-not-found", "the key does not exist")
@@ -133,8 +136,11 @@ def row_reply(key: bytes, row: Row, form: str) -> Reply:
 
 
 def row_with_ttl_reply(key: bytes, living: Living, form: str) -> Reply:
-    """As `row_reply`, with how many seconds the key still lives: in the header `Shardkv-Ttl`, which
-    is absent if it stays, and in JSON as `ttl`."""
+    """Return the response of `row_reply` with the remaining TTL in seconds.
+
+    The TTL is in the JSON field `ttl` and in the `Shardkv-Ttl` header. The header is omitted if the
+    key does not expire.
+    """
     reply = row_reply(key, Row(living.value, living.version), form)
     left = living.remaining
     if form == JSON:
@@ -145,11 +151,11 @@ def row_with_ttl_reply(key: bytes, living: Living, form: str) -> Reply:
 
 
 def written_reply(key: bytes, form: str, version: int, message: str, value: bytes | None) -> Reply:
-    """The answer to a write that is done.
+    """Return the response to a successful write.
 
     Args:
-        version: That the key has now; 0: it is absent.
-        value: What was written, to be shown in a JSON answer; None: it is not shown.
+        version: The key's new version, or 0 if the key was deleted.
+        value: The written value to echo in a JSON response, or None to omit it.
     """
     tag = etag(version) if version else ()
     if form == OCTETS:
@@ -165,7 +171,7 @@ def written_reply(key: bytes, form: str, version: int, message: str, value: byte
 def hinted_write_reply(
     key: bytes, form: str, taken: HintedWriteResult, message: str, value: bytes | None
 ) -> Reply:
-    """The answer to a write that needs no majority: as ever if it is done, 202 if it is kept."""
+    """Return the response to a `consistency=one` write: 202 if hinted, otherwise as usual."""
     if not taken.kept_by:
         return written_reply(key, form, taken.version, message, value)
     headers = ((b"shardkv-kept-by", taken.kept_by.encode()),)

@@ -1,9 +1,11 @@
-"""Reads requests: their keys, parameters, headers and bodies.
+"""Request parsing: keys, query parameters, headers and bodies.
 
-A key is what follows the route's prefix in the raw path, percent-decoded once, to bytes. So
-`/kv/a%2Fb` and `/kv/a/b` both mean the key `a/b`, and `%252F` the key `%2F`. Nothing is normalised.
-What is not known is refused: a query parameter, a JSON field, a second value for the same name.
-A body that is too long or too slow is refused while it still comes.
+A key is the part of the raw path after the route's prefix, percent-decoded once into bytes. Both
+`/kv/a%2Fb` and `/kv/a/b` therefore address the key `a/b`, and `%252F` addresses the key `%2F`.
+Paths are not normalized.
+
+Parsing is strict: unknown or duplicate query parameters and JSON fields are rejected. A body that
+is too long or too slow is rejected while it is still arriving.
 """
 
 import asyncio
@@ -60,19 +62,19 @@ _SENT_ELSEWHERE: Final = {
     ),
     "value": "send the value as the request body",
 }
-"""Hints for query parameters and JSON fields that this API takes in another form."""
+"""Hints for query parameters and JSON fields that this API accepts in another form."""
 
 
 class ReadOptions(NamedTuple):
-    """How a read is to be done."""
+    """The consistency level and timeout of a read."""
 
     consistency: Consistency | str = Consistency.LINEARIZABLE
-    max_age: float | None = None  # how old a stale read's answer may be, in seconds
+    max_age: float | None = None  # Maximum age of a stale read, in seconds.
     timeout: float = TIMEOUT_SECONDS_DEFAULT
 
 
 def percent_decoded(raw: bytes, what: str = "the path") -> bytes:
-    """Percent-decode once. Raises BadRequest if a `%` is not followed by two hexadecimal digits."""
+    """Percent-decode once. Raise `BadRequest` if a `%` lacks its two hexadecimal digits."""
     if _PERCENT not in raw:
         return raw
 
@@ -89,13 +91,13 @@ def percent_decoded(raw: bytes, what: str = "the path") -> bytes:
 
 
 def key_of(raw: bytes) -> bytes:
-    """The key in a path.
+    """Decode and validate the key in a path.
 
     Args:
-        raw: What follows the route's prefix in the raw path.
+        raw: The part of the raw path after the route's prefix.
 
     Raises:
-        Problem: the key is empty or too long, or wrongly encoded.
+        Problem: The key is empty, too long or incorrectly encoded.
     """
     key = percent_decoded(raw)
     try:
@@ -106,10 +108,10 @@ def key_of(raw: bytes) -> bytes:
 
 
 def query_of(raw: bytes, *known: str) -> dict[str, bytes]:
-    """The parameters of a query. `+` means a space.
+    """Parse a query string, in which `+` means a space.
 
     Raises:
-        BadRequest: a parameter is not among `known`, or is given twice.
+        BadRequest: A parameter is not in `known`, or is duplicated.
     """
     if not raw:
         return {}
@@ -132,7 +134,7 @@ def query_of(raw: bytes, *known: str) -> dict[str, bytes]:
 
 
 def text_of(value: bytes, what: str) -> str:
-    """Decode UTF-8. Raises BadRequest if it is none."""
+    """Decode UTF-8, or raise `BadRequest`."""
     try:
         return value.decode()
     except UnicodeDecodeError:
@@ -140,7 +142,7 @@ def text_of(value: bytes, what: str) -> str:
 
 
 def timeout_of(query: Mapping[str, bytes]) -> float:
-    """The seconds of the parameter `timeout`, or the default."""
+    """Return the `timeout` parameter in seconds, or the default."""
     raw = query.get("timeout")
     if raw is None:
         return TIMEOUT_SECONDS_DEFAULT
@@ -153,7 +155,7 @@ def timeout_of(query: Mapping[str, bytes]) -> float:
 
 
 def seconds_in(raw: bytes, what: str) -> float:
-    """A parameter that is a number of seconds."""
+    """Parse a parameter that holds a number of seconds."""
     text = raw.decode("utf-8", "replace")
     if not _TIMEOUT.fullmatch(text):
         raise BadRequest(f"{what} must be a number of seconds such as 2 or 0.5, not {quoted(text)}")
@@ -161,7 +163,7 @@ def seconds_in(raw: bytes, what: str) -> float:
 
 
 def parse_read_options(query: Mapping[str, bytes]) -> ReadOptions:
-    """The parameters `consistency`, `max_age` and `timeout` of a read."""
+    """Parse the `consistency`, `max_age` and `timeout` parameters of a read."""
     if not query:
         return _PLAIN
     timeout = timeout_of(query)
@@ -179,10 +181,10 @@ _PLAIN: Final = ReadOptions()
 
 
 def header(headers: Headers, name: bytes) -> bytes | None:
-    """A header's value; None when it is absent.
+    """Return a header's value, or None if it is absent.
 
     Raises:
-        BadRequest: it is there twice. A proxy on the way may have taken the other one.
+        BadRequest: The header is duplicated. A proxy may have acted on the other value.
     """
     if headers.has_repeats and len(headers.values(name)) > 1:
         raise BadRequest(f"duplicate header {name.decode()}")
@@ -190,18 +192,20 @@ def header(headers: Headers, name: bytes) -> bytes | None:
 
 
 def list_header(headers: Headers, name: bytes) -> bytes | None:
-    """The value of a header that is a list; None when it is absent. Its items may stand in several
-    lines, which mean the same as one (RFC 9110, section 5.3)."""
+    """Return the value of a list header, or None if it is absent.
+
+    Multiple header lines are equivalent to a single combined line (RFC 9110, section 5.3).
+    """
     if headers.has_repeats and name in headers.by_name:
         return b", ".join(headers.values(name))
     return headers.by_name.get(name)
 
 
 def media_type(headers: Headers) -> str:
-    """The body's media type in small letters, without parameters; "" if none is given.
+    """Return the body's media type in lower case without parameters, or "" if there is none.
 
     Raises:
-        Problem: the body is not in UTF-8.
+        Problem: The declared charset is not UTF-8.
     """
     value = header(headers, b"content-type")
     return "" if value is None else _media_type(value)
@@ -217,10 +221,10 @@ def _media_type(value: bytes) -> str:
 
 
 def negotiate_media_type(headers: Headers, *offered: str) -> str:
-    """The offered media type that the client likes best; the first one if it does not say.
+    """Return the offered media type that the client prefers, or the first if it has no preference.
 
     Raises:
-        Problem: the client accepts none of them.
+        Problem: The client accepts none of the offered types.
     """
     value = list_header(headers, b"accept")
     return offered[0] if value is None else _best_offer(value, offered)
@@ -241,13 +245,13 @@ def _best_offer(value: bytes, offered: tuple[str, ...]) -> str:
 
 
 def accepts_gzip(headers: Headers) -> bool:
-    """Whether the client takes an answer that is packed by gzip (RFC 9110, section 12.5.3)."""
+    """Return whether the client accepts gzip compression (RFC 9110, section 12.5.3)."""
     given = dict(qualities(list_header(headers, b"accept-encoding") or b""))
     return given.get("gzip", given.get("x-gzip", given.get("*", 0.0))) > 0
 
 
 def qualities(value: bytes) -> list[tuple[str, float]]:
-    """What a client takes, in small letters, and how much it likes each: 0 means not at all."""
+    """Parse an `Accept`-style header into lower-case names and q-values (0 is unacceptable)."""
     return [_range(part) for part in value.decode("latin-1").lower().split(",") if part.strip()]
 
 
@@ -260,11 +264,11 @@ def _range(part: str) -> tuple[str, float]:
                 quality = min(1.0, max(0.0, float(parameter[2:])))
             except ValueError:
                 quality = 0.0
-    return name, quality if quality == quality else 0.0  # no NaN
+    return name, quality if quality == quality else 0.0  # Treat NaN as 0.
 
 
 def expect_json(headers: Headers) -> None:
-    """Raises Problem if the body is of another type."""
+    """Raise `Problem` unless the body is declared as JSON."""
     if media_type(headers) != JSON:
         words = f"the body must be JSON and declared as such: curl -H 'Content-Type: {JSON}'"
         raise Problem(415, "unsupported-media-type", words)
@@ -273,15 +277,14 @@ def expect_json(headers: Headers) -> None:
 def json_of(
     body: bytes, fields: Mapping[str, Callable[[object, str], Any]], needed: str = ""
 ) -> dict[str, Any]:
-    """Read a JSON object, each field by its function in `fields`. Fields may be missing, but for
-    the one that is `needed`.
+    """Parse a JSON object, converting each field with its function in `fields`.
 
-    A byte-order mark before it is ignored, as RFC 8259 (section 8.1) allows: PowerShell writes one.
+    All fields except `needed` are optional. A leading byte order mark, which PowerShell writes, is
+    ignored as RFC 8259, section 8.1, allows.
 
     Raises:
-        BadRequest: the body is no JSON object, or has a field that is unknown, wrong or there
-        twice; or
-            not the one that is needed.
+        BadRequest: The body is not a JSON object, lacks `needed`, or has an unknown, invalid or
+            duplicate field.
     """
     try:
         document = _DECODER.decode(body.removeprefix(_BOM).decode())
@@ -317,20 +320,20 @@ _DECODER: Final = json.JSONDecoder(object_pairs_hook=_without_repeats, parse_con
 def json_fields(
     document: Mapping[str, object], fields: Mapping[str, Callable[[object, str], Any]]
 ) -> dict[str, Any]:
-    """Read an object's fields, each by its function. Raises BadRequest if one is unknown or
-    wrong."""
+    """Convert each field with its function. Raise `BadRequest` if one is unknown or invalid."""
     for name in document:
         if name not in fields:
             known = ", ".join(fields)
             hint = f"allowed fields: {known}"
-            if known == "value" and name in _SENT_ELSEWHERE:  # the body of a single write
+            # This is the body of a single-key write.
+            if known == "value" and name in _SENT_ELSEWHERE:
                 hint = _SENT_ELSEWHERE[name]
             raise BadRequest(f"unknown field {quoted(name)} in the JSON body; {hint}")
     return {name: fields[name](value, name) for name, value in document.items()}
 
 
 def json_text(value: object, what: str) -> str:
-    """A field that must be text. UTF-8 must be able to hold it, so no lone surrogates."""
+    """Validate a string field. It must be encodable as UTF-8, so lone surrogates are rejected."""
     if type(value) is not str:
         raise BadRequest(f"field {quoted(what)} must be a string")
     try:
@@ -343,21 +346,21 @@ def json_text(value: object, what: str) -> str:
 
 
 def json_integer(value: object, what: str) -> int:
-    """A field that must be a whole number from 0 to 2^63 - 1."""
+    """Validate an integer field in the range 0 to 2^63 - 1."""
     if type(value) is not int or not 0 <= value <= INTEGER_MAX:
         raise BadRequest(f"field {quoted(what)} must be an integer from 0 to 2^63 - 1")
     return value
 
 
 def json_flag(value: object, what: str) -> bool:
-    """A field that must be `true` or `false`."""
+    """Validate a Boolean field."""
     if type(value) is not bool:
         raise BadRequest(f"field {quoted(what)} must be true or false")
     return value
 
 
 def put_value(body: bytes) -> bytes:
-    """The value in a body such as `{"value": "hello"}`."""
+    """Return the value from a body such as `{"value": "hello"}`."""
     try:
         value: str = json_of(body, {"value": json_text}, "value")["value"]
     except BadRequest as error:
@@ -369,7 +372,7 @@ def put_value(body: bytes) -> bytes:
 def query_integer(
     query: Mapping[str, bytes], name: str, default: int, least: int, most: int
 ) -> int:
-    """A query parameter that must be a whole number from `least` to `most`."""
+    """Parse an integer query parameter in the range `least` to `most`, inclusive."""
     raw = query.get(name)
     if raw is None:
         return default
@@ -381,12 +384,13 @@ def query_integer(
 
 @asynccontextmanager
 async def while_connected(request: Request) -> AsyncIterator[None]:
-    """Do what is inside for as long as the client stays; what it still sends is ignored.
+    """Cancel the enclosed block when the client disconnects, discarding any further input.
 
-    It ends at once, and not when there is something to tell: others wait for the place.
+    The block is canceled immediately rather than at its next write, because other clients may be
+    waiting for its slot.
 
     Raises:
-        ClientGone: the client left.
+        ClientGone: The client disconnected.
     """
     loop = asyncio.get_running_loop()
     leaving = loop.create_task(request.wait_closed())
@@ -410,13 +414,13 @@ async def while_connected(request: Request) -> AsyncIterator[None]:
 
 
 class BodyBudget:
-    """Bounds the bytes of all bodies that this node is reading."""
+    """Limits the total size of the request bodies that this node is reading."""
 
     def __init__(self, bytes_max: int = BODIES_BYTES_MAX) -> None:
         self._left = bytes_max
 
     def take(self, size: int) -> None:
-        """Count `size` bytes more. Raises Problem if there is no room for them."""
+        """Reserve `size` bytes, or raise `Problem` if that would exceed the budget."""
         if size > self._left:
             raise Problem(
                 503,
@@ -431,11 +435,11 @@ class BodyBudget:
 
 
 class Body:
-    """The body of one request. `close` it when the request has ended.
+    """The body of one request. Call `close` when the request ends.
 
     Args:
-        still: Raises if the client may no longer ask for this. A body may come long after the
-            headers, by which it was judged.
+        still: Raises an error if the client is no longer authorized. The body can arrive long after
+            the headers with which the request was authorized.
     """
 
     __slots__ = ("_budget", "_request", "_still", "_taken")
@@ -452,12 +456,13 @@ class Body:
         """Read the whole body.
 
         Raises:
-            Problem: it is longer than `bytes_max`, or comes too slowly. Nothing is read any more.
-            ClientGone: the client left before the body's end.
+            Problem: The body is longer than `bytes_max` or arrives too slowly. The rest is not
+                read.
+            ClientGone: The client disconnected before the end of the body.
         """
         self._check_announced(bytes_max)
         body, is_last = await self._next(BODY_SECONDS)
-        if is_last:  # most bodies come in one piece
+        if is_last:  # Most bodies arrive in a single chunk.
             self._check(len(body), bytes_max)
             return body
         pieces = [body]
@@ -474,12 +479,14 @@ class Body:
         return b"".join(pieces)
 
     async def pieces(self) -> AsyncIterator[bytes]:
-        """The body as it comes, however long it is. Its client is slowed while nobody asks for the
-        next piece; for each one it has `FILE_SECONDS`.
+        """Yield the body's chunks as they arrive, with no size limit.
+
+        A slow consumer applies backpressure to the client. Each chunk must arrive within
+        `FILE_SECONDS`.
 
         Raises:
-            Problem: it comes too slowly.
-            ClientGone: the client left before the body's end.
+            Problem: The body arrives too slowly.
+            ClientGone: The client disconnected before the end of the body.
         """
         is_last = False
         while not is_last:
@@ -488,7 +495,7 @@ class Body:
                 yield piece
 
     def staying(self) -> AbstractAsyncContextManager[None]:
-        """See `staying`. The body is not read any more."""
+        """Return `while_connected` for this request. The rest of the body is discarded."""
         return while_connected(self._request)
 
     def close(self) -> None:
@@ -497,13 +504,14 @@ class Body:
             self._taken = 0
 
     async def _next(self, seconds: float) -> tuple[bytes, bool]:
-        """Return the next piece of the body, and whether it is the last one."""
+        """Return the next chunk of the body, and whether it is the last one."""
         try:
             piece = await self._request.receive(seconds)
         except TimeoutError:
             words = "timed out reading the request body; the request had no effect"
             raise Problem(408, "body-too-slow", words, CLOSE) from None
-        is_last = self._request.is_complete  # More may arrive during the next line.
+        # Read this first: more may arrive during the await below.
+        is_last = self._request.is_complete
         await self._still()
         return piece, is_last
 
@@ -528,7 +536,7 @@ _SECONDS: Final = re.compile(r"[0-9]{1,9}(\.[0-9]{1,3})?", re.ASCII)
 
 
 def ttl_of(headers: Headers) -> float | Keep | None:
-    """For how many seconds a written key lives; None: it stays. Raises BadRequest."""
+    """Parse `Shardkv-Ttl`, or return None if it is absent. Raise `BadRequest` if it is invalid."""
     raw = header(headers, TTL)
     if raw is None:
         return None
@@ -543,12 +551,12 @@ def ttl_of(headers: Headers) -> float | Keep | None:
 
 
 def json_ttl(value: object, what: str) -> float | Keep:
-    """The field `ttl` of an operation. Raises BadRequest."""
+    """Parse an operation's `ttl` field: seconds or `keep`. Raise `BadRequest` if it is invalid."""
     return KEEP if value == KEEP.value else json_new_ttl(value, what)
 
 
 def json_new_ttl(value: object, what: str) -> float:
-    """How many seconds a key that is there shall live. Raises BadRequest."""
+    """Parse a TTL in seconds for an existing key. Raise `BadRequest` if it is invalid."""
     if type(value) not in (int, float):
         raise BadRequest(f"field {quoted(what)} must be a number of seconds")
     assert isinstance(value, int | float)
@@ -564,12 +572,12 @@ def checked_ttl(seconds: float) -> float:
 
 
 class RequestContext(NamedTuple):
-    """A request, as the door hands it to a handler."""
+    """A request as the application passes it to a handler."""
 
     method: str
-    rest: bytes  # what follows the route's own path in the raw path
+    rest: bytes  # The part of the raw path after the route's prefix.
     query: bytes
     headers: Headers
     body: Body
-    client: str  # the address that it came from
+    client: str  # The source address.
     by: Principal

@@ -1,4 +1,4 @@
-"""All routes of a node: for each what answers it, and what the OpenAPI document says of it."""
+"""The route table: each route's handler, access rule and OpenAPI specification."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -25,28 +25,29 @@ from shardkv.http.ttl_keys import TtlHandlers
 
 @dataclass(frozen=True)
 class Route:
-    """One method of one path. What answers GET answers HEAD, too."""
+    """One method of one path. A GET route also handles HEAD."""
 
     method: str
     path: str
-    """If it ends in a name in braces, such as `/kv/{key}`, it stands for all paths that begin with
-    what is before that."""
+    """A path that ends in a placeholder, such as `/kv/{key}`, matches every path with that
+    prefix.
+    """
     kind: str
-    """The name of such requests in metrics."""
+    """The route's label in metrics."""
     handler: Callable[..., Awaitable[Reply | StreamingReply]]
     rule: AccessRule | None = None
-    """What somebody needs for it; None: nobody has said, so only operators may."""
+    """The required access level. If None, only operators may use the route."""
     tag: str = ""
     summary: str = ""
     spec: Mapping[str, Any] | None = None
-    """What the document says of it; None: it is not in there."""
+    """The OpenAPI operation, or None to omit the route from the document."""
     instead: str = ""
-    """Of a write: how to get here what other routes have headers for."""
+    """For a write, the hint that is shown when a request has an unsupported header."""
 
     @cached_property
     def takes(self) -> frozenset[bytes] | None:
-        """The headers that a write takes; None: it only reads."""
-        is_read = self.method == "GET" and self.kind != "put"  # `GET /set` writes
+        """The headers that a write route accepts, or None for a read-only route."""
+        is_read = self.method == "GET" and self.kind != "put"  # `GET /set` is a write.
         return None if is_read else accepted_headers(self.spec or {})
 
 
@@ -236,7 +237,7 @@ ROUTES: Final = (
 
 
 def bind_routes(routes: Iterable[Route], owners: Iterable[object]) -> list[Route]:
-    """The routes with the methods of these objects in the place of those of their classes."""
+    """Return the routes with each handler bound to its instance in `owners`."""
     methods = {
         function: function.__get__(owner)
         for owner in owners

@@ -1,4 +1,4 @@
-"""The schemas of the OpenAPI document: what bodies and answers hold."""
+"""JSON schemas of the request and response bodies in the OpenAPI document."""
 
 from collections.abc import Mapping
 from typing import Any, Final
@@ -41,7 +41,7 @@ def schema(name: str) -> Spec:
 
 
 def text_fields(*names: str) -> Spec:
-    """An object of exactly these strings."""
+    """Return the schema of an object that has exactly these string fields."""
     return {
         "type": "object",
         "required": list(names),
@@ -51,7 +51,7 @@ def text_fields(*names: str) -> Spec:
 
 
 def row_fields(*names: str) -> Spec:
-    """An object of these strings, and the key's version."""
+    """Return the schema of an object with these string fields and the key's version."""
     fields = text_fields(*names)
     version = {"type": "integer", "description": "The key's version, as in `ETag`."}
     return {**fields, "properties": {**fields["properties"], "version": version}}

@@ -1,7 +1,7 @@
-"""The HTTP/1.1 server of a node. It runs on the node's event loop and parses with httptools.
+"""A node's HTTP/1.1 server. It runs on the node's event loop and parses with httptools.
 
-Each connection has one task, which passes the connection's requests to the application in order.
-A request that arrives in one packet therefore needs no task or timer of its own, and a complete
+Each connection has one task, which passes the connection's requests to the application in order. A
+request that arrives in one packet therefore needs no task or timer of its own, and a complete
 response takes one write.
 
 httptools limits neither the URL nor the headers, and would wait for them indefinitely, so
@@ -9,8 +9,8 @@ httptools limits neither the URL nor the headers, and would wait for them indefi
 response and is closed.
 
 If a socket is closed while the client is still sending, the kernel resets the connection and the
-client may lose the response that explains the refusal. So the server first shuts down only its own
-side, and discards input until the client closes too (RFC 9112, section 9.6).
+client may lose the error response. The server therefore performs a lingering close: it shuts down
+only its own side, and discards input until the client closes too (RFC 9112, section 9.6).
 """
 
 import asyncio
@@ -58,23 +58,30 @@ from shardkv.node.open_files import connection_limits, open_file_limit
 
 log = logging.getLogger("shardkv.http.wire")
 app_log = logging.getLogger("uvicorn.error")
-"""Reports exceptions that escape from the application, under the name that operators know."""
+"""Logs exceptions that escape from the application, under the logger name that operators know."""
 
 BACKLOG: Final = 4096
-"""How many connections the kernel holds until they are accepted; its own bound may be lower. If one
-does not fit, its client may take it for open, and nobody serves it."""
+"""Size of the listen backlog; the kernel may cap it at a lower value.
+
+If the backlog overflows, a client may consider its connection open although it is never served.
+"""
 
 
 LOOK_SECONDS: Final = 1.0
-"""How often the node looks whether its answers arrive, while anybody is connected."""
+"""Interval for checking that clients are receiving their responses, while any are connected."""
 ASK_SECONDS: Final = 5
-"""How long a connection is silent before the kernel asks whether its client is still there."""
+"""Idle time after which the kernel sends TCP keepalive probes."""
 SPARE_CONNECTIONS: Final = 32
-"""Past `CONNECTIONS_MAX` this many more connections may ask whether the node lives. If a probe got
-no answer, the node would be killed, and all its clients would go to the next one."""
+"""Connections beyond `CONNECTIONS_MAX` that are reserved for health probes.
+
+If a probe failed under overload, the node would be killed and all its clients would move to the
+next node.
+"""
 UNAUTHENTICATED_SHARE_DIVISOR: Final = 8
-"""Where users are asked for, connections on which none has shown itself are sure of one place in so
-many. They may have more, until the port is full: at first every connection is a stranger's."""
+"""With authentication, unauthenticated connections are guaranteed 1/N of the connection limit.
+
+They may use more until the port is full, because every connection starts out unauthenticated.
+"""
 _NO_UPGRADE: Final = Problem(
     501,
     "no-upgrade",
@@ -82,10 +89,10 @@ _NO_UPGRADE: Final = Problem(
     "upgrade; configure the client to use HTTP/1.1",
 )
 _HOST: Final = re.compile(rb"(\[[0-9A-Za-z.:%~-]+\]|[0-9A-Za-z._~!$&'()*+,;=%-]*)(:[0-9]*)?")
-"""What a `Host` header may be (RFC 9110, section 7.2)."""
+"""The syntax of a `Host` header (RFC 9110, section 7.2)."""
 _REQUEST_LINE: Final = re.compile(rb"(\r\n)*[A-Za-z-]{1,40} [!-~]+ HTTP/1\.[01]\r\n")
 _ABSOLUTE: Final = re.compile(rb"(https?)://([^/?]*)(/?)(.*)", re.IGNORECASE | re.DOTALL)
-"""A target with scheme and host, as clients send it to proxies (RFC 9112, section 3.2.2)."""
+"""An absolute-form request target, as clients send to proxies (RFC 9112, section 3.2.2)."""
 
 
 def _bad(detail: str) -> Problem:
@@ -101,7 +108,7 @@ def _too_many(connections_max: int) -> Problem:
 
 
 _RESET: Final = pack("ii", 1, 0)
-"""Linger for 0 s: what is not sent is dropped, and the client told so."""
+"""`SO_LINGER` with a timeout of 0, which drops unsent data and resets the connection."""
 _STATUS_LINES: Final = {
     status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode() for status in HTTPStatus
 }
@@ -112,15 +119,15 @@ _CONTROLS: Final = bytes([*range(0x09), *range(0x0A, 0x20), 0x7F])
 
 
 class _Refused(Exception):
-    """Stops the parser after a request has been refused."""
+    """Stops the parser after a request has been rejected."""
 
 
 class HttpConnection(asyncio.Protocol):
-    """One client connection; a `shardkv.http.message.Connection`.
+    """One client connection, which implements `shardkv.http.message.Connection`.
 
     Attributes:
-        idle_since: The loop time from which the connection has been waiting for another request,
-            or None if it has not completed one yet or is busy.
+        idle_since: The loop time since which the connection has been waiting for another request,
+            or None if it is busy or has not completed a request yet.
     """
 
     peer: Peer
@@ -129,10 +136,10 @@ class HttpConnection(asyncio.Protocol):
         self._app, self._state = app, state
         self._loop = asyncio.get_running_loop()
         self._parser = HttpRequestParser(self)
-        # Ignore what follows a request with `Connection: close`, so that the request is answered.
+        # Ignore data after a request with `Connection: close`, so that the request is still served.
         self._parser.set_dangerous_leniencies(lenient_data_after_close=True)
         self.idle_since: float | None = None
-        self._is_spare = False  # It exceeds the connection limit, and may only send one probe.
+        self._is_spare = False  # A spare connection exceeds the limit and may send only one probe.
 
         # The request that is being parsed.
         self._in_message = self._in_headers = False
@@ -144,7 +151,7 @@ class HttpConnection(asyncio.Protocol):
         self._headers_timer: asyncio.TimerHandle | None = None
         self._incoming: Request | None = None  # The request whose body is still arriving.
 
-        # The requests that have not been answered completely, oldest first.
+        # The requests whose responses are not complete, oldest first.
         self._requests: deque[Request] = deque()
         self._refusal: Problem | None = None  # To be sent after the responses to `_requests`.
         self._task: asyncio.Task[None] | None = None
@@ -153,11 +160,12 @@ class HttpConnection(asyncio.Protocol):
         # The response to the oldest request.
         self._continued: Request | None = None  # The last request that got `100 Continue`.
         self._is_streaming = self._is_chunked = False
-        self._bytes_due: int | None = None  # What remains of a stream with a Content-Length.
+        self._bytes_due: int | None = None  # Bytes left in a stream with a Content-Length.
 
         self._is_read_paused = self._is_write_paused = False
-        self._arrived = 0  # This figure changes whenever the client has taken any output.
-        self._taken_at: float | None = None  # When it last did; None if no output is waiting.
+        self._arrived = 0  # Changes whenever the client has received more output.
+        # When `_arrived` last changed; None if no output is pending.
+        self._taken_at: float | None = None
 
     # Serving requests
 
@@ -181,7 +189,7 @@ class HttpConnection(asyncio.Protocol):
                         self._send_problem(internal(), request.method == "HEAD")
                 if not request.is_closed:
                     return  # Closing the connection tells the client that the body is incomplete.
-                if requests:  # A long pipeline must not keep Raft from the loop.
+                if requests:  # Yield, so that a long pipeline cannot starve Raft.
                     await asyncio.sleep(0)
         finally:
             self._transport.close()
@@ -209,7 +217,8 @@ class HttpConnection(asyncio.Protocol):
         length = dict(headers).get(b"content-length")
         has_body = request.method != "HEAD" and status not in _WITHOUT_BODY
         self._bytes_due = 0 if not has_body else None if length is None else int(length)
-        # HTTP/1.0 has no chunks; there the body ends with the connection (RFC 9112, section 6.3).
+        # HTTP/1.0 has no chunked encoding, so the body ends with the connection (RFC 9112, section
+        # 6.3).
         self._is_chunked = self._bytes_due is None and request.version != "1.0"
         framing = b"transfer-encoding: chunked\r\n" if self._is_chunked else b""
         self._transport.write(self._head(request, status, headers, framing))
@@ -256,8 +265,8 @@ class HttpConnection(asyncio.Protocol):
         if len(lines.translate(None, _CONTROLS)) != len(lines) - 2 * len(headers):
             raise RuntimeError("a response header contains a control character")
         if request.expects_continue and not request.is_complete:
-            # The client may or may not send the body now, so the next request could be taken
-            # for it.
+            # The client may or may not send the body now, so the next request could be mistaken for
+            # it.
             request.keep_alive = False
         end = b"\r\n"
         if CLOSE[0] in headers:
@@ -267,7 +276,7 @@ class HttpConnection(asyncio.Protocol):
         return b"".join((_STATUS_LINES[status], self._state.date_line(), lines, framing, end))
 
     def _finish(self, request: Request) -> None:
-        """Start the next request, now that the oldest one has been answered."""
+        """Start the next request, now that the oldest one is complete."""
         request.close()
         self._requests.popleft()
         if not request.keep_alive:
@@ -281,7 +290,7 @@ class HttpConnection(asyncio.Protocol):
             if self._is_read_paused:
                 self._resume_reading()
 
-    # Callbacks of the transport
+    # Transport callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = cast(asyncio.Transport, transport)
@@ -308,7 +317,7 @@ class HttpConnection(asyncio.Protocol):
         while self._requests:
             self._requests.pop().close()
         self._wake()
-        # Break the reference cycles, so that the buffers are freed at once.
+        # Break the reference cycles, so that the buffers are freed immediately.
         self._incoming = self._continued = None
         del self._parser
 
@@ -322,8 +331,8 @@ class HttpConnection(asyncio.Protocol):
             self._refuse_malformed(error, data)
             return
         except HttpParserUpgrade as upgrade:
-            # The server ignores the `Upgrade` header and answers the request. But the
-            # parser has stopped after the headers, so any further requests in `data` are lost.
+            # The server ignores the `Upgrade` header and serves the request. But the parser has
+            # stopped after the headers, so any further requests in `data` are lost.
             if upgrade.args[0] < len(data):
                 self._refuse(_NO_UPGRADE)
                 return
@@ -350,7 +359,7 @@ class HttpConnection(asyncio.Protocol):
             self._is_read_paused = False
             self._transport.resume_reading()
 
-    # Callbacks of the parser. An exception in one reaches `data_received` as a parser error.
+    # Parser callbacks. An exception in one reaches `data_received` as a parser error.
 
     def on_message_begin(self) -> None:
         self._in_message = self._in_headers = True
@@ -422,7 +431,7 @@ class HttpConnection(asyncio.Protocol):
         self._unread_bytes = 0
         request = self._incoming
         assert request is not None, "the body must follow the headers"
-        if request.is_closed:  # It was answered early, so the body is discarded.
+        if request.is_closed:  # The response was sent early, so the body is discarded.
             self.idle_since = self._loop.time()
         elif not request.feed(body):
             self._pause_reading()
@@ -465,21 +474,21 @@ class HttpConnection(asyncio.Protocol):
         if version == "1.0" and b"transfer-encoding" in headers.by_name:
             self._stop(_bad("HTTP/1.0 does not support Transfer-Encoding; send a Content-Length"))
         if self._parser.should_upgrade() and _announces_body(headers):
-            # The parser would take the body for the other protocol: the value would be empty, and
-            # its bytes would be read as further requests.
+            # The parser would treat the body as data of the other protocol: the value would be
+            # empty, and its bytes would be read as further requests.
             self._stop(_NO_UPGRADE)
         return headers
 
-    # Refusing requests
+    # Rejecting requests
 
     def _stop(self, problem: Problem) -> NoReturn:
-        """Refuse the request from within a callback of the parser."""
+        """Reject the request from within a parser callback."""
         self._refuse(problem)
         raise _Refused
 
     def _refuse_malformed(self, error: HttpParserError, data: bytes) -> None:
         if self._refusal is not None or self._transport.is_closing():
-            return  # `_stop` has refused it.
+            return  # `_stop` has already rejected the request.
         is_first = self._unread_bytes == len(data)  # Nothing in `data` was complete.
         if isinstance(error, HttpParserInvalidURLError):
             words = "the URL must be ASCII; percent-encode other bytes (`curl -G --data-urlencode`)"
@@ -494,15 +503,15 @@ class HttpConnection(asyncio.Protocol):
             self._refuse(_bad("malformed HTTP/1.1 request"))
 
     def _refuse(self, problem: Problem) -> None:
-        """Send a problem and close, after answering the requests that have arrived completely."""
+        """Send a problem and close, after serving the requests that have arrived completely."""
         self._stop_awaiting_headers()
         if self._transport.is_closing():
             return
         log.debug("rejecting an HTTP connection: %s", problem.name)
         self._state.count_refusal(problem.name)
         if self._incoming is not None and not self._incoming.is_closed:
-            # The rest of its body will not arrive. Its handler sees a disconnect, so it does not
-            # carry the request out.
+            # The rest of the body will not arrive. The handler sees a disconnect, so it does not
+            # execute the request.
             self._requests.pop().close()
             if self._is_streaming and not self._requests:
                 self.close()
@@ -561,11 +570,11 @@ class HttpConnection(asyncio.Protocol):
         return self._in_message and not self._is_spare
 
     def look(self, now: float) -> None:
-        """Close the connection if it has been idle for too long, or its client takes no output.
+        """Close the connection if it has been idle for too long, or its client is not reading.
 
-        Output that has left asyncio's buffer waits in the kernel's, which holds megabytes, so a
-        slow client may read for a minute without any change here. Progress is therefore measured
-        by what the client has acknowledged, where the system reports that.
+        Output that has left asyncio's buffer waits in the kernel's buffer, which holds megabytes,
+        so a slow client may read for a minute without any visible change. Progress is therefore
+        measured by the bytes that the client has acknowledged, where the OS reports them.
         """
         if self.idle_since is not None and now - self.idle_since >= KEEP_ALIVE_SECONDS:
             self.close()
@@ -584,13 +593,14 @@ class HttpConnection(asyncio.Protocol):
             return
         is_silent = sent is not None and sent.asked >= ASKED_MIN
         if now - self._taken_at >= (GONE_SECONDS if is_silent else SEND_SECONDS):
-            # Else the kernel would keep what it has for a client that does not take it.
+            # Reset the connection, or the kernel would keep buffering data that the client never
+            # reads.
             if connection is not None:
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
             self._transport.abort()
 
     def shutdown(self) -> None:
-        """Close the connection after answering the requests that it has received."""
+        """Close the connection after serving the requests that it has received."""
         if self._requests:
             self._requests[-1].keep_alive = False
         else:
@@ -602,7 +612,7 @@ class HttpConnection(asyncio.Protocol):
         self._wake()
 
     def abort(self) -> None:
-        """Close the connection at once."""
+        """Close the connection immediately."""
         self._transport.abort()
 
 
@@ -624,19 +634,18 @@ def _peer_of(transport: asyncio.Transport) -> Peer:
 
 
 class LingeringTransport:
-    """A transport that closes so that the client can still read its answer.
-
-    In all else it is the one that it was made from.
+    """A transport wrapper with a lingering close, so that the client can still read its response.
 
     Args:
-        sends: Tells whether the client is in the middle of a request. If it is not, `close` closes
-            the connection at once.
+        sends: Returns whether the client is in the middle of sending a request. If it is not,
+            `close` closes the connection immediately.
     """
 
     def __init__(self, transport: asyncio.Transport, sends: Callable[[], bool]) -> None:
         self._transport, self._sends = transport, sends
         self._end: asyncio.TimerHandle | None = None
-        # Every request calls these two, so they are the transport's own until this side ends.
+        # Every request calls these two methods, so they are bound directly to the transport until
+        # output ends.
         self.write: Callable[[bytes], None] = transport.write
         self.is_closing: Callable[[], bool] = transport.is_closing
         self.abort = transport.abort
@@ -650,7 +659,8 @@ class LingeringTransport:
         if not self._sends():
             self._transport.close()
             return
-        if self._transport.can_write_eof():  # TLS cannot; the client knows the answer's length
+        # TLS cannot half-close, but the client knows the response's length.
+        if self._transport.can_write_eof():
             self._transport.write_eof()
         self._end_output()
         self._transport.resume_reading()
@@ -668,7 +678,7 @@ class LingeringTransport:
 
 
 class _State:
-    """What the connections of one server share."""
+    """State shared by all connections of one server."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, wall_clock: Callable[[], float]) -> None:
         self._loop, self._wall_clock = loop, wall_clock
@@ -686,7 +696,7 @@ class _State:
         self.is_protected: Callable[[], bool] = lambda: False
 
     def start(self, serving: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        """Start the task of a connection. `HttpServer.close` waits for these."""
+        """Start a connection's task. `HttpServer.close` waits for these tasks."""
         task = self._loop.create_task(serving)
         self.tasks[task] = None
         task.add_done_callback(self.tasks.pop)
@@ -696,9 +706,12 @@ class _State:
         self.refused[name] = self.refused.get(name, 0) + 1
 
     def make_room(self) -> None:
-        """Close the oldest unauthenticated connection if those exceed their share. Otherwise close
-        the connection that has been idle the longest, if that is `EVICTABLE_AFTER_SECONDS` or
-        more."""
+        """Evict a connection, if possible, to make room for a new one.
+
+        If unauthenticated connections exceed their share, close the oldest of them. Otherwise close
+        the connection that has been idle the longest, provided that it has been idle for at least
+        `EVICTABLE_AFTER_SECONDS`.
+        """
         if (
             len(self.strangers) > self.connections_max // UNAUTHENTICATED_SHARE_DIVISOR
             and self.is_protected()
@@ -743,7 +756,7 @@ class HttpServer:
     """Serves HTTP until it is closed. It handles no signals, and sets no timer without clients.
 
     Args:
-        app: Answers the requests.
+        app: Handles the requests.
         wall_clock: Returns seconds since the epoch, for `Date`.
         is_protected: Returns whether the cluster currently requires authentication.
     """
@@ -766,14 +779,14 @@ class HttpServer:
 
     @property
     def refused(self) -> dict[str, int]:
-        """How many connections were closed because of what came, by the name of the problem."""
+        """The number of rejected connections, by problem name."""
         return self._state.refused
 
     async def start(self, host: str, port: int, tls: ssl.SSLContext | None = None) -> None:
-        """Open the port, for HTTPS if `tls` is given.
+        """Open the port, with HTTPS if `tls` is given.
 
         Raises:
-            OSError: the port cannot be opened.
+            OSError: The port cannot be opened.
         """
         if tls is None:
             self._server = await self._loop.create_server(
@@ -788,7 +801,7 @@ class HttpServer:
         return HttpConnection(self._app, self._state)
 
     async def close(self) -> None:
-        """Accept no more connections, give requests a moment to end, and cut off the rest."""
+        """Stop accepting connections, wait briefly for in-flight requests, and abort the rest."""
         if self._server is None:
             return
         self._server.close()
@@ -802,5 +815,5 @@ class HttpServer:
         for connection in list(self._state.connections):
             connection.abort()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await asyncio.sleep(0)  # in this turn of the loop the connections are told that they ended
+        await asyncio.sleep(0)  # Let the event loop run the `connection_lost` callbacks.
         self._server = None

@@ -1,4 +1,4 @@
-"""Puts a node's HTTP together: the handlers of its routes, the application, and the server."""
+"""Assembly of a node's HTTP stack: the route handlers, the application and the server."""
 
 import logging
 import ssl
@@ -42,13 +42,13 @@ T = TypeVar("T")
 
 
 class HttpConfig(NamedTuple):
-    """The settings that concern HTTP."""
+    """A node's HTTP settings."""
 
     host: str
     port: int
     get_writes: bool = False
     actions: str = "loopback"
-    any_host: bool = False  # whether `Host` may be any name: the port is open to other machines
+    any_host: bool = False  # Accept any `Host`, because other machines can reach the port.
 
     @property
     def address(self) -> Address:
@@ -57,7 +57,7 @@ class HttpConfig(NamedTuple):
 
     @classmethod
     def of(cls, settings: NodeConfig) -> "HttpConfig":
-        """From a node's settings, in which HTTP must not be off."""
+        """Extract the HTTP settings from a node's settings. HTTP must be enabled."""
         bound = settings.bound(settings.http)
         return cls(
             host_of(bound),
@@ -69,13 +69,15 @@ class HttpConfig(NamedTuple):
 
 
 class NodeHttp:
-    """HTTP on a node. `start` it early: it answers that the node is starting until `run`.
+    """A node's HTTP service.
+
+    Call `start` early. Until `run` is called, the service reports that the node is starting.
 
     Args:
-        clock: Seconds that only go forward, fine enough to time one call.
-        wall_clock: Seconds since the epoch.
-        aside: Runs long work in a thread.
-        tls: The TLS settings of HTTPS; None: HTTP in the clear.
+        clock: Returns monotonic time in seconds, with enough resolution to time a single call.
+        wall_clock: Returns seconds since the epoch.
+        aside: Runs blocking work in a thread.
+        tls: The TLS context for HTTPS, or None for plain HTTP.
         warnings: See `StatusHandlers`.
     """
 
@@ -137,20 +139,20 @@ class NodeHttp:
         """Open the port.
 
         Raises:
-            AddressInUse: somebody listens there.
-            CannotListen: for any other reason.
+            AddressInUse: Another process is listening on the address.
+            CannotListen: The port cannot be opened for any other reason.
         """
         await probe(self._config.address)
         server = HttpServer(self.app, self._wall_clock, self._is_protected)
         try:
             await server.start(self._config.host, self._config.port, self._tls)
-        except OSError as error:  # somebody has taken the port since it was probed
+        except OSError as error:  # Another process took the port after it was probed.
             raise CannotListen(self._config.address, str(error)) from error
         self._server = server
         log.debug("HTTP server started", extra={"address": str(self._config.address)})
 
     def run(self, node: RunningNode) -> None:
-        """Serve everything from here on, since the node runs now."""
+        """Start serving all routes, now that the node is running."""
         self.node = node
         around = node.surroundings()
         self._watching = ClusterMonitor(around, self._when)
@@ -189,7 +191,7 @@ class NodeHttp:
 
 
 def _there(part: T | None) -> T:
-    """A part of the node. Raises Problem while that is starting."""
+    """Return a component of the node, or raise `Problem` if the node is still starting."""
     if part is None:
         raise not_ready("the node is starting")
     return part

@@ -1,5 +1,7 @@
-"""Serves the copies that kept writes leave beside a key: `/copies`
-(`shardkv/client/siblings.py`)."""
+"""Handlers for `/copies`, which exposes siblings: the values of conflicting hinted writes.
+
+See `shardkv/client/siblings.py`.
+"""
 
 from typing import Final
 
@@ -26,17 +28,17 @@ _NOT_SEEN: Final = "the query parameter seen is missing; get its value from GET 
 
 
 class SiblingHandlers:
-    """The handlers.
+    """Handlers for `/copies`.
 
     Args:
-        clerk: Gives the node's clerk, or raises Problem.
+        clerk: Returns the node's clerk, or raises `Problem`.
     """
 
     def __init__(self, clerk: ClerkOf) -> None:
         self._clerk = clerk
 
     async def keys(self, asked: RequestContext) -> Reply:
-        """`GET /copies?prefix=`: the keys that have any."""
+        """Handle `GET /copies?prefix=`: list the keys that have siblings."""
         query = query_of(asked.query, "prefix", "timeout")
         timeout = timeout_of(query)
         negotiate_media_type(asked.headers, JSON)
@@ -45,7 +47,7 @@ class SiblingHandlers:
         return json_reply({"keys": some, "count": len(keys)})
 
     async def get(self, asked: RequestContext) -> Reply:
-        """`GET /copies/{key}`: the key, and its copies."""
+        """Handle `GET /copies/{key}`: return the key and its siblings."""
         key, timeout = key_of(asked.rest), timeout_of(query_of(asked.query, "timeout"))
         negotiate_media_type(asked.headers, JSON)
         found = await siblings(self._clerk(asked.by), key, timeout)
@@ -57,15 +59,16 @@ class SiblingHandlers:
         return json_reply({"own": own, "copies": copies, "seen": found.seen})
 
     async def put(self, asked: RequestContext) -> Reply:
-        """`PUT /copies/{key}?seen=`: one value in the place of all."""
+        """Handle `PUT /copies/{key}?seen=`: replace the value and its siblings with one value."""
         key, seen, timeout = _merge_of(asked)
         value, _ = await value_of(asked)
         return _merged(*await merge_seen(self._clerk(asked.by), key, value, seen, timeout))
 
     async def delete(self, asked: RequestContext) -> Reply:
-        """`DELETE /copies/{key}?seen=`: the key stays as it is."""
+        """Handle `DELETE /copies/{key}?seen=`: delete the siblings and keep the key's value."""
         key, seen, timeout = _merge_of(asked)
-        await asked.body.read(JSON_BODY_BYTES_MAX)  # unused, but a broken one spoils the request
+        # The body is unused, but a malformed one must fail the request.
+        await asked.body.read(JSON_BODY_BYTES_MAX)
         return _merged(*await merge_seen(self._clerk(asked.by), key, None, seen, timeout))
 
 

@@ -1,4 +1,4 @@
-"""Shows the node and its cluster: `/status`, the probes, `/cluster`, `/events`, `/metrics`."""
+"""Monitoring endpoints: `/status`, the health probes, `/cluster`, `/events` and `/metrics`."""
 
 import re
 from collections.abc import Awaitable, Callable, Collection, Sequence
@@ -23,7 +23,7 @@ def health_document(
     owed: Sequence[int] = (),
     well: Collection[int] = (),
 ) -> dict[str, Any]:
-    """The body of `/health` and `/readyz`. `warnings` do not make the node unready."""
+    """Return the body of `/health` and `/readyz`. `warnings` do not affect readiness."""
     reasons = reasons_not_ready(status, owed, well)
     deserted = [f"group {one.gid} has no leader" for one in leaderless_replicas(status, well)]
     former = [
@@ -43,7 +43,7 @@ def health_document(
 def status_document(
     status: NodeStatus, owed: Sequence[int] = (), well: Collection[int] = ()
 ) -> dict[str, Any]:
-    """The body of `/status`: the node and its replicas, by what the node itself knows."""
+    """Return the body of `/status`: the node's local view of itself and its replicas."""
     return {
         "node": status.node,
         "cluster": status.cluster.hex(),
@@ -61,7 +61,7 @@ def status_document(
 
 
 def replica_document(replica: ReplicaStatus) -> dict[str, Any]:
-    """One replica of a node, as JSON."""
+    """Return the status of one replica as a JSON object."""
     return {
         "gid": replica.gid,
         "role": "stopped" if replica.stopped else replica.role,
@@ -99,15 +99,15 @@ def no_warnings(_: bool) -> tuple[str, ...]:
 
 
 class StatusHandlers:
-    """The handlers.
+    """Handlers for the monitoring endpoints.
 
     Args:
-        running: Gives the node's parts; None while it is starting.
-        watching: Gives what watches the cluster. Raises Problem while the node is starting.
-        history: Gives what remembers how busy the cluster was. Raises Problem, too.
-        metrics: Makes the text of `/metrics`.
-        warnings: Gives the warnings that `/health` shows, besides those of `RunningNode`; told
-            whether they may name keys.
+        running: Returns the running node, or None while the node is starting.
+        watching: Returns the cluster monitor, or raises `Problem` while the node is starting.
+        history: Returns the load history, or raises `Problem` while the node is starting.
+        metrics: Renders the body of `/metrics`.
+        warnings: Returns the warnings that `/health` shows in addition to those of `RunningNode`.
+            Its argument says whether they may mention keys.
     """
 
     def __init__(
@@ -143,7 +143,8 @@ class StatusHandlers:
             warnings += node.warnings()
             document = health_document(status, warnings, node.owed(), node.well())
         code = 503 if document["reasons"] else 200
-        if not is_allowed(AccessRule.USER, asked.by.user):  # a probe, which shows nothing
+        # An unauthenticated probe gets no details.
+        if not is_allowed(AccessRule.USER, asked.by.user):
             document |= {"reasons": [], "warnings": []}
         return json_reply(document, code)
 

@@ -1,19 +1,23 @@
-"""Serves several keys in one step: `POST /batch`, `/txn`, `/add` and `/snapshot`.
+"""Handlers for atomic operations: `POST /batch`, `/txn`, `/add` and `/snapshot`.
+
+A batch looks like this:
 
     {"operations": [{"op": "put", "key": "{user:7}name", "value": "Ada", "if_version": 3},
                     {"op": "append", "key": "{user:7}log", "value": "named;"},
                     {"op": "delete", "key_base64": "e3VzZXI6N30A"}]}
 
-is a batch. Keys and values that are not text come as `key_base64` and `value_base64`, the same as
-lists show them. An error names the operation that it is about by its place, from 0.
+Binary keys and values are sent as `key_base64` and `value_base64`, as in list responses. An error
+identifies the failed operation by its zero-based index.
+
+A transaction looks like this:
 
     {"if": [{"key": "stock", "at_least": 1}, {"key": "order/7", "version": 0}],
      "then": [{"op": "add", "key": "stock", "number": -1},
               {"op": "put", "key": "order/7", "value": "Ada"}]}
 
-is a transaction. Its writes are written as in a batch, which has no `add`. Nothing stays open on
-the node: a client reads rows with their versions, and then sends one transaction that checks those
-versions.
+Its writes use the batch format, plus the `add` operation. Transactions are optimistic, and the node
+keeps no state between requests: a client reads keys with their versions, and then sends a single
+transaction that checks those versions.
 """
 
 import binascii
@@ -49,10 +53,10 @@ from shardkv.util.text import quoted
 
 
 def operations_of(body: bytes) -> tuple[BatchOperation, ...]:
-    """The operations in a body. The clerk checks the limits of keys and values.
+    """Parse the operations of a batch. The clerk checks the size limits of keys and values.
 
     Raises:
-        BadRequest: the body is not right. If one operation is the reason, `operation` is its place.
+        BadRequest: The body is invalid. If one operation is the cause, `operation` is its index.
     """
     fields = json_of(body, {"operations": _operations}, "operations")
     operations: tuple[BatchOperation, ...] = fields["operations"]
@@ -68,7 +72,7 @@ def _operations(value: object, what: str) -> tuple[BatchOperation, ...]:
 
 
 def operation(at: int, value: object) -> BatchOperation:
-    """Operation `at`, from JSON. Raises BadRequest."""
+    """Parse the operation at index `at`. Raise `BadRequest` if it is invalid."""
     try:
         if type(value) is not dict:
             raise BadRequest("expected a JSON object")
@@ -87,7 +91,7 @@ def operation(at: int, value: object) -> BatchOperation:
 
 
 def bytes_from_field(given: Mapping[str, Any], name: str) -> bytes:
-    """Bytes, from the field `name` or from its base64 form: there must be exactly one of them."""
+    """Return the bytes in the field `name` or `name_base64`. Exactly one must be present."""
     both = f"{name}_base64"
     if (name in given) == (both in given):
         raise BadRequest(f'exactly one of "{name}" and "{both}" is required')
@@ -122,17 +126,17 @@ _WRITES: Final[Mapping[Any, type[Put] | type[Append]]] = {"put": Put, "append": 
 
 
 class TransactionHandlers:
-    """The handlers.
+    """Handlers for `/batch`, `/txn`, `/add` and `/snapshot`.
 
     Args:
-        clerk: Gives the node's clerk, or raises Problem.
+        clerk: Returns the node's clerk, or raises `Problem`.
     """
 
     def __init__(self, clerk: ClerkOf) -> None:
         self._clerk = clerk
 
     async def batch(self, asked: RequestContext) -> Reply:
-        """`POST /batch`: writes to any keys, all done or none (`transactions.py`)."""
+        """Handle `POST /batch`: write any set of keys atomically."""
         timeout = timeout_of(query_of(asked.query, "timeout"))
         name = parse_idempotency_key(asked.headers)
         negotiate_media_type(asked.headers, JSON)
@@ -149,7 +153,7 @@ class TransactionHandlers:
         return with_session_token(json_reply({"versions": versions}), session)
 
     async def txn(self, asked: RequestContext) -> Reply:
-        """`POST /txn`: if all checks are true all writes are done, else nothing."""
+        """Handle `POST /txn`: apply all writes if all checks pass, and none otherwise."""
         timeout = _timeout_of(asked)
         fields = json_of(
             await asked.body.read(BATCH_BODY_BYTES_MAX), {"if": _checks, "then": _writes}
@@ -164,7 +168,7 @@ class TransactionHandlers:
         )
 
     async def add(self, asked: RequestContext) -> Reply:
-        """`POST /add`: the sum of the number that the key's value is, and this one."""
+        """Handle `POST /add`: add a number to the key's numeric value."""
         timeout = _timeout_of(asked)
         known = {**KEY_FIELDS, "number": _signed, "ttl": json_ttl}
         fields = json_of(await asked.body.read(JSON_BODY_BYTES_MAX), known)
@@ -178,7 +182,7 @@ class TransactionHandlers:
         return with_session_token(json_reply({"number": total, "version": version}), session)
 
     async def snapshot(self, asked: RequestContext) -> Reply:
-        """`POST /snapshot`: rows as they are at one instant."""
+        """Handle `POST /snapshot`: read several keys at a single point in time."""
         timeout = _timeout_of(asked)
         fields = json_of(await asked.body.read(BATCH_BODY_BYTES_MAX), {"keys": _keys}, "keys")
         rows = await self._clerk(asked.by).snapshot(fields["keys"], timeout=timeout)
@@ -188,7 +192,7 @@ class TransactionHandlers:
 
 
 def _timeout_of(asked: RequestContext) -> float:
-    """The seconds that it may take."""
+    """Validate the request's media types, and return its timeout in seconds."""
     timeout = timeout_of(query_of(asked.query, "timeout"))
     negotiate_media_type(asked.headers, JSON)
     expect_json(asked.headers)
@@ -200,7 +204,7 @@ def _checks(value: object, what: str) -> tuple[Checked, ...]:
 
 
 def _check(at: int, value: object) -> Checked:
-    """Which kind it is says the field beside the key."""
+    """Parse the check at index `at`. The field that accompanies the key determines its type."""
     try:
         if type(value) is not dict:
             raise BadRequest("expected a JSON object")
@@ -217,7 +221,7 @@ def _check(at: int, value: object) -> Checked:
             case "":
                 return Version(key)
             case _:
-                return Value(key, given[kind])  # as text, or in base64
+                return Value(key, given[kind])  # `value` or `value_base64`
     except BadRequest as error:
         raise BadRequest(f"check {at}: {error.detail}") from None
 
@@ -238,7 +242,7 @@ def _write(at: int, value: object) -> Written:
 
 
 def _keys(value: object, what: str) -> tuple[bytes, ...]:
-    """Each is text, or an object with the key in base64."""
+    """Parse a list of keys, each a string or an object with `key_base64`."""
     keys: list[bytes] = []
     for at, one in enumerate(_several(value, what)):
         if type(one) is str:

@@ -1,13 +1,13 @@
-"""Serves `/ttl/{key}`: how long a key still lives, and another life for one that is there.
+"""Handlers for `/ttl/{key}` and `/renew`, which read and change the TTL of existing keys.
 
-Its value and version stay as they are, so nobody who watches the key hears of it.
+Changing a TTL leaves the key's value and version unchanged, so it does not trigger watches.
 
-`POST /renew` is for clients whose keys shall live as long as they do.
+`POST /renew` is for keys that should exist only while their client is alive:
 
     {"keys": [["service/web/7", 1712], ["service/web/8", 1713]]}
 
-Such a client writes its keys with a ttl, and renews them every few seconds, each at the version
-that its write was answered with.
+The client writes its keys with a TTL and renews them every few seconds, passing the version that
+each write returned.
 """
 
 from typing import Final
@@ -39,21 +39,21 @@ ABSENT: Final = "the key does not exist"
 
 
 RENEWED_MAX: Final = 1024
-"""Keys of one request."""
+"""Maximum number of keys in one renewal."""
 
 
 class TtlHandlers:
-    """The handlers of `/ttl/{key}` and `/renew`.
+    """Handlers for `/ttl/{key}` and `/renew`.
 
     Args:
-        clerk: Gives the node's clerk, or raises Problem.
+        clerk: Returns the node's clerk, or raises `Problem`.
     """
 
     def __init__(self, clerk: ClerkOf) -> None:
         self._clerk = clerk
 
     async def get(self, asked: RequestContext) -> Reply:
-        """How many seconds the key still lives; null: it stays."""
+        """Return the remaining TTL in seconds, or null if the key does not expire."""
         key, timeout = _key_of(asked)
         life = await self._clerk(asked.by).life(key, timeout=timeout)
         if not life.version:
@@ -61,7 +61,7 @@ class TtlHandlers:
         return _told(None if life.left_ms is None else life.left_ms / 1000)
 
     async def put(self, asked: RequestContext) -> Reply:
-        """Let the key end after so many seconds, whatever life it had."""
+        """Set the key's TTL, replacing any existing TTL."""
         key, timeout = _key_of(asked)
         expect_json(asked.headers)
         fields = json_of(await asked.body.read(JSON_BODY_BYTES_MAX), {"ttl": json_new_ttl}, "ttl")
@@ -71,15 +71,16 @@ class TtlHandlers:
         return _told(ttl)
 
     async def delete(self, asked: RequestContext) -> Reply:
-        """Let the key stay."""
+        """Remove the key's TTL."""
         key, timeout = _key_of(asked)
-        await asked.body.read(JSON_BODY_BYTES_MAX)  # unused, but a broken one spoils the request
+        # The body is unused, but a malformed one must fail the request.
+        await asked.body.read(JSON_BODY_BYTES_MAX)
         if not await self._clerk(asked.by).persist(key, timeout=timeout):
             raise Problem(404, "key-not-found", ABSENT)
         return _told(None)
 
     async def renew(self, asked: RequestContext) -> Reply:
-        """Let keys live for their whole ttl again."""
+        """Reset the TTL of each key to its full duration."""
         timeout = timeout_of(query_of(asked.query, "timeout"))
         negotiate_media_type(asked.headers, JSON)
         expect_json(asked.headers)
@@ -107,7 +108,7 @@ def _keys(value: object, what: str) -> dict[bytes, Version]:
         if type(pair) is not list or len(pair) != 2:
             raise BadRequest(f"key {at} must be a pair of a key and its version, such as [KEY, 3]")
         name, version = pair
-        if type(name) is dict:  # bytes that are no text
+        if type(name) is dict:  # A binary key.
             key = bytes_from_field(json_fields(name, KEY_FIELDS), "key")
         else:
             key = KEY_FIELDS["key"](name, f"key {at}")

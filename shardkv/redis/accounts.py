@@ -1,11 +1,14 @@
-"""Who the clients of a gateway are. The cluster judges them, and the gateway has no rights.
+"""Authentication of gateway clients, and the gateway's per-user state.
 
-Each secret that clients show gets an `Account`: a clerk that shows it to the cluster in turn, and
-all that is remembered or gathered by means of that clerk. Accounts share none of it. So nothing
-that one user has read is shown to another, and no write is committed under another's name.
+The cluster authorizes every request; the gateway has no permissions of its own. Each credential
+that clients present gets an `Account`, which holds a clerk (store client) that authenticates to the
+cluster with that credential, and everything that is cached or batched through that clerk. Accounts
+share none of this state, so data that one user has read is never served to another, and no write is
+committed under another user's name.
 
-Who shows nothing is `anybody`, and that clerk says so. If it showed nothing the nodes would go by
-the gateway's certificate, and every client would have the rights of that.
+An unauthenticated client is the user `anybody`, and its clerk says so explicitly. If the clerk sent
+no credential, the nodes would fall back to the gateway's certificate and give every client that
+certificate's permissions.
 
 Passwords are checked and throttled as on the nodes (`node/auth/passwords.py`). Tokens are never
 throttled.
@@ -51,45 +54,58 @@ if TYPE_CHECKING:
 log = logging.getLogger("shardkv.redis")
 ACCOUNTS_MAX: Final = 64
 LOOK_SECONDS: Final = 1.0
-"""So often the cluster is asked whether a secret still holds. It judges each call anyway: this ends
-connections that make none."""
+"""Interval for checking that a credential is still valid.
+
+The cluster authorizes every call anyway; this check closes connections that make no calls.
+"""
 IDLE_SECONDS: Final = 60.0
-"""So long an account stays open without a connection."""
+"""How long an account stays open without any connections."""
 CLOSE_GRACE_SECONDS: Final = 2.0
-"""So long the commands of an account that has ended may take to be answered."""
+"""Grace period for the in-flight commands of an account that is being closed."""
 DEFAULT_USER: Final = "default"
-"""Whom `AUTH PASSWORD` means."""
+"""The user name implied by `AUTH PASSWORD`."""
 
 
 class StoreSession(NamedTuple):
-    """The store, as somebody has opened it."""
+    """A connection to the store under one credential."""
 
     kv: Clerk
     who: Callable[[bool], Awaitable[Identity | None]]
-    """Whom the cluster takes this one for now; None: no node says. It is told whether clients were
-    served lately. Raises NotLoggedIn."""
+    """Returns the identity that the cluster now assigns to the credential, or None if no node
+    responds.
+
+    Its argument says whether the account has served clients recently. It raises `NotLoggedIn` if
+    the credential is no longer valid.
+    """
 
 
 class Store(Protocol):
-    """What a gateway stands before."""
+    """The store behind a gateway."""
 
     def opened(
         self, credential: Credential
     ) -> AbstractAsyncContextManager[tuple[StoreSession, Identity]]:
-        """Raises NotLoggedIn, or another ShardKVError where the cluster cannot be asked."""
+        """Open a session with this credential.
+
+        Raises:
+            NotLoggedIn: The cluster does not accept the credential.
+            ShardKVError: The cluster is unreachable.
+        """
 
     async def salt(self) -> bytes:
-        """What is mixed into passwords; empty: there are no users. Raises ShardKVError."""
+        """Return the password salt, which is empty if there are no users. May raise
+        `ShardKVError`.
+        """
 
 
 class Account:
-    """All that a gateway has for one user.
+    """The gateway's state for one user.
 
     Attributes:
-        who: The user and its rights, as the cluster said last.
-        connections: Those that act as this user.
-        was_used: Whether one that was served has left since the last look.
-        hints: What they have said by `CONFIG SET`.
+        who: The user's name and permissions, as last reported by the cluster.
+        connections: The connections that are authenticated as this user.
+        was_used: Whether a connection that ran commands has closed since the last check.
+        hints: The tuning settings that this user's clients have set with `CONFIG SET`.
     """
 
     def __init__(
@@ -122,16 +138,17 @@ class Account:
 
 
 class Accounts:
-    """
+    """Authenticates clients and manages the open accounts.
+
     Args:
-        clock: Seconds since 1970.
-        aside: Runs long work in a thread.
+        clock: Returns seconds since the epoch.
+        aside: Runs blocking work in a thread.
         scripts: Whether clients may run Lua scripts.
 
     Attributes:
-        anybody: Of clients that show nothing; None: the cluster does not serve such.
-        trouble: Why the cluster has not been reached yet; None: it has.
-        logins: How many ended in which way.
+        anybody: The account of unauthenticated clients, or None if the cluster rejects them.
+        trouble: The reason why the cluster has not been reached yet, or None once it has.
+        logins: The number of login attempts by outcome.
     """
 
     def __init__(
@@ -159,11 +176,11 @@ class Accounts:
 
     @property
     def blocked(self) -> int:
-        """How many clients wait for a key."""
+        """The number of clients that are blocked on a key."""
         return sum([len(account.waiters) for account in self._open.values()])
 
     async def look(self) -> None:
-        """Find out whether the cluster is there, and whether it serves who shows nothing."""
+        """Check whether the cluster is reachable and whether it serves unauthenticated clients."""
         if self.anybody is not None:
             return
         try:
@@ -176,21 +193,26 @@ class Accounts:
             self.trouble = None
 
     async def login(self, name: str | None, secret: str, address: str) -> Account | None:
-        """The account of who shows a token or a password.
+        """Authenticate a client by token or password, and return its account.
 
         Returns:
-            None: it is nobody's, and the cluster is open. Such a cluster passes over it, so that
-            programs can have their secrets before they are asked.
+            None if the credential matches no user and the cluster does not require authentication.
+            Such a cluster ignores the credential, so that clients can be configured before
+            authentication is enabled.
 
         Raises:
-            WrongLogin, TooManyLogins, Overloaded; Unavailable: the cluster cannot be asked.
+            WrongLogin: The credential is invalid.
+            TooManyLogins: Password attempts are being throttled.
+            Overloaded: There are too many concurrent logins or open accounts.
+            Unavailable: The cluster is unreachable.
         """
         try:
             token = tokens.read_token(secret)
             if token is None:
                 found = await self._by_password(name or DEFAULT_USER, secret, address)
             elif name in (None, DEFAULT_USER, token.name) and token.name != ANYBODY:
-                found = await self._account(token)  # clients say `default` where they have no name
+                # Clients send `default` if they have no user name.
+                found = await self._account(token)
             else:
                 raise WrongLogin
             if found is not None and found not in self._open.values():
@@ -211,12 +233,12 @@ class Accounts:
         is_open = self.anybody is not None and self.anybody.who.operates
         if is_open and not is_valid_login(name, password):
             return None
-        # An open cluster ignores a wrong password, but `ACL WHOAMI` reveals that it was wrong. So
-        # the checker counts the result None as a guess.
+        # A cluster without authentication ignores a wrong password, but `ACL WHOAMI` reveals that
+        # it was wrong. The checker therefore counts a None result as a failed guess.
         return await self._passwords.check(name, password, salt, address, self._account)
 
     async def _account(self, credential: Credential) -> Account | None:
-        """The one that is open, or a new one. See `login`."""
+        """Return the credential's account, opening it if necessary. See `login`."""
         if (account := self._open.get(credential)) is not None:
             return account
         opening = self._opening.get(credential)
@@ -233,7 +255,7 @@ class Accounts:
     async def _keep(
         self, credential: Credential, opening: "asyncio.Future[Account | None]"
     ) -> None:
-        """The life of an account."""
+        """Open an account, monitor it while it is in use, and then close it."""
         async with AsyncExitStack() as stack:
             try:
                 access, who = await stack.enter_async_context(self._store.opened(credential))
@@ -266,7 +288,7 @@ class Accounts:
             await _sent_away(account)
 
     def _note(self, credential: Credential, account: Account | None) -> None:
-        """An account begins or ends. All share the memory for values evenly."""
+        """Register an account, or remove it if None, and split the value cache evenly again."""
         if account is None:
             del self._open[credential]
         else:
@@ -276,7 +298,9 @@ class Accounts:
             each.runner.remembered.resize(CACHE_BYTES_MAX // len(self._open))
 
     async def _watch_session(self, account: Account) -> None:
-        """Return when the account's secret is revoked, it is idle, or its cluster is replaced."""
+        """Return when the account's credential is revoked, it is idle, or the cluster is
+        replaced.
+        """
         used, served = _now(), -math.inf
         while True:
             await asyncio.sleep(LOOK_SECONDS)
@@ -312,8 +336,11 @@ class Accounts:
 
 
 async def _sent_away(account: Account) -> None:
-    """End its connections, as Redis does those of a user who is deleted. Commands under way are
-    answered first: clients repeat what a broken connection has left without an answer."""
+    """Close an account's connections, as Redis does when a user is deleted.
+
+    In-flight commands get their replies first, because clients retry any command that a broken
+    connection left unanswered.
+    """
     for connection in [*account.connections]:
         connection.close_gracefully()
     if account.connections:
@@ -327,6 +354,6 @@ def _now() -> float:
 
 
 def _seen(work: "asyncio.Future[Account | None]") -> None:
-    """Whoever asked may have left."""
+    """Retrieve the future's exception, because all its waiters may have been canceled."""
     if not work.cancelled():
         work.exception()

@@ -1,12 +1,12 @@
-"""Lets commands for the same keys go together, whoever sends them.
+"""Batching of commands on the same keys, across connections.
 
-While a transaction on a key is away, commands that name this key gather in its *lane*. Then all of
-them run, one after another, as the next transaction. So a hundred clients that push to one queue
-cost one entry of the log a round, and none of them loses a race against another one of this
-gateway.
+While a transaction on a key is in flight, commands on that key queue in its *lane*. They then run
+one after another as a single transaction, called a *round*. If 100 clients push to one list, each
+round therefore costs one Raft log entry, and clients of the same gateway do not conflict with each
+other.
 
-Any order within a round is right: all of its commands were asked for before it read, and none is
-answered before it ends.
+Any order within a round is linearizable, because all its commands were received before it read
+anything, and none gets a reply before it completes.
 """
 
 import asyncio
@@ -27,16 +27,16 @@ from shardkv.redis.scripts import SCRIPTS
 ROUND_COMMANDS_MAX: Final = 512
 ROUND_KEYS_MAX: Final = 256
 ROUND_BYTES_MAX: Final = 256 * KIB
-"""Of all arguments: what is appended must fit into one value."""
+"""Maximum total size of a round's arguments. The appended effects must fit into one value."""
 
 
 class Request:
-    """Commands of one client, and where it waits for their answers.
+    """One client's commands, and the future for their replies.
 
     Args:
-        is_whole: Whether all that they see must be of one moment.
-        ticket: Of a command that waits for a key: the lowest goes first.
-        is_wanted: Asked when its round begins; if it says no the commands are left out.
+        is_whole: Whether the commands must see a consistent snapshot.
+        ticket: For a blocking command, its position in the waiting order. The lowest runs first.
+        is_wanted: Called when the round starts. If it returns False, the commands are skipped.
     """
 
     def __init__(
@@ -51,10 +51,10 @@ class Request:
         self.size = sum([len(arg) for call in calls for arg in call.args])
         self.answers: asyncio.Future[list[Reply] | None]
         self.answers = asyncio.get_running_loop().create_future()
-        self.held: list[bytes] = []  # its keys that lead to its lane
+        self.held: list[bytes] = []  # The request's keys that map to its lane.
 
     def end(self, outcome: list[Reply] | BaseException | None) -> None:
-        if self.answers.done():  # its client has gone
+        if self.answers.done():  # The client has disconnected.
             return
         if isinstance(outcome, asyncio.CancelledError):
             self.answers.cancel()
@@ -65,24 +65,26 @@ class Request:
 
 
 class CommandBatcher:
-    """Runs commands as `CommandExecutor` does."""
+    """Batches commands by key and runs them with a `CommandExecutor`."""
 
     def __init__(self, runner: CommandExecutor) -> None:
         self.runner = runner
         self.remembered = runner.remembered
-        self._lanes: dict[bytes, deque[Request]] = {}  # of keys with a request that has not ended
+        # The lanes of keys that have unfinished requests.
+        self._lanes: dict[bytes, deque[Request]] = {}
         self._uses: Counter[bytes] = Counter()
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def is_busy(self, name: bytes) -> bool:
-        """Whether a transaction on this key is under way."""
+        """Return whether a transaction on this key is in flight."""
         return name in self._lanes
 
     async def run(
         self, calls: Sequence[Call], watched: Mapping[bytes, int] | None = None
     ) -> list[Reply] | None:
         """See `CommandExecutor.run`."""
-        if watched or any(call.name in SCRIPTS for call in calls):  # they would spoil a round
+        # These could fail the whole round, so they run alone.
+        if watched or any(call.name in SCRIPTS for call in calls):
             return await self.runner.run(calls, watched)
         request = Request(calls, is_whole=watched is not None)
         writes = any(call.command.flags == "write" for call in calls)
@@ -91,7 +93,7 @@ class CommandBatcher:
         return await self.join(request)
 
     def join(self, request: Request) -> "asyncio.Future[list[Reply] | None]":
-        """Let it go with the next round of its keys. The answers are None if it was left out."""
+        """Queue a request for the next round on its keys. The result is None if it is skipped."""
         lanes = self._lanes
         lane = next((lanes[name] for name in request.names if name in lanes), None)
         if lane is None:
@@ -105,7 +107,7 @@ class CommandBatcher:
         return request.answers
 
     async def _drive(self, lane: deque[Request]) -> None:
-        """Round after round, as long as anybody waits."""
+        """Run rounds until the lane is empty."""
         some: list[Request] = []
         try:
             while lane:
@@ -116,7 +118,7 @@ class CommandBatcher:
                 self._release(some)
                 some = []
                 if lane:
-                    await asyncio.sleep(0)  # waiters that were woken take their places
+                    await asyncio.sleep(0)  # Let the waiters that were just woken join the lane.
         except asyncio.CancelledError:
             for each in (*some, *lane):
                 each.answers.cancel()
@@ -124,14 +126,14 @@ class CommandBatcher:
 
     def _release(self, some: Sequence[Request]) -> None:
         for each in some:
-            each.end(None)  # if it was left out
+            each.end(None)  # Has an effect only if the request was skipped.
             for name in each.held:
                 self._uses[name] -= 1
                 if not self._uses[name]:
                     del self._uses[name], self._lanes[name]
 
     async def _carry_out(self, taken: list[Request], lane: deque[Request]) -> None:
-        """A round that has lost a race takes along who has come to the lane meanwhile."""
+        """Run one round. After a conflict, the retry includes newly queued requests."""
         is_whole = any(each.is_whole for each in taken)
         some: list[Request] = []
 
@@ -142,7 +144,7 @@ class CommandBatcher:
 
         try:
             answers = await self.runner.run(calls(), {} if is_whole else None, calls)
-        except (ErrorReply, InvalidArgument, NotAllowed) as error:  # nothing was done
+        except (ErrorReply, InvalidArgument, NotAllowed) as error:  # Nothing was applied.
             if len(some) <= 1:
                 for each in some:
                     each.end(error)
@@ -157,7 +159,8 @@ class CommandBatcher:
             for each in some:
                 each.end([next(left) for _ in each.calls])
             return
-        for half in (some[: len(some) // 2], some[len(some) // 2 :]):  # one's fault is its own
+        # Bisect, so that an error affects only the request that caused it.
+        for half in (some[: len(some) // 2], some[len(some) // 2 :]):
             await self._carry_out(half, deque())
 
     async def close(self) -> None:
@@ -166,10 +169,12 @@ class CommandBatcher:
 
 
 def _fill(some: list[Request], lane: deque[Request], is_whole: bool) -> None:
-    """Add those that fit into one transaction with these; one at least if there is none.
+    """Move requests from `lane` to `some` while they fit into one transaction.
+
+    If `some` is empty, the first request is moved regardless of its size.
 
     Args:
-        is_whole: Whether it is one that sees all of one moment, or may become so.
+        is_whole: Whether the round reads a consistent snapshot, or can still be made to.
     """
     if not lane:
         return
@@ -185,7 +190,7 @@ def _fill(some: list[Request], lane: deque[Request], is_whole: bool) -> None:
 
 
 def _in_order(some: list[Request]) -> list[Request]:
-    """Those that wait for a key stand where the first of them does, by their tickets."""
+    """Sort the blocking commands by ticket, and group them at the position of the first one."""
     waiters = [each for each in some if each.ticket is not None]
     if len(waiters) < 2:
         return some
@@ -195,12 +200,12 @@ def _in_order(some: list[Request]) -> list[Request]:
 
 
 def names_of(calls: Sequence[Call]) -> list[bytes]:
-    """The names in the store of the keys that these commands name."""
+    """Return the store keys that these commands refer to."""
     names: dict[bytes, None] = {}
     for call in calls:
         try:
             for key in keys_of(call.name, call.args) or call.named():
                 names[store_key(key, call.db)] = None
-        except ErrorReply:  # the command will say so
+        except ErrorReply:  # The command reports the error when it runs.
             continue
     return list(names)

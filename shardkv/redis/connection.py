@@ -1,12 +1,15 @@
-"""One client's connection: requests come in, answers leave in their order.
+"""A Redis client connection: pipelining, reply ordering and backpressure.
 
-Commands go to the store side by side as long as their keys differ, so that what a client sends at
-once shares frames and log entries. A command whose key is still busy waits, and so does all behind
-it. What has no quick way waits for all before it, and then goes as one transaction with those
-that follow at once. So a client always reads what it wrote.
+Fast-path commands on different keys go to the store concurrently, so pipelined commands share
+frames (batched RPCs) and Raft log entries. A command whose key is busy waits, and so does every
+later command. A slow-path command waits for all earlier commands, and then runs in one transaction
+with the commands that are pipelined directly after it. A client therefore always reads its own
+writes.
 
-A client that sends faster than it is served is not read for a while. But one that is *stuck* is
-read on, up to a bound: it may send all before it reads, or leave while it waits for a key.
+If a client sends faster than it is served, the gateway pauses reading. The exception is a *stuck*
+connection, one that is not reading its replies or is blocked on a key. The gateway keeps reading
+from it, up to a limit, because the client may send its whole pipeline before it reads, or may
+disconnect while it is blocked.
 """
 
 import asyncio
@@ -64,36 +67,43 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("shardkv.redis")
 WAITING_MAX: Final = 1_024
-"""Requests of a connection that have come, and are not answered; then nothing more is read."""
+"""Number of queued requests on a connection at which the gateway pauses reading."""
 WAITING_BYTES_MAX: Final = 4 * MIB
 AHEAD_BYTES_MAX: Final = 64 * MIB
 ALL_AHEAD_BYTES_MAX: Final = 128 * MIB
-"""A stuck connection is read on until it holds the former, or all together hold the latter."""
+"""Read-ahead limit for all stuck connections together. `AHEAD_BYTES_MAX` is the limit for each."""
 STUCK_SECONDS: Final = 30.0
-"""Then it is closed if it takes no answer for so long. And so long commands go on for a client that
-has gone."""
+"""A stuck connection at its read-ahead limit is closed after reading no replies for this long.
+
+This is also how long the commands of a disconnected client keep running.
+"""
 PARSED_BYTES_MAX: Final = 256 * KIB
-"""Of what was read ahead, in one turn of the loop."""
+"""Maximum amount of read-ahead input that is parsed in one event loop iteration."""
 IN_FLIGHT_MAX: Final = 256
 IN_FLIGHT_MIN: Final = 4
-"""Commands of a connection that are begun and not answered: the fewer, the longer the last answers
-were. A few bytes may ask for a megabyte."""
+"""Lower bound on a connection's window of in-flight commands; `IN_FLIGHT_MAX` is the upper.
+
+The window shrinks as replies get longer, because a request of a few bytes can return a megabyte.
+"""
 BATCH_COMMANDS_MAX: Final = 128
-"""Commands that go as one transaction because they came at once."""
+"""Maximum number of pipelined commands that are combined into one transaction."""
 BATCH_BYTES_MAX: Final = 256 * KIB
 LARGE_READS: Final = frozenset({"lrange", "sort_ro"})
-"""Reads whose answers may be far longer than a value. Several go together, within one bound."""
+"""Reads whose replies can be far larger than one value. They are batched to share one limit."""
 NAME_BYTES_MAX: Final = 64
-"""Of a user's name, what is looked at: one more than any has."""
+"""A user name is truncated to this length, which is 1 more than the longest valid name."""
 PLAIN: Final = {(b"GET", 2): "get", (b"get", 2): "get", (b"SET", 3): "set", (b"set", 3): "set"}
 FROM_BROWSERS: Final = frozenset({"post", "host:"})
-"""A web page can make its reader's browser send these, and commands behind them."""
+"""A web page can make a browser send these words, followed by commands (cross-protocol attack)."""
 SLOW_PATH_ERRORS: Final = (fast_path.NeedsSlowPath, VersionMismatch, NotANumber, IsAFile)
-"""What a quick way ends in where the general one knows more."""
+"""Errors after which a fast-path command is retried on the slow path."""
 
 
 class ReplySlot:
-    """A place among the answers, and its bytes once they are there. Protocol 0: nobody wants it."""
+    """A position in the reply order, and the encoded reply once it is ready.
+
+    A `protocol` of 0 means that the reply is suppressed.
+    """
 
     __slots__ = ("began", "data", "protocol")
 
@@ -132,29 +142,31 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._parser = Parser()
         self._requests: deque[list[bytes]] = deque()
-        self._unparsed = bytearray()  # what has come behind these, and is not parsed
-        self._buffered_bytes = 0  # bytes of that, and those that came since nothing waited
-        self._stall_timer: asyncio.TimerHandle | None = None  # see `STUCK_SECONDS`
+        self._unparsed = bytearray()  # Input after `_requests` that has not been parsed yet.
+        # The size of `_unparsed`, plus the input received since the queue was last empty.
+        self._buffered_bytes = 0
+        self._stall_timer: asyncio.TimerHandle | None = None  # See `STUCK_SECONDS`.
         self._replies: deque[ReplySlot] = deque()
-        self._window = 16 * IN_FLIGHT_MIN  # how many of them there may be
+        self._window = 16 * IN_FLIGHT_MIN  # The current limit on `_replies`.
         # The number of reads in flight for each key, or -1 for a write.
         self._keys_in_flight: dict[bytes, int] = {}
         self._task: asyncio.Task[None] | None = None
-        self._is_write_paused = False  # the client does not read
-        self._drained = asyncio.Event()  # is set when that ends
-        self._is_closing = False  # nothing more is taken
-        self._is_eof = False  # nothing more will come
-        self._is_disconnected = False  # and no answer can be sent
-        self._is_aborted = False  # the gateway has ended it
-        self._is_blocked = False  # its work is to wait for a key
+        self._is_write_paused = False  # The client is not reading.
+        self._drained = asyncio.Event()  # Set when writing resumes.
+        self._is_closing = False  # No more requests are accepted.
+        self._is_eof = False  # No more input will arrive.
+        self._is_disconnected = False  # No more replies can be sent.
+        self._is_aborted = False  # The gateway aborted the connection.
+        self._is_blocked = False  # `_task` is waiting for a key.
         self._is_flush_scheduled = False
         self._transaction = TransactionState(gateway)
         self._protocol_error = ErrorReply("ERR Protocol error")  # The final reply after bad input.
 
-    # What the transport calls
+    # Transport callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's are no subclass
+        # uvloop's transports are not subclasses.
+        self._transport = cast(asyncio.Transport, transport)
         peer = transport.get_extra_info("peername")
         self.address = f"{peer[0]}:{peer[1]}".encode() if isinstance(peer, tuple) else b"unix"
         self.passed_cert_check = has_certificate(transport)
@@ -165,8 +177,11 @@ class Connection(asyncio.Protocol):
             self._reply_and_close(ErrorReply("ERR max number of clients reached"))
 
     def connection_lost(self, error: Exception | None) -> None:
-        """What has come is carried out, as in `eof_received`. Until then it counts as connected,
-        so that it ends with its user, or with the gateway."""
+        """Finish the commands that were already received, as `eof_received` does.
+
+        Until they finish, the connection stays registered, so that closing its account or the
+        gateway also stops it.
+        """
         self._is_disconnected = self._is_eof = True
         self._cancel_stall_timer()
         if self._is_aborted or self._is_blocked:
@@ -193,14 +208,19 @@ class Connection(asyncio.Protocol):
         if self._task is not None:
             self._task.cancel()
         self._subscriber.leave()
-        if self.user is not None:  # it stays known: commands under way go on in its name
+        # Keep `self.user`, because in-flight commands continue under that account.
+        if self.user is not None:
             self.user.connections.pop(self, None)
             self.user.was_used |= self.has_run_commands
         self.gateway.disconnected(self)
 
     def eof_received(self) -> bool:
-        """What has come is carried out, also if nobody stays for the answers. But who has left
-        does not wait for a key: it would take what nobody gets."""
+        """Run the commands that were already received, even if the client will not read the
+        replies.
+
+        Blocking commands are the exception, because they would pop an element that no client
+        receives.
+        """
         assert self._transport is not None, "the connection must have been established"
         if self._is_blocked or self._transport.get_extra_info("ssl_object") is not None:
             return False
@@ -230,7 +250,7 @@ class Connection(asyncio.Protocol):
         self._process_requests()
 
     def _parse(self, data: bytes) -> None:
-        """Add the requests that are whole with this to those that wait."""
+        """Parse `data` and queue the requests that it completes."""
         requests: list[list[bytes]] = []
         try:
             if self.gateway.is_overfull:
@@ -241,13 +261,13 @@ class Connection(asyncio.Protocol):
             self._parser.feed(data, requests)
         except MalformedRequest as error:
             self._requests.extend(requests)
-            self._requests.append([])  # the end
+            self._requests.append([])  # An empty request marks the protocol error.
             self._protocol_error = ErrorReply(f"ERR Protocol error: {error}")
         else:
             self._requests.extend(requests)
 
     def _parse_buffered(self) -> None:
-        """Go on with what was read ahead. No request waits."""
+        """Parse the next part of the read-ahead buffer. The request queue must be empty."""
         self._add_buffered_bytes(
             self._parser.held_bytes + len(self._unparsed) - self._buffered_bytes
         )
@@ -257,7 +277,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def _is_backlogged(self) -> bool:
-        """Whether what comes now is not parsed yet."""
+        """Whether new input is buffered instead of being parsed immediately."""
         return bool(
             self._unparsed
             or len(self._requests) > WAITING_MAX
@@ -273,7 +293,7 @@ class Connection(asyncio.Protocol):
         return has_room and self.user is not None
 
     def _update_flow_control(self) -> None:
-        """Read on, or not."""
+        """Pause or resume reading."""
         transport = self._transport
         if transport is None or self._is_eof or transport.is_closing():
             return
@@ -293,7 +313,11 @@ class Connection(asyncio.Protocol):
         self._cancel_stall_timer()
 
     def _abort_if_stalled(self, unsent: int) -> None:
-        """No answer was added to so many bytes. If none has left each side waits for the other."""
+        """Abort the connection if its `unsent` output has not drained, which indicates a deadlock.
+
+        No reply has been written since the timer started, so an unchanged buffer size means that
+        the client and the gateway are waiting for each other.
+        """
         assert self._transport is not None, "the connection must have been established"
         self._stall_timer = None
         if self._may_read_ahead or self._transport.get_write_buffer_size() != unsent:
@@ -316,11 +340,11 @@ class Connection(asyncio.Protocol):
         self._buffered_bytes += count
         self.gateway.held_bytes += count
 
-    # Who it is
+    # Authentication
 
     @property
     def account(self) -> "Account":
-        """All that commands work with: the clerk of its user, and what is kept for that one."""
+        """The account that commands run as, with the user's clerk and caches."""
         assert self.user is not None, "unauthenticated connections must be rejected earlier"
         return self.user
 
@@ -330,18 +354,18 @@ class Connection(asyncio.Protocol):
 
     @property
     def needs_auth(self) -> bool:
-        """Whether it has to say who it is before anything else."""
+        """Whether the client must authenticate before it can run commands."""
         if self.user is not None or self._default_user is not None:
             return False
         return not self.passed_cert_check or self.gateway.accounts.trouble is None
 
     @property
     def has_run_commands(self) -> bool:
-        """Whether it has asked for more than to be let in."""
+        """Whether the client's last command was anything other than AUTH or HELLO."""
         return self._last_command not in ("NULL", "auth", "hello")
 
     def set_user(self, user: "Account | None") -> None:
-        """Nothing must be under way."""
+        """Switch to another account. No command may be in flight."""
         if self.user is not None:
             self.user.connections.pop(self, None)
         self.user = user
@@ -349,8 +373,9 @@ class Connection(asyncio.Protocol):
             user.connections[self] = None
 
     async def log_in(self, name: bytes | None, secret: bytes) -> None:
-        """Act as this user from now on. Raises ErrorReply or ShardKVError, and nothing changes."""
-        if self.is_subscribed:  # it would go on hearing as the former user
+        """Authenticate the connection. On `ErrorReply` or `ShardKVError`, its user is unchanged."""
+        # The subscriptions would keep receiving messages as the previous user.
+        if self.is_subscribed:
             raise ErrorReply("ERR cannot log in while the connection has subscriptions")
         host = self.address.rpartition(b":")[0].decode()
         named = None if name is None else name[:NAME_BYTES_MAX].decode("utf-8", "replace")
@@ -366,7 +391,7 @@ class Connection(asyncio.Protocol):
         self.set_user(user or self._default_user)
 
     def check_authenticated(self, name: str) -> None:
-        """Raises ErrorReply where a connection that is no user's may not send this command."""
+        """Raise `ErrorReply` if the connection has no account and the command requires one."""
         self.set_user(self.user or self._default_user)
         if self.user is not None or name in NO_AUTH_COMMANDS or name not in SERVED:
             return
@@ -377,18 +402,18 @@ class Connection(asyncio.Protocol):
             raise loading(trouble)
 
     def close_gracefully(self) -> None:
-        """End it once what is under way has been answered."""
+        """Close the connection after replying to its in-flight commands."""
         self.close_after_replies()
         self._flush()
 
-    # What commands do to it
+    # Operations used by commands
 
     @property
     def is_subscribed(self) -> bool:
         return bool(self._subscriber.topics)
 
     def reset(self) -> None:
-        """As it was when it began."""
+        """Restore the connection's initial state."""
         self._subscriber.leave()
         self.db, self.protocol, self.name, self.replies_to_skip = 0, 2, b"", 0
         self._transaction.clear()
@@ -400,14 +425,14 @@ class Connection(asyncio.Protocol):
         self._unparsed.clear()
 
     def kill(self, killer: "Connection") -> None:
-        """End it for another one, or for itself: then after the answer."""
+        """Handle `CLIENT KILL`. A connection that kills itself receives the reply first."""
         if killer is self:
             self.close_after_replies()
         else:
             self.abort()
 
     def abort(self) -> None:
-        """At once, as the gateway ends. What waits is not carried out."""
+        """Close the connection immediately, as on shutdown, and drop its queued commands."""
         self._is_aborted = True
         if self._is_disconnected:
             self._release()
@@ -415,7 +440,7 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
     def client_info(self) -> bytes:
-        """As `CLIENT LIST` shows it."""
+        """Return the connection's line for `CLIENT LIST`."""
         now = self.gateway.timer()
         queue = self._transaction.queue
         flags = b"b" * self._is_blocked + b"P" * self.is_subscribed
@@ -437,18 +462,18 @@ class Connection(asyncio.Protocol):
         }
         return b" ".join([key + b"=" + value for key, value in facts.items()])
 
-    # Requests, in their order
+    # Request dispatch
 
     def _process_requests(self) -> None:
-        """Begin what can begin."""
+        """Start as many queued requests as possible, in order."""
         waiting, has_parsed = self._requests, False
         while self._task is None and not self._is_write_paused:
             if not waiting:
                 if self._is_closing or not (self._parser.stalled or self._unparsed):
                     break
                 if self._parser.stalled:
-                    self._parse(b"")  # by now it is known who has sent it
-                elif has_parsed:  # others have their turn first
+                    self._parse(b"")  # Any preceding AUTH has finished by now.
+                elif has_parsed:  # Yield to other connections first.
                     asyncio.get_running_loop().call_soon(self._process_requests)
                     break
                 else:
@@ -468,7 +493,8 @@ class Connection(asyncio.Protocol):
                 break
             if waiting and waiting[0] is words:
                 waiting.popleft()
-        if not waiting and self._buffered_bytes:  # but for a request that has come in part
+        # Count only the input that is not yet a complete request.
+        if not waiting and self._buffered_bytes:
             self._add_buffered_bytes(
                 self._parser.held_bytes + len(self._unparsed) - self._buffered_bytes
             )
@@ -480,7 +506,7 @@ class Connection(asyncio.Protocol):
             self._release()
 
     def _dispatch(self, words: list[bytes]) -> bool:
-        """Begin to answer a request; False: something before it has to end first."""
+        """Start a request. Return False if an earlier request must finish first."""
         name = PLAIN.get((words[0], len(words)))
         is_begun = name is not None and self._try_plain_get_or_set(name, words)
         if name is None or not is_begun:
@@ -492,7 +518,7 @@ class Connection(asyncio.Protocol):
         return is_begun
 
     def _try_plain_get_or_set(self, command: str, words: list[bytes]) -> bool:
-        """Most requests are a plain GET or SET with nothing in its way. False: this one is not."""
+        """Start a plain GET or SET, the most common case. Return False to use normal dispatch."""
         user = self.user
         if user is None or self._transaction.queue is not None or self._subscriber.topics:
             return False
@@ -502,7 +528,7 @@ class Connection(asyncio.Protocol):
             if name in self._keys_in_flight or user.runner.is_busy(name):
                 return False
             begun = fast_path.begin_plain(user.kv, name, value, user.runner.remembered)
-        except (ErrorReply, ShardKVError):  # nothing was sent; the usual way says why
+        except (ErrorReply, ShardKVError):  # Nothing was sent. Normal dispatch reports the error.
             return False
         if begun is None:
             return False
@@ -564,7 +590,7 @@ class Connection(asyncio.Protocol):
         return True
 
     def _start_login(self, name: str, words: Sequence[bytes]) -> bool:
-        """What is behind it waits, and what is before it ends first: each has its own user."""
+        """Run AUTH or HELLO as a barrier, so that every other command runs as the right user."""
         act, arity = LOGINS[name]
         check_arity(name, arity, len(words))
         if self._transaction.queue is not None:
@@ -597,7 +623,8 @@ class Connection(asyncio.Protocol):
             return self._start_task(lambda: self._info_with_keyspace(act(self, words[1:])), 1)
         if queue is None or name in ("reset", "quit"):
             self._reply(act(self, words[1:]))
-        elif name == "select":  # for those that are queued behind it
+        # SELECT takes effect now, for the commands that are queued after it.
+        elif name == "select":
             done = act(self, words[1:])
             queue.append(lambda: done)
             self._reply(QUEUED)
@@ -607,9 +634,12 @@ class Connection(asyncio.Protocol):
         return True
 
     async def _info_with_keyspace(self, info: bytes) -> Sequence[Reply]:
-        """Its last section lists all keys, so it is filled only for who names it. Many clients
-        send a plain INFO when they connect."""
-        with suppress(NotAllowed):  # it tells of no keys that this user may not see
+        """Append the Keyspace section to an INFO reply.
+
+        This lists all keys, so it is done only if the client requests that section by name. Many
+        clients send a plain INFO when they connect.
+        """
+        with suppress(NotAllowed):  # Do not reveal keys that this user may not read.
             info += await self.account.listing.keyspace()
         return [info]
 
@@ -651,7 +681,7 @@ class Connection(asyncio.Protocol):
     def _try_fast_path(self, call: Call, name: bytes) -> fast_path.PendingCall | None:
         account = self.account
         runner = account.runner
-        if runner.is_busy(name):  # the next round costs it nothing
+        if runner.is_busy(name):  # Joining the key's next round costs nothing extra.
             return None
         return fast_path.begin(account.kv, call, self.gateway.clock, runner.remembered)
 
@@ -674,12 +704,13 @@ class Connection(asyncio.Protocol):
             reply = error_reply(error)
         self._release_key(name)
         self._set_reply(answer, reply)
-        if not self._is_flush_scheduled:  # once for all that came in one frame
+        # Flush once for all replies that arrived in the same frame.
+        if not self._is_flush_scheduled:
             self._is_flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._process_requests)
 
     async def _retry_on_slow_path(self, answer: ReplySlot, call: Call, name: bytes) -> None:
-        """By the general way, where the quick one did not know the answer."""
+        """Run a command on the slow path after the fast path could not produce its reply."""
         (reply,) = await self._execute_calls([call])
         self._release_key(name)
         self._set_reply(answer, reply)
@@ -690,10 +721,10 @@ class Connection(asyncio.Protocol):
         if busy > 1:
             self._keys_in_flight[name] = busy - 1
 
-    # What has no quick way
+    # Slow path
 
     def _start_batch(self, call: Call) -> bool:
-        """Carry out this command, and those that follow, when all before have ended."""
+        """Start this command and those queued after it, once all earlier commands have finished."""
         if self._keys_in_flight:
             return False
         calls = [call]
@@ -717,8 +748,11 @@ class Connection(asyncio.Protocol):
         return True
 
     async def _run_batch(self, calls: Sequence[Call], answers: Sequence[ReplySlot]) -> None:
-        """Commands that came at once go together. If that cannot be each goes by itself, once there
-        is room for its answer."""
+        """Run pipelined commands as one transaction.
+
+        If they cannot run together, run each separately, waiting until the output buffer has room
+        for its reply.
+        """
         if not await self._run_and_set_replies(partial(self._execute_calls, calls), answers):
             for call, answer in zip(calls, answers, strict=True):
                 self._process_requests()
@@ -747,7 +781,7 @@ class Connection(asyncio.Protocol):
     async def _run_and_set_replies(
         self, work: Callable[[], Awaitable[Sequence[Reply]]], answers: Sequence[ReplySlot]
     ) -> bool:
-        """Put what the work says into these places. False: it said nothing."""
+        """Run `work` and fill the slots with its replies. Return False if it returned none."""
         try:
             replies = await work()
         except Exception as error:
@@ -759,14 +793,14 @@ class Connection(asyncio.Protocol):
         return True
 
     async def _execute_calls(self, calls: Sequence[Call]) -> Sequence[Reply]:
-        """As one transaction. No answers: they are several, and cannot go together."""
+        """Run commands as one transaction. Return no replies if they must run separately."""
         first = calls[0]
         deletes = len(calls) == 1 and first.name in ("del", "unlink") and len(first.args) > 1
         try:
             if deletes and len(first.args) > TRANSACTION_OPERATIONS_MAX:
                 return [await self._delete_in_chunks(first, TRANSACTION_OPERATIONS_MAX)]
             replies = await self.account.runner.run(calls)
-        except (ErrorReply, InvalidArgument, NotAllowed) as error:  # nothing was done
+        except (ErrorReply, InvalidArgument, NotAllowed) as error:  # Nothing was applied.
             if len(calls) > 1:
                 return []
             if deletes and not isinstance(error, NotAllowed):
@@ -778,11 +812,12 @@ class Connection(asyncio.Protocol):
         return replies
 
     async def _delete_in_chunks(self, call: Call, step: int) -> Reply:
-        """Delete more keys than one transaction can, so many at a time."""
+        """Delete more keys than fit into one transaction, `step` keys at a time."""
         total = 0
         for at in range(0, len(call.args), step):
             (count,) = await self._execute_calls([call._replace(args=call.args[at : at + step])])
-            if isinstance(count, ErrorReply):  # its first word might say that nothing was done
+            # After a partial delete, the error code must not imply that nothing was applied.
+            if isinstance(count, ErrorReply):
                 return (
                     ErrorReply(f"ERR failed after deleting {total} keys: {count}")
                     if total
@@ -837,7 +872,8 @@ class Connection(asyncio.Protocol):
         try:
             lives = await asyncio.gather(*[self.account.kv.life(name) for name in new])
         except ShardKVError:
-            if self._requests or self._unparsed:  # it has gone on: in Redis no WATCH fails
+            # The client has pipelined more commands, since WATCH never fails in Redis.
+            if self._requests or self._unparsed:
                 self._transaction.fail_watch()
             raise
         self._transaction.watch({name: life.version for name, life in zip(new, lives, strict=True)})
@@ -865,7 +901,7 @@ class Connection(asyncio.Protocol):
                 answers.append(_run_local_command(each))
         return [answers]
 
-    # Answers
+    # Replies
 
     def _reserve_reply(self) -> ReplySlot:
         answer = ReplySlot(self.protocol, self.gateway.timer())
@@ -886,11 +922,11 @@ class Connection(asyncio.Protocol):
             answer.data = data = encode(reply, answer.protocol)
         except ErrorReply as too_long:
             answer.data = data = encode(too_long)
-        if data[0] == 45:  # -
+        if data[0] == 45:  # "-" starts an error reply.
             self.gateway.count_error(data)
 
     def _push(self, message: Reply) -> None:
-        """Send what was not asked for. Every answer that was made before it has left already."""
+        """Send a push message. All earlier replies have already been written."""
         transport = self._transport
         if transport is not None and not transport.is_closing():
             transport.write(encode(message, self.protocol))
@@ -903,14 +939,15 @@ class Connection(asyncio.Protocol):
         self._flush()
 
     def _flush(self) -> None:
-        """Send the answers that are there, up to the first that is missing."""
+        """Send the completed replies, up to the first one that is still pending."""
         self._is_flush_scheduled = False
         ready: list[bytes] = []
         answers = self._replies
         now, observe = self.gateway.timer(), self.gateway.latency.observe
         while answers and (data := answers[0].data) is not None:
             ready.append(data)
-            if began := answers.popleft().began:  # to wait for a key is not to be slow
+            # Time spent blocked on a key does not count as latency.
+            if began := answers.popleft().began:
                 observe(now - began)
         transport = self._transport
         if transport is None or self._is_disconnected or transport.is_closing():
@@ -926,7 +963,7 @@ class Connection(asyncio.Protocol):
 
 
 def error_reply(error: Exception) -> ErrorReply:
-    """The answer that stands for an error."""
+    """Return the error reply for an exception."""
     if isinstance(error, ErrorReply):
         return error
     if isinstance(error, ShardKVError):
@@ -940,7 +977,7 @@ async def _single_reply(work: Awaitable[Reply]) -> Sequence[Reply]:
 
 
 async def _run_keyspace_queries(questions: Sequence[KeyspaceQuery]) -> list[Reply]:
-    """Raises ErrorReply where the answers are too long."""
+    """Run queued keyspace queries. Raise `ErrorReply` if their replies are too long."""
     answers: list[Reply] = []
     size = 0
     for each in questions:

@@ -1,10 +1,13 @@
-"""Leaves other gateways a gap at a key that many want (pure).
+"""Backoff that prevents one gateway from starving others on a contended key.
 
-A gateway that remembers a value commits without reading it. While it does so round after round,
-whatever another one reads is out of date before its commit arrives: it would lose for ever. And the
-winner never hears of it. So after some commits in a row a gateway waits for as long as another one
-needs to read and commit. After a lost race it does so after each commit. Each gap that nobody used
-doubles the commits between two gaps. Who misses them all knocks: `CommandExecutor._bump_version`.
+A gateway that has a value cached commits without reading it first. If it does so round after round,
+any value that another gateway reads is stale before that gateway's commit arrives. The other
+gateway would lose every conflict, and the winner would never notice.
+
+After a number of consecutive commits, a gateway therefore leaves a gap that is long enough for
+another gateway to read and commit. After losing a conflict, it leaves a gap after every commit.
+Each unused gap doubles the number of commits before the next one. A gateway that misses all gaps
+forces a conflict with `CommandExecutor._bump_version`.
 """
 
 from collections import OrderedDict
@@ -14,9 +17,9 @@ from typing import Final
 
 IN_A_ROW_MAX: Final = 32
 GAP_COMMITS: Final = 2.0
-"""A gap lasts so many times as long as the commit before it took, ..."""
+"""Length of a gap, as a multiple of the preceding commit's duration."""
 GAP_SECONDS_MAX: Final = 0.25
-"""... but no longer than this: that commit may have waited for an election."""
+"""Maximum length of a gap. The preceding commit may have waited for a leader election."""
 KEYS_MAX: Final = 4_096
 
 
@@ -28,12 +31,14 @@ class _Streak:
 
 
 class ContentionBackoff:
-    """
+    """Tracks consecutive commits per key and decides when to leave a gap.
+
     Args:
-        clock: Loop seconds.
+        clock: Returns the event loop's time in seconds.
 
     Attributes:
-        commits, races_lost: How many there were.
+        commits: The number of successful commits.
+        races_lost: The number of commits that failed with a conflict.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -42,26 +47,26 @@ class ContentionBackoff:
         self.commits = self.races_lost = 0
 
     def pause(self, names: Iterable[bytes]) -> float:
-        """Seconds to wait before the next transaction on these keys."""
+        """Return the seconds to wait before the next transaction on these keys."""
         streaks = [self._streaks[name] for name in names if name in self._streaks]
         ends = [each.gap_ends for each in streaks if each.count >= each.allowed]
         return max(max(ends) - self._clock(), 0.0) if ends else 0.0
 
     def won(self, names: Iterable[bytes], begun: float) -> None:
-        """A commit that left at `begun` has written these keys."""
+        """Record a successful commit to these keys that was sent at `begun`."""
         self.commits += 1
         now = self._clock()
         for name in names:
             streak = self._streak(name)
             if streak.count >= streak.allowed:
                 streak.allowed, streak.count = min(2 * streak.allowed, IN_A_ROW_MAX), 0
-            elif begun >= streak.gap_ends:  # there was a gap by itself
+            elif begun >= streak.gap_ends:  # A gap occurred naturally.
                 streak.count = 0
             streak.count += 1
             streak.gap_ends = now + min(GAP_COMMITS * (now - begun), GAP_SECONDS_MAX)
 
     def lost(self, name: bytes) -> None:
-        """Somebody else was faster at this key."""
+        """Record that another client wrote this key first."""
         self.races_lost += 1
         streak = self._streak(name)
         streak.allowed, streak.count = 1, 0

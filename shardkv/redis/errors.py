@@ -1,7 +1,8 @@
-"""What clients are told where the store refuses (pure).
+"""Mapping from store errors to Redis error replies.
 
-They go by the first word. `TRYAGAIN` is repeated by cluster clients, so it is said only where
-certainly nothing was done. No client knows `OUTCOMEUNKNOWN`, so none repeats what it is told of.
+Clients act on the first word of an error. Redis Cluster clients retry `TRYAGAIN`, so it is used
+only if the command certainly had no effect. No client recognizes `OUTCOMEUNKNOWN`, so none retries
+it automatically.
 """
 
 from typing import Final
@@ -29,12 +30,12 @@ NO_AUTH: Final = "NOAUTH Authentication required."
 
 
 def loading(why: ShardKVError) -> ErrorReply:
-    """The answer while the cluster cannot be reached: clients wait, and try again."""
+    """Return the reply for an unreachable cluster, which makes clients wait and retry."""
     return ErrorReply(f"LOADING the gateway has not reached the cluster: {one_line(str(why), 500)}")
 
 
 def error_reply_for(error: ShardKVError) -> ErrorReply:
-    """The answer that stands for an error of the store."""
+    """Return the error reply for a store error."""
     text = one_line(str(error), 500)
     match error:
         case OutcomeUnknown():

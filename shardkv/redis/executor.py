@@ -1,16 +1,16 @@
-"""Carries out commands as one transaction: the general way, for whatever has no quick one.
+"""The slow path: runs any sequence of commands as one optimistic transaction.
 
-    read the rows that the commands name
-    repeat
-        run the commands on these rows      one that is missing ends the run: read it, run again
-        commit: checks that all rows are still so, and writes
-        another client was faster: forget the rows, read them, run again
+    read the keys that the commands name
+    loop:
+        run the commands on those rows; if a key is missing, read it and rerun
+        commit: check that all rows are unchanged, and apply the writes
+        on conflict: discard the rows, read them again and rerun
 
-The store sees only versions and new values, and does everything or nothing. So a run may stop
-anywhere, and what it did to its rows is thrown away.
+The store sees only version checks and new values, and applies them atomically. A run can therefore
+be aborted at any point, and its changes to the rows are discarded.
 
-Values that are at hand (`value_cache.py`) are not read again: the commit says whether they are
-still so. Where nothing is written the leader is asked for their versions.
+Cached values (`value_cache.py`) are not read again, because the commit validates their versions. If
+the run writes nothing, the executor gets their versions from the leader instead.
 """
 
 import asyncio
@@ -51,31 +51,34 @@ from shardkv.types import KEEP, Append, Delete, Put
 log = logging.getLogger("shardkv.redis")
 READ_AT_ONCE: Final = 128
 ROWS_BYTES_MAX: Final = 64 * MIB
-"""Of all values that one run reads."""
+"""Maximum total size of the values that one run reads."""
 LOOSE: Final = frozenset({"exists", "mget", "touch"})
-"""Commands that show each key at a moment of its own, unless they stand in a transaction."""
+"""Commands that may read each key at a different point in time, unless they are in a
+transaction.
+"""
 EXPIRY_COMMANDS: Final = frozenset(
     {"copy", "expire", "expireat", "expiretime", "getex", "move", "persist", "pexpire"}
     | {"pexpireat", "pexpiretime", "pttl", "rename", "renamenx", "set", "ttl"}
 )
-"""Commands that go by when a key ends, or tell it."""
+"""Commands that depend on or return a key's expiry time."""
 AGAIN_SECONDS_MAX: Final = 0.05
 KNOCK_SECONDS: Final = 1.0
-"""Who has lost every race for so long makes the winner lose one."""
+"""After losing every conflict for this long, a gateway forces the winner to lose one."""
 DROPPED_MAX: Final = 64
-"""Pieces of lists that the commit which drops them deletes. Any more are deleted behind it."""
+"""Maximum number of dropped list segments that a commit deletes. The rest are deleted later."""
 _ENDS: Final = (b"EX", b"PX", b"EXAT", b"PXAT")
 
 
 class CommandExecutor:
-    """
+    """Runs commands as optimistic transactions on behalf of one user.
+
     Args:
-        clock: Seconds since 1970.
-        audience: How many clients get a message of this channel.
+        clock: Returns seconds since the epoch.
+        audience: Returns the number of subscribers of a channel.
 
     Attributes:
-        on_commit: Is told the names of the keys that were written.
-        listed: Gives the rows of `Rows.listed`.
+        on_commit: Called with the store keys that a commit wrote.
+        listed: Loads the rows for `Rows.listed`.
     """
 
     def __init__(
@@ -103,31 +106,33 @@ class CommandExecutor:
         watched: Mapping[bytes, int] | None = None,
         anew: Callable[[], Sequence[Call]] | None = None,
     ) -> list[Reply] | None:
-        """Run the commands in their order; returns their answers, of which each may be
-        `ErrorReply`.
+        """Run the commands in order and return their replies, any of which may be an `ErrorReply`.
 
         Args:
-            watched: The names of keys in the store, and the versions that they must still have.
-                Where this is given, be it empty, all that the commands see is of one moment; None
-                is returned if a key has another version.
-            anew: Is asked after each lost race, before anything is read, which commands to run now.
+            watched: Store keys and the versions that they must still have. If this is given, even
+                if it is empty, the commands see a consistent snapshot.
+            anew: Called after each conflict, before any key is read again. It returns the commands
+                to run in the next attempt.
+
+        Returns:
+            The replies, or None if a watched key has changed.
 
         Raises:
-            ErrorReply: They cannot be run; nothing was done.
-            ShardKVError: What the store says.
+            ErrorReply: The commands cannot be run. Nothing was applied.
+            ShardKVError: The store returned an error.
         """
         seen: dict[bytes, ReadRow] = {}
         trials, knocked = self._kv.trials(None), self._time()
         unsure = self._cached_rows(calls) if not watched else {}
-        now: float | None = None  # of a script that lacked a row
+        now: float | None = None  # Fixed while a script reruns for missing keys.
         try:
             while True:
                 seen.update(unsure)
                 await self._read(keys_to_read(calls, seen), seen, trials)
                 self._count_audiences(calls, seen)
                 if now is None and any(call.name in SCRIPTS for call in calls):
-                    # It may make keys of the time, or of chance. At another time it would lack
-                    # other rows, again and again.
+                    # A script may derive keys from the time or the RNG. If the time changed between
+                    # reruns, each rerun could miss different keys.
                     now = self._clock()
                 ran = await self._ran(calls, seen, watched, now)
                 if ran.missing:
@@ -135,7 +140,8 @@ class CommandExecutor:
                         _check_count(seen)
                     lists = any(name.startswith(LISTINGS) for name in ran.missing)
                     if lists and watched is None and len(calls) > 1:
-                        # They only came at once. The list must show what those before it wrote.
+                        # These commands were only pipelined together, and the listing must include
+                        # the writes of the earlier ones.
                         raise ErrorReply("ERR a script that lists keys cannot be batched")
                     await self._read(ran.missing, seen, trials)
                     continue
@@ -144,7 +150,8 @@ class CommandExecutor:
                     return None
                 answers, checks, rows = ran.answers, ran.checks, ran.rows
                 writes, later = _now_and_later(ran.writes)
-                if unsure and not writes:  # nobody has said that these are still so
+                # No commit will validate the cached rows, so reread them.
+                if unsure and not writes:
                     seen = {name: row for name, row in seen.items() if name not in unsure}
                     self.remembered.keep_all(unsure, 0.0)
                     unsure = {}
@@ -177,8 +184,11 @@ class CommandExecutor:
             self._kv.turns.leave(trials.turn)
 
     def _tidy(self, writes: Sequence[Written], dropped: Sequence[bytes]) -> None:
-        """After a commit: delete the pieces that it left over. Where a list has grown long, do so
-        for earlier lists of that key."""
+        """Delete the segments that a commit left behind.
+
+        When a list has just been segmented, also garbage-collect the segments of earlier lists at
+        the same key.
+        """
         if dropped:
             self._start_background_task(segment_gc.delete(self._kv, dropped))
         for write in writes:
@@ -205,24 +215,29 @@ class CommandExecutor:
         task.add_done_callback(end)
 
     async def _bump_version(self, name: bytes, trials: RetryPolicy) -> None:
-        """Give a key a new version, and change nothing else. A gateway that has its value at hand
-        is always ahead of one that has to read it. Now it has to read, too, and learns that later.
+        """Increment a key's version without changing anything else, to end starvation.
+
+        A gateway that has the value cached always beats one that must read it. After this write,
+        that gateway must read the value too, and it finds out later than this one.
 
         Raises:
-            Unavailable: the time is over.
+            Unavailable: The deadline has passed.
         """
         trials.pause()
-        with suppress(ShardKVError):  # say, it is absent: the next try tells what matters
+        # The key may be missing, for example. The next attempt reports any real error.
+        with suppress(ShardKVError):
             await self._kv.txn(
                 [Version(name)], [Append(name, b"", None, KEEP)], timeout=trials.left
             )
 
     async def _next_try(self, names: Sequence[bytes], trials: RetryPolicy, took: float) -> None:
-        """Wait after a commit in vain that took so many seconds. Another gateway leaves only short
-        gaps (`contention_backoff.py`), so pauses do not grow.
+        """Back off after a failed commit that took `took` seconds.
+
+        The backoff does not grow, because a competing gateway leaves only short gaps
+        (`contention_backoff.py`).
 
         Raises:
-            Unavailable: the time is over.
+            Unavailable: The deadline has passed.
         """
         if not trials.turn or not set(names) <= set(trials.turn):
             await next_turn(self._kv, names, trials)
@@ -231,10 +246,10 @@ class CommandExecutor:
         await asyncio.sleep(self._kv.rng.uniform(0, min(took / 2, AGAIN_SECONDS_MAX)))
 
     def _count_audiences(self, calls: Sequence[Call], seen: dict[bytes, ReadRow]) -> None:
-        """Spare the run that would ask for them."""
+        """Preload the subscriber counts for `PUBLISH`, which saves a rerun."""
         for call in calls:
             if call.name == "publish":
-                with suppress(ErrorReply):  # the command will say so
+                with suppress(ErrorReply):  # The command reports the error when it runs.
                     prefix = prefix_of(call.args[0])
                     seen[prefix] = self._audience_of(prefix)
 
@@ -249,7 +264,7 @@ class CommandExecutor:
         watched: Mapping[bytes, int] | None,
         of_scripts: float | None,
     ) -> RunResult:
-        """Run the commands on these rows: here, or with a time for scripts in another process."""
+        """Run the commands on these rows, in a worker process if a script time is given."""
         if of_scripts is not None:
             return await self._scripts.run(calls, seen, of_scripts, watched or {})
         rows = Rows(seen, self._clock(), self.remembered.piece)
@@ -260,8 +275,10 @@ class CommandExecutor:
         await self._scripts.close()
 
     def _cached_rows(self, calls: Sequence[Call]) -> dict[bytes, ReadRow]:
-        """Rows that need not be read, since commands will most likely write them. What goes by a
-        key's end needs the leader's word."""
+        """Return cached rows that need no read, because the commands will most likely write them.
+
+        Commands that depend on a key's expiry time must get it from the leader.
+        """
         writes = any(call.command.flags == "write" for call in calls)
         if not writes or any(call.name in EXPIRY_COMMANDS | SCRIPTS for call in calls):
             return {}
@@ -277,8 +294,12 @@ class CommandExecutor:
     async def _committed(
         self, checks: Sequence[Version], writes: Sequence[Written], trials: RetryPolicy
     ) -> tuple[Done | None, bytes]:
-        """Do the writes if all is still so. Else names the key that is not; b"" if others have
-        their turn first."""
+        """Commit the writes if all versions are unchanged.
+
+        Returns:
+            The commit's result, or None and the conflicting key. The key is empty if other
+            transactions are queued for these keys and must go first.
+        """
         kv = self._kv
         if not trials.turn and kv.turns.is_wanted(_contended(checks, writes)):
             return None, b""
@@ -301,18 +322,22 @@ class CommandExecutor:
         return write._replace(key=_name(write.key) + self._stamps.next(self._clock()))
 
     async def _see_messages(self, checks: Sequence[Version], writes: Sequence[Written]) -> None:
-        """A transaction over several groups is answered before all of them have written their
-        parts, and the client's next message could overtake these. A read waits for that."""
+        """Wait until the published messages are applied, to preserve their order.
+
+        A cross-group transaction returns before all participants have applied their writes, so the
+        client's next message could overtake these. Reading the message keys waits for the writes.
+        """
         names = [_name(write.key) for write in writes]
         last = {channel_of(name): name for name in names if name.startswith(MESSAGES)}
         if len(last) > 1 or (last and _contended(checks, writes)):
-            with suppress(ShardKVError):  # it is done all the same, and must be answered so
+            # The transaction has committed regardless, and must be reported as such.
+            with suppress(ShardKVError):
                 await asyncio.gather(*[self._kv.get_living(name) for name in last.values()])
 
     async def _read(
         self, names: Iterable[bytes], seen: dict[bytes, ReadRow], trials: RetryPolicy
     ) -> None:
-        """Add these rows to those that were read, some side by side."""
+        """Read these keys into `seen`, up to `READ_AT_ONCE` concurrently."""
         todo = list(names)
         size = sum([len(row.data or b"") for row in seen.values()]) if todo else 0
         for at in range(0, len(todo), READ_AT_ONCE):
@@ -329,7 +354,7 @@ class CommandExecutor:
                 raise ErrorReply(f"ERR transaction too large: it reads {size} bytes of values")
 
     async def _row(self, name: bytes, trials: RetryPolicy) -> ReadRow:
-        """The row as it is now."""
+        """Return a key's current row."""
         if name.startswith(MESSAGES):
             return self._audience_of(name)
         if name.startswith(LISTINGS):
@@ -350,18 +375,18 @@ class CommandExecutor:
 
 
 def expiry_from_ttl(left_ms: int | None, now: float) -> float | None:
-    """When a key ends that lives so much longer, in seconds since 1970; None: it stays."""
+    """Convert a remaining TTL to seconds since the epoch. Return None if there is no TTL."""
     return None if left_ms is None else now + left_ms / 1000
 
 
 def execute_calls(calls: Sequence[Call], rows: Rows) -> list[Reply]:
-    """Run the commands on the rows; see `Rows.missing` before anything is made of the answers.
+    """Run the commands on the rows. Check `Rows.missing` before using the replies.
 
     Raises:
-        ErrorReply: one of them has a defect.
+        ErrorReply: A command raised an unexpected exception, or the replies are too long.
     """
     answers: list[Reply] = []
-    size = 0  # of the answers, roughly
+    size = 0  # The approximate size of the replies.
     for call in calls:
         rows.begin(call.db, is_loose=call.name in LOOSE, look=call.look)
         was_whole = rows.is_whole
@@ -371,20 +396,21 @@ def execute_calls(calls: Sequence[Call], rows: Rows) -> list[Reply]:
             answers.append(refused)
         except WouldBlock as wait:
             if call.look is not BlockingAttempt.ONLY:
-                rows.is_whole = was_whole  # if a key changed meanwhile it looks again anyway
+                # No snapshot is needed: if a key has changed, the command is retried anyway.
+                rows.is_whole = was_whole
             answers.append(
                 wait.empty if call.look is BlockingAttempt.ONLY else wait.with_traceback(None)
             )
         except RowNotLoaded:
             break
         except Exception:
-            if rows.missing:  # a consequence
+            if rows.missing:  # The exception is a consequence of the missing key.
                 break
             log.exception("unexpected error in command %s", call.name)
             raise ErrorReply("ERR internal error; no changes were made") from None
         if rows.missing:
             break
-        if len(calls) > 1:  # one alone is bounded as it is encoded
+        if len(calls) > 1:  # A single reply is limited when it is encoded.
             size += estimate_size(answers[-1], REPLY_BYTES_MAX - size)
             if size > REPLY_BYTES_MAX:
                 raise ErrorReply("ERR transaction too large: its replies are too long")
@@ -392,14 +418,16 @@ def execute_calls(calls: Sequence[Call], rows: Rows) -> list[Reply]:
 
 
 def keys_to_read(calls: Sequence[Call], seen: dict[bytes, ReadRow]) -> Iterable[bytes]:
-    """Names of the keys that the commands need, as far as that is known before they run. What is
-    overwritten first is not read."""
+    """Return the store keys that the commands need, as far as they are known in advance.
+
+    A key whose first use overwrites it is not read.
+    """
     wanted: dict[bytes, None] = {}
     for call in calls:
         for key in call.named():
             try:
                 name = store_key(key, call.db)
-            except ErrorReply:  # the command will say so
+            except ErrorReply:  # The command reports the error when it runs.
                 continue
             if name not in seen and name not in wanted:
                 if overwrites(call):
@@ -410,7 +438,7 @@ def keys_to_read(calls: Sequence[Call], seen: dict[bytes, ReadRow]) -> Iterable[
 
 
 def overwrites(call: Call) -> bool:
-    """Whether the command need not know what was there."""
+    """Return whether the command is a blind write that does not need the old value."""
     if call.name == "set":
         return len(call.args) == 2 or (len(call.args) == 4 and call.args[2].upper() in _ENDS)
     return call.name in ("mset", "setex", "psetex")
@@ -421,13 +449,16 @@ async def _not_listed(name: bytes) -> ReadRow:
 
 
 def _was_made(watched: Mapping[bytes, int], seen: Mapping[bytes, ReadRow]) -> bool:
-    """Whether a key was read that was absent when it was watched. It may be gone again by the
-    commit, which would then take what was made of its value."""
+    """Return whether the run read a key that did not exist when it was watched.
+
+    The key could be deleted again before the commit. Its version check would then pass, and results
+    derived from the temporary value would be committed.
+    """
     return any(not version and seen.get(name, UNREAD).version for name, version in watched.items())
 
 
 def _check_count(seen: Mapping[bytes, ReadRow]) -> None:
-    """Raises ErrorReply where a script asks for more and more keys: no commit could check them."""
+    """Raise `ErrorReply` if a script has read more keys than one commit can validate."""
     if sum([not is_piece(name) for name in seen]) > TRANSACTION_OPERATIONS_MAX:
         raise ErrorReply(
             f"ERR transaction too large: the limit is {TRANSACTION_OPERATIONS_MAX} keys"
@@ -435,13 +466,13 @@ def _check_count(seen: Mapping[bytes, ReadRow]) -> None:
 
 
 def _contended(checks: Sequence[Version], writes: Sequence[Written]) -> list[bytes]:
-    """The keys of a transaction that others may want, too."""
+    """Return the keys of a transaction on which other transactions can conflict."""
     names = [_name(each.key) for each in (*checks, *writes)]
     return [name for name in names if not name.startswith(MESSAGES) and not is_piece(name)]
 
 
 def _now_and_later(writes: Sequence[Written]) -> tuple[Sequence[Written], list[bytes]]:
-    """What the commit writes, and the pieces that are deleted once it is done."""
+    """Split writes into those for the commit and the segments to delete afterward."""
     dropped = [_name(w.key) for w in writes if isinstance(w, Delete) and is_piece(_name(w.key))]
     later = dropped[DROPPED_MAX:]
     if not later:

@@ -1,7 +1,8 @@
-"""Asks the store directly for what most programs send: one round trip, and no task for reads.
+"""The fast path, which sends the most common commands directly to the store.
 
-These ways are taken only where success says all. Whatever else comes of them, the general way
-(`executor.py`) is asked, which knows each answer and each error's text.
+A fast-path command takes one round trip, and a read needs no asyncio task. The fast path is used
+only where a successful store call fully determines the reply. Otherwise the command falls back to
+the slow path (`executor.py`), which implements every reply and error message.
 """
 
 import asyncio
@@ -25,18 +26,18 @@ from shardkv.transactions import Version
 from shardkv.types import KEEP, Delete
 
 TTL_COMMANDS: Final = frozenset({"exists", "touch", "ttl", "pttl", "expiretime", "pexpiretime"})
-"""Commands that need not know the value."""
+"""Commands that do not need the key's value."""
 NO_TEXTS: Final = (MARK, HEAD)
-"""What values of other types begin with, and files."""
+"""Prefixes of stored values that are not strings: other Redis types, and files."""
 ADDITIONS: Final = {"incr": 1, "decr": -1, "incrby": 1, "decrby": -1}
 
 
 class NeedsSlowPath(Exception):
-    """The general way has to be asked."""
+    """The command must be run on the slow path."""
 
 
 class PendingCall(NamedTuple):
-    """A question to the store, and what makes an answer of what it says."""
+    """An in-flight store call, and the function that converts its result to a reply."""
 
     future: "asyncio.Future[Any]"
     answer: Callable[[Any], Reply]
@@ -45,10 +46,10 @@ class PendingCall(NamedTuple):
 def begin(
     kv: Clerk, call: Call, clock: Callable[[], float], remembered: ValueCache
 ) -> PendingCall | None:
-    """Begin to carry out a command; None: it has no quick way.
+    """Start a command, or return None if it has no fast path.
 
     Raises:
-        ErrorReply, ShardKVError: as its answer.
+        ErrorReply, ShardKVError: The error to reply with.
     """
     keys = call.named()
     if len(keys) != 1 or not call.command.first:
@@ -68,7 +69,7 @@ def begin(
             kv.asked(name), lambda row: _shown(call, name, row.value, row, clock, remembered)
         )
     if (known := remembered.look(name)) is not None and is_long(known.row.data):
-        return None  # the general way sees to its pieces
+        return None  # Only the slow path cleans up a list's segments.
     if call.name == "set" and len(call.args) == 2:
         begun: PendingCall | None = PendingCall(
             kv.asked_put(name, checked_value(call.args[1])), _ok
@@ -76,15 +77,18 @@ def begin(
     else:
         begun = _written(kv, call, name, clock)
     if begun is not None:
-        remembered.take(name)  # a new end is no new version
+        # Invalidate the cache, because a TTL change does not change the version.
+        remembered.take(name)
     return begun
 
 
 def begin_plain(
     kv: Clerk, name: bytes, value: bytes | None, remembered: ValueCache
 ) -> PendingCall | None:
-    """`GET`, or with a value `SET` without options, as `begin` would do them, and with less ado.
-    None: `begin` has to."""
+    """Start a `GET`, or a `SET` without options if `value` is given.
+
+    This is a cheaper special case of `begin`. It returns None if the caller must use `begin`.
+    """
     if remembered.look(name) is not None:
         return None
     if value is None:
@@ -110,7 +114,7 @@ def _shown(
     clock: Callable[[], float],
     remembered: ValueCache | None = None,
 ) -> Reply:
-    """What the command makes of this row."""
+    """Return the command's reply for a row that was just read."""
     now = clock()
     seen = (
         A_FILE if is_head(data) else ReadRow(data, row.version, expiry_from_ttl(row.left_ms, now))
@@ -121,7 +125,7 @@ def _shown(
 def _known(
     call: Call, name: bytes, life: TtlResult, clock: Callable[[], float], remembered: ValueCache
 ) -> Reply:
-    """What it makes of a row at hand, if that has this version."""
+    """Return the command's reply for a cached row, if its version is still current."""
     known = remembered.look(name)
     if known is None or known.row.version != life.version:
         raise NeedsSlowPath
@@ -143,11 +147,11 @@ def _made(
 
 
 def _written(kv: Clerk, call: Call, name: bytes, clock: Callable[[], float]) -> PendingCall | None:
-    """Writes that take a task."""
+    """Start a write that needs an asyncio task, or return None if it has no fast path."""
     args = call.args
     if call.name in ADDITIONS:
         number = integer(args[1]) if len(args) > 1 else 1
-        if number == -(2**63):  # its opposite is no number of the store
+        if number == -(2**63):  # Its negation is outside the store's integer range.
             return None
         return _task(kv.add(name, number * ADDITIONS[call.name], ttl=KEEP), lambda total: total)
     if overwrites(call) and call.name != "mset":

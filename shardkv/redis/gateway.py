@@ -1,4 +1,4 @@
-"""The gateway: a port for Redis clients, and what its connections share. It keeps nothing."""
+"""The Redis gateway's listener and the state that its connections share. Nothing is persisted."""
 
 import asyncio
 import errno
@@ -29,12 +29,12 @@ from shardkv.redis.connection import Connection
 log = logging.getLogger("shardkv.redis")
 CONNECTIONS_MAX: Final = 2_000
 HELD_BYTES_MAX: Final = 256 * MIB
-"""Of requests that have come and are not answered, from all connections."""
+"""Maximum total size of the buffered requests of all connections."""
 BACKLOG: Final = 4096
 LOOK_SECONDS: Final = 0.5
-"""So often a cluster is asked that is not there yet, ..."""
+"""Interval for polling a cluster that has not been reached yet."""
 CLOSED_SECONDS: Final = 5.0
-"""... and so often whether it serves clients who show nothing, while it does not."""
+"""Interval for checking whether the cluster has started to accept unauthenticated clients."""
 
 ERRORS: Final = frozenset(
     {"EXECABORT", "LOADING", "NOAUTH", "NOPERM", "NOSCRIPT", "OOM", "OUTCOMEUNKNOWN", "TRYAGAIN"}
@@ -43,18 +43,19 @@ ERRORS: Final = frozenset(
 
 
 class Gateway:
-    """
+    """The state and statistics that all connections of a gateway share.
+
     Args:
-        clock: Seconds since 1970.
+        clock: Returns seconds since the epoch.
         scripts: Whether clients may run Lua scripts.
 
     Attributes:
-        connections: By their numbers.
-        tasks: What is under way for connections, besides their own work.
-        commands: How many were begun, by their names.
-        errors: How many answers were errors, by their first words.
-        queued_bytes: Of the commands that wait behind MULTI, on all connections.
-        latency: From the beginning of commands until their answers leave.
+        connections: The open connections by client ID.
+        tasks: Background tasks, other than each connection's own task.
+        commands: The number of commands started, by name.
+        errors: The number of error replies, by error code.
+        queued_bytes: The size of the commands queued after MULTI on all connections.
+        latency: The time from the start of a command until its reply is sent.
     """
 
     def __init__(
@@ -79,12 +80,12 @@ class Gateway:
 
     @property
     def age(self) -> float:
-        """Seconds that it runs."""
+        """The gateway's uptime in seconds."""
         return self.clock() - self._begun
 
     @property
     def blocked(self) -> int:
-        """How many clients wait for a key."""
+        """The number of clients that are blocked on a key."""
         return self.accounts.blocked
 
     @property
@@ -92,13 +93,16 @@ class Gateway:
         return self.held_bytes > HELD_BYTES_MAX
 
     def count_error(self, answer: bytes) -> None:
-        """Scripts say what they like, so only known words are counted by themselves."""
+        """Count an error reply. Scripts can return any code, so unknown codes count as `ERR`."""
         word = answer[1:16].partition(b" ")[0].decode("ascii", "replace")
         self.errors[word if word in ERRORS else "ERR"] += 1
 
     def connected(self, connection: Connection) -> int:
-        """Returns the connection's number; 0: there is no room for it. The oldest one that is no
-        user's gives way, so that strangers cannot keep users out."""
+        """Register a connection and return its client ID, or 0 if the gateway is full.
+
+        At the limit, the oldest unauthenticated connection is evicted, so that unauthenticated
+        clients cannot lock users out.
+        """
         if len(self.connections) >= CONNECTIONS_MAX:
             stranger = next((each for each in self.connections.values() if each.needs_auth), None)
             self.connections_refused += 1
@@ -115,7 +119,7 @@ class Gateway:
 
 
 class NoAuthStore:
-    """A store without users, such as an embedded one. It stays its owner's to close."""
+    """Adapter for a store without users, such as an embedded one. The caller closes the store."""
 
     def __init__(self, kv: Clerk) -> None:
         self._kv = kv
@@ -140,16 +144,17 @@ async def serving(
     *,
     scripts: bool = True,
 ) -> AsyncIterator[Gateway]:
-    """Serve Redis clients for the time of the block. Until the cluster is there they are told
-    `LOADING`.
+    """Serve Redis clients for the duration of the context.
+
+    Clients get `LOADING` errors until the cluster is reachable.
 
     Args:
-        port: 0, without TLS: any free one; `Gateway.port` says which.
+        port: Without TLS, 0 picks a free port, which `Gateway.port` reports.
         scripts: Whether clients may run Lua scripts.
 
     Raises:
-        AddressInUse: somebody else listens there.
-        ShardKVError: the cluster is there, and cannot be used.
+        AddressInUse: Another process is listening on the address.
+        ShardKVError: The cluster is reachable but cannot be used.
     """
     store = NoAuthStore(store) if isinstance(store, Clerk) else store
     gateway = Gateway(store, time.time, Random(secrets.randbits(256)), scripts=scripts)

@@ -1,6 +1,7 @@
-"""Commands about all keys of a database: they go through the store's list, page by page.
+"""Keyspace commands such as `SCAN`, `KEYS` and `FLUSHDB`, which page through the store's keys.
 
-What is there throughout comes at least once, as Redis promises; the whole is of no single moment.
+As Redis guarantees, a key that exists throughout a scan is returned at least once. The result is
+not a consistent snapshot.
 """
 
 import asyncio
@@ -30,9 +31,9 @@ from shardkv.redis.segment_gc import sweep
 CURSORS_MAX: Final = 65_536
 CURSORS_BYTES_MAX: Final = 4 * MIB
 KEYS_MAX: Final = 1_000_000
-"""What `KEYS` answers at most."""
+"""Maximum number of keys that `KEYS` returns."""
 SCANNED_MIN: Final = 250
-"""A page costs a question to each group, so it is worth some keys."""
+"""Minimum page size of `SCAN`, because each page costs one request to every group."""
 DELETED_AT_ONCE: Final = 1_000
 OTHERS: Final = b"\0\x01"
 OTHERS_END: Final = b"\0%c" % (DATABASES - 1) + b"\xff" * (KEY_BYTES_MAX - 2)
@@ -41,21 +42,22 @@ HIDDEN_END: Final = HIDDEN + b"\xff" * (KEY_BYTES_MAX - 2)
 
 
 class KeyspaceScanner:
-    """What a gateway knows of lists that go on."""
+    """Runs keyspace commands and tracks the open `SCAN` cursors."""
 
     def __init__(self, kv: Clerk, rng: Random) -> None:
         self._kv = kv
         self._rng = rng
-        self._cursors: dict[int, bytes] = {}  # each with the name behind which it goes on
+        self._cursors: dict[int, bytes] = {}  # Maps each cursor to the key to resume after.
         self._bytes = 0
-        # By chance, or a cursor of another gateway, or of this one's last run, would be taken for
-        # one of these, and skip keys. Below 2**53, where JavaScript's numbers end.
+        # Start at a random number. Otherwise a cursor from another gateway, or from before a
+        # restart, could be mistaken for one of these and skip keys. Cursors stay below 2**53,
+        # JavaScript's integer limit.
         self._last = rng.randrange(2**52)
 
     async def page(
         self, db: int, after: bytes, prefix: bytes, limit: int, *, values: bool = False
     ) -> tuple[list[Listed], bytes]:
-        """Some keys behind this name, and behind which one to go on; b"": that was all."""
+        """Return a page of keys after `after`, and the key to resume after (empty at the end)."""
         begins = store_key(b"", db) + prefix
         listed = await self._kv.list_page(begins, after=after or None, limit=limit, values=values)
         rows = list(listed.rows)
@@ -69,7 +71,7 @@ class KeyspaceScanner:
         return rows, go_on
 
     async def names(self, db: int, prefix: bytes = b"") -> AsyncIterator[list[bytes]]:
-        """Names of all keys in the store, page by page."""
+        """Yield the store keys of a database, one page at a time."""
         after = b""
         while True:
             rows, after = await self.page(db, after, prefix, PAGE_ROWS_MAX)
@@ -93,7 +95,7 @@ class KeyspaceScanner:
             at += 2
         prefix, matches = literal_prefix(pattern), matcher(pattern).fullmatch
         limit = min(max(count, SCANNED_MIN), PAGE_ROWS_MAX)
-        after = self._cursors.get(cursor, b"")  # a forgotten one begins anew
+        after = self._cursors.get(cursor, b"")  # An unknown cursor restarts the scan.
         rows, after = await self.page(db, after, prefix, limit, values=bool(kind))
         cut = len(store_key(b"", db))
         found: list[Reply] = [
@@ -104,7 +106,7 @@ class KeyspaceScanner:
         return [b"%d" % self._noted(after), found]
 
     def _noted(self, after: bytes) -> int:
-        """A cursor that goes on behind this name."""
+        """Return a new cursor that resumes after this key, or 0 at the end of the scan."""
         if not after:
             return 0
         self._last += 1
@@ -132,18 +134,19 @@ class KeyspaceScanner:
         return sum([len(names) async for names in self.names(db)])
 
     async def randomkey(self, db: int, args: Sequence[bytes]) -> Reply:
-        """One of a thousand that follow a place drawn by chance."""
+        """Return one of the 1,000 keys that follow a random position."""
         cut = len(store_key(b"", db))
         for place in (store_key(b"%c" % self._rng.randrange(32, 127), db), b""):
             rows, after = await self.page(db, place, b"", PAGE_ROWS_MAX)
-            while after and not rows:  # all were pieces, or of other databases
+            # The page held only list segments or keys of other databases.
+            while after and not rows:
                 rows, after = await self.page(db, after, b"", PAGE_ROWS_MAX)
             if rows:
                 return self._rng.choice(rows).key[cut:]
         return None
 
     async def row(self, name: bytes) -> ReadRow:
-        """What a script has asked for by `Rows.listed`."""
+        """Run the query that a script requested through `Rows.listed`, and return it as a row."""
         command, db, args = msgpack.unpackb(name[len(LISTINGS) :])
         act, arity = WHOLE[command]
         try:
@@ -154,7 +157,7 @@ class KeyspaceScanner:
         return ReadRow(msgpack.packb(answer), None, None)
 
     async def keyspace(self) -> bytes:
-        """The lines of this section of `INFO`. A list does not say which keys end."""
+        """Return the Keyspace section of `INFO`. `expires` is 0 because listings omit TTLs."""
         counts = [await self.dbsize(db, ()) for db in range(DATABASES)]
         line = b"db%d:keys=%d,expires=0,avg_ttl=0\r\n"
         return b"".join([line % (db, count) for db, count in enumerate(counts) if count])
@@ -175,17 +178,21 @@ class KeyspaceScanner:
             async for names in self.names(db):
                 await asyncio.gather(*[self._kv.delete(name) for name in names])
             await sweep(self._kv, b"{" + store_key(b"", db))
-        except (Unavailable, Overloaded) as error:  # these would say that nothing was done
+        # These errors would imply that nothing was applied.
+        except (Unavailable, Overloaded) as error:
             raise OutcomeUnknown(
                 f"the flush failed, and some keys may have been deleted: {error}"
             ) from error
 
 
 def check_permissions(command: str, db: int, who: Identity) -> None:
-    """The cluster judges each key. But a flush that it refused half way would have deleted some.
+    """Check up front that the user may run a flush.
+
+    The cluster authorizes each key, but a flush that it rejected halfway would already have deleted
+    some keys.
 
     Raises:
-        NotAllowed: the command needs all keys, and the user has not got them.
+        NotAllowed: The command needs write permission on all keys, and the user lacks it.
     """
     if command in ("flushdb", "flushall") and not who.operates:
         begins = store_key(b"", db if command == "flushdb" else 0)
@@ -199,7 +206,7 @@ def _check_flush(args: Sequence[bytes]) -> None:
 
 
 def literal_prefix(pattern: bytes) -> bytes:
-    """What each match begins with."""
+    """Return the literal prefix that every match of a glob pattern starts with."""
     found = re.match(rb"[^*?\[\\]*", pattern)
     assert found is not None, "the expression also matches an empty prefix"
     return found[0]
@@ -214,4 +221,4 @@ WHOLE: Final[Mapping[str, tuple[Act, int]]] = {
     "randomkey": (KeyspaceScanner.randomkey, 1),
     "scan": (KeyspaceScanner.scan, -2),
 }
-"""Each with how many words it has, as in `table.py`."""
+"""The keyspace commands, each with its arity as in `table.py`."""

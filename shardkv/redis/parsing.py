@@ -1,6 +1,7 @@
-"""Takes requests apart (pure): arrays of texts, as all clients send them, and plain lines.
+"""Incremental parser for RESP requests: arrays of bulk strings, and inline commands.
 
-What has come of a request is kept, so that each byte is looked at once, however it arrives.
+The parser keeps the state of a partial request, so it scans each byte once regardless of how the
+input is fragmented. This module performs no I/O.
 """
 
 from typing import Final
@@ -12,7 +13,7 @@ LINE_BYTES_MAX: Final = 64 * KIB
 REQUEST_BYTES_MAX: Final = 8 * MIB
 UNAUTHENTICATED_WORDS_MAX: Final = 10
 UNAUTHENTICATED_BYTES_MAX: Final = 16 * KIB
-"""Of a client that has not said who it is, where that is asked."""
+"""Maximum argument size for a client that must authenticate and has not done so yet."""
 NUMBER_BYTES_MAX: Final = 32
 SPLIT_BYTES_MAX: Final = 256 * KIB
 _COUNTS: Final = {b"*%d" % count: count for count in range(1, 256)}
@@ -22,43 +23,45 @@ _HEX: Final = b"0123456789abcdefABCDEF"
 
 
 class MalformedRequest(Exception):
-    """These bytes are no request; nothing behind them can be read."""
+    """The input is not a valid request, so nothing after it can be parsed."""
 
 
 class Parser:
-    """
+    """Splits the input of one connection into requests.
+
     Attributes:
-        is_strange: Whether the client has yet to say who it is.
-        stalled: What is too much for a stranger, if such a thing has come. Nothing behind it is
-            read: an `AUTH` before it may be under way. The next `feed` looks at it again.
+        is_strange: Whether the client has yet to authenticate.
+        stalled: The error text if a request exceeds the limits for unauthenticated clients,
+            otherwise empty. Parsing pauses at that request, because an earlier `AUTH` may still be
+            in flight. The next `feed` checks it again.
     """
 
     def __init__(self) -> None:
         self.is_strange = False
         self.stalled = ""
         self._rest = b""
-        self._parts: list[bytes] = []  # of a long text, as they came
+        self._parts: list[bytes] = []  # Chunks of a long bulk string, as received.
         self._parts_bytes = 0
-        self._missing = 0  # bytes of it that have yet to come
+        self._missing = 0  # Bytes of that string still to arrive.
         self._words: list[bytes] = []
-        self._left = 0  # words of the request that have yet to come
+        self._left = 0  # Words of the request still to arrive.
         self._size = 0
 
     @property
     def is_idle(self) -> bool:
-        """Whether no request has come in part."""
+        """Whether no request is partially received."""
         return not (self._rest or self._parts or self._left)
 
     @property
     def held_bytes(self) -> int:
-        """Of a request that has come in part."""
+        """The size of the partially received request."""
         return self._size + len(self._rest) + self._parts_bytes
 
     def feed(self, data: bytes, requests: list[list[bytes]]) -> None:
-        """Add the requests that are whole now.
+        """Parse `data` and append the completed requests to `requests`.
 
         Raises:
-            MalformedRequest: after those before it have been added.
+            MalformedRequest: The input is invalid. Earlier requests have been appended.
         """
         if self._missing > len(data):
             self._parts.append(data)
@@ -91,7 +94,7 @@ class Parser:
             self._rest = rest
 
     def _begin(self, data: bytes, at: int, requests: list[list[bytes]]) -> int:
-        """A request begins here. Returns where to go on; -1: when more has come."""
+        """Parse the start of a request. Return the next offset, or -1 if more input is needed."""
         if data[at] != 42:  # *
             end = data.find(b"\n", at)
             if (len(data) if end < 0 else end) - at > LINE_BYTES_MAX:
@@ -116,7 +119,7 @@ class Parser:
         return end + 2
 
     def _text(self, data: bytes, at: int) -> int:
-        """The request's next word begins here. Returns as `_begin`."""
+        """Parse a bulk string. Return the next offset, or -1 if more input is needed."""
         if data[at] != 36:  # $
             raise MalformedRequest(f"expected '$', got '{chr(data[at])}'")
         end = data.find(b"\r\n", at, at + NUMBER_BYTES_MAX)
@@ -143,9 +146,11 @@ class Parser:
 
 
 def _split_off(data: bytes, requests: list[list[bytes]]) -> int:
-    """Add the requests that `data` begins with, as long as they are whole and no word has a line's
-    end in it; returns how many bytes they have. One split is much quicker than a search for each
-    word. It reads the same, since each length is compared with its word."""
+    """Parse the leading complete requests with a single split, and return the bytes consumed.
+
+    Splitting on CRLF is much faster than searching for each word. The result is the same because
+    each word is checked against its declared length, so parsing stops at a word that contains CRLF.
+    """
     lines = data.split(b"\r\n")
     at, last = 0, len(lines) - 1
     while count := _COUNTS.get(lines[at]):
@@ -159,16 +164,16 @@ def _split_off(data: bytes, requests: list[list[bytes]]) -> int:
 
 
 def _count(text: bytes) -> int | None:
-    """A number in a request's frame; None: it is none."""
+    """Parse a length prefix, or return None if it is invalid."""
     digits = text[1:] if text[:1] == b"-" else text
     return int(text) if digits.isdigit() else None
 
 
 def split(line: bytes) -> list[bytes]:
-    """The words of a line as `redis-cli` has them: with quotes, and escapes in double ones.
+    """Split an inline command as `redis-cli` does, with quotes, and escapes in double quotes.
 
     Raises:
-        MalformedRequest: a quote is not closed, or a word begins right behind one.
+        MalformedRequest: A quote is not closed, or a closing quote is not followed by whitespace.
     """
     if b'"' not in line and b"'" not in line:
         return line.split()
@@ -191,7 +196,7 @@ def split(line: bytes) -> list[bytes]:
 
 
 def _quoted(line: bytes, at: int, mark: bytes, word: bytearray) -> int:
-    """Add what stands in quotes; returns where the line goes on."""
+    """Append a quoted string to `word`, and return the offset after its closing quote."""
     while at < len(line):
         one = line[at : at + 1]
         if one == mark:

@@ -1,11 +1,12 @@
-"""Subscriptions to channels. Messages go through the store, since gateways cannot reach each other.
+"""Pub/sub subscriptions. Messages go through the store, because gateways cannot reach each other.
 
 `PUBLISH` is a write (`pubsub_messages.py`), so it takes part in transactions and scripts. A gateway
-watches the keys of the channels that its clients want, as their user. A subscription is confirmed
-when that watch has begun: whatever is published from then on arrives.
+watches the keys of the channels that its clients subscribe to, using each client's own credentials.
+A subscription is confirmed only after that watch has started, so every message published from then
+on is delivered.
 
-Each *topic*, a channel or a pattern, hears from one watch, its *source*. Several topics may share
-one, and none hears a message twice.
+Each *topic* (a channel or a pattern) receives messages from exactly one watch, its *source*.
+Several topics can share a source, and no topic receives a message twice.
 """
 
 import asyncio
@@ -26,17 +27,20 @@ from shardkv.redis.errors import error_reply_for
 from shardkv.redis.keyspace_commands import literal_prefix
 
 UNSENT_BYTES_MAX: Final = 32 * MIB
-"""A subscriber that has not read so much is closed."""
+"""A subscriber is disconnected when it has more than this much unread output."""
 TOPICS_MAX: Final = 100_000
 TOPICS_BYTES_MAX: Final = 32 * MIB
 PATTERNS_MAX: Final = 1_000
-"""Of one user at one gateway. Each message is held against the patterns one by one."""
+"""Maximum number of patterns per user and gateway. Each message is matched against all of them."""
 NARROW_SOURCES_MAX: Final = 64
-"""With more watches than this a new one is for all that begins as its topic and ..."""
+"""Beyond this many watches, a new watch is widened to a prefix shared with other watches."""
 ALIKE: Final = 16
-"""... so many of the others do. Programs that wait for results have a channel for each."""
+"""The number of existing watches whose prefixes a widened watch must cover.
+
+Applications that wait for results often use one channel per result.
+"""
 SOURCES_MAX: Final = 256
-"""Each is a call that waits at a node, and a connection has room for 1,024."""
+"""Maximum number of watches. Each is a pending call on a node, and a connection allows 1,024."""
 SUBSCRIPTIONS: Final[Mapping[str, int]] = {
     "psubscribe": -2,
     "pubsub": -2,
@@ -44,11 +48,13 @@ SUBSCRIPTIONS: Final[Mapping[str, int]] = {
     "subscribe": -2,
     "unsubscribe": -1,
 }
-"""Each with how many words it has, as in `table.py`."""
+"""The subscription commands, each with its arity as in `table.py`."""
 
 
 def check_subscribed(name: str) -> None:
-    """Raises ErrorReply for commands whose answers version 2 could not tell from messages."""
+    """Raise `ErrorReply` for a command whose reply a RESP2 subscriber could mistake for a
+    message.
+    """
     if name == "pubsub" or name not in (*SUBSCRIPTIONS, "ping", "quit", "reset"):
         raise ErrorReply(
             f"ERR Can't execute '{name[:128]}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT /"
@@ -62,7 +68,7 @@ class Topic(NamedTuple):
 
     @property
     def prefix(self) -> bytes:
-        """What the keys of all its messages begin with."""
+        """The key prefix of all the topic's messages."""
         return (
             message_key_prefix(literal_prefix(self.name))
             if self.is_pattern
@@ -71,12 +77,13 @@ class Topic(NamedTuple):
 
 
 class SubscriberCounts:
-    """How many clients of a gateway, of whatever user, have each topic."""
+    """The number of subscribers to each topic on this gateway, across all users."""
 
     def __init__(self) -> None:
         self._channels: Counter[bytes] = Counter()
         self._patterns: Counter[bytes] = Counter()
-        self._matchers: dict[bytes, re.Pattern[bytes]] = {}  # more than `matcher` remembers
+        # There can be more patterns than `matcher` caches.
+        self._matchers: dict[bytes, re.Pattern[bytes]] = {}
 
     def add(self, topic: Topic, count: int) -> None:
         counts = self._patterns if topic.is_pattern else self._channels
@@ -89,11 +96,11 @@ class SubscriberCounts:
                 del self._matchers[topic.name]
 
     def matches(self, pattern: bytes, channel: bytes) -> bool:
-        """For a pattern that somebody has."""
+        """Return whether a channel matches a pattern, which must have a subscriber."""
         return self._matchers[pattern].fullmatch(channel) is not None
 
     def of(self, channel: bytes) -> int:
-        """How many get a message of this channel."""
+        """Return the number of subscriptions that receive a message on this channel."""
         return self._channels[channel] + sum(
             [count for name, count in self._patterns.items() if self.matches(name, channel)]
         )
@@ -103,8 +110,8 @@ class Subscriber:
     """The subscriptions of one connection.
 
     Args:
-        push: Sends something that the client has not asked for.
-        end: Closes the connection, after this last word.
+        push: Sends a push message to the client.
+        end: Sends a final reply and closes the connection.
     """
 
     def __init__(self, push: Callable[[Reply], None], end: Callable[[Reply], None]) -> None:
@@ -112,7 +119,7 @@ class Subscriber:
         self.topics: dict[Topic, Channels] = {}
 
     async def answer(self, channels: "Channels", name: str, args: Sequence[bytes]) -> Reply:
-        """To one of `SUBSCRIPTIONS`."""
+        """Run one of the commands in `SUBSCRIPTIONS` and return its reply."""
         if name == "pubsub":
             return channels.described(args)
         topics = [Topic(arg, name.startswith("p")) for arg in args]
@@ -133,20 +140,20 @@ class Subscriber:
         return _encoded(told or [Push([word, None, len(self.topics)])])
 
     def leave(self) -> None:
-        """End all of them without a word."""
+        """Remove all subscriptions without notifying the client."""
         for topic, channels in [*self.topics.items()]:
             channels.remove(self, topic)
 
 
 class _Source:
-    """One watch, and the topics that hear from it."""
+    """One watch, and the topics that receive messages from it."""
 
     def __init__(self, prefix: bytes) -> None:
         self.prefix = prefix
         self.channels: dict[bytes, dict[Subscriber, None]] = {}
         self.patterns: dict[bytes, dict[Subscriber, None]] = {}
-        self.expected = 0  # subscriptions that are being made
-        self.begun = asyncio.Event()  # or failed
+        self.expected = 0  # The number of subscriptions being set up.
+        self.begun = asyncio.Event()  # Set when the watch has started or failed.
         self.failure: ShardKVError | None = None
         self.task: asyncio.Task[None] | None = None
 
@@ -177,10 +184,10 @@ class Channels:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     async def watched(self, topics: Sequence[Topic]) -> dict[Topic, _Source]:
-        """For each topic a watch that has begun. Its caller subscribes at once, without waiting.
+        """Return a started watch for each topic. The caller must subscribe before its next await.
 
         Raises:
-            ErrorReply, ShardKVError: not all can be had.
+            ErrorReply, ShardKVError: Not all watches could be started.
         """
         self._check_room(topics)
         sources: dict[Topic, _Source] = {}
@@ -194,7 +201,8 @@ class Channels:
                         held.append(sources[topic])
                 for source in held:
                     await source.begun.wait()
-                # What is too wide for this user is tried once more, as narrow as can be.
+                # If a widened watch exceeds the user's permissions, retry once with the narrowest
+                # prefix.
                 for topic, source in [*sources.items()]:
                     if may_widen and isinstance(source.failure, NotAllowed):
                         del sources[topic]
@@ -228,7 +236,7 @@ class Channels:
             self._end_unused([source])
 
     def described(self, args: Sequence[bytes]) -> Reply:
-        """`PUBSUB`."""
+        """Handle the `PUBSUB` command."""
         word, rest = args[0].upper(), args[1:]
         if word == b"CHANNELS" and len(rest) < 2:
             matches = matcher(rest[0] if rest else b"*").fullmatch
@@ -262,15 +270,15 @@ class Channels:
             )
         for topic in new:
             if topic.is_pattern:
-                matcher(topic.name)  # or it would be refused at each message
+                matcher(topic.name)  # Validate the pattern now, or it would fail on every message.
 
     def _source(self, topic: Topic, may_widen: bool) -> _Source:
-        """A watch that tells all messages of this topic; it may not have begun yet."""
+        """Return a watch that covers all messages of this topic. It may not have started yet."""
         if topic in self._topics:
             return self._topics[topic]
         prefix = topic.prefix
         for source in self._sources.values():
-            # One that is wider and has not begun may yet be refused.
+            # A wider watch that has not started yet may still be rejected.
             is_sure = may_widen or source.begun.is_set() or source.prefix == prefix
             if is_sure and prefix.startswith(source.prefix):
                 return source
@@ -309,7 +317,8 @@ class Channels:
         source.begun.set()
         if self._sources.get(source.prefix) is source:
             del self._sources[source.prefix]
-        # A client cannot be told that one subscription has ended. It connects again.
+        # The protocol cannot report that one subscription has failed, so close the connection and
+        # let the client reconnect.
         heard = (*source.channels.values(), *source.patterns.values())
         for subscriber in dict.fromkeys([each for some in heard for each in some]):
             subscriber.leave()

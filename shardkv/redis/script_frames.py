@@ -1,4 +1,4 @@
-"""What a gateway and its process for scripts say to each other (pure)."""
+"""Encoding of the messages between a gateway and its script worker processes."""
 
 import struct
 from collections.abc import Mapping, Sequence
@@ -13,7 +13,7 @@ from shardkv.transactions import Version
 from shardkv.types import KEEP, Append, Delete, Keep, Put
 
 HEAD: Final = struct.Struct(">I")
-"""Before each message: its length."""
+"""The length prefix of each message."""
 _WRITES: Final = {Put: 0, Append: 1, Delete: 2}
 _KEEP: Final = "keep"
 
@@ -51,12 +51,12 @@ def _plain(field: Any) -> Any:
 
 
 def encode_refusal(refused: ErrorReply) -> bytes:
-    """Instead of what came of a run: it cannot be."""
+    """Encode an error that replaces the result of a run."""
     return msgpack.packb(refused.text.encode("utf-8", "surrogateescape"))
 
 
 def decode_result(data: bytes) -> RunResult:
-    """Raises ErrorReply where the process said so."""
+    """Decode the result of a run. Raise `ErrorReply` if the worker returned an error."""
     found = msgpack.unpackb(data, strict_map_key=False)
     if isinstance(found, bytes):
         raise ErrorReply(found.decode("utf-8", "surrogateescape"))

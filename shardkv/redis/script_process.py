@@ -1,4 +1,4 @@
-"""The process in which scripts run: `scripts.py` starts it, asks it, and kills it."""
+"""Entry point of a script worker process, which `scripts.py` starts, calls and kills."""
 
 import resource
 import sys
@@ -6,14 +6,14 @@ from contextlib import suppress
 from typing import Final
 
 from shardkv.limits import MIB
-from shardkv.redis.commands import lua  # or it is told at once that there is no Lua
+from shardkv.redis.commands import lua  # Import eagerly, so that startup fails if Lua is missing.
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.executor import execute_calls
 from shardkv.redis.script_frames import HEAD, decode_calls, encode_refusal, encode_result
 
 MEMORY_BYTES_MAX: Final = 1024 * MIB
-"""Of addresses: what the libraries take, and the values and answers of a run."""
+"""Address space limit, which covers the libraries and the values and replies of a run."""
 
 
 def main() -> None:

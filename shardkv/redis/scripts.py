@@ -1,11 +1,13 @@
-"""Scripts run in a process of their own, with the rows that they need: so one that never ends, or
-takes all memory, can be killed, and nothing was done.
+"""The Lua script cache and the pool of script worker processes.
 
-The process carries out whole transactions, as `executor.py` does for commands without scripts. It
-gets the commands and what was read, and tells the answers, what to check and what to write.
+Scripts run in a separate process that receives the rows they need. A script that never finishes or
+exhausts memory can therefore be killed without having changed anything.
 
-A process only ever serves one user. A script that exploited a bug in the interpreter could stay in
-its process and read or alter later runs; those must not be another user's.
+A worker runs a whole transaction, as `executor.py` does for commands without scripts. It receives
+the commands and the rows that were read, and returns the replies, version checks and writes.
+
+A worker only ever serves one user. A script that exploited a bug in the interpreter could persist
+in its process and read or alter later runs, so those runs must not belong to another user.
 """
 
 import asyncio
@@ -25,13 +27,13 @@ from shardkv.redis.script_frames import HEAD, decode_result, encode_calls
 from shardkv.settings import sources
 
 SECONDS_MAX: Final = 5.0
-"""So long a script may run, with all that goes together with it."""
+"""Time limit for a script, including the other commands in its transaction."""
 AT_ONCE_MAX: Final = 2
-"""Processes: so a slow script does not hold up the others."""
+"""Number of workers that run concurrently, so that one slow script does not block the others."""
 IDLE_MAX: Final = 16
-"""Maximum number of idle processes, for all users together. The least recently used one ends."""
+"""Maximum number of idle workers across all users. The least recently used one is stopped."""
 RUNS_MAX: Final = 20_000
-"""A process ends after so many runs, and gives its memory back."""
+"""A worker is stopped after this many runs, to release its memory."""
 TEXTS_BYTES_MAX: Final = 16 * MIB
 NO_LUA: Final = (
     "scripts are unavailable because the Python package lupa (with Lua 5.1) is not installed, so "
@@ -47,10 +49,10 @@ _INHERITED: Final = ("LD_LIBRARY_PATH", "PYTHONHOME")
 
 
 class Scripts:
-    """The scripts that one user's clients name by their hashes.
+    """One user's script cache, keyed by SHA-1 hash.
 
     Args:
-        helpers: The gateway's process pool, which the caller closes; None creates a private one.
+        helpers: The gateway's worker pool, which the caller closes. None creates a private pool.
     """
 
     def __init__(self, helpers: "ScriptWorkerPool | None" = None) -> None:
@@ -66,16 +68,16 @@ class Scripts:
         now: float,
         watched: Mapping[bytes, int],
     ) -> RunResult:
-        """Carry out commands on these rows.
+        """Run commands on these rows in a worker process.
 
         Raises:
-            ErrorReply: they took too long, or are no commands of one transaction.
+            ErrorReply: The commands took too long, or cannot run as one transaction.
         """
         request = encode_calls([self._spelled(call) for call in calls], seen, now, watched)
         return decode_result(await self._helpers.ask(self._user, request))
 
     def _spelled(self, call: Call) -> Call:
-        """The command with a script's text in the place of its hash."""
+        """Update the script cache for a command, and replace a script's hash with its source."""
         if call.name in ("eval", "eval_ro"):
             self._remember(call.args[0])
         elif call.name in ("evalsha", "evalsha_ro"):
@@ -111,7 +113,7 @@ class Scripts:
             self._bytes -= len(gone)
 
     async def close(self) -> None:
-        """End this user's processes."""
+        """Stop this user's workers."""
         await self._helpers.release(self._user)
 
 
@@ -121,25 +123,25 @@ def has_lua() -> bool:
 
 
 class _User:
-    """The identity that a process is bound to for its whole life."""
+    """The identity that a worker is bound to for its whole lifetime."""
 
     is_gone = False
 
 
 class ScriptWorkerPool:
-    """The pool of script processes. It bounds their number and never shares one between users.
+    """The pool of script workers. It limits their number and never shares one between users.
 
     Args:
-        enabled: If false, every script is refused and no process is started.
+        enabled: If false, every script is rejected and no process is started.
     """
 
     def __init__(self, *, enabled: bool = True) -> None:
         self._enabled = enabled
-        self._idle: list[_ScriptWorker] = []  # the least recently used comes first
+        self._idle: list[_ScriptWorker] = []  # Least recently used first.
         self._places = asyncio.Semaphore(AT_ONCE_MAX)
 
     async def ask(self, user: _User, request: bytes) -> bytes:
-        """Send a request to one of the user's processes and return its answer.
+        """Send a request to one of the user's workers and return its response.
 
         Raises:
             ErrorReply: Scripts are unavailable, or this one exceeded a limit.
@@ -180,7 +182,7 @@ class ScriptWorkerPool:
             await self._idle.pop(0).kill()
 
     async def release(self, user: _User) -> None:
-        """End the user's idle processes now, and its busy ones when they finish."""
+        """Stop the user's idle workers now, and the busy ones when they finish."""
         user.is_gone = True
         while (helper := self._take_idle(user)) is not None:
             await helper.kill()
@@ -191,7 +193,7 @@ class ScriptWorkerPool:
 
 
 class _ScriptWorker:
-    """One process."""
+    """One script worker process."""
 
     def __init__(self, process: asyncio.subprocess.Process, user: _User) -> None:
         assert process.stdin is not None and process.stdout is not None
@@ -218,13 +220,14 @@ class _ScriptWorker:
         )
         helper = cls(process, user)
         try:
-            await helper._from.readexactly(1)  # it has begun
+            await helper._from.readexactly(1)  # Wait for the ready signal.
         except asyncio.IncompleteReadError:
             await helper.kill()
             raise ErrorReply(
                 "ERR the script worker process failed to start; see the gateway's log"
             ) from None
-        except asyncio.CancelledError:  # its client has gone, and nobody else knows of it
+        # The client has disconnected, and nothing else refers to this process.
+        except asyncio.CancelledError:
             await helper.kill()
             raise
         return helper

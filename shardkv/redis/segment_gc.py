@@ -1,11 +1,13 @@
-"""Deletes pieces that belong to no list: it has ended, was overwritten, or a gateway has crashed.
+"""Garbage collection of list segments orphaned by expiry, overwrites or gateway crashes.
 
-**Why none is deleted that is needed.** Pieces are listed first, and their list is read afterwards.
-A piece that was listed had been committed with its list. If that does not have it any more it never
-will again. A list that is not where its home says has been renamed just now, and then the home has
-a new version; or it is gone for good.
+**Invariant: a segment that a list still needs is never deleted.** The collector lists the segments
+first and reads their list afterward. A listed segment was committed together with its list, so if
+the list no longer refers to it, it never will again. If the list is not at the key that its owner
+record (`home`) names, there are two cases. Either the list was just renamed, which gives the owner
+record a new version that the collector checks, or it is permanently gone.
 
-An import brings lists and pieces one by one. So the hourly sweep looks twice, minutes apart.
+An import writes lists and segments one at a time. The hourly sweep therefore deletes only segments
+that it finds orphaned twice, minutes apart.
 """
 
 import asyncio
@@ -25,12 +27,15 @@ log = logging.getLogger("shardkv.redis")
 SWEEP_SECONDS: Final = 3600.0
 SECOND_LOOK_SECONDS: Final = 600.0
 SWEEPER: Final = b"\0\xffsweeper"
-"""The gateway that makes this key sweeps. It ends when the next sweep is due."""
+"""The gateway that creates this key runs the sweep. The key expires when the next sweep is due."""
 DELETED_AT_ONCE: Final = 256
 
 
 async def sweep_forever(kv: Clerk) -> None:
-    """For ever. Of all gateways one sweeps an hour, as a user who may write every key."""
+    """Collect garbage periodically.
+
+    One gateway in the cluster sweeps each hour, as a user who may write every key.
+    """
     while True:
         await asyncio.sleep(kv.rng.uniform(0.5, 1) * SECOND_LOOK_SECONDS)
         try:
@@ -40,14 +45,14 @@ async def sweep_forever(kv: Clerk) -> None:
                 await delete(
                     kv, [name for name in await find_orphans(kv, b"{") if name in suspects]
                 )
-        except (VersionMismatch, NotAllowed):  # it is somebody else's job
+        except (VersionMismatch, NotAllowed):  # Another gateway or user is responsible.
             continue
         except ShardKVError as error:
             log.warning("garbage collection of list segments failed and will be retried: %s", error)
 
 
 async def sweep(kv: Clerk, prefix: bytes) -> None:
-    """Delete what is left over below this prefix, if this user may."""
+    """Delete the orphaned segments under this prefix, if the user has permission."""
     with suppress(NotAllowed):
         await delete(kv, await find_orphans(kv, prefix))
 
@@ -58,7 +63,7 @@ async def delete(kv: Clerk, names: Sequence[bytes]) -> None:
 
 
 async def find_orphans(kv: Clerk, prefix: bytes) -> list[bytes]:
-    """Pieces and homes with this prefix that no list has."""
+    """Return the segments and owner records under this prefix that belong to no list."""
     homes: dict[bytes, list[int]] = {}
     async for row in kv.list(prefix):
         if (found := parse_piece_name(row.key)) is not None:
@@ -66,7 +71,7 @@ async def find_orphans(kv: Clerk, prefix: bytes) -> list[bytes]:
             homes.setdefault(home, []).extend(() if number is None else (number,))
     names: list[bytes] = []
     for home, numbers in homes.items():
-        with suppress(IsAFile):  # then it is nothing of ours
+        with suppress(IsAFile):  # A file cannot be an owner record.
             names += await _left_at(kv, home, numbers)
     return names
 
@@ -77,7 +82,7 @@ async def _left_at(kv: Clerk, home: bytes, numbers: Sequence[int]) -> list[bytes
     if said.value:
         with suppress(IsAFile):
             value = decode_value((await kv.get_living(said.value)).value or b"")
-    if isinstance(value, CorruptValue):  # a newer gateway may know it
+    if isinstance(value, CorruptValue):  # A newer gateway may be able to decode it.
         return []
     if isinstance(value, List) and value.home == home:
         needed = set(value.pieces)

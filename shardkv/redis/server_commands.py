@@ -1,4 +1,4 @@
-"""Commands about the connection and the gateway: what clients ask when they connect, and tools."""
+"""Connection and server commands, as used by client handshakes and by tools."""
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from shardkv.redis.connection import Connection
 
 REDIS_VERSION: Final = b"7.0.15"
-"""Whose commands these are: clients leave out what is newer."""
+"""The Redis version that the gateway reports. Clients avoid commands that are newer."""
 NAME_BYTES_MAX: Final = 1024
 UNANSWERED: Final = {b"ON": 0, b"SKIP": 2, b"OFF": INTEGER_MAX}
-"""How many commands get no answer by `CLIENT REPLY`, which is one of them."""
+"""The number of replies that each `CLIENT REPLY` mode suppresses, including its own."""
 Args = Sequence[bytes]
 
 
@@ -105,7 +105,7 @@ def acl(here: "Connection", args: Args) -> Reply:
 
 
 def _peers(here: "Connection") -> list["Connection"]:
-    """The connections that this one may see and end: those of its own user."""
+    """Return the connections that this one may list and kill: those of the same user."""
     return [here] if here.user is None else [*here.user.connections]
 
 
@@ -118,7 +118,7 @@ def _name(text: bytes) -> bytes:
 
 
 def user_name(here: "Connection") -> bytes:
-    """As Redis calls it."""
+    """Return the connection's user name, with Redis's `default` for the anonymous user."""
     name = ANYBODY if here.user is None else here.user.who.name
     return b"default" if name == ANYBODY else name.encode()
 
@@ -180,7 +180,7 @@ def _kill(here: "Connection", connections: Sequence["Connection"]) -> int:
 
 
 def _chosen(here: "Connection", words: Args, *, skips_itself: bool) -> list["Connection"]:
-    """The connections of which all is true that these words say."""
+    """Return the connections that match all filters in `words`."""
     if len(words) % 2:
         raise ErrorReply(SYNTAX)
     found = _peers(here)
@@ -275,7 +275,7 @@ SETTINGS: Final[Mapping[bytes, bytes]] = {
     b"save": b"",
     b"timeout": b"0",
 }
-"""What is so, and stays so. A program that sets another value relies on it, and is refused."""
+"""Fixed settings. `CONFIG SET` rejects any other value, because the client would rely on it."""
 HINTS: Final[Mapping[bytes, bytes]] = {
     **{
         b"%b-max-%b-%b" % (kind, packing, what): value
@@ -294,7 +294,7 @@ HINTS: Final[Mapping[bytes, bytes]] = {
     b"stream-node-max-bytes": b"4096",
     b"stream-node-max-entries": b"100",
 }  # fmt: skip
-"""How Redis is to use its memory. They are taken and told again, and change nothing here."""
+"""Redis memory tuning settings. They are accepted and reported back, but have no effect."""
 
 
 def config(here: "Connection", args: Args) -> Reply:
@@ -318,7 +318,8 @@ def config(here: "Connection", args: Args) -> Reply:
                     )
             hints.update({key: value for key, value in given.items() if key in HINTS})
             return OK
-        case [b"RESETSTAT"]:  # the counts are metrics, too, which only grow
+        # A no-op, because the counters are also metrics, which must not decrease.
+        case [b"RESETSTAT"]:
             return OK
     raise _no_such("CONFIG", args[0], "GET, SET and RESETSTAT")
 
@@ -375,13 +376,16 @@ def time(here: "Connection", args: Args) -> Reply:
 
 
 def nothing(here: "Connection", args: Args) -> Reply:
-    """What is so anyhow: all reads are of the newest state, and all writes on disk."""
+    """Reply OK to a no-op: reads are always up to date, and writes are always on disk."""
     return OK
 
 
 def wait(here: "Connection", args: Args) -> Reply:
-    """Every write that was answered is with a majority of the copies, and no failover loses it.
-    That is what programs wait for, so they are told the number that they asked for."""
+    """Return the requested number of replicas immediately.
+
+    Every acknowledged write is already on a quorum of replicas and survives failover, which is the
+    guarantee that applications use `WAIT` for.
+    """
     count = integer(args[0])
     if integer(args[1], "ERR timeout is not an integer or out of range") < 0:
         raise ErrorReply("ERR timeout is negative")
@@ -393,12 +397,12 @@ def role(here: "Connection", args: Args) -> Reply:
 
 
 def cluster(here: "Connection", args: Args) -> Reply:
-    """Clients that look for a cluster go by these words."""
+    """Return the error text by which clients detect that Redis Cluster is disabled."""
     raise ErrorReply("ERR This instance has cluster support disabled")
 
 
 def slowlog(here: "Connection", args: Args) -> Reply:
-    """None is kept; exporters of metrics ask."""
+    """Report an empty slow log, for metrics exporters that query it."""
     answers: dict[bytes, Reply] = {b"GET": [], b"LEN": 0, b"RESET": OK}
     if args[0].upper() not in answers:
         raise _no_such("SLOWLOG", args[0], "GET, LEN and RESET")
@@ -406,19 +410,19 @@ def slowlog(here: "Connection", args: Args) -> Reply:
 
 
 def bgsave(here: "Connection", args: Args) -> Reply:
-    """As for `lastsave`."""
+    """Report success without doing anything; see `lastsave`."""
     return SimpleString(b"Background saving started")
 
 
 def function(here: "Connection", args: Args) -> Reply:
-    """There are none to flush."""
+    """Accept only `FUNCTION FLUSH`, which is a no-op because there are no functions."""
     if args[0].upper() != b"FLUSH":
         raise ErrorReply("ERR functions are not supported")
     return OK
 
 
 def lastsave(here: "Connection", args: Args) -> Reply:
-    """Every write is on disk when it is answered."""
+    """Return the current time, because every acknowledged write is already on disk."""
     return int(here.gateway.clock())
 
 
@@ -445,14 +449,17 @@ ABOUT: Final[Mapping[str, tuple[Callable[["Connection", Args], Reply], int]]] = 
     "time": (time, 1),
     "wait": (wait, 3),
 }
-"""Each with how many words it has, as in `table.py`."""
+"""The server commands, each with its arity as in `table.py`."""
 LOGINS: Final[Mapping[str, tuple[Callable[["Connection", Args], Awaitable[Reply]], int]]] = {
     "auth": (auth, -2),
     "hello": (hello, -1),
 }
 NO_AUTH_COMMANDS: Final = frozenset({"auth", "hello", "quit", "reset"})
 WHILE_LOADING: Final = frozenset({"client", "command", "config", "echo", "info", "select", "time"})
-"""What clients send when they connect. PING is not among them: probes go by it."""
+"""Handshake commands that work before the cluster is reachable.
+
+PING is excluded because readiness probes depend on it.
+"""
 TRANSACTIONS: Final[Mapping[str, int]] = {
     "discard": 1,
     "exec": 1,
@@ -466,4 +473,4 @@ SERVED: Final[Mapping[str, int]] = {
     **TRANSACTIONS,
     **SUBSCRIPTIONS,
 }
-"""Everything, with how many words it has."""
+"""The arity of every supported command."""

@@ -35,7 +35,7 @@ class KeyspaceQuery(NamedTuple):
 
 
 QueuedCommand: TypeAlias = Call | KeyspaceQuery | Callable[[], Reply]
-"""A command on keys, a keyspace query, or a command that the gateway answers without the store."""
+"""A key command, a keyspace query, or a command that the gateway handles without the store."""
 
 
 class QueueUsage(Protocol):

@@ -1,7 +1,8 @@
-"""Values that a gateway has at hand, so that it need not read them again.
+"""A gateway's LRU cache of decoded values, which avoids reading them again.
 
-They are never taken for true by themselves. An answer goes out once the leader has said that the
-key still has this version, or has taken writes on the condition that it has.
+A cached value is never trusted without validation. A reply is sent only after the leader has
+confirmed that the key still has the cached version, or has accepted writes that are conditional on
+that version.
 """
 
 from collections import OrderedDict
@@ -13,23 +14,26 @@ from shardkv.redis.data.rows import ReadRow
 
 CACHE_BYTES_MAX: Final = 64 * MIB
 OBJECT_BYTES: Final = 500
-"""What a value takes in memory, however small, ..."""
+"""Estimated fixed memory overhead of a cached value."""
 WEIGHT: Final = 4
-"""... and how many times its bytes in the store."""
+"""Estimated bytes of memory per stored byte of a cached value."""
 FRESH_SECONDS: Final = 0.1
-"""So long after a look at a key nobody asks again when it ends. Another gateway may say that in the
-meantime, which is no new version: a write might then be to a key that is over, and end with it."""
+"""How long a cached expiry time is trusted without querying the leader again.
+
+Another gateway can change the TTL during this time, which does not change the version. A write
+could then go to a key that is already due to expire, and expire with it.
+"""
 
 
 class CacheEntry(NamedTuple):
-    """A row, and when the store said last how long it lives, in seconds since 1970."""
+    """A cached row, and when its TTL was last read from the store, in seconds since the epoch."""
 
     row: ReadRow
     asked: float
 
 
 class ValueCache:
-    """The values used last, by their names in the store."""
+    """The most recently used values, by store key."""
 
     def __init__(self, bytes_max: int = CACHE_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
@@ -42,26 +46,26 @@ class ValueCache:
             self.take(next(iter(self._known)))
 
     def look(self, name: bytes) -> CacheEntry | None:
-        """What is known of a key. Its value must not be changed."""
+        """Return a key's entry, or None. The caller must not modify the value."""
         known = self._known.get(name)
         if known is not None:
             self._known.move_to_end(name)
         return known
 
     def piece(self, name: bytes) -> ReadRow | None:
-        """A piece of a list. Those never change, so nobody need be asked."""
+        """Return a cached list segment. Segments are immutable, so they need no validation."""
         known = self.look(name)
         return None if known is None else known.row
 
     def take(self, name: bytes) -> CacheEntry | None:
-        """The same for somebody who may change the value: it is forgotten here."""
+        """Remove and return a key's entry, for a caller that may modify the value."""
         known = self._known.pop(name, None)
         if known is not None:
             self._bytes -= _weight(known)
         return known
 
     def keep(self, name: bytes, row: ReadRow, asked: float) -> None:
-        """Remember a row whose value is as it lies in the store."""
+        """Cache a row whose decoded value matches its stored bytes."""
         assert row.value is not None and row.value.data is row.data and not row.value.effects
         self.take(name)
         known = self._known[name] = CacheEntry(row, asked)
@@ -70,7 +74,7 @@ class ValueCache:
             self.take(next(iter(self._known)))
 
     def keep_all(self, rows: Mapping[bytes, ReadRow], asked: float) -> None:
-        """The same for all rows that have such a value."""
+        """Cache all rows that have an unmodified decoded value."""
         for name, row in rows.items():
             if row.value is not None and not row.value.effects:
                 self.keep(name, row, asked)

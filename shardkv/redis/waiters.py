@@ -1,19 +1,21 @@
-"""Lets commands wait until a key has something for them: `BLPOP` and its like.
+"""Waiting and wakeup for blocking commands such as `BLPOP`.
 
-    look                        nothing is there
-    begin to watch its keys
-    look again                  what came in between is found now, and what comes later is told
-    look whenever one changes
+    attempt the command         no data is available
+    start watching its keys
+    attempt it again            finds earlier changes; the watch reports later ones
+    attempt it on every change
 
-A look is an ordinary transaction, so no element goes to two clients, through however many gateways.
-A watch only says when a look is worth it.
+Each attempt is an ordinary transaction, so no element is delivered to two clients, even through
+different gateways. A watch only signals when another attempt is worthwhile.
 
-**Nobody sleeps beside a full key.** Each change wakes the first waiters of a key. Those of one kind
-want the same: if the first find nothing, so would the rest. And one that leaves after it was woken
-wakes the next, since it may have taken nothing here. Readers of streams differ, so all are woken.
+**No lost wakeups: no client stays blocked on a key that has data.** Each change wakes the first few
+waiters of the key. Waiters for the same value type are interchangeable, so if the first ones find
+nothing, the rest would not either. A waiter that leaves after being woken wakes the next ones,
+because it may not have consumed anything from this key. Stream readers are not interchangeable, so
+all of them are woken.
 
-**A client that has gone takes nothing.** It is left out of the next look. If a look was under way
-and took something, that is put back.
+**A disconnected client consumes nothing.** It is excluded from the next attempt. If an attempt was
+already in flight and popped an element, the element is pushed back.
 """
 
 import asyncio
@@ -37,32 +39,32 @@ from shardkv.redis.errors import error_reply_for
 log = logging.getLogger("shardkv.redis")
 WOKEN_AT_ONCE: Final = 8
 LINGER_SECONDS: Final = 10.0
-"""So long a key is still watched after its last waiter: workers come back."""
+"""How long a key stays watched after its last waiter leaves, because workers usually return."""
 WATCHES_MAX: Final = 512
-"""Each is a call that waits at a node, and a connection has room for 1,024. Further keys ..."""
+"""Maximum number of watches. Each is a pending call on a node, and a connection allows 1,024."""
 POLL_SECONDS: Final = 0.25
-"""... are looked at so often. So are those whose group does not answer."""
+"""Polling interval for keys beyond `WATCHES_MAX`, and for keys whose group is unavailable."""
 UNBLOCKED: Final = "UNBLOCKED client unblocked via CLIENT UNBLOCK"
 
 
 class _Waiter:
-    """One command of one client."""
+    """One client's blocked command."""
 
     def __init__(self, call: Call, ticket: int) -> None:
         self.call, self.ticket = call._replace(look=BlockingAttempt.FIRST), ticket
         self.kind = KINDS[call.name]
         self.lines: list[_WaitQueue] = []
-        self.empty: Reply = None  # its answer if nothing comes
-        self.is_due = False  # a key has changed since its last look began
+        self.empty: Reply = None  # The reply on timeout.
+        self.is_due = False  # A key has changed since the last attempt started.
         self.is_over = False
-        self.bell: asyncio.Future[None] | None = None  # while it sleeps
+        self.bell: asyncio.Future[None] | None = None  # Exists while the waiter sleeps.
 
     def wake(self) -> None:
         self.is_due = True
         self._ring()
 
     def end(self) -> None:
-        """Wait no more. A look that is under way still counts."""
+        """Stop waiting. An attempt that is in flight can still succeed."""
         self.is_over = True
         self._ring()
 
@@ -73,12 +75,12 @@ class _Waiter:
 
 
 class _WaitQueue:
-    """Those who wait for one key, by what they want it to be, the longest first."""
+    """The waiters of one key, grouped by expected value type, oldest first."""
 
     def __init__(self, name: bytes) -> None:
         self.name = name
         self.kinds: dict[type, dict[_Waiter, None]] = {}
-        self.changed = 0  # when last, by the count of `Waiters`
+        self.changed = 0  # The value of `Waiters._count` at the last change.
         self.task: asyncio.Task[None] | None = None
         self.lingers: asyncio.TimerHandle | None = None
 
@@ -89,13 +91,13 @@ class _WaitQueue:
 
 
 class Waiters:
-    """The clients of one user that wait for keys."""
+    """The blocked clients of one user."""
 
     def __init__(self, kv: Clerk, rounds: CommandBatcher) -> None:
         self._kv, self._rounds = kv, rounds
         self._loop = asyncio.get_running_loop()
         self._lines: dict[bytes, _WaitQueue] = {}
-        self._waiting: dict[int, _Waiter] = {}  # by the numbers of their connections
+        self._waiting: dict[int, _Waiter] = {}  # By client ID.
         self._count = count(1)
         self._watches = 0
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -105,10 +107,10 @@ class Waiters:
         return len(self._waiting)
 
     async def answer(self, client: int, call: Call) -> Reply:
-        """The command's answer, when there is one. Whoever cancels this has gone.
+        """Wait for the command's reply. Cancellation means that the client has disconnected.
 
         Raises:
-            ErrorReply, ShardKVError: as `CommandExecutor.run` does.
+            ErrorReply, ShardKVError: See `CommandExecutor.run`.
         """
         waiter = _Waiter(call, next(self._count))
         serving = self._begin(self._serve(client, waiter))
@@ -120,7 +122,7 @@ class Waiters:
             raise
 
     def unblock(self, args: Args) -> int:
-        """`CLIENT UNBLOCK id [TIMEOUT | ERROR]`: returns whether this client was waiting."""
+        """Handle `CLIENT UNBLOCK id [TIMEOUT | ERROR]`. Return 1 if the client was blocked."""
         how = [word.upper() for word in args[1:]]
         if how not in ([], [b"TIMEOUT"], [b"ERROR"]):
             raise ErrorReply("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
@@ -145,7 +147,7 @@ class Waiters:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    # One waiter
+    # Serving one waiter
 
     async def _serve(self, client: int, waiter: _Waiter) -> Reply:
         begun = self._loop.time()
@@ -187,19 +189,26 @@ class Waiters:
                 waiter.is_due = True
                 raise
             if not isinstance(found, WouldBlock):
-                waiter.is_due = True  # as far as the others know
+                # Makes `_leave` wake the other waiters, since the key may have more data.
+                waiter.is_due = True
                 if found is not None:
                     return found
         return waiter.empty
 
     async def _look(self, waiter: _Waiter) -> Reply:
-        """An answer, or `WouldBlock`; None if it was over before its turn came."""
+        """Make one attempt. Return a reply, `WouldBlock`, or None if the waiter ended before it
+        ran.
+        """
         request = Request([waiter.call], False, waiter.ticket, lambda: not waiter.is_over)
         answers = await self._rounds.join(request)
         return None if answers is None else answers[0]
 
     def _yield_to_earlier_waiters(self, waiter: _Waiter) -> bool:
-        """What has come a moment ago may not be told yet. It belongs to those who wait already."""
+        """Wake the existing waiters of this waiter's keys, and return whether any key has a queue.
+
+        An element that just arrived may not have been reported yet, and earlier waiters have
+        priority for it.
+        """
         if waiter.kind is Stream:
             return False
         lines = [self._lines[name] for name in names_of([waiter.call]) if name in self._lines]
@@ -208,7 +217,7 @@ class Waiters:
         return bool(lines)
 
     async def _put_back(self, call: Call, serving: "asyncio.Task[Reply]") -> None:
-        """Undo what was taken for a client that has gone meanwhile."""
+        """Push back an element that was popped for a client that has since disconnected."""
         try:
             if words := undo_command(call.name, call.args, await serving):
                 answers = await self._rounds.run([Call(words[0].decode(), words[1:], call.db)])
@@ -219,7 +228,7 @@ class Waiters:
                 "the %s of a disconnected client may have lost an element: %s", call.name, error
             )
 
-    # The waiters of a key
+    # Per-key wait queues
 
     def _enter(self, waiter: _Waiter, names: Iterable[bytes], looked: int) -> None:
         for name in dict.fromkeys(names):
@@ -243,7 +252,8 @@ class Waiters:
             elif waiter.is_due and waiter.kind is not Stream:
                 line.wake()
                 for other in islice((each for each in others if each.bell), 2):
-                    other.wake()  # so twice as many look each time while all find something
+                    # Doubles the number of attempts in each round while all of them succeed.
+                    other.wake()
             if not line.kinds and self._lines.get(line.name) is line:
                 seconds = LINGER_SECONDS if len(self._lines) < WATCHES_MAX // 2 else 0
                 line.lingers = self._loop.call_later(seconds, self._forget, line)
@@ -255,21 +265,21 @@ class Waiters:
         line.task.cancel()
 
     def _changed(self, names: Iterable[bytes]) -> None:
-        """These keys may have something now."""
+        """Wake the waiters of these keys, which may have data now."""
         for name in names:
             if (line := self._lines.get(name)) is not None:
                 line.changed = next(self._count)
                 line.wake()
 
     async def _follow(self, line: _WaitQueue) -> None:
-        """Tell the waiters of a key when to look, until it is forgotten."""
+        """Watch or poll a key and wake its waiters, until its queue is removed."""
         try:
             while True:
                 if self._watches < WATCHES_MAX:
                     await self._watch(line.name)
                 await asyncio.sleep(POLL_SECONDS)
                 self._changed([line.name])
-        except ShardKVError as error:  # the user may not, or no more
+        except ShardKVError as error:  # The user lacks permission, or has lost it.
             for waiters in line.kinds.values():
                 for waiter in waiters:
                     waiter.empty = error_reply_for(error)
@@ -277,11 +287,11 @@ class Waiters:
             self._forget(line)
 
     async def _watch(self, name: bytes) -> None:
-        """Returns if no watch can begin for now."""
+        """Watch a key and wake its waiters. Return if a watch cannot be started right now."""
         self._watches += 1
         try:
             async with self._kv.watch(key=name) as watch:
-                self._changed([name])  # whatever happened before it began
+                self._changed([name])  # Cover any change from before the watch started.
                 async for _ in watch:
                     self._changed([name])
             raise Closed()

@@ -1,4 +1,4 @@
-"""What commands are told in the same way, and what bounds it has (pure)."""
+"""Argument parsing and limits shared by several commands."""
 
 import math
 from collections.abc import Collection, Sequence
@@ -12,11 +12,13 @@ from shardkv.redis.data.replies import ErrorReply
 
 NOT_A_FLOAT: Final = "ERR value is not a valid float"
 PICKED_MAX: Final = 100_000
-"""So many members may be picked at random, if they may come again."""
+"""Maximum number of random members in a reply that allows repetition."""
 PICKED_BYTES_MAX: Final = 16 * MIB
 STEPS_MAX: Final = 2_000_000
-"""Members that one command may go through, where it names many keys, or one many times: a second
-or so, in which the gateway does nothing else."""
+"""Maximum number of members that a command may process across many, or repeated, keys.
+
+This takes about 1 second, during which the gateway does nothing else.
+"""
 
 __all__ = [
     "SYNTAX",
@@ -33,10 +35,10 @@ __all__ = [
 
 
 def number(text: bytes, error: str = NOT_A_FLOAT) -> float:
-    """A score or a coordinate.
+    """Parse a score or a coordinate.
 
     Raises:
-        ErrorReply: with `error`.
+        ErrorReply: With the text `error`, if the number is invalid.
     """
     try:
         value = float(text)
@@ -44,13 +46,13 @@ def number(text: bytes, error: str = NOT_A_FLOAT) -> float:
         raise ErrorReply(error) from None
     if math.isnan(value) or b"_" in text or text != text.strip():
         raise ErrorReply(error)
-    if math.isinf(value) and b"i" not in text.lower():  # too large, unlike `inf`
+    if math.isinf(value) and b"i" not in text.lower():  # Overflow, as opposed to a literal `inf`.
         raise ErrorReply(error)
     return value
 
 
 def check_steps(count: int) -> None:
-    """Raises ErrorReply where a command would take too long."""
+    """Raise `ErrorReply` if a command would take more than `STEPS_MAX` steps."""
     if count > STEPS_MAX:
         raise ErrorReply(
             f"ERR command too expensive: it needs {count} steps, and the limit is {STEPS_MAX}"
@@ -58,22 +60,21 @@ def check_steps(count: int) -> None:
 
 
 def cursor_of(text: bytes) -> int:
-    """Raises ErrorReply for what is no cursor."""
+    """Parse a scan cursor. Raise `ErrorReply` if it is invalid."""
     if not (text.removeprefix(b"-").isdigit() and len(text) <= 21 and abs(int(text)) < 2**64):
         raise ErrorReply("ERR invalid cursor")
     return int(text)
 
 
 def span(first: int, last: int, length: int) -> tuple[int, int]:
-    """The places from `first` to `last`, both included and counted from the end if negative, as
-    where they begin and where they stop."""
+    """Convert an inclusive index range to slice bounds. Negative indexes count from the end."""
     first = max(first + length, 0) if first < 0 else first
     last = last + length if last < 0 else last
     return min(first, length), max(min(last + 1, length), min(first, length))
 
 
 def number_of_keys(args: Args) -> tuple[Args, Args]:
-    """Arguments that begin with how many keys there are: the keys, and what follows."""
+    """Split arguments that start with `numkeys` into the keys and the remaining arguments."""
     count = integer(args[0], "ERR numkeys should be greater than 0")
     if count <= 0:
         raise ErrorReply("ERR numkeys should be greater than 0")
@@ -83,11 +84,14 @@ def number_of_keys(args: Args) -> tuple[Args, Args]:
 
 
 def random_members(rng: Random, members: Sequence[bytes], count: int | None) -> list[bytes]:
-    """Members picked at random: one if `count` is None, else so many different ones; if it is
-    negative the same may come again.
+    """Pick members at random.
+
+    Args:
+        count: None picks one member, and a positive count picks that many distinct members. A
+            negative count allows repetition.
 
     Raises:
-        ErrorReply: the answer would be too long.
+        ErrorReply: The reply would be too long.
     """
     if count is not None and count < -INTEGER_MAX // 2:
         raise ErrorReply("ERR value is out of range")
@@ -105,10 +109,12 @@ def random_members(rng: Random, members: Sequence[bytes], count: int | None) -> 
 
 
 def scan_reply(members: Collection[bytes], args: Args) -> list[bytes]:
-    """What `HSCAN`, `SSCAN` and `ZSCAN` tell: everything at once, as Redis does for small values.
+    """Return the matching members for `HSCAN`, `SSCAN` or `ZSCAN`.
+
+    All members are returned in one call, as Redis does for small values.
 
     Args:
-        args: The key, the cursor, and the options of the command.
+        args: The key, the cursor and the command's options.
     """
     cursor_of(args[1])
     words = args[2:]

@@ -1,4 +1,4 @@
-"""Commands of single bits of strings (pure). Bit 0 is the highest of the first byte."""
+"""Bitmap and bitfield commands. Bit 0 is the most significant bit of the first byte."""
 
 from collections.abc import Callable
 from functools import reduce
@@ -18,11 +18,11 @@ BAD_TYPE: Final = (
 )
 REDIS_BITS_MAX: Final = 2**32
 FIELDS_MAX: Final = 4_096
-"""Of one `BITFIELD`: some milliseconds."""
+"""Maximum number of fields in one `BITFIELD`, which takes a few milliseconds."""
 
 
 def offset_of(text: bytes, width: int = 1, *, may_count: bool = False) -> int:
-    """Where bits begin. `#3` is the fourth field of this width."""
+    """Parse a bit offset. With `may_count`, `#3` means the fourth field of this width."""
     if may_count and text[:1] == b"#":
         offset = integer(text[1:], BAD_OFFSET) * width
     else:
@@ -84,7 +84,8 @@ def bitpos(rows: Rows, args: Args) -> Reply:
         found ^= (1 << width) - 1
     if found:
         return first * unit + width - found.bit_length()
-    return -1 if wanted or len(bounds) == 2 else len(value) * 8  # zeros follow the value
+    # The value is implicitly padded with zeros.
+    return -1 if wanted or len(bounds) == 2 else len(value) * 8
 
 
 def _by_bit(words: Args) -> bool:
@@ -96,7 +97,7 @@ def _by_bit(words: Args) -> bool:
 
 
 def _range(first: int, last: int, size: int) -> tuple[int, int]:
-    """`[first, end)` of what Redis names by its first and last one, from the end if negative."""
+    """Convert an inclusive Redis range to `[first, end)`. Negative indexes count from the end."""
     if first < 0 and last < 0 and first > last:
         return 0, 0
     first = max(first + size, 0) if first < 0 else first
@@ -105,7 +106,7 @@ def _range(first: int, last: int, size: int) -> tuple[int, int]:
 
 
 def _between(value: bytes, first: int, end: int, by_bit: bool) -> int:
-    """The bits `[first, end)`, or all of the bytes, as one number."""
+    """Return the bits (or, unless `by_bit`, the bytes) in `[first, end)` as an integer."""
     if first >= end:
         return 0
     if not by_bit:
@@ -142,7 +143,7 @@ def bitfield(rows: Rows, args: Args) -> Reply:
     steps = _fields(args[1:])
     bits = _Bits(rows.text(args[0]) or b"")
     for word, _, width, offset, _, _ in steps:
-        if word != b"GET":  # also where it fails
+        if word != b"GET":  # Extend the value even if the operation overflows.
             bits.set(offset, width, bits.get(offset, width))
     answers = [_step(bits, *step) for step in steps]
     if bits.is_changed:
@@ -157,8 +158,7 @@ def bitfield_ro(rows: Rows, args: Args) -> Reply:
 
 
 def _fields(words: Args) -> list[tuple[bytes, bool, int, int, int, bytes]]:
-    """Each step: what to do, whether the field has a sign, its width and offset, a number, and what
-    becomes of a number that does not fit."""
+    """Parse subcommands into `(operation, signed, width, offset, operand, overflow mode)`."""
     steps, at, overflow = [], 0, b"WRAP"
     while at < len(words):
         word = words[at].upper()
@@ -212,7 +212,7 @@ def _step(
 
 
 class _Bits:
-    """Bytes whose bits are read and set. Each step touches nine of them at most."""
+    """A mutable bit array. Each operation touches at most 9 bytes."""
 
     def __init__(self, value: bytes) -> None:
         self._bytes = bytearray(value)
@@ -228,7 +228,7 @@ class _Bits:
         return part >> -(offset + width) % 8 & (1 << width) - 1
 
     def set(self, offset: int, width: int, number: int) -> int:
-        """Returns what was there."""
+        """Set a field and return its previous value."""
         first, end = offset // 8, (offset + width + 7) // 8
         check_size(end)
         if len(self._bytes) < end:

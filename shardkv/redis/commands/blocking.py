@@ -1,6 +1,7 @@
-"""Commands that wait until there is something (pure). Each looks once, and says how to go on.
+"""Blocking commands, such as `BLPOP`.
 
-`waiters.py` does the waiting.
+Each function makes a single attempt and raises `WouldBlock` if no data is available. `waiters.py`
+implements the waiting.
 """
 
 import math
@@ -20,17 +21,17 @@ KINDS: Final[Mapping[str, type[Value]]] = {
     **dict.fromkeys(("bzmpop", "bzpopmax", "bzpopmin"), SortedSet),
     **dict.fromkeys(("xread", "xreadgroup"), Stream),
 }
-"""The commands that may wait, and for what."""
+"""The commands that can block, and the value type that each waits for."""
 
 
 class WouldBlock(Exception):
-    """There is nothing yet.
+    """Raised when a blocking command finds no data.
 
     Attributes:
-        keys: Those that are worth another look when they change.
-        seconds: How long to wait at most; None: for ever.
-        empty: The answer after that, and wherever nobody waits: in transactions and scripts.
-        again: What the command is told when it looks again.
+        keys: The keys whose changes should trigger another attempt.
+        seconds: The timeout, or None to wait indefinitely.
+        empty: The reply on timeout, and in transactions and scripts, which never block.
+        again: The command's arguments for later attempts.
     """
 
     def __init__(self, keys: Args, seconds: float | None, empty: Reply, again: Args) -> None:
@@ -39,19 +40,22 @@ class WouldBlock(Exception):
 
 
 def may_wait(name: str, args: Args) -> bool:
-    """Whether this command may have to wait."""
+    """Return whether this command can block."""
     kind = KINDS.get(name)
     return kind is not None and (kind is not Stream or b"BLOCK" in map(bytes.upper, args))
 
 
 def keys_of(name: str, args: Args) -> Args:
-    """The keys of a command that reads streams, which stand at no fixed place; else none."""
+    """Return the keys of `XREAD` or `XREADGROUP`, whose positions vary. Empty for the rest."""
     return streams.parse_read_options(args, name.upper()).keys if KINDS.get(name) is Stream else ()
 
 
 def undo_command(name: str, args: Args, reply: Reply) -> list[bytes]:
-    """The command that puts back what this one took. There is none where it took nothing, or where
-    that is still in the store: in another list, or pending in a stream."""
+    """Return the command that restores what a blocking command removed.
+
+    The result is empty if nothing was removed, or if the element is still in the store, either in
+    another list or as a pending stream entry.
+    """
     if type(reply) is not list or KINDS[name] is Stream:
         return []
     key, *taken = reply
@@ -74,7 +78,11 @@ def _seconds(text: bytes) -> float | None:
 
 
 def _usable(rows: Rows, keys: Args, kind: type[Value]) -> Args:
-    """Only a first look is refused for a key of another type. Whoever waits already goes on."""
+    """Return the keys to try.
+
+    Only the first attempt fails on a key of the wrong type. A client that is already blocked skips
+    such a key and keeps waiting.
+    """
     rows.expect(keys)
     if rows.look is not BlockingAttempt.AGAIN:
         return keys
@@ -84,7 +92,7 @@ def _usable(rows: Rows, keys: Args, kind: type[Value]) -> Args:
 def _first(
     rows: Rows, args: Args, kind: type[Value], take: Callable[[bytes], list[Reply] | None]
 ) -> Reply:
-    """What can be taken at the first of these keys that has something."""
+    """Pop from the first non-empty key, or raise `WouldBlock`."""
     *keys, text = args
     seconds = _seconds(text)
     for key in _usable(rows, keys, kind):

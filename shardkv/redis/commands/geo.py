@@ -1,4 +1,4 @@
-"""Commands of places on Earth (pure): sorted sets whose scores say where their members are."""
+"""Geospatial commands, which store locations in sorted sets with geohashes as scores."""
 
 import math
 from collections.abc import Sequence
@@ -12,16 +12,16 @@ from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.structures import SortedSet
 
 BITS: Final = 26
-"""Of each coordinate in a score."""
+"""Number of bits per coordinate in a score."""
 LONGITUDE_MAX: Final = 180.0
 LATITUDE_MAX: Final = 85.05112878
-"""As far as the maps of the web reach."""
+"""The latitude limit of the Web Mercator projection."""
 EARTH_METERS: Final = 6372797.560856
 MAP_METERS: Final = 20037726.37
-"""From the middle of the map to its edge."""
+"""Distance from the center of the map to its edge."""
 UNITS: Final = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
 LETTERS: Final = "0123456789bcdefghjkmnpqrstuvwxyz"
-"""Of a geohash, five bits each."""
+"""The geohash alphabet, with 5 bits per character."""
 
 
 class Coordinates(NamedTuple):
@@ -33,14 +33,14 @@ class Coordinates(NamedTuple):
 
 
 def encode_score(place: Coordinates, latitude_max: float = LATITUDE_MAX) -> int:
-    """The bits of both coordinates in turn, from the highest on."""
+    """Interleave the bits of both coordinates, most significant first."""
     x = int((place.longitude + LONGITUDE_MAX) / (2 * LONGITUDE_MAX) * (1 << BITS))
     y = int((place.latitude + latitude_max) / (2 * latitude_max) * (1 << BITS))
     return _spread(x) << 1 | _spread(y)
 
 
 def decode_score(score: float) -> Coordinates:
-    """The middle of the field that a score names."""
+    """Return the center of the cell that a score identifies."""
     bits = int(score) if 0 <= score < 1 << (2 * BITS) else 0
     x, y = _gathered(bits >> 1), _gathered(bits)
     return Coordinates(
@@ -59,14 +59,14 @@ _STEPS: Final = (
 
 
 def _spread(bits: int) -> int:
-    """A zero before each bit."""
+    """Insert a zero before each bit."""
     for shift, mask in _STEPS:
         bits = (bits | bits << shift) & mask
     return bits
 
 
 def _gathered(bits: int) -> int:
-    """Every other bit."""
+    """Extract every other bit; the inverse of `_spread`."""
     bits &= _STEPS[-1][1]
     for shift, mask in ((1, _STEPS[3][1]), (2, _STEPS[2][1]), (4, _STEPS[1][1]), (8, _STEPS[0][1])):
         bits = (bits | bits >> shift) & mask
@@ -74,7 +74,7 @@ def _gathered(bits: int) -> int:
 
 
 def distance(one: Coordinates, other: Coordinates) -> float:
-    """Meters, by the haversine formula."""
+    """Return the distance in meters, using the haversine formula."""
     low, high = math.radians(one.latitude), math.radians(other.latitude)
     u = math.sin((high - low) / 2)
     v = math.sin(math.radians(other.longitude - one.longitude) / 2)
@@ -86,17 +86,19 @@ def distance(one: Coordinates, other: Coordinates) -> float:
 
 
 NEAR: Final = ((0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1))
-"""A field and those around it, in the order in which Redis searches them."""
+"""Offsets of a cell and its neighbors, in the order in which Redis searches them."""
 
 
 def fields(middle: Coordinates, width: float, height: float, reach: float) -> list[tuple[int, int]]:
-    """The ranges of scores in which all places of an area lie.
+    """Return the score ranges that contain every location in an area.
 
-    The map is cut into fields so large that the one in the middle and its neighbours cover it.
+    The map is divided into cells that are large enough for the center cell and its neighbors to
+    cover the area.
 
     Args:
-        width: Meters from the middle to the eastern edge; `height`: to the northern one.
-        reach: Meters to the farthest place.
+        width: Meters from the center to the eastern edge.
+        height: Meters from the center to the northern edge.
+        reach: Meters from the center to the farthest point.
     """
     up = math.degrees(height / EARTH_METERS)
     narrowest = math.cos(math.radians(min(abs(middle.latitude) + up, 90)))
@@ -117,19 +119,19 @@ def fields(middle: Coordinates, width: float, height: float, reach: float) -> li
 
 
 def _bits(reach: float, latitude: float) -> int:
-    """How finely to cut the map. Towards the poles its fields get narrow."""
+    """Return the grid resolution in bits. It is coarser near the poles, where cells narrow."""
     reach = min(max(reach, 0.01), MAP_METERS)
     bits = math.ceil(math.log2(MAP_METERS / reach)) - 1 - (latitude > 66) - (latitude > 80)
     return min(max(bits, 1), BITS)
 
 
 class _Axis:
-    """One direction of the map, cut into fields.
+    """One axis of the map, divided into cells.
 
     Args:
-        middle: Degrees; the area reaches `span` to both sides.
-        edge: Where the map ends.
-        bits: There are two to the power of this many fields.
+        middle: The center of the area in degrees. The area extends `span` degrees to each side.
+        edge: The coordinate of the map's edge.
+        bits: The axis has `2 ** bits` cells.
     """
 
     def __init__(self, middle: float, span: float, edge: float, bits: int) -> None:
@@ -141,7 +143,7 @@ class _Axis:
         self.is_covered = max(self._below, self._above) <= size
 
     def reaches(self, step: int) -> bool:
-        """Whether the area reaches into the field so many steps on: -1, 0 or 1."""
+        """Return whether the area extends into the cell at offset `step` (-1, 0 or 1)."""
         return not step or self._bits == 1 or (self._above if step > 0 else self._below) >= 0
 
     def field(self, step: int) -> int:
@@ -196,7 +198,7 @@ def geohash(rows: Rows, args: Args) -> Reply:
 
 
 def _hash(score: float) -> bytes:
-    """The usual text, for which latitudes reach to the poles."""
+    """Return the standard geohash string, whose latitude range extends to the poles."""
     bits = encode_score(decode_score(score), 90.0)
     places = [(bits >> (2 * BITS - 5 * at)) & 31 for at in range(1, 11)]
     return "".join([LETTERS[place] for place in [*places, 0]]).encode()
@@ -224,10 +226,10 @@ class GeoMatch(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class GeoSearchOptions:
-    """What a search is told.
+    """The parsed options of a search.
 
     Attributes:
-        sides: Width and height of a box, in meters; None: a circle.
+        sides: The width and height of a box in meters, or None for a circle.
     """
 
     middle: Coordinates | None = None
@@ -242,7 +244,7 @@ class GeoSearchOptions:
     stores_distance: bool = False
 
     def meters(self, place: Coordinates) -> float | None:
-        """How far away the place is; None: outside."""
+        """Return a location's distance from the center, or None if it is outside the area."""
         assert self.middle is not None, "the caller has checked that the search has a center"
         meters = distance(self.middle, place)
         if self.sides is None:
@@ -303,8 +305,8 @@ def _member(scores: dict[bytes, float], member: bytes) -> Coordinates:
 def _options(
     search: GeoSearchOptions, words: Sequence[bytes], scores: dict[bytes, float]
 ) -> GeoSearchOptions:
-    """The search with what its options say; some commands know only a part of them."""
-    is_new = search.middle is None  # GEOSEARCH says all by options
+    """Apply the options in `words` to a search. Some commands support only a subset."""
+    is_new = search.middle is None  # GEOSEARCH gives even the center as an option.
     at = 0
     while at < len(words):
         word, more = words[at].upper(), len(words) - at - 1
@@ -327,7 +329,7 @@ def _options(
             search = replace(search, stores_distance=True)
         elif is_new and word == b"FROMMEMBER" and more and search.middle is None:
             at += 1
-            # In an empty set nothing is found, wherever one looks.
+            # An empty set has no matches, so any center will do.
             middle = _member(scores, words[at]) if scores else Coordinates(0.0, 0.0)
             search = replace(search, middle=middle)
         elif is_new and word == b"FROMLONLAT" and more >= 2 and search.middle is None:
@@ -409,7 +411,7 @@ def georadius_ro(rows: Rows, args: Args) -> Reply:
 def georadiusbymember(rows: Rows, args: Args) -> Reply:
     key, member, radius, unit, *words = args
     scores = _scores(rows, key)
-    if not scores:  # nothing is found, wherever one looks
+    if not scores:  # An empty set has no matches, so any center will do.
         return _around(rows, key, Coordinates(0.0, 0.0), b"0", b"m", words)
     return _around(rows, key, _member(scores, member), radius, unit, words)
 

@@ -1,4 +1,4 @@
-"""Commands of hashes (pure)."""
+"""Hash commands."""
 
 from decimal import Decimal
 

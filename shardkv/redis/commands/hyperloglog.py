@@ -1,7 +1,8 @@
-"""Commands that count different elements, nearly (pure).
+"""HyperLogLog commands, which estimate the number of distinct elements.
 
-The value is a string as Redis has it, so that one can be brought from there, and back: a head, and
-16,384 registers of 6 bits. While most of them are 0 it tells runs of equal ones.
+The value is a string in Redis's format, so it can be copied to and from Redis. It has a header and
+16,384 registers of 6 bits. While most registers are 0, they are run-length encoded (the sparse
+representation).
 """
 
 import math
@@ -21,7 +22,7 @@ SPARSE_BYTES_MAX: Final = 3000
 SPARSE_REGISTER_MAX: Final = 32
 RANK_BITS: Final = 64 - 14
 NOT_COUNTED: Final = b"\0\0\0\0\0\0\0\x80"
-"""In the head, in place of the count that Redis remembers there."""
+"""Header field that marks Redis's cached cardinality as invalid."""
 SEED: Final = 0xADC83B19
 MULTIPLIER: Final = 0xC6A4A7935BD1E995
 MASK: Final = 2**64 - 1
@@ -57,7 +58,7 @@ def pfmerge(rows: Rows, args: Args) -> Reply:
 
 
 def _united(rows: Rows, keys: Sequence[bytes]) -> tuple[bytearray, bool]:
-    """The highest of each register, and whether one of these values is dense."""
+    """Return the maximum of each register across the keys, and whether any value is dense."""
     rows.expect(keys)
     values = [value for key in dict.fromkeys(keys) if (value := _value(rows, key)) is not None]
     if not values:
@@ -90,7 +91,7 @@ def _is_dense(value: bytes) -> bool:
 
 
 def _decoded(value: bytes) -> bytearray:
-    """A byte for each register."""
+    """Decode a value into one byte per register."""
     body = value[HEAD_BYTES:]
     registers = bytearray()
     if _is_dense(value):
@@ -146,14 +147,14 @@ def _runs(registers: Iterable[int]) -> bytes:
 
 
 def _place(element: bytes) -> tuple[int, int]:
-    """An element's register, and one more than the zeros that end the rest of its hash."""
+    """Return an element's register index, and 1 plus the trailing zeros of the remaining hash."""
     hashed = _hash(element)
     rest = hashed >> 14 | 1 << RANK_BITS
     return hashed & (REGISTERS - 1), (rest & -rest).bit_length()
 
 
 def _hash(text: bytes) -> int:
-    """MurmurHash64A."""
+    """Return the MurmurHash64A hash of `text`."""
     value = SEED ^ (len(text) * MULTIPLIER & MASK)
     whole = len(text) & ~7
     for at in range(0, whole, 8):
@@ -167,8 +168,11 @@ def _hash(text: bytes) -> int:
 
 
 def _count(registers: bytearray) -> int:
-    """How many different elements there were. Source: O. Ertl, "New cardinality estimation
-    algorithms for HyperLogLog sketches", 2017, algorithm 6."""
+    """Estimate the number of distinct elements.
+
+    This is algorithm 6 of O. Ertl, "New cardinality estimation algorithms for HyperLogLog
+    sketches", 2017.
+    """
     counts = [registers.count(rank) for rank in range(RANK_BITS + 2)]
     z = REGISTERS * _tau(1 - counts[RANK_BITS + 1] / REGISTERS)
     for count in reversed(counts[1 : RANK_BITS + 1]):

@@ -1,4 +1,4 @@
-"""Commands of keys of all types, and of their ends (pure)."""
+"""Generic commands for keys of any type, including expiration."""
 
 from copy import deepcopy
 
@@ -13,7 +13,7 @@ SAME = "ERR source and destination objects are the same"
 
 
 def delete(rows: Rows, args: Args) -> Reply:
-    rows.expect(args)  # or a script would run once for each
+    rows.expect(args)  # Load all keys together, or a script would rerun once per key.
     return sum([rows.delete(key) for key in dict.fromkeys(args)])
 
 
@@ -84,10 +84,10 @@ def move(rows: Rows, args: Args) -> Reply:
 
 
 def database(text: bytes) -> int:
-    """The number of a database.
+    """Parse a database index.
 
     Raises:
-        ErrorReply: there is none.
+        ErrorReply: The index is invalid or out of range.
     """
     number = integer(text)
     if not 0 <= number < DATABASES:
@@ -129,7 +129,7 @@ def _expire(rows: Rows, args: Args, unit: bytes, command: str) -> int:
 
 
 def _lets(options: set[bytes], kept: CachedRow, ends: float) -> bool:
-    """Whether a key with this end may get that one. Without an end it lives for ever."""
+    """Return whether the options allow this new expiry time. No TTL counts as infinite."""
     if kept.ends is None:
         return not options & {b"XX", b"GT"}
     return not (
@@ -172,7 +172,7 @@ def pexpiretime(rows: Rows, args: Args) -> int:
 
 
 def object_(rows: Rows, args: Args) -> Reply:
-    """`OBJECT ENCODING k` and its like: tools ask, and there is little to tell."""
+    """Handle `OBJECT` with nominal results, for tools that call it."""
     word = args[0].upper()
     if word == b"HELP":
         return [SimpleString(b"OBJECT (ENCODING | FREQ | IDLETIME | REFCOUNT) <key>")]
@@ -194,7 +194,7 @@ def object_(rows: Rows, args: Args) -> Reply:
 
 
 def memory(rows: Rows, args: Args) -> Reply:
-    """`MEMORY USAGE k`: the bytes of the key and its value in the store."""
+    """Handle `MEMORY USAGE`: return the size of the key and its value in the store."""
     if args[0].upper() != b"USAGE" or len(args) not in (2, 4):
         raise ErrorReply(
             "ERR unknown subcommand or wrong number of arguments. MEMORY supports only USAGE."
@@ -207,14 +207,14 @@ def memory(rows: Rows, args: Args) -> Reply:
 
 
 def encoding_of(value: bytes | Value) -> bytes:
-    """How Redis would hold it in memory: some programs' tests ask."""
+    """Return the encoding that Redis would use. Some applications' tests check it."""
     if not isinstance(value, bytes):
         return _structure(value)
     return b"int" if _is_integer(value) else b"embstr" if len(value) <= 44 else b"raw"
 
 
 def _structure(value: Value) -> bytes:
-    """By the sizes at which Redis changes over, unless it is told others."""
+    """Return the encoding of a collection, based on Redis's default size thresholds."""
     if isinstance(value, Set):
         is_small = len(value) <= 512 and all(map(_is_integer, value.members))
         return b"intset" if is_small else b"hashtable"

@@ -1,4 +1,4 @@
-"""Commands of lists (pure)."""
+"""List commands."""
 
 from collections.abc import Sequence
 from itertools import islice
@@ -61,7 +61,7 @@ def _pop(rows: Rows, args: Args, is_first: bool) -> Reply:
 
 
 def pop_items(rows: Rows, key: bytes, is_first: bool, count: int = 1) -> list[bytes] | None:
-    """Take up to so many items from one end of a list; None if there is no list."""
+    """Pop up to `count` items from one end of a list. Return None if the list does not exist."""
     value = rows.of(key, List)
     if value is None:
         return None
@@ -129,7 +129,7 @@ def lrem(rows: Rows, args: Args) -> Reply:
     if value is None:
         return 0
     places = sorted(islice(value.places(item, count >= 0), min(abs(count), len(value)) or None))
-    stretches: list[list[int]] = []  # what lies far from all places is not written again
+    stretches: list[list[int]] = []  # Rewrite only the ranges around the matches.
     for at in places:
         if stretches and at - stretches[-1][1] < NEAR:
             stretches[-1][1] = at + 1
@@ -202,11 +202,10 @@ def rpoplpush(rows: Rows, args: Args) -> Reply:
 def move_item(
     rows: Rows, source: bytes, target: bytes, from_first: bool, to_first: bool
 ) -> bytes | None:
-    """Take an item from one end of a list, and put it to an end of the other; None if there is
-    no item."""
+    """Pop an item from one list and push it to another. Return None if there is no item."""
     if rows.of(source, List) is None:
         return None
-    rows.of(target, List)  # refused before anything is done
+    rows.of(target, List)  # Check the target's type before changing anything.
     found = pop_items(rows, source, from_first)
     assert found, "an existing list is never empty"
     _push(rows, target, found, to_first)
@@ -223,7 +222,7 @@ def lmpop(rows: Rows, args: Args) -> Reply:
 
 
 def parse_mpop_args(args: Args, ends: tuple[bytes, bytes]) -> tuple[Args, bool, int]:
-    """What `LMPOP` and `ZMPOP` are told: keys, whether to take from the first end, how many."""
+    """Parse `LMPOP` or `ZMPOP` arguments into keys, whether to use `ends[0]`, and a count."""
     keys, words = number_of_keys(args)
     if not words or words[0].upper() not in ends:
         raise ErrorReply(SYNTAX)

@@ -1,7 +1,8 @@
-"""Runs scripts: an interpreter of Lua that knows nothing but the rows of its run.
+"""The sandboxed Lua interpreter for `EVAL`, which can access only the keys of its run.
 
-Each script gets an interpreter of its own, so nothing of one is left for the next. It runs in a
-process of its own, too (`script_process.py`): a script that never ends can only be killed.
+Each script gets a fresh interpreter, so no state carries over to the next script. Interpreters run
+in a separate process (`script_process.py`), because killing the process is the only way to stop a
+script that never finishes.
 """
 
 import hashlib
@@ -35,11 +36,11 @@ from shardkv.redis.data.rows import RowNotLoaded, Rows
 
 MEMORY_BYTES_MAX: Final = 64 * MIB
 DEPTH_MAX: Final = 100
-"""So deeply tables may lie in each other where they leave the interpreter."""
+"""Maximum nesting depth of a table that is passed out of the interpreter."""
 PRECOMPILED: Final = b"\x1b"
-"""What begins so is no text but code for the interpreter, which does not check it."""
+"""First byte of Lua bytecode, which is rejected because the interpreter does not verify it."""
 KNOWN: Final = b"+"
-"""What stands for the name of a script that is known."""
+"""Replaces the hash of a cached script in the arguments of `SCRIPT EXISTS`."""
 VERSION: Final = "7.0.15"
 FLAGS: Final = frozenset(
     {b"", b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"}
@@ -49,7 +50,8 @@ LIBRARY_ERRORS: Final = (
     UnpackException,
 )  # fmt: skip
 
-# What scripts see. All else is taken away, above all `python`, `io`, `os` and `debug`.
+# Sets up the globals that scripts can see, and removes everything else, in particular `python`,
+# `io`, `os` and `debug`.
 PRELUDE: Final = rb"""
 local host, libraries, null, version = ...
 local error, type, select, byte, concat = error, type, select, string.byte, table.concat
@@ -198,15 +200,17 @@ end
 
 
 Find: TypeAlias = Callable[[str, int], tuple[Callable[[Rows, Args], Reply], bool]]
-"""Says for a command's name and how many words it has what carries it out, and whether it writes.
-Raises ErrorReply if there is none."""
+"""Maps a command's name and word count to its implementation and whether it writes.
+
+It raises `ErrorReply` if scripts cannot call the command.
+"""
 
 
 def eval_script(rows: Rows, args: Args, find: Find, *, may_write: bool) -> Reply:
-    """The answer of a script.
+    """Run a script and return its reply.
 
     Args:
-        args: Its text, how many keys there are, the keys, and its arguments.
+        args: The script's source, the number of keys, the keys and the script's arguments.
     """
     return _fresh().run(rows, args, find, may_write)
 
@@ -215,8 +219,7 @@ _ready: Final[list["Interpreter"]] = []
 
 
 def prepare() -> None:
-    """Make an interpreter for the next script, as long as there is time: that takes longer than
-    most scripts."""
+    """Create the next script's interpreter in advance, which takes longer than most scripts."""
     if not _ready:
         _ready.append(Interpreter())
 
@@ -226,7 +229,7 @@ def _fresh() -> "Interpreter":
 
 
 class Interpreter:
-    """For one run of one script."""
+    """A Lua interpreter for a single run of one script."""
 
     def __init__(self) -> None:
         self._rows: Rows | None = None
@@ -273,14 +276,14 @@ class Interpreter:
         self._rows, self._find, self._may_write = rows, find, may_write
         tables = self._lua.table_from(keys), self._lua.table_from(rest)
         is_done, found = self._run(self.compiled(text), *tables, rows.rng.getrandbits(31))
-        if rows.missing:  # the script may have caught that
+        if rows.missing:  # The script may have caught the error.
             raise RowNotLoaded
         if is_done:
             return self._reply(found)
         raise self._failure(found, text)
 
     def compiled(self, text: bytes) -> Any:
-        """Raises ErrorReply for what is no script."""
+        """Compile a script. Raise `ErrorReply` if it is invalid."""
         if text[:2] == b"#!":
             head, _, rest = text.partition(b"\n")
             engine, *flags = head[2:].split() or [b""]
@@ -307,11 +310,13 @@ class Interpreter:
         if b"no-writes" in flags.split(b","):
             self._may_write = False
 
-    # What a script asks for
+    # Calls from scripts
 
     def _guarded(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """The function, which tells Lua whether it was done: no exception gets there, for it would
-        be an object of Python."""
+        """Wrap a function so that it returns a success flag to Lua instead of raising.
+
+        An exception must not reach Lua, because it would expose a Python object to the script.
+        """
 
         def act(*args: Any) -> tuple[Any, ...]:
             try:
@@ -327,7 +332,7 @@ class Interpreter:
         return act
 
     def _plainly(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """A library's function for what Lua gives it."""
+        """Wrap a library function so that it converts its arguments and results for Lua."""
 
         def act(*args: Any) -> Any:
             found = function(*[self._plain(arg) for arg in args])
@@ -361,10 +366,10 @@ class Interpreter:
             raise ErrorReply("ERR RESP version must be 2 or 3.")
         self._protocol = int(version)
 
-    # Between Python and Lua
+    # Conversion between Python and Lua
 
     def _told(self, reply: Reply) -> Any:
-        """An answer as scripts see it."""
+        """Convert a command's reply to a Lua value."""
         match reply:
             case None | NullArray():
                 return None if self._protocol == 3 else False
@@ -401,7 +406,7 @@ class Interpreter:
         return self._lua.table_from({name: self._lua.table_from(found)})
 
     def _plain(self, value: Any, depth: int = 0) -> Any:
-        """A value of Lua for the libraries."""
+        """Convert a Lua value to a plain Python value for the libraries."""
         kind = lua_type(value)
         if kind is None:
             return value
@@ -421,7 +426,7 @@ class Interpreter:
         return value
 
     def _reply(self, value: Any, depth: int = 0) -> Reply:
-        """What a script returned, as an answer."""
+        """Convert a script's return value to a reply."""
         if isinstance(value, bool) and self._protocol == 3:
             return value
         if value is None or value is False:
@@ -454,12 +459,12 @@ class Interpreter:
         if lua_type(found.get(b"set")) == "table":
             return SetReply([self._reply(key, depth + 1) for key in found[b"set"]])
         items = []
-        while (each := found.get(len(items) + 1)) is not None:  # up to the first gap
+        while (each := found.get(len(items) + 1)) is not None:  # Stop at the first nil.
             items.append(self._reply(each, depth + 1))
         return items
 
     def _failure(self, error: Any, script: bytes) -> ErrorReply:
-        """What is said of a script that ended in an error."""
+        """Return the error reply for a script that failed."""
         sha, place = _sha1(script).decode(), ""
         text: Any = error
         if lua_type(error) == "table":
@@ -478,7 +483,7 @@ def _time(rows: Rows, args: Args) -> Reply:
 
 
 def _select(rows: Rows, args: Args) -> Reply:
-    """Until the script ends: each command begins in the database of its connection."""
+    """Select a database until the script ends. The next command uses its connection's again."""
     rows.db = database(args[0] if len(args) == 1 else b"")
     return OK
 
@@ -493,16 +498,16 @@ OF_CONNECTIONS: Final[Mapping[str, Callable[[Rows, Args], Reply]]] = {
     "select": _select,
     "time": _time,
 }
-"""What scripts may ask, though it is about no rows."""
+"""Commands that scripts may call although they do not operate on specific keys."""
 
 
 def _no_attributes(of: object, name: object, is_setting: bool) -> object:
-    """Scripts reach nothing through an object of Python."""
+    """Deny all attribute access, so that scripts cannot reach anything through Python objects."""
     raise AttributeError("not available")
 
 
 def _word(value: Any) -> bytes:
-    """An argument of a command."""
+    """Convert a Lua value to a command argument."""
     if isinstance(value, bytes):
         return value
     if isinstance(value, int | float) and not isinstance(value, bool):
@@ -519,7 +524,7 @@ def _shown(text: bytes) -> str:
 
 
 def script(rows: Rows, args: Args) -> Reply:
-    """`SCRIPT`; whether scripts are known is said by whoever remembers them (`scripts.py`)."""
+    """Handle `SCRIPT`. The script cache (`scripts.py`) has already resolved the hashes."""
     word, *words = args
     match word.upper(), len(words):
         case b"LOAD", 1:

@@ -1,6 +1,6 @@
-"""The libraries that scripts find: `cjson`, `cmsgpack`, `struct`, `bit` (pure).
+"""The Lua libraries available to scripts: `cjson`, `cmsgpack`, `struct` and `bit`.
 
-They work on plain values: bytes, numbers, booleans, `NULL`, and tables as `Table`.
+They operate on plain values: bytes, numbers, Booleans, `NULL`, and tables as `Table`.
 """
 
 import json
@@ -16,22 +16,22 @@ import msgpack
 
 Plain: TypeAlias = Any
 Table: TypeAlias = dict[Any, Any]
-"""A table of Lua, by its keys; an array has those from 1 on."""
+"""A Lua table as a dict. An array has consecutive keys starting at 1."""
 
 
 class Null:
-    """`cjson.null`."""
+    """The type of `cjson.null`."""
 
 
 NULL: Final = Null()
 SPARSE_FROM: Final = 10
-"""An array up to this length may have any gaps, ..."""
+"""An array up to this length may have any number of gaps."""
 SPARSE_RATIO: Final = 2
-"""... a longer one at least one item in so many places."""
+"""A longer array must have at least one item per this many positions."""
 
 
 def array(table: Table) -> list[Plain] | None:
-    """The table's items if it is an array without gaps."""
+    """Return the table's items if it is an array without gaps, otherwise None."""
     if not all(key in table for key in range(1, len(table) + 1)):
         return None
     return [table[key] for key in range(1, len(table) + 1)]
@@ -51,7 +51,7 @@ _SHORT: Final = {
 
 
 def json_encode(value: Plain) -> bytes:
-    """Raises ValueError for what has no JSON."""
+    """Encode a value as JSON. Raise `ValueError` if it cannot be represented."""
     if isinstance(value, bytes):
         return b'"' + _ESCAPED.sub(_escape, value) + b'"'
     if value is None or value is NULL:
@@ -90,7 +90,7 @@ def _json_key(key: Plain) -> bytes:
 
 
 def json_decode(text: bytes) -> Plain:
-    """Raises ValueError for what is no JSON."""
+    """Decode JSON. Raise `ValueError` if it is invalid."""
     found = json.loads(text.decode("utf-8", "surrogateescape"), parse_int=float)
     return _from_python(found)
 
@@ -106,7 +106,7 @@ def _from_python(value: Any) -> Plain:
 
 
 def _has_pair(text: str) -> bool:
-    """Whether it has half a character, as only an escape can have made it."""
+    """Return whether the text has a lone surrogate that only a JSON escape could produce."""
     return any("\ud800" <= char < "\udc80" or "\udcff" < char <= "\udfff" for char in text)
 
 
@@ -130,7 +130,7 @@ def _to_python(value: Plain) -> Any:
 
 
 def msgpack_decode(data: bytes) -> tuple[Plain, ...]:
-    """Raises ValueError for what is none."""
+    """Decode all MessagePack values in `data`. Raise `ValueError` if it is invalid."""
     unpacker = msgpack.Unpacker(max_buffer_size=len(data), raw=True, strict_map_key=False)
     unpacker.feed(data)
     found = tuple([_packed(value) for value in unpacker])
@@ -140,7 +140,7 @@ def msgpack_decode(data: bytes) -> tuple[Plain, ...]:
 
 
 def msgpack_some(data: bytes, count: int, start: int = 0) -> tuple[Plain, ...]:
-    """Where the rest begins, -1 if there is none, and so many values from `start` on."""
+    """Decode `count` values from `start`. Return the next offset (-1 at the end) and the values."""
     if count < 0 or not 0 <= start <= len(data):
         raise ValueError(f"Invalid request to unpack with offset of {start} and limit of {count}.")
     unpacker = msgpack.Unpacker(max_buffer_size=len(data), raw=True, strict_map_key=False)
@@ -160,7 +160,7 @@ def _packed(value: Any) -> Plain:
     return value
 
 
-# Structures of C
+# C structs
 
 Order: TypeAlias = Literal["little", "big"]
 _PART: Final = re.compile(rb"([iIc!])(\d{0,4})|([<>= bBhHlLTfdsx])")
@@ -170,7 +170,7 @@ INTEGER_BYTES_MAX: Final = 32
 
 @dataclass(frozen=True, slots=True)
 class _FormatItem:
-    """A letter of a format, its number, and what holds there."""
+    """One format character with its count, and the byte order and alignment in effect."""
 
     letter: str
     count: int | None
@@ -241,7 +241,7 @@ def _text(value: Plain) -> bytes:
 
 
 def struct_unpack(form: bytes, data: bytes, start: int = 1) -> tuple[Plain, ...]:
-    """The values, and behind them the place where the rest begins."""
+    """Return the unpacked values, followed by the position of the first unread byte."""
     at = int(start) - 1
     if at < 0:
         raise ValueError("offset must be 1 or greater")
@@ -293,7 +293,7 @@ def struct_size(form: bytes) -> int:
     return at
 
 
-# Bits of 32-bit numbers
+# Bit operations on 32-bit integers
 
 
 def _signed(number: int) -> int:
@@ -301,10 +301,11 @@ def _signed(number: int) -> int:
 
 
 def _bits(function: Callable[..., int]) -> Callable[..., int]:
-    """The function for what Lua gives it: numbers that are wrapped around, as is the result."""
+    """Wrap a function so that its arguments and result wrap around at 32 bits."""
 
     def applied(*given: float | bytes) -> int:
-        numbers = [float(each) if isinstance(each, bytes) else each for each in given]  # as ARGV
+        # Numbers from ARGV are strings.
+        numbers = [float(each) if isinstance(each, bytes) else each for each in given]
         if not numbers or not all(isinstance(n, int | float) and math.isfinite(n) for n in numbers):
             raise ValueError("number expected")
         return _signed(function(*[round(number) % 2**32 for number in numbers]))
@@ -358,4 +359,4 @@ LIBRARIES: Final[Mapping[str, Mapping[str, Callable[..., Any]]]] = {
     "struct": _STRUCT,
     "bit": BIT,
 }
-"""Their functions. A tuple stands for several results."""
+"""The functions of each library. A tuple represents multiple return values."""

@@ -1,4 +1,4 @@
-"""Commands of sets (pure)."""
+"""Set commands."""
 
 from collections.abc import Sequence
 
@@ -39,7 +39,7 @@ def srem(rows: Rows, args: Args) -> Reply:
 
 
 def members(rows: Rows, key: bytes) -> dict[bytes, None]:
-    """All of a set; none if the key is absent. Not to be changed."""
+    """Return a set's members, or none if the key does not exist. Do not modify the result."""
     value = rows.of(key, Set)
     return {} if value is None else value.members
 
@@ -66,7 +66,7 @@ def smove(rows: Rows, args: Args) -> Reply:
     there = rows.of(source, Set)
     if there is None:
         return 0
-    rows.of(target, Set)  # refused before anything is done
+    rows.of(target, Set)  # Check the target's type before changing anything.
     if member not in there.members:
         return 0
     if source != target:
@@ -102,14 +102,12 @@ def srandmember(rows: Rows, args: Args) -> Reply:
 
 
 def intersection(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
-    """What all of these sets have."""
     rows.expect(keys)
     first, *others = sorted([members(rows, key) for key in dict.fromkeys(keys)], key=len)
     return [each for each in first if all(each in other for other in others)]
 
 
 def union(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
-    """What any of these sets has."""
     rows.expect(keys)
     found: dict[bytes, None] = {}
     for key in dict.fromkeys(keys):
@@ -118,7 +116,7 @@ def union(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
 
 
 def difference(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
-    """What the first of these sets has, and no other."""
+    """Return the members of the first set that are in none of the others."""
     rows.expect(keys)
     first, others = members(rows, keys[0]), set(union(rows, keys[1:]))
     return [each for each in first if each not in others]

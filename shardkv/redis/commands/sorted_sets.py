@@ -1,4 +1,4 @@
-"""Commands of sorted sets (pure)."""
+"""Sorted set commands."""
 
 import math
 from bisect import bisect_left, bisect_right
@@ -25,13 +25,13 @@ from shardkv.redis.data.rows import WRONG_TYPE, Rows
 from shardkv.redis.data.structures import Set, SortedSet
 
 Found: TypeAlias = list[tuple[bytes, float]]
-"""Members with their scores, in the order in which they are told."""
+"""Members with their scores, in reply order."""
 
 NO_SCORE_RANGE: Final = "ERR min or max is not a float"
 NO_TEXT_RANGE: Final = "ERR min or max not valid string range item"
 
 
-# To add and to remove
+# Adding and removing members
 
 
 def zadd(rows: Rows, args: Args) -> Reply:
@@ -73,16 +73,16 @@ def zadd(rows: Rows, args: Args) -> Reply:
 
 
 def split_options(words: list[bytes], known: Args) -> tuple[set[bytes], list[bytes]]:
-    """The options with which these words begin, and the other words."""
+    """Split `words` into the leading options and the remaining words."""
     options = [*takewhile(known.__contains__, map(bytes.upper, words))]
     return set(options), words[len(options) :]
 
 
 def add_scores(one: float, other: float) -> float:
-    """The sum of two scores.
+    """Return the sum of two scores.
 
     Raises:
-        ErrorReply: there is none.
+        ErrorReply: The sum is NaN.
     """
     if math.isnan(one + other):
         raise ErrorReply("ERR resulting score is not a number (NaN)")
@@ -141,7 +141,7 @@ def _pop(rows: Rows, args: Args, is_lowest: bool) -> Reply:
 
 
 def pop_members(rows: Rows, key: bytes, is_lowest: bool, count: int = 1) -> Found | None:
-    """Take up to so many members from one end of a sorted set; None if there is none."""
+    """Pop up to `count` members from one end. Return None if the sorted set does not exist."""
     value = rows.of(key, SortedSet)
     if value is None:
         return None
@@ -161,7 +161,7 @@ def zmpop(rows: Rows, args: Args) -> Reply:
     return NULL_ARRAY
 
 
-# To look at members
+# Reading members
 
 
 def zscore(rows: Rows, args: Args) -> Reply:
@@ -220,7 +220,7 @@ def zscan(rows: Rows, args: Args) -> Reply:
 # Ranges
 
 Between: TypeAlias = Callable[[SortedSet], tuple[int, int]]
-"""Where a range begins and stops in the order of a sorted set."""
+"""Returns the start and stop indexes of a range within a sorted set's order."""
 
 
 def _by_rank(low: bytes, high: bytes, is_reverse: bool = False) -> Between:
@@ -265,7 +265,7 @@ def _by_text(low: bytes, high: bytes) -> Between:
 
 @dataclass(frozen=True, slots=True)
 class RangeOptions:
-    """What a command of a range wants."""
+    """The parsed options of a range command."""
 
     between: Between
     is_reverse: bool = False
@@ -293,9 +293,11 @@ class RangeOptions:
 def _range(
     low: bytes, high: bytes, words: Sequence[bytes], by: bytes | None = None
 ) -> RangeOptions:
-    """
+    """Parse the bounds and options of a range command.
+
     Args:
-        by: BYSCORE or BYLEX for the commands that know no other range; None: `words` say it.
+        by: BYSCORE or BYLEX for a command with a fixed range type, or None to take the type from
+            `words`.
     """
     kind, is_reverse, with_scores = by or b"", False, False
     offset, count, at = 0, -1, 0
@@ -398,11 +400,11 @@ def _remove_range(rows: Rows, key: bytes, between: Between) -> int:
     return 0 if value is None else _remove(rows, key, value, [member for member, _ in found])
 
 
-# Several at once
+# Operations on several sets
 
 
 class CombineOptions(NamedTuple):
-    """What the commands of several sorted sets are told."""
+    """The parsed options of a union, intersection or difference."""
 
     keys: Args
     weights: Sequence[float]
@@ -431,7 +433,7 @@ def _combined(
     if count > len(args) - 1:
         raise ErrorReply(SYNTAX)
     keys, words = args[1 : count + 1], args[count + 1 :]
-    _check_all(rows, keys)  # refused before the weights are
+    _check_all(rows, keys)  # Report key errors before errors in the weights.
     weights: Sequence[float] = [1.0] * count
     aggregate, with_scores, at = AGGREGATES[b"SUM"], False, 0
     while at < len(words):
@@ -456,14 +458,14 @@ def _combined(
 
 
 def _check_all(rows: Rows, keys: Args) -> None:
-    """Raises ErrorReply where one is of another type, or all together are too much."""
+    """Raise `ErrorReply` if a key has the wrong type or the sets are too large in total."""
     rows.expect(keys)
     sizes = {key: len(_scores(rows, key)) for key in dict.fromkeys(keys)}
     check_steps(sum([sizes[key] for key in keys]))
 
 
 def _scores(rows: Rows, key: bytes) -> dict[bytes, float]:
-    """Of a sorted set, or of a set, whose members all have 1. Not to be changed."""
+    """Return the scores of a sorted set, or 1 for each member of a set. Do not modify them."""
     kept = rows.get(key)
     if kept is None:
         return {}

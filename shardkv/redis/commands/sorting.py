@@ -1,4 +1,4 @@
-"""The command `SORT` (pure)."""
+"""The `SORT` command."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -11,12 +11,12 @@ from shardkv.redis.data.rows import WRONG_TYPE, Rows
 from shardkv.redis.data.structures import Hash, Set, SortedSet
 
 LOOKUPS_MAX: Final = 100_000
-"""So many values one command may look up by `BY` and `GET`."""
+"""Maximum number of values that one command may look up with `BY` and `GET`."""
 
 
 @dataclass(frozen=True, slots=True)
 class SortOptions:
-    """What the command is told."""
+    """The parsed options of `SORT`."""
 
     by: bytes | None = None
     gets: tuple[bytes, ...] = ()
@@ -75,7 +75,7 @@ def _sort(rows: Rows, key: bytes, wanted: SortOptions) -> Reply:
     if is_sorted:
         items = _ordered(rows, items, wanted)
     elif isinstance(value, Set) and wanted.target is not None:
-        items = sorted(items)  # so that what is stored does not depend on chance
+        items = sorted(items)  # Make the stored order deterministic.
     elif isinstance(value, List | SortedSet) and wanted.is_reverse:
         items.reverse()
     stop = None if wanted.count < 0 else wanted.offset + wanted.count
@@ -122,7 +122,7 @@ def _score(text: bytes | None) -> float:
 
 
 def _looked_up(rows: Rows, pattern: bytes, items: Sequence[bytes]) -> Sequence[bytes | None]:
-    """The values that a pattern names: its star stands for the item, `->` for a field of a hash."""
+    """Look up a pattern for each item. `*` stands for the item, and `->` selects a hash field."""
     if pattern == b"#":
         return items
     before, star, after = pattern.partition(b"*")

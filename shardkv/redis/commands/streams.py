@@ -1,4 +1,4 @@
-"""Commands of streams (pure)."""
+"""Stream commands."""
 
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
@@ -23,28 +23,27 @@ BAD_ID: Final = "ERR Invalid stream ID specified as stream command argument"
 # Wire format: Redis clients match this text.
 NO_KEY: Final = "ERR no such key"
 NODE_ENTRIES: Final = 100
-"""As Redis does, entries lie in parts of this size, which are cut off as a whole where a limit is
-only about right (`~`)."""
+"""As in Redis, approximate trimming (`~`) removes only whole blocks of this many entries."""
 TRIMMED_MAX: Final = 100 * NODE_ENTRIES
 OPTIONS_MAX: Final = 16
-"""Of an `XADD`: more could only repeat themselves."""
+"""Maximum number of `XADD` options. Any more could only be duplicates."""
 ENTRY_STEPS: Final = 8
-"""What it costs to tell an entry, for `check_steps`."""
+"""Cost of returning one entry, for `check_steps`."""
 ATTEMPTS: Final = 10
-"""`XAUTOCLAIM` looks at so many times the entries that it may claim."""
+"""`XAUTOCLAIM` scans up to this many times `COUNT` pending entries."""
 
 
 # IDs
 
 
 def parse_id(text: bytes, missing: int = 0) -> Id:
-    """An ID that says at least its milliseconds.
+    """Parse an entry ID whose sequence number is optional.
 
     Args:
-        missing: The number within them, if it says none.
+        missing: The sequence number to use if the ID has none.
 
     Raises:
-        ErrorReply: it is none.
+        ErrorReply: The ID is invalid.
     """
     ms, dash, number = text.partition(b"-")
     return _part(ms), _part(number) if dash else missing
@@ -57,7 +56,7 @@ def _part(text: bytes) -> int:
 
 
 def bound(text: bytes, is_low: bool) -> Id:
-    """One end of a range of entries: `-`, `+`, an ID, or `(` and an ID that is left out."""
+    """Parse a range bound: `-`, `+`, an ID, or `(` followed by an exclusive ID."""
     if text in (b"-", b"+"):
         return FIRST if text == b"-" else LAST
     is_open = text[:1] == b"(" and len(text) > 1
@@ -89,7 +88,7 @@ def _told(stream: Stream, ids: Sequence[Id]) -> list[Reply]:
 
 
 class TrimOptions(NamedTuple):
-    """To how much a stream is to be cut down, from its beginning on."""
+    """Options for trimming the oldest entries of a stream."""
 
     length: int | None
     least: Id
@@ -97,20 +96,21 @@ class TrimOptions(NamedTuple):
     limit: int
 
     def of(self, stream: Stream) -> int:
-        """How many entries have to go."""
+        """Return the number of entries to remove."""
         if self.length is not None:
             count = max(len(stream) - self.length, 0)
         else:
             count = stream.between(self.least, LAST)[0]
         if self.is_rough:
-            first = stream.added - len(stream)  # its number among all that there ever were
+            # The first entry's index among all entries ever added.
+            first = stream.added - len(stream)
             last = first + min(count, self.limit or count)
             count = max(last // NODE_ENTRIES * NODE_ENTRIES - first, 0)
         return count
 
 
 def _trimming(words: Sequence[bytes]) -> tuple[TrimOptions | None, int]:
-    """What options say of cutting a stream down, and how many words these are."""
+    """Parse the leading trim options. Return them and the number of words consumed."""
     length: int | None = None
     least = FIRST
     limit: int | None = None
@@ -199,10 +199,10 @@ def xadd(rows: Rows, args: Args) -> Reply:
 
 
 def _next_id(stream: Stream, wanted: Id | None, is_open: bool, now: int) -> Id:
-    """The ID of a new entry.
+    """Return the ID for a new entry.
 
     Args:
-        is_open: Only its milliseconds are wanted.
+        is_open: Whether the client gave only the milliseconds (`MS-*`).
     """
     last = stream.last
     if last == LAST:
@@ -321,24 +321,21 @@ def xsetid(rows: Rows, args: Args) -> Reply:
 
 @dataclass(frozen=True, slots=True)
 class ReadOptions:
-    """What `XREAD` and `XREADGROUP` are told."""
+    """The parsed options of `XREAD` and `XREADGROUP`."""
 
     keys: Args
     ids: Args
     count: int | None = None
     block: int | None = None
-    """Milliseconds; 0: for ever; None: do not wait."""
+    """Timeout in milliseconds. 0 waits indefinitely, and None does not block."""
     group: bytes = b""
     consumer: bytes = b""
     takes: bool = False
-    """Whether what was read counts as done at once."""
+    """Whether entries are acknowledged on delivery (`NOACK`)."""
 
 
 def parse_read_options(args: Args, command: str) -> ReadOptions:
-    """
-    Args:
-        command: XREAD or XREADGROUP.
-    """
+    """Parse the arguments of `command`, which is XREAD or XREADGROUP."""
     count: int | None = None
     block: int | None = None
     names: Args = ()
@@ -415,7 +412,7 @@ def xread(rows: Rows, args: Args) -> Reply:
 
 
 def resolve_last_ids(rows: Rows, args: Args) -> Args:
-    """The arguments of an `XREAD` that begins to wait: `$` means what is the last entry now."""
+    """Replace each `$` with the stream's current last ID, for an `XREAD` that starts to block."""
     wanted = parse_read_options(args, "XREAD")
     ids = []
     for key, text in zip(wanted.keys, wanted.ids, strict=True):
@@ -457,7 +454,7 @@ def xreadgroup(rows: Rows, args: Args) -> Reply:
 
 
 def _history(stream: Stream, group: Group, wanted: ReadOptions, after: Id) -> list[Reply]:
-    """What this consumer was given, and has not done. An entry that is gone has no fields."""
+    """Return the consumer's pending entries. A deleted entry has no fields."""
     ids = [id for id in group.pending_of(wanted.consumer) if id > after][: wanted.count]
     return [
         [text_of(id), list(stream.entries[id]) if id in stream.entries else NULL_ARRAY]
@@ -468,7 +465,7 @@ def _history(stream: Stream, group: Group, wanted: ReadOptions, after: Id) -> li
 def _deliver(
     rows: Rows, key: bytes, stream: Stream, group: Group, wanted: ReadOptions
 ) -> list[Reply]:
-    """Give entries that nobody of the group has had."""
+    """Deliver entries that no consumer in the group has received yet."""
     start, _ = stream.between(next_id(group.last), LAST)
     stop = None if wanted.count is None else start + wanted.count
     ids = stream.order[start:stop]
@@ -487,7 +484,7 @@ def _deliver(
     return _told(stream, ids)
 
 
-# Groups
+# Consumer groups
 
 
 def _shown(name: bytes) -> str:
@@ -540,7 +537,7 @@ def _group(rows: Rows, key: bytes, name: bytes) -> tuple[Stream, Group]:
 
 
 def _entries_read(words: Sequence[bytes]) -> tuple[int, bool]:
-    """What options of a group say: how many entries it has read, and whether to make the stream."""
+    """Parse a group's options into the `ENTRIESREAD` count and the `MKSTREAM` flag."""
     read, makes, at = UNKNOWN, False, 0
     while at < len(words):
         if words[at].upper() == b"MKSTREAM":
@@ -782,7 +779,7 @@ def xautoclaim(rows: Rows, args: Args) -> Reply:
     return [text_of(cursor), told, gone]
 
 
-# What is known of them
+# Introspection
 
 
 def xinfo(rows: Rows, args: Args) -> Reply:

@@ -1,4 +1,4 @@
-"""Commands of strings (pure). Each takes the rows and its arguments, without its name."""
+"""String commands. Each function takes the `Rows` and the arguments after the command name."""
 
 from collections.abc import Sequence
 from decimal import Decimal, InvalidOperation, localcontext
@@ -16,21 +16,23 @@ NOT_AN_INTEGER: Final = "ERR value is not an integer or out of range"
 NOT_A_FLOAT: Final = "ERR value is not a valid float"
 UNITS: Final = (b"EX", b"PX", b"EXAT", b"PXAT")
 DIGITS_MAX: Final = 310
-"""Of a float: what a double can be."""
+"""Maximum decimal exponent of a float, which covers the range of a double."""
 LIFE_SECONDS_MAX: Final = TTL_SECONDS_MAX - 60
-"""A longer life is cut to this, which the store takes whatever is rounded: programs say 2**31
-seconds where they mean "long"."""
+"""Longer TTLs are clamped to this value, which the store accepts even after rounding.
+
+Applications often use 2**31 seconds to mean "a long time".
+"""
 LCS_STEPS_MAX: Final = 1_000_000
-"""Lengths of the two values, multiplied, and some for each row: some tenths of a second."""
+"""Limit on the product of the two lengths, plus per-row overhead: a few tenths of a second."""
 
 Args = Sequence[bytes]
 
 
 def integer(text: bytes, error: str = NOT_AN_INTEGER) -> int:
-    """A whole number as Redis reads it: no sign before 0, no zeros before others, no blanks.
+    """Parse an integer as strictly as Redis: no `+`, `-0`, leading zeros or whitespace.
 
     Raises:
-        ErrorReply: with `error`.
+        ErrorReply: With the text `error`, if the integer is invalid.
     """
     if len(text) <= 20:
         try:
@@ -43,7 +45,7 @@ def integer(text: bytes, error: str = NOT_AN_INTEGER) -> int:
 
 
 def checked_value(value: bytes) -> bytes:
-    """The value, if the store has room for one of its size, and takes it for a string."""
+    """Return the value, after checking its size and that it lacks the reserved prefix."""
     check_size(len(value))
     if value.startswith(MARK):
         raise ErrorReply(
@@ -61,13 +63,13 @@ def check_size(length: int) -> None:
 
 
 def parse_expiry(unit: bytes, text: bytes, now: float, command: str) -> float:
-    """When a key ends that is written now, in seconds since 1970.
+    """Parse an expiration argument into seconds since the epoch.
 
     Args:
-        unit: EX or PX: from now on; EXAT or PXAT: since 1970.
+        unit: EX or PX for a time relative to `now`; EXAT or PXAT for an absolute time.
 
     Raises:
-        ErrorReply: it is no whole number, not positive, or too far away.
+        ErrorReply: The argument is not a positive integer, or is too large.
     """
     count = integer(text)
     if count <= 0:
@@ -76,7 +78,7 @@ def parse_expiry(unit: bytes, text: bytes, now: float, command: str) -> float:
 
 
 def expiry_time(unit: bytes, count: int, now: float, command: str) -> float:
-    """The same, for any number that Redis knows."""
+    """Convert an expiration to seconds since the epoch. `count` may be zero or negative."""
     ms = count * 1000 if unit in (b"EX", b"EXAT") else count
     since = now * 1000 if unit in (b"EX", b"PX") else 0.0
     if not -INTEGER_MAX <= ms <= INTEGER_MAX - since:
@@ -141,7 +143,8 @@ def psetex(rows: Rows, args: Args) -> Reply:
 def mset(rows: Rows, args: Args) -> Reply:
     if len(args) % 2:
         raise ErrorReply("ERR wrong number of arguments for 'mset' command")
-    values = [checked_value(value) for value in args[1::2]]  # all or none
+    # Validate all values before writing any.
+    values = [checked_value(value) for value in args[1::2]]
     for key, value in zip(args[::2], values, strict=True):
         rows.put(key, value)
     return OK
@@ -258,10 +261,11 @@ def incrbyfloat(rows: Rows, args: Args) -> Reply:
 
 
 def decimal(text: bytes, error: str = NOT_A_FLOAT) -> Decimal:
-    """A number with a fraction.
+    """Parse a decimal number.
 
     Raises:
-        ErrorReply: with `error`: it is none, or none that a double could be.
+        ErrorReply: With the text `error`, if the number is invalid or outside the range of a
+            double.
     """
     try:
         value = Decimal(text.decode("ascii"))
@@ -275,7 +279,7 @@ def decimal(text: bytes, error: str = NOT_A_FLOAT) -> Decimal:
 
 
 def add_decimals(one: Decimal, other: Decimal) -> bytes:
-    """The sum, with 17 digits behind the point at most, as Redis writes it."""
+    """Return the sum, formatted as Redis does with at most 17 decimal places."""
     if not (one.is_finite() and other.is_finite()):
         raise ErrorReply("ERR increment would produce NaN or Infinity")
     with localcontext() as context:
@@ -326,7 +330,10 @@ def lcs(rows: Rows, args: Args) -> Reply:
 
 
 def _common(one: bytes, other: bytes) -> tuple[list[tuple[int, int, int]], bytes]:
-    """Stretches of the longest common subsequence, from the end: where in both, how long."""
+    """Return the matching ranges, last first, and the longest common subsequence.
+
+    Each range is `(offset in one, offset in other, length)`.
+    """
     table = [[0] * (len(other) + 1)]
     for byte in one:
         above, row = table[-1], [0]

@@ -1,9 +1,14 @@
-"""The list of what is served. What is not in it does not exist.
+"""The table of supported key commands. A key command that is not listed here is unknown.
 
-Each command says, as `COMMAND INFO` of Redis does, how many words it has (its name is one;
-negative: so many at least), whether it writes, and where its keys stand: the first, the last
-(negative: from the end), and each how many. So their rows are read at once. A command whose keys
-stand elsewhere says 0: its run tells what it lacks.
+Each entry has the fields of Redis's `COMMAND INFO`:
+
+- the arity, which counts the command name and is a minimum if negative;
+- whether the command writes;
+- the positions of the first and last key (counted from the end if negative), and the step between
+  keys.
+
+The positions let the executor read all of a command's keys up front. A command whose keys are
+elsewhere uses 0, and reports the keys that it needs when it runs.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -28,7 +33,7 @@ from shardkv.redis.data.rows import BlockingAttempt, Rows
 
 
 class Command(NamedTuple):
-    """One that works on rows."""
+    """The implementation and metadata of a key command."""
 
     run: Callable[[Rows, Sequence[bytes]], Reply]
     arity: int
@@ -37,11 +42,11 @@ class Command(NamedTuple):
     last: int = 1
     step: int = 1
     counted: int = 0
-    """Where it is said how many keys there are; they follow. 0: nowhere."""
+    """Position of the `numkeys` argument, which the keys follow, or 0 if there is none."""
 
 
 class Call(NamedTuple):
-    """A command that was asked for."""
+    """One invocation of a command."""
 
     name: str
     args: Sequence[bytes]
@@ -53,7 +58,7 @@ class Call(NamedTuple):
         return COMMANDS[self.name]
 
     def named(self) -> Sequence[bytes]:
-        """Its keys, as far as their places are fixed."""
+        """Return the keys whose positions are known from the command table."""
         command = self.command
         if command.counted:
             return _counted(self.args, command.counted)
@@ -68,7 +73,7 @@ def _counted(args: Sequence[bytes], at: int) -> Sequence[bytes]:
     return args[at : at + int(count)] if count.isdigit() and len(count) < 7 else ()
 
 
-# Only the process for scripts carries these out, and knows Lua (`scripts.py`).
+# Only the script worker process runs these functions and imports Lua (`scripts.py`).
 
 
 def _eval(rows: Rows, args: Sequence[bytes]) -> Reply:
@@ -95,7 +100,7 @@ def _unknown_script(rows: Rows, args: Sequence[bytes]) -> Reply:
 
 
 def _in_script(name: str, count: int) -> tuple[Callable[[Rows, Sequence[bytes]], Reply], bool]:
-    """What carries out a command that a script asks for, and whether it writes."""
+    """Return the implementation of a command that a script calls, and whether it writes."""
     command = COMMANDS.get(name)
     if command is None:
         raise ErrorReply("ERR Unknown Redis command called from script, or not allowed from script")
@@ -257,7 +262,7 @@ COMMANDS: Final[Mapping[str, Command]] = {
     "zscore": Command(sorted_sets.zscore, 3, "readonly"),
     "zunion": Command(sorted_sets.zunion, -3, "readonly", first=0, last=0, step=0, counted=1),
     "zunionstore": Command(sorted_sets.zunionstore, -4, "write"),
-    # Commands that wait, and messages
+    # Blocking commands and pub/sub
     "blmove": Command(blocking.blmove, 6, "write", last=2),
     "blmpop": Command(blocking.blmpop, -5, "write", first=0, last=0, step=0, counted=2),
     "blpop": Command(blocking.blpop, -3, "write", last=-2),
@@ -267,7 +272,7 @@ COMMANDS: Final[Mapping[str, Command]] = {
     "bzpopmax": Command(blocking.bzpopmax, -3, "write", last=-2),
     "bzpopmin": Command(blocking.bzpopmin, -3, "write", last=-2),
     "publish": Command(lambda rows, args: rows.publish(*args), 3, "write", first=0, last=0, step=0),
-    # Places on Earth
+    # Geospatial indexes
     "geoadd": Command(geo.geoadd, -5, "write"),
     "geodist": Command(geo.geodist, -4, "readonly"),
     "geohash": Command(geo.geohash, -2, "readonly"),
@@ -278,7 +283,7 @@ COMMANDS: Final[Mapping[str, Command]] = {
     "georadiusbymember_ro": Command(geo.georadiusbymember_ro, -5, "readonly"),
     "geosearch": Command(geo.geosearch, -7, "readonly"),
     "geosearchstore": Command(geo.geosearchstore, -8, "write", last=2),
-    # Counts of different elements
+    # HyperLogLog
     "pfadd": Command(hyperloglog.pfadd, -2, "write"),
     "pfcount": Command(hyperloglog.pfcount, -2, "readonly", last=-1),
     "pfmerge": Command(hyperloglog.pfmerge, -2, "write", last=-1),
@@ -302,10 +307,10 @@ COMMANDS: Final[Mapping[str, Command]] = {
 
 
 def call(words: Sequence[bytes], db: int) -> Call | None:
-    """The command that a client asks for; None: there is none of this name here.
+    """Return the `Call` for a request, or None if the command is not in the table.
 
     Raises:
-        ErrorReply: it has too few words, or too many.
+        ErrorReply: The number of arguments is wrong.
     """
     name = words[0].decode("ascii", "replace").lower()
     command = COMMANDS.get(name)
@@ -316,7 +321,7 @@ def call(words: Sequence[bytes], db: int) -> Call | None:
 
 
 def check_arity(name: str, arity: int, count: int) -> None:
-    """Raises ErrorReply where a command of this arity does not have so many words."""
+    """Raise `ErrorReply` if `count` words do not match the command's arity."""
     if (count != arity) if arity > 0 else (count < -arity):
         # Wire format: redis-py compares the whole text for AUTH.
         raise ErrorReply(f"ERR wrong number of arguments for '{name}' command")

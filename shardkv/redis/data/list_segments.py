@@ -1,15 +1,19 @@
-"""Where the pieces of long lists lie, and what a commit does to them (pure).
+"""Storage layout of the segments of long lists, and the writes that maintain them.
 
-    queue                   the list: its ends, its spans of pieces, and its *home*
-    {queue}/list/ID         the home: says which key has the list now (see `Rows.moved`)
-    {queue}/list/ID/7       a piece: a plain list
+Identifiers call a segment a *piece*, and a list's owner record its *home*.
 
-**Why a crash loses nothing.** A piece is put by the very commit that makes the list refer to it,
-and deleted by the one that drops it, or later. So a stored list always has all of its pieces. What
-is left over belongs to no list, and `segment_gc.py` finds it.
+    queue                   the list: its ends, its spans of segments, and its owner record's key
+    {queue}/list/ID         the owner record: the key that holds the list now (see `Rows.moved`)
+    {queue}/list/ID/7       a segment, stored as a plain list
 
-**Why pieces need no checks.** None ever changes, and no name is given twice. Whoever has read the
-list at one moment may read its pieces at any other. If one is gone the list has changed.
+**Crash safety.** A stored list always has all of its segments. This holds because a segment is
+written by the same commit that makes the list refer to it, and is deleted no earlier than the
+commit that drops the reference. Any leftover segment belongs to no list, and `segment_gc.py`
+deletes it.
+
+**Segments need no version checks.** They are immutable, and their keys are never reused. A reader
+that has read the list at one point in time may therefore read its segments at any later time. If a
+segment is missing, the list has changed.
 """
 
 import re
@@ -23,27 +27,30 @@ from shardkv.types import Delete, Put
 
 _NAME: Final = re.compile(rb"(\{.*\}/list/[0-9a-f]{16})(?:/([0-9]{1,19}))?", re.DOTALL)
 _LONG: Final = MARK + pack_effects([("LHOME", b"", b"", 0)])[:7]
-"""What the value of a list with a home begins with."""
+"""Prefix of the stored value of a list that has an owner record."""
 
 
 def is_piece(name: bytes) -> bool:
-    """Whether this is the name of a piece, or of a home."""
+    """Return whether this is the key of a segment or an owner record."""
     return name[:1] == b"{" and _NAME.fullmatch(name) is not None
 
 
 def parse_piece_name(name: bytes) -> tuple[bytes, int | None] | None:
-    """The home and number of a piece, or a home and None; None for any other key."""
+    """Parse a key into its owner record's key and its segment number.
+
+    The number is None for an owner record itself. The result is None for any other key.
+    """
     found = _NAME.fullmatch(name)
     return found and (found[1], None if found[2] is None else int(found[2]))
 
 
 def is_long(data: bytes | None) -> bool:
-    """Whether a stored value may have pieces."""
+    """Return whether a stored value may have segments."""
     return data is not None and data.startswith(_LONG)
 
 
 def homes_of(name: bytes) -> bytes:
-    """What the homes begin with of lists that grew long at this key."""
+    """Return the key prefix of the owner records of lists that were segmented at this key."""
     return b"{%b}/list/" % name
 
 
@@ -54,12 +61,12 @@ def piece_name(home: bytes, number: int) -> bytes:
 def piece_writes(
     lists: Mapping[bytes, List], before: Iterable[List], new_id: Callable[[], int]
 ) -> list[Written]:
-    """Cut lists that have grown, and say what is to be written besides them.
+    """Segment the lists that have grown, and return the writes to segments and owner records.
 
     Args:
-        lists: Those that will be written, by their names.
-        before: Those that were there at keys that will be written, if they have a home.
-        new_id: 64 bits, by chance.
+        lists: The lists that will be written, by store key.
+        before: The lists with an owner record that were previously at the keys being written.
+        new_id: Returns 64 random bits.
     """
     writes: list[Written] = []
     for name, value in lists.items():

@@ -1,8 +1,9 @@
-"""What lists are made of (pure). A long one has most of its items in *pieces*: `list_segments.py`.
+"""The list data structure. A long list stores most of its items in segments (`list_segments.py`).
 
-A list is a row of *parts*. Each is some items, or a `Span` of a piece. A piece never changes. So a
-push touches the items at an end, a pop shortens a span, and a change in the middle takes the items
-of the pieces that it touches, and drops these. Each piece has one span at most.
+A list is a sequence of *parts*, each of which is either a run of inline items or a `Span` of a
+segment (*piece* in identifiers). Segments are immutable. A push changes the inline items at one
+end, and a pop shortens a span. A change in the middle inlines the items of the affected segments
+and drops those segments. At most one span refers to each segment.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -13,15 +14,18 @@ from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.structures import CHANGED, Effect, Value, Verb, expect_texts
 
 PIECE_BYTES: Final = 16 * KIB
-"""A piece has about so much, up to twice that. An end with more than that is cut into pieces."""
+"""Target size of a segment, which may be up to twice as large.
+
+An inline end of more than twice this size is split into segments.
+"""
 ITEM_BYTES: Final = 8
-"""What an item counts besides its bytes."""
+"""Per-item overhead in size estimates."""
 NEARBY: Final = 3
-"""So many parts to each side are read with a piece that is missing: pops go on there."""
+"""Number of parts on each side to prefetch with a missing segment, because pops continue there."""
 
 
 class Span(NamedTuple):
-    """The items `[start, stop)` of a piece."""
+    """The items `[start, stop)` of a segment."""
 
     number: int
     start: int
@@ -30,16 +34,18 @@ class Span(NamedTuple):
 
 Part: TypeAlias = list[bytes] | Span
 Fetch: TypeAlias = Callable[[bytes, Sequence[Span], Sequence[Span]], Sequence[list[bytes]]]
-"""Gives the items of spans of the list with this home. Others are named that may soon be wanted."""
+"""Returns the items of spans, given the list's owner record, the spans, and spans to prefetch."""
 
 
 class List(Value):
-    """
+    """A Redis list.
+
     Attributes:
-        home: What the names of its pieces begin with; empty: it never had any.
-        owner: The name of the key that these belong to.
-        dropped: Pieces that commands have left no span of, since it was read.
-        fetch: Of the run that has it.
+        home: The key of the list's owner record, which is also the prefix of its segments' keys.
+            Empty if the list never had segments.
+        owner: The store key that the segments belong to.
+        dropped: The segments that commands have stopped referring to since the list was read.
+        fetch: Loads segments. It is set by the run that is using the list.
     """
 
     kind = b"list"
@@ -49,22 +55,22 @@ class List(Value):
         self.home = self.owner = b""
         self.dropped: list[int] = []
         self.fetch: Fetch | None = None
-        self._parts: list[Part] = []  # none is empty, and no items stand beside items
+        self._parts: list[Part] = []  # No part is empty, and no two inline parts are adjacent.
         self._length = 0
-        self._next = 0  # the number of the next piece
+        self._next = 0  # The number of the next segment.
 
     def __len__(self) -> int:
         return self._length
 
     def __deepcopy__(self, _: object) -> "List":
-        """No piece belongs to two lists."""
+        """Copy all items, because two lists must never share a segment."""
         copy = List()
         copy.splice(0, 0, self.read(0, len(self)))
         return copy
 
     @property
     def pieces(self) -> list[int]:
-        """The numbers of those that it has."""
+        """The numbers of the list's segments."""
         return [part.number for part in self._parts if isinstance(part, Span)]
 
     def anew(self) -> Iterator[Effect]:
@@ -83,7 +89,7 @@ class List(Value):
             yield ("RPIECES", *numbers)
 
     def read(self, start: int, stop: int) -> list[bytes]:
-        """The items from `start` on, before `stop`. Raises what `fetch` does."""
+        """Return the items in `[start, stop)`. Exceptions from `fetch` propagate."""
         if start >= stop:
             return []
         (first, begin), (last, end) = self._place(start), self._place(stop - 1)
@@ -93,7 +99,7 @@ class List(Value):
             parts[0] = _slice(parts[0], begin, _size(parts[0]))
         fetched: Iterator[list[bytes]] = iter(())
         if spans := _spans(parts):
-            if self.fetch is None:  # pieces without a home
+            if self.fetch is None:  # The list has segments but no owner record.
                 raise ErrorReply(CHANGED)
             nearby = self._parts[max(first - NEARBY, 0) : last + 1 + NEARBY]
             fetched = iter(self.fetch(self.home, spans, _spans(nearby)))
@@ -103,8 +109,10 @@ class List(Value):
         return found
 
     def places(self, item: bytes, is_forward: bool = True, longest: int = 0) -> Iterator[int]:
-        """Where this item stands among the `longest` (0: all) at one end. Whoever stops early has
-        read few pieces."""
+        """Yield the indexes of `item` among the `longest` items (0 for all) at one end.
+
+        Segments are read lazily, so a caller that stops early reads few of them.
+        """
         length = len(self)
         done, count = 0, min(longest or length, length)
         while done < count:
@@ -116,9 +124,9 @@ class List(Value):
             done += more
 
     def splice(self, at: int, gone: int, items: Sequence[bytes] = ()) -> None:
-        """Put these items in the place of the `gone` ones from `at` on."""
+        """Replace the `gone` items starting at index `at` with `items`."""
         stop = at + gone
-        if self.home and at > 0 and stop < len(self) and (gone or items):  # in the middle
+        if self.home and at > 0 and stop < len(self) and (gone or items):  # A change in the middle.
             (first, before), (last, behind) = self._place(at), self._place(stop)
             low, high = at, stop
             if isinstance(self._parts[first], Span):
@@ -146,8 +154,11 @@ class List(Value):
             self.do("LPUT", at, 0, *items)
 
     def cut(self) -> list[tuple[int, list[bytes]]]:
-        """Make pieces of ends that have grown long, and of all items between pieces. Returns them
-        with their numbers."""
+        """Move long ends, and all inline items between segments, into new segments.
+
+        Returns:
+            The number and items of each new segment.
+        """
         parts = self._parts
         runs: list[tuple[int, Part]] = []
         if len(parts) <= 2 or any(effect[0] == "LPUT" for effect in self.effects):
@@ -171,14 +182,19 @@ class List(Value):
         return made
 
     def settle(self, home: bytes, owner: bytes) -> None:
-        """Say where its pieces lie, and whose they are. That is stored first, so it is written
-        anew."""
+        """Set the list's owner record and owning key.
+
+        They must come first in the stored value, so this forces a full rewrite.
+        """
         self.do("LHOME", home, owner, self._next)
         self.data = None
 
     def _place(self, at: int) -> tuple[int, int]:
-        """Which part has this item, and where; behind the last part for the length. It is looked
-        for from the nearer end."""
+        """Return the index of the part that holds item `at`, and the item's offset in that part.
+
+        If `at` is the list's length, the index is one past the last part. The search starts from
+        the nearer end.
+        """
         parts = self._parts
         if 2 * at < self._length:
             index = 0
@@ -197,7 +213,8 @@ class List(Value):
         parts = self._parts
         (first, begin), (last, end) = self._place(at), self._place(at + gone)
         self._length += _size(new) - gone
-        low = max(first - 1, 0)  # with a neighbour to each side, which it may join
+        # Include a neighbor on each side, with which the new part may merge.
+        low = max(first - 1, 0)
         row = parts[low:first]
         if begin:
             row.append(_slice(parts[first], 0, begin))
@@ -212,7 +229,7 @@ class List(Value):
                 joined.append(part)
         parts[low : last + 1] = joined
 
-    # The verbs
+    # Effect implementations
 
     def _push_first(self, args: Sequence[Any]) -> None:
         self._put((0, 0, *reversed(args)))
@@ -232,7 +249,8 @@ class List(Value):
         at, gone, *items = args
         expect_texts(items)
         parts = self._parts
-        if len(parts) == 1 or (parts and at + gone in (gone, len(self))):  # most: in place
+        # The common case is an in-place update.
+        if len(parts) == 1 or (parts and at + gone in (gone, len(self))):
             part = parts[-1] if at else parts[0]
             begin = at and at - (len(self) - _size(part))
             if isinstance(part, list) and 0 <= begin <= begin + gone <= len(part) > gone:
@@ -271,7 +289,7 @@ class List(Value):
 
 
 def _span(number: Any, start: Any, stop: Any) -> Span:
-    """What was stored may come from another program."""
+    """Validate a span, because another program may have written the stored value."""
     if {type(number), type(start), type(stop)} != {int} or not 0 <= start < stop < 2**32:
         raise ValueError("invalid segment span")
     return Span(number, start, stop)
@@ -292,7 +310,7 @@ def _spans(parts: Sequence[Part]) -> list[Span]:
 
 
 def _evenly(items: list[bytes], weight: int) -> Iterator[list[bytes]]:
-    """The items as pieces, none of which is light, unless all are together."""
+    """Split items into segments of at least `PIECE_BYTES`, unless their total is smaller."""
     begin = taken = 0
     for at, item in enumerate(items, 1):
         taken += len(item) + ITEM_BYTES

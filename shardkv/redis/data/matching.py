@@ -1,4 +1,4 @@
-"""Patterns as `KEYS` and `MATCH` take them (pure): `*`, `?`, `[a-c]`, `[^a]`, and a backslash."""
+"""Glob patterns for `KEYS` and `MATCH`: `*`, `?`, `[a-c]`, `[^a]` and backslash escapes."""
 
 import re
 from functools import lru_cache
@@ -12,13 +12,14 @@ PATTERN_BYTES_MAX: Final = 1024
 
 @lru_cache(maxsize=256)
 def matcher(pattern: bytes) -> re.Pattern[bytes]:
-    """What matches whole texts by `fullmatch`.
+    """Compile a glob pattern into a regular expression for `fullmatch`.
 
-    Each stretch behind a star takes the first place that fits, and never gives it up: a later one
-    would leave less for the rest. So the time grows by the text, not by its powers.
+    Each run of characters after a `*` matches at the earliest position and never backtracks,
+    because a later position would only leave less text for the rest. Matching time is therefore
+    linear in the length of the text.
 
     Raises:
-        ErrorReply: the pattern is too long.
+        ErrorReply: The pattern is too long.
     """
     if len(pattern) > PATTERN_BYTES_MAX:
         raise ErrorReply(f"ERR pattern is limited to {PATTERN_BYTES_MAX} bytes, got {len(pattern)}")
@@ -47,7 +48,7 @@ def matcher(pattern: bytes) -> re.Pattern[bytes]:
 
 
 def _one_of(pattern: bytes, at: int) -> tuple[bytes, int]:
-    """The expression for the bytes that are listed from `at` on, and the place behind them."""
+    """Translate the character class at `at`. Return its expression and the index after it."""
     is_not = pattern[at : at + 1] == b"^"
     at += is_not
     found: set[int] = set()

@@ -1,9 +1,10 @@
-"""How messages of channels lie in the store (pure).
+"""Storage format of pub/sub messages.
 
-Each is a key of its own that soon ends: `00 ff pub{CHANNEL}STAMP`, with a byte for the format
-before its text. The braces put all of a channel into one shard, whose leader tells the oldest
-change first. Stamps rise with the time, so a list, as a watch makes after an election, has the
-same order. The cluster judges such a key as it would the channel's name.
+Each message is a key with a short TTL, `00 ff pub{CHANNEL}STAMP`, whose value is a format byte
+followed by the payload. The hash tag in braces puts all messages of a channel into one shard, whose
+leader delivers changes oldest first. Stamps increase with time, so listing the keys, as a watch
+does after a leader election, gives the same order. The cluster authorizes access to such a key as
+if it were the channel's name.
 """
 
 from random import Random
@@ -14,27 +15,30 @@ from shardkv.redis.data.replies import ErrorReply
 
 MESSAGES: Final = b"\0\xffpub{"
 MESSAGE_SECONDS: Final = 30.0
-"""So long a gateway may be out of touch before its subscribers miss something. A watch may wait
-17 seconds for a leader whose machine has gone silent."""
+"""TTL of a message, and so the longest disconnection after which subscribers miss nothing.
+
+A watch can wait 17 seconds for a leader whose machine has stopped responding.
+"""
 CHANNEL_BYTES_MAX: Final = KEY_BYTES_MAX - 64
 _FORMAT: Final = b"\x01"
 
 
 def message_key_prefix(text: bytes) -> bytes:
-    """What keys begin with whose channels begin with this text."""
+    """Return the key prefix for all channels whose names start with `text`."""
     if len(text) > CHANNEL_BYTES_MAX:
         raise ErrorReply(f"ERR channel name is limited to {CHANNEL_BYTES_MAX} bytes")
-    # Empty braces would be no tag. A zero byte keeps them apart, and is itself kept apart so.
+    # Empty braces are not a hash tag, so insert a zero byte before a leading `}`. A leading zero
+    # byte is escaped the same way.
     return MESSAGES + b"\0" * (text[:1] in (b"}", b"\0")) + text
 
 
 def prefix_of(channel: bytes) -> bytes:
-    """What the keys of this channel begin with."""
+    """Return the key prefix of this channel's messages."""
     return (message_key_prefix(channel) if channel else MESSAGES + b"\0") + b"}"
 
 
 def channel_of(key: bytes) -> bytes:
-    """Of a message's key, or of what `prefix_of` gave."""
+    """Return the channel of a message key, or of a prefix from `prefix_of`."""
     return key[len(MESSAGES) : key.rfind(b"}")].removeprefix(b"\0")
 
 
@@ -43,20 +47,18 @@ def stored(text: bytes) -> bytes:
 
 
 def text_of(value: bytes | None) -> bytes | None:
-    """What was published; None: the key is gone, or is no message."""
+    """Return the published payload, or None if the key was deleted or is not a message."""
     return value[1:] if value is not None and value.startswith(_FORMAT) else None
 
 
 class MessageIdGenerator:
-    """Ends of keys that rise, and that no other gateway gives."""
+    """Generates increasing key suffixes (stamps) that are unique across gateways."""
 
     def __init__(self, rng: Random) -> None:
         self._own = rng.getrandbits(64)
         self._last = 0
 
     def next(self, now: float) -> bytes:
-        """Args:
-        now: Seconds since 1970.
-        """
+        """Return the next stamp, given the current time in seconds since the epoch."""
         self._last = max(self._last + 1, int(now * 1_000_000))
         return b"%014x%016x" % (self._last, self._own)

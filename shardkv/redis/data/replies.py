@@ -1,6 +1,7 @@
-"""What commands answer, and its bytes in both versions of the protocol (pure).
+"""Reply types, and their encoding in RESP2 and RESP3.
 
-An answer is None, bytes, an int, a float, a bool, a list or a dict of answers, or one of these:
+A reply is None, bytes, an int, a float, a bool, a list or dict of replies, or an instance of one of
+the classes in this module.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -11,15 +12,14 @@ from shardkv.limits import MIB
 
 REPLY_BYTES_MAX: Final = 64 * MIB
 FRAME_BYTES: Final = 8
-"""About what each part of an answer has besides its text."""
+"""Approximate framing overhead of each element of a reply."""
 
 Reply: TypeAlias = Any
-"""None, bytes, int, float, bool, `SimpleString`, `ErrorReply`, `Null`, `Push`, or a list or dict of
-them."""
+"""None, bytes, int, float, bool, a reply class of this module, or a list or dict of replies."""
 
 
 class SimpleString:
-    """A status: `+OK`."""
+    """A status reply, such as `+OK`."""
 
     __slots__ = ("text",)
 
@@ -28,7 +28,7 @@ class SimpleString:
 
 
 class ErrorReply(Exception):
-    """An error as clients see it. They go by its first word."""
+    """An error reply. Clients treat its first word as the error code."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
@@ -36,34 +36,34 @@ class ErrorReply(Exception):
 
 
 class Encoded(NamedTuple):
-    """An answer whose bytes are there already, for both versions."""
+    """A reply that is already encoded for both protocol versions."""
 
     two: bytes
     three: bytes
 
 
 class NullArray:
-    """No array: `*-1` for clients of version 2, which tell it from no text."""
+    """A null array: `*-1` in RESP2, which distinguishes it from a null bulk string."""
 
 
 class SetReply(list[Reply]):
-    """What has no order; a set for clients of version 3."""
+    """An unordered collection: a set in RESP3, and an array in RESP2."""
 
 
 class Pairs(list[tuple[Reply, Reply]]):
-    """One after another for clients of version 2, each as a list of its own for those of 3."""
+    """Pairs: a flat array in RESP2, and an array of 2-element arrays in RESP3."""
 
 
 class NamedPairs(list[tuple[Reply, Reply]]):
-    """Names with what belongs to each: a map for clients of version 3, else a list of pairs."""
+    """Named values: a map in RESP3, and an array of 2-element arrays in RESP2."""
 
 
 class Map(list[tuple[Reply, Reply]]):
-    """As a dict, for keys that no dict can have."""
+    """A map that is encoded like a dict but allows unhashable keys."""
 
 
 class Push(list[Reply]):
-    """What nobody asked for: a message of a channel."""
+    """An out-of-band push message, such as a pub/sub message."""
 
 
 OK: Final = SimpleString(b"OK")
@@ -72,19 +72,19 @@ NULL_ARRAY: Final = NullArray()
 
 
 def number(value: float) -> bytes:
-    """A float as text, with all digits that it has."""
+    """Format a float with full precision."""
     return b"%.17g" % value
 
 
 def encode(reply: Reply, protocol: int = 2) -> bytes:
-    """The answer's bytes for clients of this version, 2 or 3. Raises ErrorReply: too many."""
+    """Encode a reply in protocol version 2 or 3. Raise `ErrorReply` if it is too long."""
     encoder = _ENCODERS.get(type(reply))
     assert encoder is not None, f"unsupported reply type: {type(reply).__name__}"
     return encoder(reply, protocol)
 
 
 def estimate_size(reply: Reply, enough: int) -> int:
-    """About how many bytes the answer has. Counting ends once they are more than enough."""
+    """Estimate a reply's encoded size, stopping as soon as the total exceeds `enough`."""
     if isinstance(reply, bytes):
         return FRAME_BYTES + len(reply)
     size = FRAME_BYTES
@@ -125,7 +125,7 @@ def _all(head: bytes, replies: Iterable[Reply], protocol: int) -> bytes:
     for each in replies:
         part = encode(each, protocol)
         size += len(part)
-        if size > REPLY_BYTES_MAX:  # the same value may be asked for many times
+        if size > REPLY_BYTES_MAX:  # A command can request the same value many times.
             raise ErrorReply(
                 f"ERR the reply is longer than {REPLY_BYTES_MAX} bytes; any writes of the "
                 "command were applied"

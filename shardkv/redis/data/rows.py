@@ -1,8 +1,9 @@
-"""The keys that a run of commands sees: as they were read, and what the commands made of them.
+"""The view of the store for one run of commands: the keys as read, plus buffered writes.
 
-A command asks for any key by `get`. One that has not been read ends the run: it is noted in
-`missing`, the loop of `executor.py` reads it, and all commands run again, on new rows. So commands
-may change what they get in place, and need no table that says where their keys are.
+A command accesses any key with `Rows.get`. If the key has not been read yet, it is recorded in
+`missing` and the run is aborted. The loop in `executor.py` then reads it and reruns all commands on
+a fresh `Rows`. Commands may therefore modify values in place, and need not declare their keys in
+advance.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -30,51 +31,54 @@ V = TypeVar("V", bound=Value)
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 DATABASES: Final = 16
 MOVED_BYTES_MAX: Final = 900 * KIB
-"""So much of lists that change their names is written anew by one transaction, ..."""
+"""Maximum amount of list data that one transaction rewrites when it renames lists."""
 MOVED_PIECES_MAX: Final = 60
-"""... and a list with more pieces is not even read for that."""
+"""A list with more segments than this is renamed without being read or rewritten."""
 LISTINGS: Final = b"\0\xfflisting"
-"""What the names of rows begin with that are no keys, but answers of `KEYS` and its like."""
+"""Prefix of the pseudo-keys that hold the results of `KEYS` and similar commands."""
 
 
 class RowNotLoaded(Exception):
-    """The run needs a row that has not been read. A script's `pcall` may swallow this, so the loop
-    goes by `Rows.missing`."""
+    """The run needs a key that has not been read.
+
+    A script's `pcall` can swallow this exception, so the executor relies on `Rows.missing`.
+    """
 
 
 class BlockingAttempt(Enum):
-    """Which look at its keys this is for a command that may wait."""
+    """Whether this is a blocking command's only attempt, its first, or a retry."""
 
-    ONLY = auto()  # it is in a transaction or a script, where nobody waits
+    ONLY = auto()  # Inside a transaction or script, which never blocks.
     FIRST = auto()
     AGAIN = auto()
 
 
 class ReadRow(NamedTuple):
-    """A key as it was read."""
+    """A key as it was read from the store."""
 
     data: bytes | None
-    """Its value in the store; None: it is absent."""
+    """The stored value, or None if the key does not exist."""
     version: int | None
-    """None: it was not read, since the first command overwrites it."""
+    """None if the key was not read because the first command overwrites it."""
     ends: float | None
-    """When it ends, in seconds since 1970; None: it stays."""
+    """The expiry time in seconds since the epoch, or None if the key has no TTL."""
     value: Value | None = None
-    """What `data` stands for, if somebody has it ready."""
+    """The decoded form of `data`, if it is already available."""
 
 
 UNREAD: Final = ReadRow(None, None, None)
 A_FILE: Final = ReadRow(b"", None, None)
-"""No command works on one, and its bytes are not read."""
+"""Placeholder for a file. No command operates on files, so their content is never read."""
 
 
 class RunResult(NamedTuple):
-    """What came of a run of commands.
+    """The result of a run of commands.
 
     Attributes:
-        missing: Rows that it lacked. If there are any the rest says nothing.
-        is_whole: Whether a command saw several keys, so that these must be of one moment.
-        rows: What it ran on; None: in another process.
+        missing: The keys that the run needed but did not have. If there are any, the other fields
+            are meaningless.
+        is_whole: Whether a command read several keys, which must then form a consistent snapshot.
+        rows: The `Rows` that the run used, or None if it ran in another process.
     """
 
     answers: list[Reply]
@@ -86,23 +90,24 @@ class RunResult(NamedTuple):
 
 
 class CachedRow(NamedTuple):
-    """A key as commands left it."""
+    """A key's value and expiry time, including the changes that commands have made."""
 
     value: Any
     ends: float | None
 
 
 class Rows:
-    """
+    """The read set and write buffer of one run of commands.
+
     Args:
-        seen: The keys that have been read, by their names in the store.
-        now: Seconds since 1970.
-        at_hand: Gives pieces of lists that need not be read.
+        seen: The rows that have been read, by store key.
+        now: The current time in seconds since the epoch.
+        at_hand: Returns cached list segments, which need not be read.
 
     Attributes:
-        db: The database of the command that runs.
-        missing: Names of keys that the run lacked.
-        is_whole: Whether a command saw several keys, so that these must be of one moment.
+        db: The database of the current command.
+        missing: The store keys that the run needed but did not have.
+        is_whole: Whether a command read several keys, which must then form a consistent snapshot.
     """
 
     def __init__(
@@ -118,7 +123,8 @@ class Rows:
         self.is_whole = False
         self._seen = seen
         self._cached_rows = at_hand
-        self._long: dict[bytes, List] = {}  # lists with a home, as they were read
+        # The lists that had an owner record when they were read.
+        self._long: dict[bytes, List] = {}
         self._kept: dict[bytes, CachedRow | None] = {}
         self._changed: dict[bytes, None] = {}
         self._touched: dict[bytes, None] = {}
@@ -128,27 +134,27 @@ class Rows:
 
     @cached_property
     def rng(self) -> Random:
-        """Chance for commands that pick something. The clock seeds it."""
+        """The RNG for commands that pick at random, seeded with the current time."""
         return Random(self.now)
 
     def begin(
         self, db: int, *, is_loose: bool = False, look: BlockingAttempt = BlockingAttempt.ONLY
     ) -> None:
-        """A command of this database begins.
+        """Start a command in database `db`.
 
         Args:
-            is_loose: Whether it may show each key at a moment of its own.
+            is_loose: Whether the command may read each key at a different point in time.
         """
         self.db, self.look = db, look
         self._touched = {}
         self._is_loose = is_loose
 
     def get(self, key: bytes, db: int | None = None) -> CachedRow | None:
-        """The key's value and end; None if it is absent.
+        """Return the key's value and expiry time, or None if it does not exist.
 
         Raises:
-            RowNotLoaded: it has not been read.
-            ErrorReply: it is a file, or no key at all.
+            RowNotLoaded: The key has not been read.
+            ErrorReply: The key holds a file or is reserved.
         """
         name = store_key(key, self.db if db is None else db)
         self._touched[name] = None
@@ -169,11 +175,12 @@ class Rows:
         return kept
 
     def _value(self, name: bytes, seen: ReadRow) -> Any:
-        # A run before this one may have changed the value, and ended without a commit.
+        # An earlier run may have modified the value and then ended without committing.
         is_clean = seen.value is not None and not seen.value.effects
         value = seen.value if is_clean else decode_value(seen.data or b"")
         if isinstance(value, List) and value.home:
-            if value.owner != name:  # its bytes were copied here: the pieces are another key's
+            # The raw value was copied here, so its segments belong to another key.
+            if value.owner != name:
                 value = CorruptValue()
                 value.data = seen.data
             else:
@@ -183,7 +190,7 @@ class Rows:
     def _fetch(
         self, home: bytes, spans: Sequence[Span], nearby: Sequence[Span]
     ) -> list[list[bytes]]:
-        """The items of these spans; see `List.fetch`."""
+        """Return the items of these spans. See `List.fetch`."""
         pieces = [self._piece(piece_name(home, span.number)) for span in spans]
         if self.missing:
             for span in nearby:
@@ -192,13 +199,14 @@ class Rows:
         found = []
         for span, piece in zip(spans, pieces, strict=True):
             if not isinstance(piece, List) or piece.home or len(piece) < span.stop:
-                self.is_whole = True  # the list is checked: most likely it has changed
+                # Force a version check of the list, which has most likely changed.
+                self.is_whole = True
                 raise ErrorReply(CHANGED)
             found.append(piece.read(span.start, span.stop))
         return found
 
     def _piece(self, name: bytes) -> Any:
-        """What lies at the name of a piece; None also where that is missing."""
+        """Return the value at a segment's key, or None after recording it in `missing`."""
         if (kept := self._kept.get(name)) is not None:
             return kept.value
         if name in self._seen:
@@ -211,10 +219,10 @@ class Rows:
         return known and known.value
 
     def text(self, key: bytes) -> bytes | None:
-        """The value of a key that is a string.
+        """Return a string key's value, or None if it does not exist.
 
         Raises:
-            ErrorReply: it is something else.
+            ErrorReply: The key has another type.
         """
         kept = self.get(key)
         if kept is None:
@@ -224,10 +232,10 @@ class Rows:
         return kept.value
 
     def of(self, key: bytes, kind: type[V]) -> V | None:
-        """The value of a key that is of this kind. Whoever changes it calls `keep`.
+        """Return the value of a key of type `kind`, or None. Call `keep` after modifying it.
 
         Raises:
-            ErrorReply: it is something else.
+            ErrorReply: The key has another type.
         """
         kept = self.get(key)
         if kept is None:
@@ -237,17 +245,17 @@ class Rows:
         return kept.value
 
     def holds(self, key: bytes, kind: type[Value]) -> bool:
-        """Whether the key is there, and of this kind."""
+        """Return whether the key exists and has this type."""
         try:
             return self.of(key, kind) is not None
         except ErrorReply:
             return False
 
     def publish(self, channel: bytes, text: bytes) -> int:
-        """Send a message with the commit; returns how many clients of this gateway will get it.
+        """Publish a message with the commit, and return its subscriber count on this gateway.
 
-        That number is asked for as a row is, by the beginning of the channel's keys. The message
-        is written under this name, too: `executor.py` adds a stamp.
+        The count is loaded like a row, under the channel's key prefix. The message is written under
+        the same prefix, to which `executor.py` appends a stamp.
         """
         prefix = prefix_of(channel)
         seen = self._seen.get(prefix)
@@ -258,11 +266,13 @@ class Rows:
         return int(seen.data or 0)
 
     def listed(self, command: str, args: Sequence[bytes]) -> Reply:
-        """The answer of `KEYS` or its like. It is asked for as a row is, and no commit checks it.
+        """Return the result of `KEYS` or a similar command.
+
+        The result is loaded like a row, but the commit does not validate it.
 
         Raises:
-            RowNotLoaded: it has not been asked for.
-            ErrorReply: as its answer.
+            RowNotLoaded: The result has not been loaded.
+            ErrorReply: The command failed.
         """
         name = LISTINGS + msgpack.packb((command, self.db, args))
         seen = self._seen.get(name)
@@ -275,17 +285,17 @@ class Rows:
         return answer
 
     def keep(self, key: bytes, value: Value) -> None:
-        """Write a value that was changed. Its end stays as it is."""
+        """Write a modified value and keep its TTL, or delete the key if the value is empty."""
         if value.is_empty:
             self.delete(key)
         else:
             self.put(key, value, KEEP)
 
     def expect(self, keys: Iterable[bytes]) -> None:
-        """All of these will be asked for: so they are read at once.
+        """Declare that all these keys are needed, so that they are read together.
 
         Raises:
-            RowNotLoaded: some have not been read.
+            RowNotLoaded: Some keys have not been read.
         """
         for key in keys:
             name = store_key(key, self.db)
@@ -298,7 +308,9 @@ class Rows:
     def put(
         self, key: bytes, value: Any, ends: float | Keep | None = None, db: int | None = None
     ) -> None:
-        """Write the key. It stays, unless `ends` says when it ends, or that this stays as it is."""
+        """Write a key. `ends` is its expiry time, `KEEP` to keep the current one, or None for no
+        TTL.
+        """
         name = store_key(key, self.db if db is None else db)
         if isinstance(ends, Keep):
             before = self.get(key, db)
@@ -308,15 +320,17 @@ class Rows:
         self._changed[name] = None
 
     def moved(self, value: Any, key: bytes) -> Any:
-        """What is put at the new key of a value that leaves its old one.
+        """Return the value to store at the new key of a rename or move.
 
-        Rights to pieces are those to the name in their keys, so a list gets new ones. One that is
-        too long for that keeps its pieces, and with them the rights of its old name.
+        Permissions on a segment are those on the name embedded in its key, so a renamed list gets
+        new segments. A list that is too long to rewrite keeps its segments, which remain governed
+        by the permissions of its old name.
         """
         if not isinstance(value, List) or not value.home or len(value.pieces) > MOVED_PIECES_MAX:
             return value
         items = value.read(0, len(value))
-        names = (len(value.pieces) + 4) * (len(value.home) + len(key) + 64)  # old ones and new
+        # The old and new segment keys.
+        names = (len(value.pieces) + 4) * (len(value.home) + len(key) + 64)
         size = sum(map(len, items)) + ITEM_BYTES * len(items) + names
         if self._moved_bytes + size > MOVED_BYTES_MAX:
             return value
@@ -324,7 +338,7 @@ class Rows:
         return deepcopy(value)
 
     def delete(self, key: bytes) -> bool:
-        """Make the key absent; returns whether it was there."""
+        """Delete the key, and return whether it existed."""
         if self.get(key) is None:
             return False
         name = store_key(key, self.db)
@@ -333,17 +347,19 @@ class Rows:
         return True
 
     def ran(self, answers: list[Reply], watched: Mapping[bytes, int]) -> RunResult:
-        """What came of the run that gave these answers.
+        """Return the result of the run that produced these replies.
 
         Raises:
-            ErrorReply: what it would write is not allowed.
+            ErrorReply: A value to be written is invalid or too long.
         """
         if self.missing:
             return RunResult([], tuple(self.missing))
         return RunResult(answers, (), self.is_whole, *self.commit(watched), self)
 
     def commit(self, watched: Mapping[bytes, int]) -> tuple[list[Version], list[Written]]:
-        """What must be so, and what is to be written if it is. A write checks its own key."""
+        """Return the version checks and writes to commit. Each write checks its own key's
+        version.
+        """
         of_pieces = self._piece_writes()
         expected = {name: row.version for name, row in self._seen.items() if not is_piece(name)}
         expected.update(watched)
@@ -370,7 +386,8 @@ class Rows:
         lists: dict[bytes, List] = {}
         for name in self._changed:
             seen, kept = self._seen.get(name, UNREAD), self._kept[name]
-            if name not in self._long and is_long(seen.data):  # overwritten without a look
+            # The list was overwritten without being decoded.
+            if name not in self._long and is_long(seen.data):
                 self._value(name, seen)
             if kept is not None and isinstance(kept.value, List):
                 lists[name] = kept.value
@@ -379,8 +396,11 @@ class Rows:
 
     @property
     def read(self) -> dict[bytes, ReadRow]:
-        """What was read, with the values that were made of it, but for strings. It is in no
-        particular order, and without what was written. The run is over then."""
+        """The rows that were read but not written, with their decoded values, in no particular
+        order.
+
+        Strings are excluded. Accessing this property ends the run.
+        """
         for value in self._long.values():
             value.fetch, value.dropped = None, []
         return {
@@ -390,7 +410,7 @@ class Rows:
         }
 
     def left(self, writes: Sequence[Written], versions: Sequence[int]) -> dict[bytes, ReadRow]:
-        """The same after the commit: with what was written, and now has these versions."""
+        """Return the rows of `read`, plus the committed writes at their new versions."""
         found = self.read
         for write, version in zip(writes, versions, strict=True):
             name = write.key
@@ -406,10 +426,10 @@ class Rows:
 
 
 def store_key(key: bytes, db: int) -> bytes:
-    """A key's name in the store: databases 1 to 15 have a prefix.
+    """Return the store key for a Redis key. Databases 1 to 15 have a prefix.
 
     Raises:
-        ErrorReply: the store has no such key.
+        ErrorReply: The key is reserved.
     """
     if db:
         return b"\0%c%b" % (db, key)

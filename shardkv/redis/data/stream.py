@@ -1,4 +1,4 @@
-"""What a stream is made of: its entries, and how far groups of consumers have come (pure)."""
+"""The stream data structure: entries and the state of consumer groups."""
 
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Mapping, Sequence
@@ -7,15 +7,15 @@ from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 from shardkv.redis.data.structures import Effect, Value, Verb, expect_texts
 
 Id: TypeAlias = tuple[int, int]
-"""Of an entry: milliseconds since 1970, and a number within them."""
+"""An entry ID: milliseconds since the epoch, and a sequence number."""
 
 PART_MAX: Final = 2**64 - 1
 FIRST: Final[Id] = (0, 0)
 LAST: Final[Id] = (PART_MAX, PART_MAX)
 UNKNOWN: Final = -1
-"""How many entries a group has read, where deleted ones make this unknown."""
+"""A group's entries-read count when deletions have made it unknown."""
 ENTRY_BYTES: Final = 56
-"""What an entry counts besides its fields: its ID, and that once more for while it is pending."""
+"""Per-entry overhead in size estimates: the ID, and a second copy of it while pending."""
 FIELD_BYTES: Final = 3
 
 
@@ -24,26 +24,27 @@ def text_of(entry: Id) -> bytes:
 
 
 def id_of(text: bytes) -> Id:
-    """Raises ValueError for what is no whole ID."""
+    """Parse a complete ID. Raise `ValueError` if it is invalid."""
     ms, _, number = text.partition(b"-")
     return int(ms), int(number)
 
 
 class Pending(NamedTuple):
-    """An entry that was given to a consumer, who has not said that it is done."""
+    """An entry that was delivered to a consumer and has not been acknowledged."""
 
     consumer: bytes
     since: int
-    """Milliseconds since 1970."""
+    """The delivery time in milliseconds since the epoch."""
     times: int
 
 
 class Group:
-    """
+    """A consumer group.
+
     Attributes:
-        last: The last entry that was given to a consumer.
-        read: How many entries were, or `UNKNOWN`.
-        consumers: When each was heard of last, in milliseconds since 1970.
+        last: The ID of the last delivered entry.
+        read: The number of entries delivered, or `UNKNOWN`.
+        consumers: When each consumer was last seen, in milliseconds since the epoch.
     """
 
     def __init__(self, last: Id, read: int) -> None:
@@ -53,20 +54,21 @@ class Group:
         self.pending: dict[Id, Pending] = {}
 
     def pending_of(self, consumer: bytes | None = None) -> list[Id]:
-        """What this consumer has to do, or all, in the order of the stream."""
+        """Return the pending IDs of one consumer, or of all consumers, in stream order."""
         return sorted(
             [id for id, each in self.pending.items() if consumer in (None, each.consumer)]
         )
 
 
 class Stream(Value):
-    """
+    """A Redis stream.
+
     Attributes:
-        order: The IDs of all entries, lowest first.
-        last: The highest ID that ever was.
-        added: How many entries there ever were.
-        deleted: The highest ID that was deleted, but for those cut off at the beginning.
-        entries_bytes: About what its entries take in the store.
+        order: The IDs of all entries in ascending order.
+        last: The highest ID ever used.
+        added: The number of entries ever added.
+        deleted: The highest deleted ID, not counting trimmed entries.
+        entries_bytes: The approximate stored size of the entries.
     """
 
     kind = b"stream"
@@ -86,22 +88,22 @@ class Stream(Value):
 
     @property
     def is_empty(self) -> bool:
-        return False  # groups may wait for its first entry
+        return False  # Consumer groups may be waiting for the first entry.
 
     @property
     def first(self) -> Id:
         return self.order[0] if self.order else FIRST
 
     def between(self, low: Id, high: Id) -> tuple[int, int]:
-        """Where the entries from `low` to `high` stand in the order."""
+        """Return the slice bounds in `order` of the entries from `low` to `high`, inclusive."""
         return bisect_left(self.order, low), bisect_left(self.order, (high[0], high[1] + 1))
 
     def has_gap_from(self, entry: Id) -> bool:
-        """Whether an entry behind this one was deleted."""
+        """Return whether an entry at or after this ID was deleted."""
         return bool(self.order) and self.first <= self.deleted and entry <= self.deleted
 
     def read_until(self, entry: Id) -> int:
-        """How many entries there ever were up to this one; `UNKNOWN` if that cannot be told."""
+        """Return the number of entries ever added up to this one, or `UNKNOWN`."""
         if not self.added or entry == self.last or (not self.order and entry < self.last):
             return self.added
         if entry > self.last or (self.deleted != FIRST and self.deleted >= self.first):
@@ -111,7 +113,7 @@ class Stream(Value):
         return self.added - len(self) + (entry == self.first)
 
     def lag(self, group: Group) -> int | None:
-        """How many entries the group has not read; None if that cannot be told."""
+        """Return the number of entries that the group has not read, or None if it is unknown."""
         if not self.added:
             return 0
         read = group.read

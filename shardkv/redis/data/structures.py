@@ -1,7 +1,8 @@
-"""What hashes, sets and sorted sets are made of (pure).
+"""The hash, set and sorted set data structures, and the base class of all non-string values.
 
-Commands change them by `do` alone: a verb with its arguments. These verbs are what is stored, and
-they are done again when the value is read. So what one gateway reads is what another one left.
+Commands modify a value only through `Value.do`, which applies an *effect*: a verb and its
+arguments. The store holds the effects, which are replayed when the value is read, so every gateway
+reconstructs exactly the value that another gateway wrote.
 """
 
 import math
@@ -10,30 +11,30 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final, TypeAlias
 
 Effect: TypeAlias = tuple[Any, ...]
-"""A verb and its arguments: texts are bytes, numbers are int or float."""
+"""A verb and its arguments. Strings are bytes, and numbers are int or float."""
 Verb: TypeAlias = Callable[[Any, Sequence[Any]], None]
 
 CHANGED: Final = "ERR this value was changed by another program"
 ROOM_BYTES: Final = 1024
-"""So long a value may always get before anybody asks whether it is worth it."""
+"""A stored value may always grow to this size before compaction is considered."""
 RESORT_ABOVE: Final = 32
-"""So many new members at once are sorted in, not put into their places one by one."""
+"""Changing more members than this at once re-sorts the set instead of updating it one by one."""
 
 
 class Value:
-    """A value that is no string.
+    """Base class of all Redis values other than strings.
 
     Attributes:
-        effects: What was done to it since it was read, or made.
-        data: What it was read from.
-        room: It is written anew at the latest when it gets longer than this in the store, ...
-        few: ... or has fewer members than this.
+        effects: The effects applied since the value was read or created.
+        data: The stored bytes that the value was decoded from.
+        room: Compaction is considered when the stored size exceeds this many bytes.
+        few: Compaction is also considered when the member count drops below this number.
     """
 
     kind: ClassVar[bytes]
-    """What `TYPE` says."""
+    """The name that `TYPE` returns."""
     verbs: ClassVar[Mapping[str, Verb]]
-    """All that can be done to it. No verb leaves anything open: each has one outcome."""
+    """The effects that the type supports. Every effect is deterministic."""
 
     def __init__(self) -> None:
         self.effects: list[Effect] = []
@@ -42,29 +43,29 @@ class Value:
         self.few = 0
 
     def do(self, verb: str, *args: Any) -> None:
-        """Change the value, and note how."""
+        """Apply an effect and record it."""
         self.verbs[verb](self, args)
         self.effects.append((verb, *args))
 
     def __len__(self) -> int:
-        """How many members it has."""
+        """Return the number of members."""
         raise NotImplementedError
 
     @property
     def is_empty(self) -> bool:
-        """Whether its key is absent now."""
+        """Whether the value is empty, so that its key must be deleted."""
         return not len(self)
 
     def anew(self) -> Iterator[Effect]:
-        """The fewest effects that make it from nothing."""
+        """Yield the shortest sequence of effects that rebuilds the value from scratch."""
         raise NotImplementedError
 
 
 def expect_texts(args: Iterable[Any]) -> None:
-    """What was stored may come from another program.
+    """Check the types of arguments, because another program may have written the stored value.
 
     Raises:
-        TypeError: one of them is no text.
+        TypeError: An argument is not bytes.
     """
     if set(map(type, args)) - {bytes}:
         raise TypeError("expected byte strings")
@@ -119,31 +120,31 @@ class Set(Value):
 
 
 class SortedSet(Value):
-    """Members by their scores; those of one score by their bytes."""
+    """Members ordered by score, with ties ordered bytewise."""
 
     kind = b"zset"
 
     def __init__(self) -> None:
         super().__init__()
         self.scores: dict[bytes, float] = {}
-        self._order: list[tuple[float, bytes]] | None = None  # None: to be sorted when asked for
+        self._order: list[tuple[float, bytes]] | None = None  # None until it is sorted on demand.
 
     def __len__(self) -> int:
         return len(self.scores)
 
     @property
     def order(self) -> list[tuple[float, bytes]]:
-        """All members behind their scores, lowest first."""
+        """All `(score, member)` pairs in ascending order."""
         if self._order is None:
             self._order = sorted([(score, member) for member, score in self.scores.items()])
         return self._order
 
     def rank(self, member: bytes) -> int:
-        """How many come before this member."""
+        """Return the number of members that precede this one."""
         return bisect_left(self.order, (self.scores[member], member))
 
     def before(self, score: float, inclusive: bool) -> int:
-        """How many have a lower score, or if `inclusive` one that is not higher."""
+        """Return the number of members with a score below `score` (or equal, if `inclusive`)."""
         if inclusive:
             if score == math.inf:
                 return len(self)

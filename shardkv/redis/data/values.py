@@ -1,9 +1,9 @@
-"""How values lie in the store: what commands work on, and back (pure).
+"""Encoding of Redis values in the store.
 
-A string is the value itself, so that `shardkv get` shows what `SET` wrote, and the other way round.
-All else is the effects that make it (`structures.py`), packed by msgpack behind a mark. So a change
-is appended, and the log carries nothing but what changed. Once more was appended than the value is
-worth it is written anew.
+A string is stored as is, so `shardkv get` returns what `SET` wrote, and vice versa. Any other value
+is stored as `MARK` followed by the effects that build it (`structures.py`), encoded with
+MessagePack. An update appends its effects, so the Raft log carries only the change. When the
+appended effects outgrow the value itself, the value is compacted by rewriting it in full.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -30,25 +30,25 @@ from shardkv.types import Append, Keep, Put
 from shardkv.util.text import shown
 
 MARK: Final = b"\xc1redis1"
-"""No text begins like this, and nothing packed by msgpack."""
+"""Prefix of non-string values. Neither UTF-8 text nor MessagePack data starts with 0xc1."""
 WHOLE_BYTES_MAX: Final = TRANSACTION_BYTES_MAX - 64 * KIB
-"""No value grows beyond this, as written anew. To shrink it must fit into a transaction."""
+"""Maximum compacted size of a value. Compaction must fit the value into one transaction."""
 ENTRIES_BYTES_MAX: Final = WHOLE_BYTES_MAX - 128 * KIB
-"""Of a stream. The rest is for its groups, which grow as they consume it."""
+"""Maximum size of a stream's entries. The rest is for its groups, which grow as they consume."""
 KINDS: Final[Mapping[str, type[Value]]] = {
     verb: kind for kind in (Hash, Set, SortedSet, List, Stream) for verb in kind.verbs
 }
 
 
 class CorruptValue(Value):
-    """Bytes that begin as such a value does, and are none: another program changed them."""
+    """A value that starts with `MARK` but cannot be decoded, because another program changed it."""
 
     kind = b"unknown"
     verbs: ClassVar[Mapping[str, Verb]] = {}
 
     def __init__(self) -> None:
         super().__init__()
-        self.room = VALUE_BYTES_MAX  # it is never written anew
+        self.room = VALUE_BYTES_MAX  # It is never compacted.
 
     def __len__(self) -> int:
         return 1
@@ -62,7 +62,7 @@ def pack_effects(effects: Iterable[Effect]) -> bytes:
 
 
 def unpack_effects(data: bytes) -> list[Effect]:
-    """Raises ValueError for what was not packed so."""
+    """Decode the effects in a stored value. Raise `ValueError` if it is malformed."""
     unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=len(data), raw=False)
     unpacker.feed(memoryview(data)[len(MARK) :])
     effects = list(unpacker)
@@ -74,7 +74,7 @@ def unpack_effects(data: bytes) -> list[Effect]:
 
 
 def decode_value(data: bytes) -> Any:
-    """What commands work on: bytes are a string."""
+    """Decode a stored value into bytes for a string, or a `Value` for any other type."""
     if not data.startswith(MARK):
         return data
     try:
@@ -91,18 +91,18 @@ def decode_value(data: bytes) -> Any:
 def writes_for(
     name: bytes, before: bytes | None, value: Any, version: int | None, ttl: float | Keep | None
 ) -> list[Written]:
-    """The writes that make `value` of `before`, if the key has this version.
+    """Return the writes that turn `before` into `value` if the key has this version.
 
     Args:
-        before: As it lies in the store; None: the key is absent, or nobody has looked.
-        version: None: any.
+        before: The stored bytes, or None if the key does not exist or was not read.
+        version: The required version, or None for any version.
 
     Raises:
-        ErrorReply: it is a string that would be taken for something else, or it has grown too long.
+        ErrorReply: The value is a string that starts with `MARK`, or has grown too long.
     """
     if isinstance(value, Value):
         return [_write(name, before, value, version, ttl)]
-    if before is not None and value == before:  # only its end changes, or its version
+    if before is not None and value == before:  # Only the TTL or the version changes.
         return [Append(name, b"", version, ttl)]
     if value.startswith(MARK):
         raise ErrorReply(
@@ -115,8 +115,11 @@ def writes_for(
 def _write(
     name: bytes, before: bytes | None, value: Value, version: int | None, ttl: float | Keep | None
 ) -> Written:
-    """Append what was done to it, or write it anew. Which is better, and whether it is too long, is
-    looked at again once it has grown enough for either, or has lost half of its members."""
+    """Return a write that either appends the value's effects or compacts it.
+
+    The choice and the size limit are reevaluated only when the value has grown enough to affect
+    either, or has lost half of its members.
+    """
     if isinstance(value, Stream) and value.entries_bytes > ENTRIES_BYTES_MAX:
         raise ErrorReply(
             f"ERR value too long: a stream's entries are limited to {ENTRIES_BYTES_MAX} bytes"
@@ -127,7 +130,7 @@ def _write(
         return Append(name, more, version, ttl)
     whole = MARK + pack_effects(value.anew())
     spare = WHOLE_BYTES_MAX - len(whole)
-    # A pop may add a few bytes: to the numbers of a list's span.
+    # A pop can add a few bytes, because the offsets in a list's span get longer.
     if spare < 0 and (spare < -ROOM_BYTES or len(value) >= len(decode_value(before or b""))):
         raise ErrorReply(f"ERR value too long: {len(whole)} bytes, more than {WHOLE_BYTES_MAX}")
     worth = min(2 * len(whole) + ROOM_BYTES, VALUE_BYTES_MAX)
@@ -140,19 +143,19 @@ def _write(
 
 
 def type_of(value: Any) -> bytes:
-    """What `TYPE` says of it."""
+    """Return the name that `TYPE` reports for a decoded value."""
     return value.kind if isinstance(value, Value) else b"string"
 
 
 def lines(data: bytes) -> list[str] | None:
-    """What a value is made of, as one would type it; None for a string."""
+    """Return a stored value's effects as command lines, or None for a string or corrupt value."""
     if not data.startswith(MARK) or isinstance(decode_value(data), CorruptValue):
         return None
     return [" ".join(map(_word, effect)) for effect in unpack_effects(data)]
 
 
 def _word(arg: Any) -> str:
-    """An argument; in quotes where it would be read as several."""
+    """Format an argument, quoting it if it would otherwise be read as several."""
     if isinstance(arg, float):
         return repr(arg).removesuffix(".0")
     if not isinstance(arg, bytes):
@@ -164,5 +167,5 @@ def _word(arg: Any) -> str:
 
 
 def type_of_data(data: bytes) -> bytes:
-    """The same of a value as it lies in the store."""
+    """Return the name that `TYPE` reports for a stored value."""
     return type_of(decode_value(data)) if data.startswith(MARK) else b"string"
