@@ -311,9 +311,10 @@ from shardkv.process import auto
 async def made(self):
     os.kill(os.getpid(), signal.SIGTERM)
 
-auto._Blank._work, auto.run_node = made, lambda *_, **__: 9
+auto._UninitializedNode._work, auto.run_node = made, lambda *_, **__: 9
 flags = {"node": "n1", "client": sys.argv[2], "seeds": sys.argv[2]}
-sys.exit(auto.run(Path(sys.argv[1]), flags=flags, founding=auto.Founding(groups=1, replicas=1)))
+options = auto.BootstrapOptions(groups=1, replicas=1)
+sys.exit(auto.run(Path(sys.argv[1]), flags=flags, founding=options))
 """
 
 
