@@ -47,9 +47,7 @@ class MemoryRows:
     def range(
         self, lo: bytes, hi: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Return the records with `lo <= key < hi` in key order or reversed. This scans all
-        records.
-        """
+        """Return the records with `lo <= key < hi` in key order or reversed, by a full scan."""
         keys = sorted((key for key in self._rows if lo <= key < hi), reverse=reverse)
         return iter([(key, self._rows[key]) for key in keys])
 

@@ -149,9 +149,7 @@ class Raft:
         task.add_done_callback(self._compacted)
 
     async def _compact(self, index: Index) -> None:
-        """Compact the log once the snapshot is durable, since compacted entries cannot be
-        replayed.
-        """
+        """Compact the log once the snapshot is durable, as compaction cannot be undone."""
         durable = await self.replica.store.flush()
         if not self._node.dead:
             self.replica.compact(durable, index)
@@ -181,9 +179,7 @@ class Raft:
 
 
 class _ServiceMachine:
-    """The state machine adapter for the lab's service, which stores and queues commands in
-    order.
-    """
+    """The state machine for the lab's service, which stores and queues commands in order."""
 
     def __init__(self, queue: ApplyQueue) -> None:
         self._queue = queue

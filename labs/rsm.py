@@ -48,9 +48,7 @@ class Service(Protocol):
     """The replicated service. Its methods must be deterministic and fast."""
 
     def do_op(self, request: Request) -> object:
-        """Execute a committed request and return its reply, which must be the same on every
-        server.
-        """
+        """Execute a committed request and return its reply, the same on every server."""
         ...
 
     def snapshot(self) -> bytes: ...
@@ -160,9 +158,7 @@ class _ServiceMachine:
             self._behind += 1
 
     def garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
-        """Replace all stored commands with a snapshot. This is one batch, so it ignores
-        `rows_max`.
-        """
+        """Replace all stored commands with a snapshot, in one batch regardless of `rows_max`."""
         if not self._folds or not self._behind:
             return ()
         self._behind = 0

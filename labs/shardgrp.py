@@ -95,8 +95,9 @@ class Status(IntEnum):
 
 
 class Request(NamedTuple):
-    """A request for one of the three RPCs. `configs` is consecutive and ends with its
-    configuration.
+    """A request for one of the three RPCs.
+
+    `configs` holds consecutive configurations and ends with the one that the request belongs to.
     """
 
     shard: ShardId

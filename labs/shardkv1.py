@@ -137,8 +137,9 @@ class ShardCtrler:
         return err is Err.OK
 
     async def _publish(self, config: GroupsConfig) -> None:
-        """Make a configuration current if its predecessor is. Another controller may already
-        have.
+        """Make a configuration current, unless another controller has already done so.
+
+        Nothing happens unless its predecessor is current.
         """
         before = config.number - 1
         read = await self._store.get(CURRENT)

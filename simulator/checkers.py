@@ -181,9 +181,7 @@ class RaftInvariants:
         self._reborn_at = NO_INDEX
         """The index of the first membership entry of a recovered group."""
         self.superseded = False
-        """Whether the group has permanently lost its quorum, so its replicas are expected to
-        stop.
-        """
+        """Whether the group has lost its quorum permanently, so its replicas may stop."""
         self._left: dict[str, Membership] = {}  # last membership of each replica that is down
         self._nodes: dict[ReplicaId, str] = {}
         self.lost: dict[ReplicaId, _Durable] = {}
@@ -194,9 +192,7 @@ class RaftInvariants:
         # includes the term of the preceding entry
         self._entries: dict[tuple[int, Term], tuple[Term, Content]] = {}
         self._proven: dict[Index, tuple[bytes, tuple[Term, bytes], tuple[Term, bytes]]] = {}
-        """Cache by index: the last bytes stored, their predecessor, and their term and chain
-        value.
-        """
+        """By index: the last bytes stored, their predecessor, and their term and chain value."""
         self._canonical: list[tuple[Term, Content]] = [(Term(0), (EntryKind.EMPTY, b""))]
         self._committed_in: list[Term] = [Term(0)]  # the term in which canonical[i] was first seen
         self._kinds = {group_key(kind, gid): kind for kind in (REPLICA, HARD_STATE, START, TAIL)}
@@ -210,8 +206,7 @@ class RaftInvariants:
         return self.observer.broken
 
     def reborn(self, log: Log) -> "tuple[RaftInvariants, Index]":
-        """Start checking a group that `ctl recover` re-creates, under the same gid, from a
-        survivor.
+        """Start checking a group that `ctl recover` re-creates under the same gid.
 
         Args:
             log: The survivor's log.

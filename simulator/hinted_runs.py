@@ -283,8 +283,7 @@ class HintedRun:
     # Checks
 
     async def _delivered(self, seconds: float) -> float:
-        """Wait until all live nodes have delivered their hinted writes, and return the seconds
-        taken.
+        """Wait until live nodes have delivered all hinted writes, and return the time taken.
 
         Raises:
             InvariantBroken: Delivery took longer than `seconds` (W5).

@@ -269,8 +269,8 @@ class _Search(Generic[Op]):
 def _bounded(ends: Iterable[_State]) -> tuple[_State, ...]:
     """Remove dominated end states.
 
-    Of two equal model states, one whose pending writes are a superset allows every continuation of
-    the other.
+    If two model states are equal, the one with a superset of the pending writes allows every
+    continuation of the other.
     """
     kept: dict[Any, list[frozenset[int]]] = {}
     for state, open_ in sorted(ends, key=lambda end: -len(end[1])):

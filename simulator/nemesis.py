@@ -118,8 +118,7 @@ class Nemesis:
         return self._arena.crashes
 
     async def strike(self, seconds: float) -> None:
-        """Inject faults for `seconds`. Faults that are still active continue until they end or
-        heal.
+        """Inject faults for `seconds`, leaving the last ones active until they end or heal.
 
         If scripted sequences are enabled, the run starts with one of them alone, because a sequence
         rarely reaches its target state among other faults.
@@ -156,9 +155,7 @@ class Nemesis:
             return  # they overlap with the next fault
 
     async def heal(self, core: set[str] | None = None) -> None:
-        """Stop all faults. Nodes outside `core` are crashed and stay down, unless `core` is
-        None.
-        """
+        """Stop all faults. If `core` is given, the other nodes are crashed and stay down."""
         for task in self._under_way:
             task.cancel()
         for end in await asyncio.gather(*self._under_way, return_exceptions=True):

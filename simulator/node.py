@@ -131,9 +131,7 @@ class SimNode:
         self.refused = ""
         """Why the node last refused to start, or "" if it did not."""
         self.remembered: list[Address] = []
-        """Known addresses of other nodes. Production stores them in a file
-        (`node_directory.py`).
-        """
+        """Known node addresses, which production stores in a file (`node_directory.py`)."""
         self.context = process_context(name)
         """The context that the node's processes run in, which the loop can pause."""
         self.transport: SimTransport | None = None

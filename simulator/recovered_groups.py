@@ -233,7 +233,7 @@ class RecoveryOracle:
         return began <= self.lost.get(key, (0.0, -1.0))[1]
 
     def is_lost(self, operation: Operation) -> bool:
-        """Whether what an operation did, or was shown, may be lost."""
+        """Return whether what an operation wrote or read may have been lost."""
         since, until = self.lost.get(operation.key, (0.0, -1.0))
         return operation.began <= until and operation.ended >= since
 

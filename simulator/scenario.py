@@ -368,9 +368,7 @@ class Scenario:
 
 
 def has_majority(cluster: SimCluster, gid: GroupId, core: set[str]) -> bool:
-    """Return whether `core` is a quorum in every membership that a replica of the group may
-    hold.
-    """
+    """Return whether `core` is a quorum in every membership that a replica may hold."""
     return all(
         2 * sum(m.node in core and m.id not in cluster.watchers[gid].lost for m in voters)
         > len(voters)

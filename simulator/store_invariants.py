@@ -141,8 +141,7 @@ class StoreInvariants:
         self.effects: dict[tuple[bytes, bytes], int] = {}
         self.observer = observer
         self.values_are_unique = False
-        """Whether clients never write the same value to a key twice, so a value identifies its
-        write.
+        """Whether each value is written to a key only once, and so identifies its write.
 
         If False, C3 is checked only through sessions, and responses to clients are not checked.
         """
@@ -943,9 +942,7 @@ class StoreInvariants:
 
     @contextmanager
     def in_time(self, deadline: float, asked: object) -> Iterator[None]:
-        """Report C7 if the block overruns its deadline, since a hung operation never gets
-        checked.
-        """
+        """Report C7 if the block overruns its deadline, which catches operations that hang."""
         loop = asyncio.get_running_loop()
         late = loop.call_at(deadline + self._grace, self._overdue, deadline, asked)
         try:
@@ -1049,9 +1046,7 @@ class StoreInvariants:
             )
 
     def check_at_rest(self, machine: StoreMachine, rows: Reader, config: ShardConfig) -> None:
-        """Check that a converged replica has no leftovers of other shards or finished transfers
-        (S12).
-        """
+        """Check that a replica has no leftovers of other shards or old transfers (S12)."""
         change = next(iter(rows.range(*CHANGES)), None)
         if change is not None and not machine.unsettled:
             self.observer.broke(

@@ -201,9 +201,7 @@ class TransactionChecker:
                 self.on_step("commit")
 
     def _taken(self, command: Commit) -> TransactionId | None:
-        """Return the transaction that has locked a key which this commit checks or writes, if
-        any.
-        """
+        """Return the transaction whose lock blocks this commit's checks or writes, or None."""
         checks = [check for part in command.parts for check in part.checks]
         writes = [write for part in command.parts for write in part.writes]
         return self.map.excluded(checks, writes, command.id)

@@ -55,9 +55,7 @@ TO_STAY: Final = b"to stay"
 """`HERE` and `TO_STAY` are the value prefixes of keys with and without a TTL."""
 LOOK_SECONDS: Final = 1.0
 LOST_SECONDS: Final = 80.0
-"""Slack for a minute that all clocks may have lost, the election grace period, and expiry
-itself.
-"""
+"""Slack for a minute of lost clock time, the election grace period and expiry itself."""
 Watch = Callable[[float, object], AbstractContextManager[None]]
 
 

@@ -227,8 +227,9 @@ class Workload:
         return told[-1]
 
     def _may_be_lost(self, keys: Sequence[bytes], began: float) -> bool:
-        """Return whether a quorum loss since `began` may have lost a write and its idempotency
-        key.
+        """Return whether a quorum loss may have discarded a write to `keys` since `began`.
+
+        The write's idempotency key would have been lost with it.
         """
         witness = self._witness
         return witness is not None and any(witness.memory.lost_since(key, began) for key in keys)

@@ -16,9 +16,7 @@ HEAD: Final = (
 
 
 def line(ran: RunResult) -> str:
-    """Format a run: result, edition, part, test, simulated and real time, peers, RPCs, bytes,
-    ops.
-    """
+    """Format the result and statistics of a run in the columns of `HEAD`."""
     test, figures = ran.test, ran.figures
     verdict = "FAILED" if not ran.passed else "skip" if ran.skipped else "ok"
     name = test.official.name

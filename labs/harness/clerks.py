@@ -81,9 +81,7 @@ class Recorder:
             raise
 
     def look_for_contradiction(self, edition: Edition) -> None:
-        """After another failure, look for a linearizability violation to show in the
-        visualization.
-        """
+        """After another failure, look for a linearizability violation to visualize."""
         if RECORDER.get() is not None:
             with suppress(NotLinearizable, Undecided):  # the original failure is the one reported
                 self.judge(edition)

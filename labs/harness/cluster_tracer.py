@@ -98,9 +98,7 @@ class ClusterTracer:
             self._recorder.up(self._loop.time(), named(number), Up.DOWN)
 
     def applied(self, number: int, index: int, command: Any) -> None:
-        """Record that a server applied a command, or a snapshot up to `index` if `command` is
-        None.
-        """
+        """Record an applied command, or a snapshot up to `index` if `command` is None."""
         if self._recorder is None or not hasattr(self._servers[number], "inner"):
             return
         now, group, name = self._loop.time(), self._recorder.group(GROUP), named(number)

@@ -107,9 +107,7 @@ class ForeignServer:
     ) -> None:
         self.inner, self._me, self._persister, self._lives = inner, me, persister, lives
         self.on_start: Callable[[int, int, Command], None] | None = None
-        """Called with the index, term and command whenever the server accepts a command as
-        leader.
-        """
+        """Called with the index, term and command whenever `start` accepts a command."""
 
     @property
     def server(self) -> LabServer:
@@ -128,9 +126,7 @@ class ForeignServer:
         self.inner.snapshot(index, data)
 
     def read_snapshot(self) -> tuple[int, bytes]:
-        """Return the persisted snapshot's index, as encoded by the tester's service, and its
-        data.
-        """
+        """Return the index that the tester's service wrote into the snapshot, and the data."""
         snapshot = self._persister.snapshot
         index: int = msgpack.unpackb(snapshot)[0] if snapshot else 0
         return index, snapshot
@@ -166,9 +162,7 @@ class ForeignMaker:
 
 
 def maker_of(name: str) -> ForeignMaker:
-    """Load `module:Class` or `file.py:Class`. Raise `LookupError` if it is missing or
-    unsuitable.
-    """
+    """Load `module:Class` or `file.py:Class`, or raise `LookupError` if it is unusable."""
     found: Any = load(name)
     check_interface(found, RAFT_METHODS, "a Raft server")
     return ForeignMaker(found)

@@ -173,14 +173,12 @@ class ForeignKvMaker:
 
 
 def maker_of(name: str, edition: Edition) -> ForeignKvMaker:
-    """Load `module:Class` or `file.py:Class`. Raise `LookupError` if it is missing or
-    unsuitable.
-    """
+    """Load `module:Class` or `file.py:Class`, or raise `LookupError` if it is unusable."""
     return ForeignKvMaker(load(name), edition)
 
 
 def is_server(found: Any) -> bool:
-    """Return whether a class is meant as a key/value server, which is so if it has `clerks`."""
+    """Return whether a class has `clerks`, which marks it as a key/value server."""
     return hasattr(found, "clerks")
 
 

@@ -170,9 +170,7 @@ class KvCluster(Tester):
         self.recorder.judge(self.edition)
 
     def check_sizes(self) -> None:
-        """Check that the Raft state stays near `maxraftstate`, or that no snapshot exists if it is
-        -1.
-        """
+        """Check the Raft state against `maxraftstate`. If that is -1, no snapshot may exist."""
         if self.maxraftstate > 0:
             size, most = self.group.log_size(), RAFT_STATE_FACTOR * self.maxraftstate
             if size > most:

@@ -148,9 +148,7 @@ class StringsClient:
         self._last = ""
 
     async def run(self, clients: Clients) -> int:
-        """Send requests until the clients are stopped, and return the number of elements
-        written.
-        """
+        """Send requests until stopped, and return the number of elements written."""
         if not self._keys:
             await self._clerk.put(str(self._number), "")
         while not clients.stopped:
@@ -234,9 +232,7 @@ async def strings_speed(cluster: KvCluster) -> None:
 
 
 async def strings_one_partition(cluster: KvCluster) -> None:
-    """Check that a minority partition makes no progress, and that its calls complete after
-    healing.
-    """
+    """Check that calls to a minority partition complete only after it heals."""
     clerk = cluster.strings()
     await clerk.put("1", "13")
 

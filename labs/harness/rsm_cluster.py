@@ -132,9 +132,7 @@ class RsmCluster(Tester):
         return reply
 
     async def check_counter(self, value: int, servers: int) -> None:
-        """Wait until the counter is `value` on at least `servers` servers. Fail after about 30
-        s.
-        """
+        """Wait up to about 30 s for `servers` servers to reach `value`, or fail."""
         pause = 0.01
         for _ in range(30):
             if self._counted(value) >= servers:

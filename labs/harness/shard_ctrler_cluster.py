@@ -64,8 +64,9 @@ class ShardCtrlerCluster(Tester):
         return _CountedClerk(Ends(self.network, name, shuffled(rng, self.group.names)), rng)
 
     async def await_leader(self) -> int:
-        """Poll all servers until exactly one is the leader. The Go test polled only one,
-        forever.
+        """Poll all servers until exactly one is the leader, and return it.
+
+        The Go test polls only one server, forever.
         """
         until = self._loop.time() + LEADER_SECONDS_MAX
         while self._loop.time() < until:

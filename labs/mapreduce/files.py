@@ -2,7 +2,7 @@
 
     mr-<map>-<reduce>.<attempt>   one map attempt's pairs for one reduce task, as JSON lines
     mr-reduced-<reduce>.<attempt> the output of one reduce attempt
-    mr-out-<reduce>               the final output, renamed by the coordinator from the winner's
+    mr-out-<reduce>               the accepted attempt's output, renamed by the coordinator
 
 A file with an attempt number has one writer, and is read only after the coordinator has accepted
 that attempt. A crashed worker therefore leaves nothing that is read, and a late worker changes
@@ -29,9 +29,7 @@ class Pair(NamedTuple):
 
 
 def ihash(key: str) -> int:
-    """Return the low 31 bits of the key's 32-bit FNV-1a hash, which is the same in every
-    process.
-    """
+    """Return the low 31 bits of the key's 32-bit FNV-1a hash, stable across processes."""
     digest = _FNV_OFFSET
     for byte in encode(key):
         digest = (digest ^ byte) * _FNV_PRIME & 0xFFFFFFFF

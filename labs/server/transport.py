@@ -60,9 +60,7 @@ class LabTransport:
         self._handlers[method] = partial(_answer, handler)
 
     def channel(self, to: Address, *, bulk: bool = False) -> NoReturn:
-        """Raise `NotImplementedError`, since lab servers use RPCs instead
-        (`labs.server.sender`).
-        """
+        """Raise `NotImplementedError`. Lab servers use RPCs (`labs.server.sender`)."""
         raise NotImplementedError("the lab network supports only RPCs")
 
     def listen(self, handler: FrameHandler) -> NoReturn:
