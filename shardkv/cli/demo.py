@@ -611,9 +611,7 @@ class Demo:
 
 
 def has_caught_up(node: str, seen: Seen) -> bool:
-    """Return whether all of a node's replicas are within 100 entries of their leader's commit
-    index.
-    """
+    """Return whether a node's replicas are all within 100 entries of the commit index."""
     status = seen[node]
     if status is None or not status.replicas:
         return False
@@ -625,9 +623,7 @@ def has_caught_up(node: str, seen: Seen) -> bool:
 
 
 def has_settled(config: int, seen: Seen) -> bool:
-    """Return whether every group has applied `config`, all migrations are done and every shard is
-    served.
-    """
+    """Return whether every group has finished migrating to `config` and all shards are served."""
     gids = {replica.gid for status in seen.values() if status for replica in status.replicas}
     serving = 0
     for gid in gids - {0}:

@@ -1,5 +1,4 @@
-"""`shardkv ctl explain` and `plan`: diagnose keys, shards, groups and nodes, and preview
-self-healing.
+"""`shardkv ctl explain` and `plan`: cluster diagnostics and the self-healing plan.
 
 Explanations are built from the node statuses, the latest configuration and the controller leader's
 health report. Missing information is reported as unknown and never guessed.

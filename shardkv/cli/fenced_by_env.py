@@ -34,9 +34,7 @@ def lock_variable_value(claim: bytes, token: int) -> str:
 
 
 def for_environment(key: bytes) -> str:
-    """Encode a key for an environment variable, escaping it like `shardkv list` if it contains
-    NUL.
-    """
+    """Encode a key for the environment, escaping it like `shardkv list` if it contains NUL."""
     return shown(key, KEY_BYTES_MAX) if 0 in key else os.fsdecode(key)
 
 
@@ -129,8 +127,9 @@ class FencedClerk:
         return await self._fenced.batch(operations)
 
     async def expire(self, key: bytes, ttl: float) -> bool:
-        """Set the TTL by rewriting the key, which changes its version. A plain TTL update cannot be
-        fenced.
+        """Set the TTL by rewriting the key, because a plain TTL update cannot be fenced.
+
+        Unlike `Clerk.expire`, this changes the key's version.
         """
         return await self._live(key, ttl)
 

@@ -99,9 +99,7 @@ async def run_workers(worker: Callable[[], Coroutine[Any, Any, None]], count: in
 
 @contextmanager
 def progress(total: int, *, in_bytes: bool = False) -> Iterator[Callable[[int], None]]:
-    """Show a progress bar if standard error is a terminal, and yield a function that advances
-    it.
-    """
+    """Show a progress bar if stderr is a terminal, and yield a function that advances it."""
     if not sys.stderr.isatty():
         yield lambda _: None
         return

@@ -105,9 +105,7 @@ async def wait_for_handoff(
 
 
 async def pending_on_disk(reached: ClusterConnection, node: str, say: Say) -> str:
-    """Describe a stopped node's undelivered hinted writes and the remedy, or return "" if none are
-    known.
-    """
+    """Describe a stopped node's known undelivered hinted writes and the remedy, or return ""."""
     from shardkv.datadir import offline  # Imported lazily because it loads LevelDB.
 
     found = await reached.survey()

@@ -133,9 +133,7 @@ def whoami(request: Request) -> None:
 
 
 async def who_asks(request: Request, login: Login | None = None) -> Identity:
-    """Return the identity that the cluster assigns to the caller. Raises NotLoggedIn or
-    Unavailable.
-    """
+    """Return the caller's authenticated identity. Raises NotLoggedIn or Unavailable."""
     async with connect_cluster(request, "whoami", login) as reached:
         who = reached.who or await fetch_identity(
             reached.transport, reached.addresses, request.timeout

@@ -85,9 +85,7 @@ def with_settings(*, but: Sequence[str]) -> Callable[[Any], Any]:
 
 
 def _default(row: table.Key) -> str:
-    """Format a setting's default for help, with its unit, as it is written in a configuration
-    file.
-    """
+    """Format a setting's default for help, in configuration file syntax and with its unit."""
     if row.required or row.default == ():
         return ""
     text = values.OFF if row.default is None else str(row.default)

@@ -246,9 +246,7 @@ def wait(request: Request) -> None:
 
 
 async def _whole(request: Request, deadline: float) -> tuple[int, ...]:
-    """Wait until the cluster is healthy, and return the groups too small to survive a node
-    failure.
-    """
+    """Wait until the cluster is healthy, and return the groups too small to lose a node."""
     async with _relocation(request, "wait") as relocation:
         fragile = await relocation.whole()
     async with connect_cluster(changed(request, timeout=TIMEOUT_SECONDS), "ctl") as reached:

@@ -44,9 +44,7 @@ NODES_HERE: Final = ("data", "data*", "data/*")
 
 
 def cluster_file() -> Path | None:
-    """Return the cluster file that `shardkv up` wrote in ./data or the current directory, if
-    any.
-    """
+    """Return the cluster file of `shardkv up` in ./data or the current directory, if any."""
     return next((file for file in PLACES if file.exists()), None)
 
 
@@ -94,9 +92,7 @@ def _file_of(addresses: Sequence[str]) -> "ClusterFile | None":
 
 
 def all_down(addresses: Sequence[str], error: Unavailable) -> Unavailable:
-    """Return the error for an unreachable cluster, with the start command if `shardkv up` created
-    it.
-    """
+    """Return the error for an unreachable cluster, with its start command if that is known."""
     file = _file_of(addresses)
     from shardkv.diagnosis.quorum_loss import describe_no_response  # rarely needed
 
@@ -113,9 +109,7 @@ def all_down(addresses: Sequence[str], error: Unavailable) -> Unavailable:
 
 
 def _is_up(data: Path) -> bool:
-    """Return whether `shardkv up` is still running on a directory, even if its nodes have
-    exited.
-    """
+    """Return whether `shardkv up` still runs on a directory, even if its nodes have exited."""
     try:
         with (data / UP_LOCK).open() as lock:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -146,9 +140,7 @@ R = TypeVar("R")
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """The options common to all client commands: endpoints, credentials, timeout and output
-    format.
-    """
+    """The common options of client commands: endpoints, credentials, timeout and format."""
 
     endpoints: str | None
     timeout: float
@@ -156,9 +148,7 @@ class Request:
     given_tls: tuple[str | None, str | None, str | None] = (None, None, None)  # CA, cert, key
     token_file: str | None = None
     is_patient: bool = False
-    """Whether `--timeout` was explicit. If so, wait for nodes to start instead of failing at
-    once.
-    """
+    """Whether `--timeout` was explicit, which makes the command wait for nodes to start."""
     as_node: Path | None = None
     """Data directory of a node to authenticate as, overriding any login."""
 
@@ -253,8 +243,7 @@ class Request:
         return of_texts(texts, env.flag)
 
     def login(self) -> "Login":
-        """Return the credentials from `--token-file`, the environment or the saved login, in that
-        order.
+        """Return the credentials from `--token-file`, else the environment, else the saved login.
 
         Raises ConfigError.
         """
@@ -374,9 +363,7 @@ few_copies_option = click.option(
 
 
 def cluster_options(command: Callable[..., R]) -> Callable[..., R]:
-    """Add the connection options to a command, and pass them as a `Request` in its first
-    argument.
-    """
+    """Add the connection options to a command, and pass them first as a `Request`."""
     return cluster_options_with_timeout(TIMEOUT_SECONDS)(command)
 
 

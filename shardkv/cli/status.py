@@ -370,9 +370,7 @@ class StatusView:
         return max(leading, key=lambda found: found[1].term, default=None)
 
     def _remedy(self, node: str) -> str:
-        """Return how to start an unresponsive node, if known and not already in the outage
-        message.
-        """
+        """Return how to start an unresponsive node, if known and not in the outage message."""
         if self.why or node not in self.commands:
             return ""
         return f": if it is down, start it with `{self.commands[node]}`"

@@ -50,9 +50,7 @@ def adopt_orphans() -> None:
 
 
 def new_group() -> int:
-    """Create a process group whose leader has exited. The group lasts until the leader is
-    reaped.
-    """
+    """Create a process group whose leader has exited. It lasts until the leader is reaped."""
     reading, writing = os.pipe()
     leader = os.fork()
     if not leader:

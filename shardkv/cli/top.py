@@ -299,9 +299,7 @@ async def _print(request: Request, interval: float, *, once: bool) -> None:
 
 
 async def _live(request: Request, interval: float) -> None:
-    """Show the cluster on the alternate screen, and restore the screen however the command
-    exits.
-    """
+    """Show the cluster on the alternate screen, and always restore the screen on exit."""
     console = Console()
     async with _looking(request, interval) as pictures:
         with (

@@ -467,9 +467,7 @@ def _json_octets(operation: BatchOperation) -> bytes:
 
 
 def _judge(parts: Sequence[ShardBatch]) -> None:
-    """Raise `Failure` if any part failed. An unknown outcome takes precedence for the exit
-    status.
-    """
+    """Raise `Failure` if any part failed. An unknown outcome determines the exit status."""
     from shardkv.cli.failures import Exit, Failure, report_for
 
     failed = [part for part in parts if part.error is not None]

@@ -40,9 +40,7 @@ def own_settings(own: Path, shared: Path, environment: Mapping[str, str]) -> dic
 
 
 def addresses(shared: Path, environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the addresses in `shared` that the environment does not override. Raises
-    ConfigError.
-    """
+    """Return the addresses in `shared` that the environment does not set. Raises ConfigError."""
     given = sources.read_file(shared)
     keys = [key for key in OF_ONE if key in given and variable(key) not in environment]
     return {key: _text(given[key]) for key in keys}

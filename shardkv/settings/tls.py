@@ -57,8 +57,7 @@ class TlsFiles(NamedTuple):
         return tls_reading.read(self.ca, self.certificate, self.key)
 
     def context(self) -> ssl.SSLContext:
-        """Return a client context that verifies the server and presents the local certificate, if
-        any.
+        """Return a client context that verifies the server and presents any local certificate.
 
         Raises:
             ConfigError: See `read`.
@@ -97,8 +96,7 @@ class TlsFiles(NamedTuple):
         return tls_contexts.flaw(self.read())
 
     def not_after(self) -> float:
-        """Return the Unix time at which the certificate or its CA expires, which may be in the
-        past.
+        """Return the expiry of the certificate or its CA as a Unix time, possibly in the past.
 
         Raises:
             ConfigError: See `read`.
@@ -152,8 +150,7 @@ def of_texts(given: Mapping[str, str | None], named: Callable[[str], str]) -> Tl
 
 
 def check_names(files: TlsFiles | None, addresses: Iterable[str]) -> None:
-    """Check that the certificate covers every host in `addresses`; otherwise connections would
-    fail.
+    """Check that the certificate covers every host in `addresses`, as connections require.
 
     Raises:
         ConfigError: Some hosts are not covered. The message names them.

@@ -21,9 +21,7 @@ HANDSHAKE_TURNS: Final = 3
 
 
 def client_context(material: Material) -> ssl.SSLContext:
-    """Return a client context that verifies the server and presents the local certificate, if
-    any.
-    """
+    """Return a client context that verifies the server and presents any local certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(cadata=material.ca.decode())
     if material.certificate:
