@@ -1,4 +1,4 @@
-"""Chance, handed out in named streams, so that a run is a number."""
+"""Named, seeded RNG streams, which make a simulated run reproducible from its seed."""
 
 from random import Random
 
@@ -6,18 +6,18 @@ Seed = int | str
 
 
 class Chance:
-    """Every source of chance in one run.
+    """The source of all randomness in one run.
 
     Args:
-        seed: With the code, it determines the run.
+        seed: Together with the code, it determines the run.
     """
 
     def __init__(self, seed: Seed) -> None:
         self.seed = seed
 
     def rng(self, stream: str) -> Random:
-        """A stream of chance of its own: one draw more for "disk" moves nothing in "network".
+        """Return an independent RNG, so that an extra draw for "disk" does not affect "network".
 
-        The same stream twice starts from its beginning twice.
+        Requesting the same stream again returns a new RNG that starts from the beginning.
         """
-        return Random(f"{self.seed}/{stream}")  # a str seeds alike in every process
+        return Random(f"{self.seed}/{stream}")  # a str seed is stable across processes

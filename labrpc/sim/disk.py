@@ -1,22 +1,26 @@
-"""The storage of one simulated node, which forgets what was not synced.
+"""A simulated disk that loses unsynced writes in a crash.
 
 A `SimDrive` outlives the processes of its node. A process opens `SimDisk`s (ordered maps) and
-`SimSlot`s (small records) on it; `crash()` kills those handles and leaves what a power cut would:
+`SimSlot`s (small records) on it. `crash()` invalidates those handles and leaves what a power
+failure would:
 
-- batches whose `sync` future resolved, and everything before a `flush` that returned;
-- of the syncs under way a prefix of the calls, each whole (what a torn log record becomes);
-- of the un-synced writes a prefix, drawn from the seed, whatever syncs came after them: LevelDB
-  writes its tables when it likes, and its write-ahead log is never trusted for such rows;
-- a slot under way as it was, as it was to become, or torn in the middle.
+- Batches whose `sync` future has resolved survive, and so does everything written before a `flush`
+  that has returned.
+- Of the syncs in flight, a prefix survives. Each batch is whole or missing, as with a torn WAL
+  record.
+- Of the unsynced writes, a prefix chosen by the RNG survives, regardless of later syncs. LevelDB
+  writes its tables at any time, and its WAL is never trusted for such rows.
+- A slot that was being written has its old content, its new content or a torn mix of both.
 
-`abort_process()` is the gentler end: what was handed to the disk lands.
+`end_process()` is the milder failure, in which the syncs in flight still complete.
 
-A sync costs virtual time, and its rows become visible only when it is done: the latest moment that
-the port allows. A failed write is the end of the node: `on_failure` is told, the drive's handles
-are dead, and no future of theirs resolves any more (ATC'20, fsync: the page cache lies after one).
+A sync takes virtual time, and its rows become visible only when it completes, which is the latest
+moment that the `Disk` interface allows. A failed write stops the node: `on_failure` is called, the
+drive's handles are invalidated, and their futures never resolve. This is because the page cache
+cannot be trusted after a failed fsync (ATC'20).
 
-The classes satisfy `Disk`, `DiskSnapshot` and `Slot` of the ports of consensus structurally;
-nothing here knows what is stored.
+The classes structurally implement the `Disk`, `DiskSnapshot` and `Slot` interfaces of the Raft
+package. They know nothing about the stored data.
 """
 
 import asyncio
@@ -33,33 +37,33 @@ from labrpc.sim.rows import SortedRows, UnreadableRows, Write
 __all__ = ["DiskFailed", "DriveImage", "ProcessEnded", "SimDisk", "SimDrive", "SimSlot", "Write"]
 
 Watcher = Callable[[str, Sequence[Write]], None]
-"""Told the name of a map and each batch that has become durable there, in order."""
+"""A callback that receives a map's name and each batch that becomes durable in it, in order."""
 
 SYNC_SECONDS: Final = 0.0002
 FLUSH_SECONDS: Final = 0.001
 
 
 class DiskFailed(OSError):
-    """A write or a sync failed, or came after one that did."""
+    """A write or sync failed, or followed one that did."""
 
     ended = False
-    """Whether its process was told, and has ended by it."""
+    """Whether the failure was reported through `on_failure`, which stopped the process."""
 
 
 class ProcessEnded(asyncio.CancelledError):
-    """The process is gone; what it was doing ends here, and no handler of its own sees it."""
+    """The simulated process has died. This unwinds its code past any `except Exception`."""
 
 
 class _Volume:
-    """What one map of a drive holds: the durable rows, and what came since."""
+    """The contents of one map: the durable rows, and a journal of later batches."""
 
     def __init__(self) -> None:
         self.base: dict[bytes, bytes] = {}
         self.journal: list[_Journaled] = []
-        self.spoilt: dict[bytes, None] = {}  # rows whose checksum does not fit any more
+        self.spoilt: dict[bytes, None] = {}  # rows with an invalid checksum
 
     def fold(self) -> None:
-        """Move the durable head of the journal into the base."""
+        """Merge the durable prefix of the journal into the base."""
         folded = 0
         for item in self.journal:
             if not item.durable:
@@ -69,7 +73,7 @@ class _Volume:
         del self.journal[:folded]
 
     def image(self) -> dict[bytes, bytes]:
-        """The rows that would survive a crash now, were it unkind."""
+        """Return the rows that would survive a worst-case crash now."""
         rows = dict(self.base)
         for item in self.journal:
             if item.durable:
@@ -78,7 +82,7 @@ class _Volume:
 
 
 class _Journaled:
-    """A batch, and what was handed over as it: the same rows, some of them late."""
+    """A journaled batch, both encoded and as it was passed in, with rows that encode lazily."""
 
     __slots__ = ("batch", "durable", "handed")
 
@@ -88,8 +92,11 @@ class _Journaled:
         self.batch, self.durable, self.handed = batch, durable, handed
 
     def assert_unchanged(self) -> None:
-        """Here late rows are put into bytes when they are handed over; the disk of production does
-        it only now. One that changed in between would be another row there."""
+        """Assert that no lazily encoded row has changed since it was written.
+
+        The simulated disk encodes such rows immediately, but the production disk does so only at
+        this point, and would store a different value.
+        """
         for (_, row), (key, made) in zip(self.handed, self.batch, strict=False):
             assert _octets(row) == made, (
                 f"a lazily encoded row changed after it was written: {key!r}"
@@ -97,25 +104,27 @@ class _Journaled:
 
 
 class SimDrive:
-    """All that one node stores: named maps and named slots, across its crashes.
+    """One node's storage: named maps and slots that persist across crashes.
 
     Args:
-        rng: Decides what a crash leaves of what was under way.
-        on_failure: Ends the node when a write failed. By default the failure is raised out of
-            the loop's callback, which fails the run.
+        rng: Decides which in-flight writes survive a crash.
+        on_failure: Stops the node after a failed write. By default, the failure is raised from the
+            event loop callback, which fails the run.
     """
 
     def __init__(
         self, rng: Random, *, on_failure: Callable[[DiskFailed], None] | None = None
     ) -> None:
         self.sync_seconds = SYNC_SECONDS
-        """What a synced batch or slot costs, in virtual seconds; raise it for a slow disk."""
+        """The latency of a synced batch or slot write, in virtual seconds. Raise it for a slow
+        disk.
+        """
         self.flush_seconds = FLUSH_SECONDS
         self.room = inf
-        """Bytes that can still be written. A larger write fails; a smaller one after it may not."""
-        self.syncs = 0  # synced batches and slots so far
-        self.lost_writes = 0  # batches that crashes took
-        self.torn_records = 0  # slots of which a crash left halves of two records
+        """Free space in bytes. A larger write fails, but a later, smaller one may succeed."""
+        self.syncs = 0  # completed syncs of batches and slots
+        self.lost_writes = 0  # batches lost in crashes
+        self.torn_records = 0  # slots that a crash left with parts of two records
         self.on_failure = on_failure
         self._rng = rng
         self._volumes: dict[str, _Volume] = {}
@@ -126,15 +135,15 @@ class SimDrive:
         self._fail_next = False
         self._stalled: list[tuple[Callable[[], None], Context]] | None = None
         self.failed_on: tuple[str, Sequence[Write]] = ("", ())
-        """What the last failure was about to write, and where; nothing for a failed flush."""
+        """The name and batch of the last failed write. Both are empty for a failed flush."""
 
     # Handles
 
     def disk(self, name: str) -> "SimDisk":
-        """Open the map `name`; the handle of a life before must be closed or crashed."""
+        """Open the map `name`. The previous process's handle must be closed or crashed."""
         assert name not in self._disks, f"the map {name!r} is already open"
         volume = self._volumes.setdefault(name, _Volume())
-        # Rows that no flush covered are gone with the process that wrote them, crash or not.
+        # Unflushed rows are lost with the process that wrote them, even without a crash.
         volume.base, volume.journal = volume.image(), []
         opened = self._disks[name] = SimDisk(self, name, volume)
         if volume.spoilt:
@@ -148,13 +157,15 @@ class SimDrive:
         return opened
 
     def watch(self, watcher: Watcher) -> None:
-        """Tell `watcher` of every batch that becomes durable, also by the grace of a crash."""
+        """Call `watcher` for every batch that becomes durable, including by surviving a crash."""
         self._watchers.append(watcher)
 
     # Faults
 
     def crash(self) -> None:
-        """Cut the power: the handles are dead, and only what was durable (or lucky) is left."""
+        """Simulate a power failure: invalidate the handles and lose some or all non-durable
+        data.
+        """
         for name, disk in self._disks.items():
             for batch in disk.die():
                 self._volumes[name].journal.append(_Journaled(batch, durable=False))
@@ -168,8 +179,10 @@ class SimDrive:
         self._disks, self._slots = {}, {}
 
     def end_process(self) -> None:
-        """End the process without a power cut: what it handed to the disk still lands. Rows that
-        no flush covered are lost all the same, because nobody trusts the log they are in."""
+        """Stop the process without a power failure, so that the syncs in flight complete.
+
+        Unflushed rows are still lost, because the WAL that holds them is not trusted.
+        """
         for name, disk in self._disks.items():
             for batch in disk.die():
                 self._volumes[name].journal.append(_Journaled(batch, durable=True))
@@ -181,22 +194,21 @@ class SimDrive:
         self._disks, self._slots = {}, {}
 
     def fail_next(self) -> None:
-        """Let the next sync, flush or un-synced write fail."""
+        """Make the next sync, flush or unsynced write fail."""
         self._fail_next = True
 
     def fail_next_read(self) -> None:
-        """Let the next read of an open map fail."""
+        """Make the next read of an open map fail."""
         for disk in self._disks.values():
             disk.make_unreadable(None)
 
     def stall(self) -> None:
-        """Let no sync and no flush end before `heal`, as on a disk that retries for seconds."""
+        """Block all syncs and flushes until `heal`, like a disk that retries for seconds."""
         if self._stalled is None:
             self._stalled = []
 
     def heal(self) -> None:
-        """Take back a failure that was asked for and has not struck yet; there is room again, and
-        what stalled ends."""
+        """Cancel pending injected failures, restore free space and resume stalled operations."""
         self._fail_next, self.room = False, inf
         for disk in self._disks.values():
             disk.make_readable()
@@ -204,19 +216,19 @@ class SimDrive:
         for end, context in waiting or ():
             asyncio.get_running_loop().call_soon(end, context=context)
 
-    # Damage while nothing runs: nobody is told of it
+    # Silent corruption while the node is down
 
     def spoil(self, name: str, key: bytes) -> None:
-        """Damage a row in a way that its checksum shows: whoever reads it fails."""
+        """Corrupt a row so that its checksum is invalid and reading it fails."""
         self._volumes[name].spoilt[key] = None
 
     def wipe(self, name: str) -> None:
-        """Lose a whole map, or a record."""
+        """Delete a whole map or record."""
         self._volumes.pop(name, None)
         self._records.pop(name, None)
 
     def flip_record(self, name: str) -> bool:
-        """Flip one bit of a record; False: the drive is new, and has none."""
+        """Flip one bit of a record. Return False if the drive does not have the record yet."""
         if name not in self._records:
             return False
         record = bytearray(self._records[name])
@@ -226,13 +238,13 @@ class SimDrive:
         return True
 
     def roll_back(self, name: str, image: "DriveImage") -> None:
-        """Put an old copy of one map back, alone."""
+        """Roll back one map to an old image, leaving the rest of the drive unchanged."""
         assert name not in self._disks, "crash the node before its disk is changed"
         volume = self._volumes[name] = _Volume()
         volume.base = dict(image.volumes.get(name, {}))
 
     def flip_bit(self, name: str, key: bytes | None = None) -> bytes:
-        """Flip one bit in the stored value of `key`, or of a row drawn; return its key."""
+        """Flip one bit in the value of `key`, or of a random row, and return the row's key."""
         volume = self._volumes[name]
         rows = volume.image()
         if key is None:
@@ -247,12 +259,12 @@ class SimDrive:
         return key
 
     def image(self) -> "DriveImage":
-        """A copy of everything durable, as a snapshot of a virtual machine would hold it."""
+        """Return a copy of all durable data, like a virtual machine snapshot."""
         volumes = {name: volume.image() for name, volume in self._volumes.items()}
         return DriveImage(volumes, dict(self._records))
 
     def restore(self, image: "DriveImage") -> None:
-        """Roll the drive back to an old image; its process must be gone."""
+        """Roll the drive back to an old image. Its process must have stopped."""
         assert not self._disks and not self._slots, "crash the node before its drive is rolled back"
         self._volumes = {}
         for name, rows in image.volumes.items():
@@ -261,27 +273,27 @@ class SimDrive:
         self._records = dict(image.records)
 
     def durable(self, name: str) -> Mapping[bytes, bytes]:
-        """The rows of a map that an unkind crash would leave now. A copy: not for hot paths."""
+        """Return a copy of the rows that would survive a worst-case crash. This is slow."""
         volume = self._volumes.get(name)
         return MappingProxyType(volume.image() if volume is not None else {})
 
-    # What the handles ask
+    # Methods for the handles
 
     def visible(self, name: str) -> Sequence[tuple[bytes, bytes]]:
-        """The rows of a map as the process that has it open sees them; none if nobody has."""
+        """Return a map's rows as its process sees them, or nothing if the map is not open."""
         opened = self._disks.get(name)
         return opened.rows() if opened is not None else ()
 
     def visible_bytes(self, name: str) -> int:
-        """What these rows take, keys and all."""
+        """Return the total size of the keys and values in `visible`."""
         opened = self._disks.get(name)
         return opened.bytes_held if opened is not None else 0
 
     def admit(self, name: str = "", batch: Sequence[Write] = ()) -> None:
-        """Let a write through, or end the node.
+        """Allow a write, or stop the node if a failure is due.
 
         Raises:
-            DiskFailed: it failed; the handles are dead.
+            DiskFailed: The write failed, and the handles are now invalid.
         """
         full = self.room < inf and not self._fits(batch)
         if not (self._fail_next or full):
@@ -296,7 +308,7 @@ class SimDrive:
         raise error
 
     def _fits(self, batch: Sequence[Write]) -> bool:
-        """Take the room that a batch needs, if there is so much."""
+        """Reserve space for a batch, and return whether there was enough."""
         size = sum([len(key) + len(value or b"") for key, value in batch])
         if self.room <= 0 or size > self.room:
             return False
@@ -304,10 +316,10 @@ class SimDrive:
         return True
 
     def unreadable(self, name: str, key: bytes) -> NoReturn:
-        """A read failed: the end of the node.
+        """Stop the node because a read failed.
 
         Raises:
-            ProcessEnded: in whatever read; no `except Exception` of the process takes it.
+            ProcessEnded: Raised in the reading code, where `except Exception` cannot catch it.
         """
         error = DiskFailed(f"map {name!r}: row {key[:24].hex()} cannot be read")
         self.failed_on = name, ()
@@ -318,7 +330,7 @@ class SimDrive:
         raise ProcessEnded(str(error))
 
     def is_stalled(self, then: Callable[[], None]) -> bool:
-        """Whether the disk stalls now; `then` is called when that is over."""
+        """Return whether the disk is stalled, and if so, call `then` when it resumes."""
         if self._stalled is None:
             return False
         self._stalled.append((then, copy_context()))
@@ -326,7 +338,7 @@ class SimDrive:
 
     @property
     def fails_quietly(self) -> bool:
-        """Whether somebody was told of a failure, so that a callback need not raise it."""
+        """Whether failures go to `on_failure`, so that a callback does not need to raise them."""
         return self.on_failure is not None
 
     def became_durable(self, name: str, batch: Sequence[Write]) -> None:
@@ -344,10 +356,10 @@ class SimDrive:
         self._disks.pop(name, None)
 
     def _settle(self, name: str) -> None:
-        """Decide what the crash leaves of a map's un-durable batches: a prefix."""
+        """Choose the prefix of a map's non-durable batches that survives the crash."""
         volume = self._volumes[name]
         loose = [item for item in volume.journal if not item.durable]
-        # Half of all crashes are the unkind ones that keep nothing.
+        # Half of all crashes are the worst case, in which none of them survives.
         kept = self._rng.randint(0, len(loose)) if loose and self._rng.random() < 0.5 else 0
         self.lost_writes += len(loose) - kept
         for item in loose:
@@ -368,24 +380,24 @@ class SimDrive:
 
 
 class DriveImage:
-    """What a drive durably held at one moment."""
+    """The durable contents of a drive at one point in time."""
 
     def __init__(self, volumes: dict[str, dict[bytes, bytes]], records: dict[str, bytes]) -> None:
         self.volumes, self.records = volumes, records
 
 
 class SimDisk:
-    """One process's handle on a map of its drive; the ports' `Disk`."""
+    """One process's handle to a map on its drive. It implements `Disk`."""
 
-    takes_late_rows = True  # and makes them at once: what is looked at here are bytes
-    relief: "asyncio.Future[None] | None" = None  # it falls behind only if a test says so
+    takes_late_rows = True  # but encodes them immediately, so that observers see bytes
+    relief: "asyncio.Future[None] | None" = None  # no backpressure unless a test sets this
 
     def __init__(self, drive: SimDrive, name: str, volume: _Volume) -> None:
         self._drive, self._name, self._volume = drive, name, volume
         self._rows = SortedRows(dict(volume.base))
         self._gathered: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
         self._under_way: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
-        self._busy = False  # a turn's calls are being gathered, or a sync is under way
+        self._busy = False  # a sync is scheduled or in flight
         self._dead = False
 
     def get(self, key: bytes) -> bytes | None:
@@ -394,39 +406,46 @@ class SimDisk:
     def range(
         self, lo: bytes, hi: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Rows with `lo <= key < hi`, in key order (or backwards), as they stand now."""
+        """Return the current rows with `lo <= key < hi`, in key order or its reverse."""
         return self._rows.range(lo, hi, reverse=reverse)
 
     def rows(self) -> Sequence[tuple[bytes, bytes]]:
-        """Every row, also those that cannot be read, in no order."""
+        """Return all rows in no particular order, including unreadable ones."""
         return self._rows.all()
 
     def weigh(self, prefix_bytes: int) -> Mapping[bytes, Sequence[int]]:
-        """By what keys begin with, so many bytes of it: how many rows, also those that cannot be
-        read, and their bytes, keys and all."""
+        """Return the row count and total size for each key prefix of length `prefix_bytes`.
+
+        Sizes include the keys, and unreadable rows are counted too.
+        """
         return self._rows.weigh(prefix_bytes)
 
     @property
     def bytes_held(self) -> int:
-        """Bytes of every row, keys and all."""
+        """The total size of all keys and values."""
         return self._rows.size
 
     def snapshot(self) -> "SimDiskSnapshot":
-        """The map as it stands now."""
+        """Return a snapshot of the map's current state."""
         return SimDiskSnapshot(self._rows.share())
 
     def write(self, batch: Sequence[Write]) -> None:
-        """Apply atomically; visible at once, not durable before a `flush` that begins later."""
+        """Apply a batch atomically. It is visible immediately, and durable after a later
+        `flush`.
+        """
         if self._dead:
-            return  # a process that is gone no longer reaches its disk
+            return  # a dead process cannot write
         made = tuple([(key, _octets(value)) for key, value in batch])
         self._drive.admit(self._name, made)
         self._rows.put(made)
         self._volume.journal.append(_Journaled(made, durable=False, handed=batch))
 
     def sync(self, batch: Sequence[Write]) -> "asyncio.Future[None]":
-        """Apply atomically and durably; the calls of one turn, and those that gather while a
-        sync is under way, share the next one. Futures resolve in call order."""
+        """Apply a batch atomically and durably, with group commit.
+
+        Calls made in one event loop iteration, or while a sync is in flight, share the next sync.
+        The futures resolve in call order.
+        """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[None] = loop.create_future()
         if self._dead:
@@ -438,7 +457,7 @@ class SimDisk:
         return future
 
     async def flush(self) -> None:
-        """Return when everything written before the call is durable."""
+        """Wait until everything written before this call is durable."""
         before = list(self._volume.journal)
         synced = [future for _, future in (*self._under_way, *self._gathered)]
         await asyncio.sleep(self._drive.flush_seconds)
@@ -448,7 +467,7 @@ class SimDisk:
         if synced:
             await asyncio.shield(synced[-1])
         if self._dead:
-            await asyncio.get_running_loop().create_future()  # nobody is left to be told
+            await asyncio.get_running_loop().create_future()  # the process is dead, so never return
         self._drive.admit()
         for item in before:
             if not item.durable:
@@ -458,7 +477,7 @@ class SimDisk:
         self._volume.fold()
 
     async def close(self) -> None:
-        """Wait for the syncs under way. Rows that no flush covered are lost, as in a crash."""
+        """Wait for the syncs in flight and close. Unflushed rows are lost, as in a crash."""
         synced = [future for _, future in (*self._under_way, *self._gathered)]
         if synced and not self._dead:
             await asyncio.shield(synced[-1])
@@ -466,10 +485,10 @@ class SimDisk:
             self._dead = True
             self._drive.closed(self._name)
 
-    # What the drive does with its handles
+    # Methods for the drive
 
     def die(self) -> list[Sequence[Write]]:
-        """Kill the handle; return the batches whose sync was under way, in order."""
+        """Invalidate the handle, and return the batches whose sync was in flight, in order."""
         self._dead = True
         under_way = [batch for batch, _ in self._under_way]
         self._under_way, self._gathered = [], []
@@ -479,11 +498,11 @@ class SimDisk:
         self._rows.put(batch)
 
     def make_unreadable(self, spoilt: dict[bytes, None] | None) -> None:
-        """Let reads of these rows (None: of any) end the node."""
+        """Make reads of these rows, or of any row if `spoilt` is None, stop the node."""
         self._rows = UnreadableRows(self._rows, spoilt, partial(self._drive.unreadable, self._name))
 
     def make_readable(self) -> None:
-        """Take back a failure of any read; what is spoilt stays so."""
+        """Cancel an injected failure of all reads. Corrupt rows remain unreadable."""
         if isinstance(self._rows, UnreadableRows) and self._rows.of_any:
             self._rows = self._rows.readable()
             if self._volume.spoilt:
@@ -516,7 +535,7 @@ class SimDisk:
             self._drive.became_durable(self._name, batch)
         self._volume.fold()
         for _, future in done:
-            if not future.done():  # its waiter may have given up
+            if not future.done():  # its waiter may have been canceled
                 future.set_result(None)
         if self._gathered:
             self._begin()
@@ -525,7 +544,7 @@ class SimDisk:
 
 
 class SimDiskSnapshot:
-    """A map as it stood when the snapshot was taken; the ports' `DiskSnapshot`."""
+    """A point-in-time view of a map. It implements `DiskSnapshot`."""
 
     def __init__(self, rows: SortedRows) -> None:
         self._rows: SortedRows | None = rows
@@ -548,7 +567,9 @@ class SimDiskSnapshot:
 
 
 class SimSlot:
-    """A small record replaced in place, torn by a crash at worst; the ports' `Slot`."""
+    """A small record that is overwritten in place and may be torn by a crash. It implements
+    `Slot`.
+    """
 
     def __init__(self, drive: SimDrive, name: str) -> None:
         self._drive, self._name = drive, name
@@ -559,7 +580,7 @@ class SimSlot:
         return self._drive.record(self._name)
 
     def write(self, record: bytes) -> "asyncio.Future[None]":
-        """Replace the record; writes of one slot are carried out one after the other."""
+        """Replace the record. Writes to one slot are executed sequentially."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[None] = loop.create_future()
         if not self._dead:
@@ -569,7 +590,7 @@ class SimSlot:
         return future
 
     def die(self) -> bytes | None:
-        """Kill the handle; return the record that was being written, if any."""
+        """Invalidate the handle, and return the record that was being written, if any."""
         self._dead = True
         waiting, self._waiting = self._waiting, []
         return waiting[0][0] if waiting else None
@@ -594,7 +615,7 @@ class SimSlot:
 
 
 def _octets(value: Any) -> bytes | None:
-    """The bytes of a row, which may be one that makes them when it is asked."""
+    """Return a row's bytes, encoding it if it is a lazily encoded row."""
     return value if value is None or type(value) is bytes else value.encode()
 
 

@@ -1,7 +1,8 @@
-"""Stale name resolution in the simulated network.
+"""Stale DNS in the simulated network.
 
-While a name is stale, a new connection to it leads to another process. As with TCP, that connection
-outlives the stale record: it lasts until the other process ends or the dialling side hangs up.
+While a name is stale, a new connection to it reaches the wrong process. As with TCP, that
+connection outlives the stale record. It lasts until the other process exits or the client
+disconnects.
 """
 
 import asyncio
@@ -24,10 +25,11 @@ P = TypeVar("P", bound=_Process)
 
 
 class Resolver(Generic[P]):
-    """Decides which process one transport reaches under each name.
+    """The resolver that decides which process one transport reaches under each name.
 
     Args:
-        stale: The network's stale records: a name, and the process that now has its old IP address.
+        stale: The network's stale records, each mapping a name to the process that now has its old
+            IP address.
         process: Returns the process that really has a name, or None if it is down.
         hung_up: Called whenever the book rejects a peer.
     """
@@ -40,7 +42,7 @@ class Resolver(Generic[P]):
         hung_up: Callable[[], None],
     ) -> None:
         self._stale, self._process, self._book, self._hung_up = stale, process, book, hung_up
-        self._misdirected: dict[Address, tuple[P, float]] = {}  # with the time of the dial
+        self._misdirected: dict[Address, tuple[P, float]] = {}  # with the time of the connection
 
     def reach(self, to: Address) -> P | None:
         """Return the process that receives what is sent to `to`, or None without a connection."""

@@ -1,19 +1,24 @@
-"""The network of the MIT 6.5840 labs, on bytes and in virtual time.
+"""The simulated network of the MIT 6.5840 labs, operating on bytes in virtual time.
 
-Ends are bound to server *names*; a call either brings the answer or None, and says no more than
-that. What happens to a call, in the order of the labs' own network:
+A client endpoint (an *end*) is bound to a server *name*. A call returns either the response or
+None, with no further information. As in the labs' own network, a call goes through these stages:
 
-1. Every call counts, with its bytes, also to dead servers. After `cleanup` it is None at once.
-2. The end, its server and the flags are looked at once: a later switch changes nothing for it.
-3. Unreachable (end disabled or unconnected, server deleted): None after 0 to 99 ms, or, with long
-   delays, 0 to 6,999 ms.
-4. Unreliable: 0 to 26 ms of delay, then one request in ten is lost: None at once.
-5. The handler runs. While it does, and when it has ended, the call is *dead* if its end was
-   disabled or the server deleted or replaced: None, within 100 ms. The handler runs to its end.
-6. Unreliable: one answer in ten is lost: None at once. Otherwise, with long reordering, two answers
-   in three are late by 200 to 2,199 ms, and then arrive whatever happened meanwhile.
+1. The call and its bytes are counted, even if the server is dead. After `cleanup`, the call returns
+   None immediately.
+2. The endpoint, its server and the network's flags are read once. Later changes to the flags do not
+   affect the call.
+3. If the server is unreachable (the endpoint is disabled or unconnected, or the server is deleted),
+   the call returns None after 0 to 99 ms, or after 0 to 6,999 ms with long delays.
+4. If the network is unreliable, the request is delayed by 0 to 26 ms. Then one request in ten is
+   lost, and the call returns None immediately.
+5. The handler runs. If the endpoint is disabled or the server is deleted or replaced while the
+   handler runs or when it finishes, the call is *dead* and returns None within 100 ms. The handler
+   still runs to completion.
+6. If the network is unreliable, one response in ten is lost, and the call returns None immediately.
+   Otherwise, with long reordering, two responses in three are delayed by 200 to 2,199 ms, and then
+   arrive regardless of what happened in the meantime.
 
-Beside all this a hop takes 0.5 to 1.5 ms each way, so that the virtual clock moves.
+In addition, each hop takes 0.5 to 1.5 ms, so that the virtual clock advances.
 """
 
 import asyncio
@@ -25,8 +30,11 @@ from typing import Final, NamedTuple
 
 Handler = Callable[[bytes], "bytes | Awaitable[bytes]"]
 CallWatch = Callable[[Hashable, Hashable, str, "asyncio.Future[bytes | None]"], None]
-"""Sees a call when it is made: its end, the server's name (None: the end is connected to nobody),
-the method, and the answer to come. It changes nothing."""
+"""A read-only observer that is notified when a call is made.
+
+It receives the endpoint, the server's name (None if the endpoint is not connected), the method and
+the future of the response.
+"""
 
 HOP_SECONDS_MIN: Final = 0.0005
 HOP_SECONDS_MAX: Final = 0.0015
@@ -41,31 +49,34 @@ DEAD_POLL_SECONDS: Final = 0.1
 
 
 class Fate(NamedTuple):
-    """What becomes of a call beyond what the labs' network does."""
+    """Extra delays and duplicates for a call, beyond the faults of the labs' network."""
 
     arrivals: tuple[float, ...] = (0.0,)
-    """So many seconds late the request arrives, each time that it does. The first one's answer is
-    the call's."""
+    """The delay in seconds of each copy of the request. The caller gets the first copy's
+    response.
+    """
     answer: float = 0.0
-    """So many seconds late the answer arrives, whatever has happened meanwhile."""
+    """The delay of the response in seconds. It arrives regardless of what happens in the
+    meantime.
+    """
 
 
 class LabServer:
-    """What answers under one server name.
+    """The handlers that are registered under one server name.
 
     Args:
-        handlers: Each method's handler, by `Service.Method`.
+        handlers: The handler for each method, keyed by `Service.Method`.
     """
 
     def __init__(self, handlers: Mapping[str, Handler]) -> None:
-        self.count = 0  # of the requests handed to it
+        self.count = 0  # requests dispatched to this server
         self._handlers = dict(handlers)
 
     def dispatch(self, method: str, body: bytes) -> "bytes | Awaitable[bytes]":
         """Run a handler.
 
         Raises:
-            LookupError: there is no such method.
+            LookupError: The method does not exist.
         """
         self.count += 1
         handler = self._handlers.get(method)
@@ -75,22 +86,24 @@ class LabServer:
 
 
 class LabEnd:
-    """One client's end of one way to one server."""
+    """A client's endpoint for calls to one server."""
 
     def __init__(self, network: "LabNetwork", name: Hashable) -> None:
         self._network, self.name = network, name
 
     def call(self, method: str, body: bytes) -> "asyncio.Future[bytes | None]":
-        """Ask; the future brings the answer, or None, which says nothing about what happened."""
+        """Make a call. The future resolves to the response, or to None if the outcome is
+        unknown.
+        """
         return self._network.call(self, method, body)
 
 
 NETWORKS: ContextVar["list[LabNetwork] | None"] = ContextVar("networks", default=None)
-"""Where whoever runs a test collects the networks made in it, for their counts; None: nowhere."""
+"""A list in which a test runner collects new networks to read their counters, or None."""
 
 
 class LabNetwork:
-    """Ends, servers, and what can go wrong between them.
+    """A network of endpoints and servers, with fault injection.
 
     Args:
         rng: Decides delays and losses.
@@ -101,11 +114,13 @@ class LabNetwork:
         self.total_bytes = 0
         self.reliable = True
         self.long_delays = False
-        """Calls to who cannot be reached may take up to 7 s to fail."""
+        """Whether calls to an unreachable server take up to 7 s to fail."""
         self.long_reordering = False
         self.watches: list[CallWatch] = []
         self.fates: Callable[[Hashable, str], Fate] | None = None
-        """Decides by a call's end and method; None: every call has the usual fate."""
+        """Returns the `Fate` of a call from its endpoint and method. If None, no faults are
+        added.
+        """
         self._rng = rng
         self._loop = asyncio.get_running_loop()
         self._cleaned_up = False
@@ -113,13 +128,13 @@ class LabNetwork:
         self._enabled: dict[Hashable, bool] = {}
         self._connected: dict[Hashable, Hashable] = {}  # end name to server name
         self._servers: dict[Hashable, LabServer | None] = {}
-        self._running: dict[_Running, None] = {}  # calls whose handler runs
+        self._running: dict[_Running, None] = {}  # calls whose handlers are running
         networks = NETWORKS.get()
         if networks is not None:
             networks.append(self)
 
     def make_end(self, name: Hashable) -> LabEnd:
-        """A new end, disabled and not connected."""
+        """Create an endpoint, which starts out disabled and unconnected."""
         if name in self._ends:
             raise ValueError(f"the endpoint {name!r} already exists")
         end = self._ends[name] = LabEnd(self, name)
@@ -133,7 +148,7 @@ class LabNetwork:
         self._look_for_the_dead()
 
     def connect(self, end: Hashable, server: Hashable) -> None:
-        """Bind an end to a server's name, not to the server there now."""
+        """Bind an endpoint to a server name, regardless of which server has that name now."""
         self._connected[end] = server
 
     def enable(self, end: Hashable, enabled: bool) -> None:
@@ -142,7 +157,7 @@ class LabNetwork:
             self._look_for_the_dead()
 
     def add_server(self, name: Hashable, server: LabServer) -> None:
-        """Install a server, replacing the one of that name."""
+        """Install a server, replacing any server of that name."""
         self._servers[name] = server
         self._look_for_the_dead()
 
@@ -152,21 +167,21 @@ class LabNetwork:
 
     @property
     def servers(self) -> int:
-        """Server names that there ever were."""
+        """The number of server names, including those of deleted servers."""
         return len(self._servers)
 
     def count(self, server: Hashable) -> int:
-        """Requests handed to the server that is now installed under the name."""
+        """Return the number of requests dispatched to the current server of that name."""
         installed = self._servers[server]
         if installed is None:
             raise LookupError(f"the server {server!r} was deleted")
         return installed.count
 
     def cleanup(self) -> None:
-        """Let every later call fail at once; those under way run on."""
+        """Make all later calls fail immediately. Calls in flight continue."""
         self._cleaned_up = True
 
-    # A call's way
+    # The stages of a call
 
     def call(self, end: LabEnd, method: str, body: bytes) -> "asyncio.Future[bytes | None]":
         future = self._call(end, method, body)
@@ -206,7 +221,7 @@ class LabNetwork:
         return future
 
     def _arrive(self, call: "_Running", method: str, body: bytes) -> None:
-        """At whatever server has the name by then."""
+        """Deliver a request to the server that has the name at the time of arrival."""
         server = self._servers.get(call.server_name)
         if server is None:
             _settle(call.future, None)
@@ -215,7 +230,7 @@ class LabNetwork:
             call.dispatch(method, body)
 
     def _arrive_again(self, server_name: Hashable, method: str, body: bytes) -> None:
-        """The answer goes nowhere."""
+        """Deliver a duplicate request, and discard its response."""
         server = self._servers.get(server_name)
         if server is not None:
             answer = server.dispatch(method, body)
@@ -235,7 +250,7 @@ class LabNetwork:
         self._running.pop(call, None)
 
     def answered(self, call: "_Running", answer: bytes) -> None:
-        """A handler has ended; decide what becomes of its answer."""
+        """Deliver, delay or drop the response of a handler that has finished."""
         if self.is_dead(call) or (not call.reliable and self._rng.randrange(1000) < LOST_IN_1000):
             _settle(call.future, None)
         elif call.answer_late > 0:
@@ -261,10 +276,10 @@ class LabNetwork:
         return self._rng.uniform(HOP_SECONDS_MIN, HOP_SECONDS_MAX)
 
     def _look_for_the_dead(self) -> None:
-        """Give up the calls that have just died, each when its next look is due.
+        """Schedule each call that has just died to fail at its next poll.
 
-        The labs' network looks at each waiting call every 100 ms; only a change can kill one, so
-        the looks between are not needed.
+        The labs' network polls each waiting call every 100 ms. Only a change to the network can
+        kill a call, so the polls in between can be skipped.
         """
         now = self._loop.time()
         for call in self._running:
@@ -279,7 +294,7 @@ class LabNetwork:
 
 
 class _Running:
-    """A call past the first look at it."""
+    """A call that has passed the initial reachability check."""
 
     def __init__(
         self,
@@ -309,23 +324,23 @@ class _Running:
 
     def _ended(self, handled: "asyncio.Future[bytes]") -> None:
         self.network.ended(self)
-        if handled.cancelled():  # the server is gone, and its handlers with it
+        if handled.cancelled():  # the server has stopped, along with its handlers
             _settle(self.future, None)
         elif not self.future.done():
             self._answer(handled.result())
 
     def _answer(self, answer: bytes) -> None:
-        if not isinstance(answer, bytes):  # handlers may be somebody else's code
+        if not isinstance(answer, bytes):  # handlers may be student code
             raise TypeError(f"the handler of {self.method!r} must return bytes, got {answer!r:.40}")
         self.network.answered(self, answer)
 
 
 def _hear(handled: "asyncio.Future[bytes]") -> None:
-    """A mistake of a handler is heard, also where nobody waits for its answer."""
+    """Surface a handler's exception even if nothing awaits its response."""
     if not handled.cancelled():
         handled.result()
 
 
 def _settle(future: "asyncio.Future[bytes | None]", answer: bytes | None) -> None:
-    if not future.done():  # its caller may have given up
+    if not future.done():  # the caller may have canceled it
         future.set_result(answer)

@@ -1,10 +1,12 @@
-"""An asyncio loop in virtual time: nothing runnable means a jump to the next timer.
+"""A deterministic asyncio event loop in virtual time, which jumps to the next timer when idle.
 
-Callbacks run in the order they were scheduled, timers in the order of their time, and there are no
-sockets, signals, threads or executors, so `(seed, code)` determine a run byte for byte. What would
-hang in real time is an error here: `Deadlock` when everybody waits and no timer is left, `Stalled`
-when callbacks breed callbacks and the clock no longer moves. An exception that nobody handles
-fails the run.
+Callbacks run in the order in which they were scheduled, and timers in the order of their deadlines.
+There are no sockets, signals, threads or executors, so the seed and the code determine a run
+exactly.
+
+Anything that would hang in real time raises an error instead: `Deadlock` if all tasks are blocked
+and no timer is pending, and `Stalled` if callbacks keep scheduling callbacks while the clock stands
+still. An unhandled exception fails the run.
 
     result = run(main(), seed=4711)
 """
@@ -30,39 +32,44 @@ TURNS_WITHOUT_TIME_MAX: Final = 1_000_000
 NAMED_TASKS_MAX: Final = 50
 NAMED_FAILURES_MAX: Final = 3
 CANCELLED_TIMERS_MAX: Final = 1000
-"""Cancelled timers stay on the heap until there are more than this."""
+"""Number of canceled timers above which they are purged from the heap."""
 COLLECT_AFTER: Final = (50_000, 20, 100)
-"""Python's thresholds for collecting garbage during a run: nearly all of its objects live long, and
-to look at them over and over would cost a fifth of its time."""
+"""Python's garbage collection thresholds during a run.
+
+Nearly all objects in a run are long-lived, and scanning them repeatedly would take a fifth of its
+time.
+"""
 PROCESS: Final[ContextVar[str]] = ContextVar("process", default="")
-"""Which simulated process a callback belongs to; what it schedules belongs to the same one."""
+"""The simulated process that a callback belongs to. Callbacks that it schedules inherit this."""
 LIBRARIES: Final = (get_path("stdlib"), get_path("purelib"), get_path("platlib"))
 RESOLUTION_SECONDS: Final = 1e-9
-"""Timers so close together ring in one turn, as on asyncio's own loops."""
+"""Timers that are this close together fire in one iteration, as in asyncio's own loops."""
 
 
 class SimulationError(Exception):
-    """The run itself went wrong, not what it simulates."""
+    """The simulation itself failed, as opposed to the system under test."""
 
 
 class Deadlock(SimulationError):
-    """Everybody waits, and no timer is left that could wake anybody."""
+    """All tasks are blocked, and no timer is pending that could wake one."""
 
 
 class Stalled(SimulationError):
-    """The loop turned very often without the clock moving: somebody spins."""
+    """The loop ran too many iterations without the clock advancing, which indicates a busy loop."""
 
 
 class Unhandled(SimulationError):
-    """A task or a callback failed, and nobody looked."""
+    """A task or callback raised an exception that nothing handled."""
 
 
 class _Soon(asyncio.Handle):
-    """A handle that is cheaper to make: it never asks whether the loop debugs. `call` is the
-    callback and its arguments."""
+    """A handle that is cheaper to create, because it skips the loop's debug mode check.
+
+    `call` is the callback followed by its arguments.
+    """
 
     __slots__ = ("call",)
-    _repr = _source_traceback = None  # of debugging only: not of each handle
+    _repr = _source_traceback = None  # used only in debug mode, so not set per handle
 
     def __init__(self, call: tuple[Any, ...], context: Context) -> None:
         self.call, self._context, self._cancelled = call, context, False
@@ -76,7 +83,7 @@ class _Soon(asyncio.Handle):
 
 
 class _Timer(asyncio.TimerHandle):
-    """The same for a timer, which is on the heap until the loop takes it off."""
+    """The timer equivalent of `_Soon`. It stays on the heap until the loop removes it."""
 
     __slots__ = ("call",)
     _repr = _source_traceback = None
@@ -100,12 +107,12 @@ def _told(call: tuple[Any, ...]) -> str:
 
 
 class VirtualLoop(base_events.BaseEventLoop):
-    """A loop whose clock starts at 0.0 and moves only when nothing can run.
+    """An event loop whose clock starts at 0.0 and advances only when nothing is runnable.
 
-    `failures` holds the messages and exceptions that nobody handled.
+    `failures` holds the message and exception of each unhandled failure.
     """
 
-    # Of the base class:
+    # Attributes of the base class
     _ready: "deque[Any]"
     _stopping: bool
     _timer_cancelled_count: int
@@ -117,7 +124,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         self._tasks_born = 0
         self.events = 0  # callbacks run so far
         self._timers_set = 0
-        # By time, and those of one moment in the order they were set. Tuples: they compare in C.
+        # Ordered by deadline, then by creation. Tuples are used because they are compared in C.
         self._timers: list[tuple[float, int, Any]] = []
         self._standing: dict[str, list[asyncio.Handle]] = {}
         self._rates: dict[str, float] = {}
@@ -125,29 +132,31 @@ class VirtualLoop(base_events.BaseEventLoop):
         self.set_exception_handler(self._note_failure)
 
     def time(self) -> float:
-        """Virtual seconds since the loop was made, by the clock of whoever asks (see `skew`)."""
+        """Return the virtual seconds since the loop started, by the caller's clock (see `skew`)."""
         return self._now
 
     def true_time(self) -> float:
-        """Virtual seconds since the loop was made, by a clock that is right."""
+        """Return the virtual seconds since the loop started, without clock skew."""
         return self._now
 
-    # Processes that stand still, and clocks that are fast or slow
+    # Process pauses and clock skew
 
     def pause(self, process: str) -> None:
-        """Let every callback of a process wait, as SIGSTOP does. Its clock goes on."""
+        """Suspend all callbacks of a process, as SIGSTOP does. Its clock keeps running."""
         self._standing.setdefault(process, [])
 
     def resume(self, process: str) -> None:
-        """Let it go on: what came meanwhile comes now, in its order."""
+        """Resume a process, and run its suspended callbacks in order."""
         self._ready.extend(self._standing.pop(process, ()))
 
     def is_paused(self, process: str) -> bool:
         return process in self._standing
 
     def skew(self, rates: Mapping[str, float]) -> None:
-        """From now on the clocks of these processes run so much faster (above 1) or slower. Only
-        before they set their first timer. A run that asks for none pays nothing for it."""
+        """Set the clock rates of processes. A rate above 1 makes a clock run fast.
+
+        Call this before those processes set their first timer. A run without skew has no overhead.
+        """
         self._rates = dict(rates)
         self.time = self._skewed_time  # type: ignore[method-assign]
         self.call_at = self._skewed_call_at  # type: ignore[method-assign]
@@ -160,7 +169,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         self, when: float, *call: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
         rate = self._rates.get(PROCESS.get(), 1.0)
-        # Never before `when` by the clock of whoever set it, whatever was lost in rounding.
+        # Never fire before `when` by the caller's clock, despite rounding errors.
         true = when if rate == 1.0 else when / rate + RESOLUTION_SECONDS
         return VirtualLoop.call_at(self, true, *call, context=context)
 
@@ -169,11 +178,14 @@ class VirtualLoop(base_events.BaseEventLoop):
     ) -> asyncio.TimerHandle:
         return self._skewed_call_at(self._skewed_time() + delay, *call, context=context)
 
-    # What the base class asks of a concrete loop
+    # Methods that the base class requires
 
     def _run_once(self) -> None:
-        """Turns, until somebody stops the loop: what is ready runs, and what that makes ready runs
-        in the next one. When nothing is, the clock jumps to the next timer."""
+        """Run iterations until the loop is stopped.
+
+        Each iteration runs the ready callbacks, and callbacks that they schedule run in the next
+        one. When none is ready, the clock jumps to the next timer.
+        """
         ready, pop, standing = self._ready, heapq.heappop, self._standing
         popleft = ready.popleft
         due = self._now + RESOLUTION_SECONDS
@@ -210,7 +222,7 @@ class VirtualLoop(base_events.BaseEventLoop):
                 return
 
     def _jump(self) -> bool:
-        """Nothing can run: set the clock to the next timer. False: that one is due already."""
+        """Advance the clock to the next timer. Return False if that timer is already due."""
         if self._timer_cancelled_count > CANCELLED_TIMERS_MAX:
             self._forget_cancelled()
         timers = self._timers
@@ -228,7 +240,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         return True
 
     def _stands(self, handle: Any) -> bool:
-        """Whether it belongs to a paused process; then it is kept until that one goes on."""
+        """Hold back a handle if its process is paused, and return whether it was held back."""
         held = self._standing.get(handle._context.get(PROCESS, ""))
         if held is None:
             return False
@@ -251,14 +263,14 @@ class VirtualLoop(base_events.BaseEventLoop):
         self._timer_cancelled_count = 0
 
     def _write_to_self(self) -> None:
-        """Wakes a sleeping selector; ours never sleeps."""
+        """Do nothing. The base class uses this to wake its selector, but this loop never sleeps."""
 
-    # (`call` is the callback and its arguments: the tuple in which they come is kept as it is.)
+    # `call` is the callback followed by its arguments. The tuple is stored without being copied.
 
     def call_at(  # type: ignore[override]
         self, when: float, *call: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        """Call back at `when`; timers of one moment ring in the order they were set."""
+        """Schedule a callback at `when`. Timers with equal deadlines fire in creation order."""
         self._timers_set += 1
         timer = _Timer(when, call, self, copy_context() if context is None else context)
         heappush(self._timers, (when, self._timers_set, timer))
@@ -267,7 +279,7 @@ class VirtualLoop(base_events.BaseEventLoop):
     def call_later(  # type: ignore[override]
         self, delay: float, *call: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        """Call back in `delay` virtual seconds."""
+        """Schedule a callback after `delay` virtual seconds."""
         when = self._now + delay
         self._timers_set += 1
         timer = _Timer(when, call, self, copy_context() if context is None else context)
@@ -277,18 +289,19 @@ class VirtualLoop(base_events.BaseEventLoop):
     def call_soon(  # type: ignore[override]
         self, *call: Any, context: Context | None = None
     ) -> asyncio.Handle:
-        """Call back in the next turn; in the order of the calls."""
+        """Schedule a callback for the next iteration. Callbacks run in FIFO order."""
         handle = _Soon(call, copy_context() if context is None else context)
         self._ready.append(handle)
         return handle
 
     def _call_soon(self, callback: Any, args: Any, context: Context | None) -> asyncio.Handle:
-        return self.call_soon(callback, *args, context=context)  # also of `call_soon_threadsafe`
+        # `call_soon_threadsafe` uses this too
+        return self.call_soon(callback, *args, context=context)
 
-    # What must not happen in a simulation
+    # Operations that a simulation forbids
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> NoReturn:  # type: ignore[override]
-        """Refused: a thread ends when it likes, and the run would no longer repeat."""
+        """Raise `SimulationError`, because thread timing would make the run nondeterministic."""
         raise SimulationError(f"threads are not allowed in a simulation: run_in_executor({func!r})")
 
     # Tasks and failures
@@ -296,7 +309,7 @@ class VirtualLoop(base_events.BaseEventLoop):
     def create_task(  # type: ignore[override]
         self, work: Coroutine[Any, Any, T], *, name: object = None, context: Context | None = None
     ) -> "asyncio.Task[T]":
-        """As in the base class; but there it depends on Python's version who names the task."""
+        """Create and name a task. In the base class, naming depends on the Python version."""
         factory: Any = self.get_task_factory()
         task: asyncio.Task[T] = factory(self, work, context=context)
         if name is not None:
@@ -309,12 +322,12 @@ class VirtualLoop(base_events.BaseEventLoop):
         work: Coroutine[Any, Any, T],
         context: Context | None = None,
     ) -> "asyncio.Task[T]":
-        self._tasks_born += 1  # the default names count over all loops of a process
+        self._tasks_born += 1  # asyncio's default names are numbered across all loops in a process
         name = f"{self._tasks_born}:{getattr(work, '__qualname__', type(work).__name__)}"
         return asyncio.Task(work, loop=loop, name=name, context=context)
 
     def tasks(self) -> "list[asyncio.Task[Any]]":
-        """The unfinished tasks, in order of their birth."""
+        """Return the unfinished tasks in creation order."""
         return sorted(asyncio.all_tasks(self), key=_birth)
 
     def _note_failure(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -322,7 +335,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         if isinstance(error, asyncio.CancelledError) or (
             isinstance(error, DiskFailed) and error.ended
         ):
-            return  # a process that ended in the middle of a callback, or by its disk
+            return  # a simulated process died during a callback, or from a disk failure
         self.failures.append((str(context["message"]), error))
         self.stop()
 
@@ -333,10 +346,10 @@ class VirtualLoop(base_events.BaseEventLoop):
             lines.append(f"  and {len(tasks) - NAMED_TASKS_MAX} more")
         return "\n".join(lines) or "  (no task is left)"
 
-    # A whole run
+    # Running a simulation
 
     def complete(self, main: Coroutine[Any, Any, T]) -> T:
-        """Run until `main` ends or somebody fails unhandled; then cancel what is left."""
+        """Run until `main` finishes or a failure is unhandled, then cancel the remaining tasks."""
         task = self.create_task(main)
         try:
             self._run(task)
@@ -363,32 +376,34 @@ class VirtualLoop(base_events.BaseEventLoop):
 
     def _cancel_the_rest(self) -> None:
         for process in list(self._standing):
-            self.resume(process)  # or its tasks would never hear that they are cancelled
+            self.resume(process)  # otherwise its tasks would never see the cancellation
         if rest := self.tasks():
             for task in rest:
                 task.cancel()
             gathered = asyncio.gather(*rest, return_exceptions=True)
             gathered.add_done_callback(lambda _: self.stop())
-            while not gathered.done():  # a failure noted on the way stops the loop, too
+            while not gathered.done():  # an unhandled failure also stops the loop
                 self.run_forever()
             for task, end in zip(rest, gathered.result(), strict=True):
                 if isinstance(end, Exception):
                     self.failures.append((f"{task.get_name()} failed while being canceled", end))
         self.call_soon(self.stop)
-        self.run_forever()  # what was scheduled by the last of them
+        self.run_forever()  # run the callbacks that the last tasks scheduled
 
 
 def run(main: Coroutine[Any, Any, T], *, seed: Seed | None = None) -> T:
     """Run `main` on a new virtual loop and return its result.
 
     Args:
-        main: The whole simulation. Tasks that it leaves behind are cancelled.
-        seed: Named in a note on whatever exception leaves this function.
+        main: The whole simulation. Tasks that it leaves behind are canceled.
+        seed: Added as a note to any exception that this function raises.
 
     Raises:
-        Deadlock, Stalled, Unhandled: see there.
+        Deadlock: All tasks are blocked, and no timer is pending.
+        Stalled: A busy loop keeps the clock from advancing.
+        Unhandled: A task or callback raised an exception that nothing handled.
     """
-    gc.freeze()  # so that the collection at the end looks only at what the run made
+    gc.freeze()  # so that the final collection scans only the objects from this run
     usual = gc.get_threshold()
     gc.set_threshold(*COLLECT_AFTER)
     loop = VirtualLoop()
@@ -412,19 +427,19 @@ def run(main: Coroutine[Any, Any, T], *, seed: Seed | None = None) -> T:
 def add_failure_notes(
     error: BaseException, failures: Sequence[tuple[str, BaseException | None]]
 ) -> None:
-    """Note on what a run has failed with what else went wrong in it: it may be the reason."""
+    """Attach a run's other failures to its error as notes, since one may be the root cause."""
     for message, cause in failures[:NAMED_FAILURES_MAX]:
         if cause is not None and cause is not error.__cause__:
             error.add_note(f"besides: {describe_failure(message, cause)}")
 
 
 def describe_failure(message: str, cause: BaseException | None) -> str:
-    """A failure that nobody handled: what it was, where, and what the loop says of it."""
+    """Describe an unhandled failure by its exception, its location and the loop's message."""
     return message if cause is None else f"{cause!r}{_place_of(cause)}: {message}"
 
 
 def _place_of(error: BaseException) -> str:
-    """Where it was raised: in a library, the last line before that."""
+    """Return where an exception was raised, skipping library frames if possible."""
     frames = extract_tb(error.__traceback__)
     own = [
         frame
@@ -435,14 +450,14 @@ def _place_of(error: BaseException) -> str:
 
 
 def process_context(process: str) -> Context:
-    """A context in which everything belongs to `process`."""
+    """Return a context in which all callbacks and tasks belong to `process`."""
     context = copy_context()
     context.run(PROCESS.set, process)
     return context
 
 
 def true_clock() -> Callable[[], float]:
-    """The running loop's time; of a virtual loop the one that no process's clock bends."""
+    """Return the running loop's clock, without any simulated clock skew."""
     loop = asyncio.get_running_loop()
     return loop.true_time if isinstance(loop, VirtualLoop) else loop.time
 

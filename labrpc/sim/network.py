@@ -1,14 +1,14 @@
-"""A network of named processes in virtual time, with every fault that a network has.
+"""A simulated network of named processes in virtual time, with fault injection.
 
-Each ordered pair of processes is a *link* with its own stream of chance and its own `Faults`.
-A hop takes 0.5 to 1.5 ms, so the clock moves whatever the processes do. The links carry calls
-(request there, answer back) and the frames of channels, which arrive in the order sent for as long
-as no reordering was asked for.
+Each ordered pair of processes has a *link* with its own RNG stream and its own `Faults`. A hop
+takes 0.5 to 1.5 ms, so the clock advances regardless of what the processes do. Links carry calls (a
+request and its response) and channel frames. Frames arrive in the order in which they were sent,
+unless reordering is enabled.
 
-A process is a `SimTransport`. When it crashes, what was on its way *to* it is lost and those who
-call it learn that the connection broke; what it had already sent arrives all the same, as from a
-real one: that is the harder case for the protocol. A process that is killed
-or closed is also reported to its peers (`on_peer_down`); one that loses power is not.
+Each process is a `SimTransport`. When it crashes, messages in flight *to* it are lost and its
+callers see a broken connection. Messages that it has already sent still arrive, as on a real
+network, which is the harder case for the protocol. A process that is killed or closed is also
+reported to its peers (`on_peer_down`), but one that loses power is not.
 """
 
 import asyncio
@@ -32,36 +32,42 @@ log = logging.getLogger(__name__)
 BYTES_PER_SECOND: Final = 125_000_000
 REDIAL_SECONDS: Final = 0.1
 PROBE_SECONDS: Final = (0.005, 0.02)
-"""The least and the most time that a process takes to confirm that a peer is down."""
+"""The minimum and maximum time that a process takes to confirm that a peer is down."""
 RETRANSMIT_SECONDS_MAX: Final = 1.0
-AT_ONCE_SECONDS_MAX: Final = 0.0005  # what takes less to put on the wire is on it at once
+AT_ONCE_SECONDS_MAX: Final = 0.0005  # shorter transmissions bypass the send queue
 GARBAGE_BYTES_MAX: Final = 8
-ENVELOPE_BYTES: Final = 32  # what a call or frame takes beside its body, about
+ENVELOPE_BYTES: Final = 32  # approximate overhead of a call or frame besides its body
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Faults:
-    """What a link does to what it carries. Probabilities are in [0, 1], times in seconds."""
+    """The faults that a link injects. Probabilities are in [0, 1], and times are in seconds."""
 
     delay_seconds_min: float = 0.0005
     delay_seconds_max: float = 0.0015
     loss: float = 0.0
-    """Of a frame, a request or an answer: it is lost, and nobody is told."""
+    """The probability that a frame, request or response is silently lost."""
     duplication: float = 0.0
-    """Of a frame: it arrives twice. Calls are not duplicated: their callers repeat them."""
+    """The probability that a frame arrives twice. Calls are duplicated only by their own
+    retries.
+    """
     reordering: float = 0.0
-    """Of a frame: it is held up, by up to `reordering_seconds_max`, and later ones overtake it."""
+    """The probability that a frame is overtaken, after a delay of up to
+    `reordering_seconds_max`.
+    """
     reordering_seconds_max: float = 0.05
     long_delay: float = 0.0
-    """Of a message: it takes up to `long_delay_seconds_max` more, and frames behind it wait."""
+    """The probability of an extra delay of up to `long_delay_seconds_max`. Later frames wait
+    too.
+    """
     long_delay_seconds_max: float = 2.0
     bytes_per_second: int = BYTES_PER_SECOND
     queue_bytes_max: int = CHANNEL_QUEUED_BYTES_MAX
-    """What a channel holds that the wire has not taken yet; more frames are dropped."""
+    """The size limit of a channel's send queue. Further frames are dropped."""
     truncation: float = 0.0
-    """Of a frame: it arrives without its end."""
+    """The probability that a frame is truncated."""
     corruption: float = 0.0
-    """Of a frame: it arrives with a flipped bit, or with a few bytes of garbage."""
+    """The probability that a frame arrives with a flipped bit or a few bytes of garbage."""
 
     def __post_init__(self) -> None:
         if not 0 < self.delay_seconds_min <= self.delay_seconds_max:
@@ -74,7 +80,7 @@ class Faults:
             raise ValueError(f"bytes_per_second must be positive, got {self.bytes_per_second}")
 
     def with_(self, **changes: float) -> "Faults":
-        """These faults, but for some."""
+        """Return a copy with the given fields changed."""
         return replace(self, **changes)  # type: ignore[arg-type]
 
 
@@ -83,7 +89,7 @@ HEALTHY: Final = Faults()
 
 @dataclass(slots=True)
 class Counts:
-    """What the network carried since it was made; bytes are of bodies and frames."""
+    """Cumulative traffic counters. Byte counts cover only bodies and frames."""
 
     calls: int = 0
     call_bytes: int = 0
@@ -107,11 +113,11 @@ class _Link:
         self.rng, self._random = rng, rng.random
         self.own_faults = False
         self.cut = False
-        self.stalled: list[Callable[[], None]] = []  # requests to send when the cut ends
+        self.stalled: list[Callable[[], None]] = []  # requests to send when the link is repaired
         self.behave(faults)
 
     def behave(self, faults: Faults) -> None:
-        """Do this to what comes from now on."""
+        """Apply these faults to all later messages."""
         self.faults = faults
         self._least = faults.delay_seconds_min
         self._span = faults.delay_seconds_max - faults.delay_seconds_min
@@ -119,11 +125,13 @@ class _Link:
         self.spoils = bool(
             faults.truncation or faults.corruption or faults.reordering or faults.duplication
         )
-        """Whether frames may come in otherwise than they were sent."""
+        """Whether frames may be truncated, corrupted, reordered or duplicated."""
 
     def loses(self) -> bool:
-        """Whether the next message is lost; drawn also on a cut link, so that a cut moves no
-        later draw."""
+        """Return whether the next message is lost.
+
+        The RNG is drawn even on a cut link, so that a cut does not shift later draws.
+        """
         return (self._loss > 0 and self._random() < self._loss) or self.cut
 
     def delay(self) -> float:
@@ -134,29 +142,32 @@ class _Link:
 
 
 class SimNetwork:
-    """The wires between the processes of one simulation.
+    """The network that connects the processes of one simulation.
 
     Args:
-        chance: Each link draws from a stream of its own of it.
-        faults: What every link does that was not given faults of its own.
+        chance: The source of each link's RNG stream.
+        faults: The default for links that have no faults of their own.
     """
 
     def __init__(self, chance: Chance, faults: Faults = HEALTHY) -> None:
         self.counts = Counts()
         self.on_mistake: Callable[[Address, str, Exception], None] | None = None
-        """Told of a handler's own mistake: by whom, of which method; None: it is only logged."""
+        """Called with the address, method and exception if a handler fails. It is logged either
+        way.
+        """
         self.on_link: Callable[[Address, Address, bool], None] | None = None
-        """Told of each link that is cut (False) or mended; None: nobody asks."""
+        """An optional callback for each link that is cut (False) or repaired (True)."""
         self.retransmits = False
         """Whether a request sent over a cut link arrives after the link is repaired.
 
-        TCP does this: the bytes wait in the send queue, even after the caller has given up."""
+        TCP behaves this way: the bytes wait in the send queue, even after the caller has timed out.
+        """
         self.stale_names: dict[Address, Address] = {}
         """Names for which new connections lead to another process (`dns.py`)."""
         self._chance = chance
         self._faults = faults
         self.archive: deque[tuple[Address, bytes]] | None = None
-        """Frames that were sent, lost ones too, for `replay`; None: none are kept."""
+        """Recently sent frames, including lost ones, for `replay`. None if recording is off."""
         self._links: dict[tuple[Address, Address], _Link] = {}
         self._processes: dict[Address, SimTransport] = {}
 
@@ -166,7 +177,7 @@ class SimNetwork:
         """Start a process at `address`.
 
         Raises:
-            AddressInUse: one lives there.
+            AddressInUse: A process is already running there.
         """
         if address in self._processes:
             raise AddressInUse(address)
@@ -174,11 +185,11 @@ class SimNetwork:
         return process
 
     def crash(self, address: Address) -> None:
-        """End the process at `address` at once, as a power cut does."""
+        """Stop the process at `address` immediately, as a power failure does."""
         self._processes[address].crash()
 
     def kill(self, address: Address) -> None:
-        """End the process at `address` at once, as `kill -9` does."""
+        """Stop the process at `address` immediately, as `kill -9` does."""
         self._processes[address].kill()
 
     # Faults
@@ -187,8 +198,8 @@ class SimNetwork:
         """Reset the connections between two processes, which reconnect after `REDIAL_SECONDS`.
 
         Args:
-            rejects: Whether new connections are rejected meanwhile, as by a proxy that is down.
-                Each process then gets a false report that the other one is down.
+            rejects: Whether new connections are rejected in the meantime, as by a proxy that is
+                down. Each process then gets a false report that the other one is down.
         """
         for here, there in ((one, other), (other, one)):
             if (process := self._processes.get(here)) is not None:
@@ -199,7 +210,7 @@ class SimNetwork:
     def set_faults(
         self, faults: Faults, source: Address | None = None, target: Address | None = None
     ) -> None:
-        """Change what the links do: one (both ends given), or all that have none of their own."""
+        """Set the faults of the link from `source` to `target`, or without them, the default."""
         if source is not None and target is not None:
             link = self.link(source, target)
             link.behave(faults)
@@ -213,7 +224,7 @@ class SimNetwork:
                 link.behave(faults)
 
     def cut(self, source: Address, target: Address) -> None:
-        """Lose whatever is sent one way from now on; what is on its way arrives."""
+        """Drop all later messages in one direction. Messages already in flight still arrive."""
         self._open(source, target, self.link(source, target), False)
 
     def mend(self, source: Address, target: Address) -> None:
@@ -229,7 +240,7 @@ class SimNetwork:
             self.on_link(source, target, open_)
 
     def partition(self, *sides: Iterable[Address]) -> None:
-        """Cut both ways between every two sides; links within a side are left as they are."""
+        """Cut both directions between every pair of sides. Links within a side are unchanged."""
         groups = [list(side) for side in sides]
         for here, group in enumerate(groups):
             for there, other in enumerate(groups):
@@ -239,11 +250,11 @@ class SimNetwork:
                             self.cut(source, target)
 
     def isolate(self, address: Address, others: Iterable[Address]) -> None:
-        """Cut one process off from `others`, both ways."""
+        """Cut the links between one process and `others` in both directions."""
         self.partition([address], [other for other in others if other != address])
 
     def heal(self) -> None:
-        """Mend every cut and give every link the faults of the whole network."""
+        """Repair every cut link, and reset every link to the default faults."""
         for (source, target), link in self._links.items():
             if link.cut:
                 self._open(source, target, link, True)
@@ -251,19 +262,19 @@ class SimNetwork:
             link.behave(self._faults)
 
     def keep_frames(self, frames_max: int) -> None:
-        """Keep the last frames from now on."""
+        """Start recording the most recent `frames_max` frames."""
         if self.archive is None:
             self.archive = deque(maxlen=frames_max)
 
     def replay(self, to: Address, frame: bytes) -> None:
-        """Let a frame that was kept arrive again, at whatever process lives there now."""
+        """Deliver a recorded frame again, to the process that now runs at `to`."""
         process = self._processes.get(to)
         if process is not None:
             loop = asyncio.get_running_loop()
             if process.frame_handler is not None:
                 loop.call_soon(process.frame_handler, frame, context=process.context)
 
-    # What the transports ask
+    # Methods for the transports
 
     def link(self, source: Address, target: Address) -> _Link:
         link = self._links.get((source, target))
@@ -276,7 +287,7 @@ class SimNetwork:
         return self._processes.get(address)
 
     def closed_by_kernel(self, process: "SimTransport") -> None:
-        """Let the peers of a process that has ended notice its closed connections."""
+        """Let the peers of a process that has exited notice its closed connections."""
         for peer in self._processes.values():
             peer.probe(process.address, after=process.last_arrival(peer.address))
 
@@ -285,28 +296,28 @@ class SimNetwork:
 
 
 class SimTransport:
-    """One process's end of the network; satisfies `labrpc.transport.Transport`."""
+    """One process's endpoint in the network. It implements `labrpc.transport.Transport`."""
 
     def __init__(self, network: SimNetwork, address: Address) -> None:
         self.network, self.address = network, address
         self.context = copy_context()
-        """In which handlers run: what comes in belongs to this process, not to its sender's."""
+        """The context for handlers, so that they belong to this process instead of the sender."""
         self.alive = True
         self.book = AddressBook()
         self.resolver = Resolver(network.stale_names, network.process, self.book, self._hung_up)
         self._handlers: dict[str, CallHandler] = {}
         self.frame_handler: FrameHandler | None = None
-        """Takes what peers' channels bring; None: nobody listens."""
+        """The handler for incoming frames, or None if there is no listener."""
         self._peer_down: PeerDownHandler | None = None
         self._channels: dict[tuple[Address, bool], SimChannel] = {}
         self._answering: dict[asyncio.Task[None], None] = {}
-        self._asked: dict[_Call, None] = {}  # calls on their way to this process, or in it
-        self._asking: dict[_Call, None] = {}  # calls of this process
+        self._asked: dict[_Call, None] = {}  # incoming calls, in flight or being handled
+        self._asking: dict[_Call, None] = {}  # outgoing calls
 
-    # The port
+    # The Transport interface
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
-        """Ask the process at `to`; see `Transport.call`."""
+        """See `Transport.call`."""
         if not self.alive:
             raise Unreachable(f"{self.address} is closed")
         if len(body) > BODY_BYTES_MAX:
@@ -331,18 +342,18 @@ class SimTransport:
             self._asking.pop(call, None)
 
     def channel(self, to: Address, *, bulk: bool = False) -> "SimChannel":
-        """The channel to `to`; the same object for the same arguments."""
+        """See `Transport.channel`."""
         channel = self._channels.get((to, bulk))
         if channel is None:
             channel = self._channels[to, bulk] = SimChannel(self, to)
         return channel
 
     def serve(self, method: str, handler: CallHandler) -> None:
-        """Answer calls of `method` with `handler`."""
+        """Register the handler for calls of `method`."""
         self._handlers[method] = handler
 
     def listen(self, handler: FrameHandler) -> None:
-        """Hand every frame that a peer's channel brings to `handler`."""
+        """Register the handler for incoming frames."""
         self.frame_handler = handler
 
     def on_peer_down(self, handler: PeerDownHandler) -> None:
@@ -350,7 +361,7 @@ class SimTransport:
         self._peer_down = handler
 
     async def close(self) -> None:
-        """Stop serving, let running handlers end within the grace, drop the rest."""
+        """Stop serving, give running handlers the grace period, and close all connections."""
         if not self.alive:
             return
         self._leave()
@@ -367,13 +378,13 @@ class SimTransport:
 
     @property
     def channels(self) -> "list[SimChannel]":
-        """Every channel of this process, in the order in which it asked for them."""
+        """All channels of this process, in creation order."""
         return list(self._channels.values())
 
-    # What the network does with its processes
+    # Methods for the network
 
     def crash(self) -> None:
-        """End at once: running handlers are cancelled, queues and connections are gone."""
+        """Stop immediately, canceling running handlers and discarding queues and connections."""
         if not self.alive:
             return
         self._leave()
@@ -388,7 +399,7 @@ class SimTransport:
             self.network.closed_by_kernel(self)
 
     def reset(self, peer: Address) -> None:
-        """Break the connections that this process has dialled to `peer`."""
+        """Break the connections that this process has opened to `peer`."""
         for (to, _), channel in self._channels.items():
             if to == peer:
                 channel.reset()
@@ -397,7 +408,7 @@ class SimTransport:
                 call.fail(Unknown(f"the connection to {peer} was reset"))
 
     def last_arrival(self, peer: Address) -> float:
-        """Return when the last frame sent to `peer` arrives, in loop seconds."""
+        """Return the event loop time at which the last frame sent to `peer` arrives."""
         channel = self._channels.get((peer, False))
         return 0.0 if channel is None else channel.last_arrival
 
@@ -437,7 +448,7 @@ class SimTransport:
             call.fail(Unknown(f"{self.address} has stopped"))
 
     def asked(self, call: "_Call") -> None:
-        """A request came in."""
+        """Handle an incoming request."""
         handler = self._handlers.get(call.method)
         if handler is None:
             call.respond(Refused("UNIMPLEMENTED", f"unknown method {call.method}"))
@@ -457,7 +468,7 @@ class SimTransport:
                 raise ValueError(f"response too large: {len(outcome)} bytes")
         except Refused as error:
             outcome = error
-        except Exception as error:  # the server's own mistake: logged there, told in a fixed text
+        except Exception as error:  # a server bug: log it, and return a generic error
             log.exception("%s: the handler of %s failed", self.address, call.method)
             if self.alive and self.network.on_mistake is not None:
                 self.network.on_mistake(self.address, call.method, error)
@@ -472,14 +483,16 @@ class SimTransport:
 
 
 class _Call:
-    """One request and its answer on their way."""
+    """One request and its response in flight."""
 
     def __init__(self, caller: SimTransport, to: Address, method: str, body: bytes) -> None:
         self.caller, self.to, self.method, self.body = caller, to, method, body
         self.loop = asyncio.get_running_loop()
         self.answer: asyncio.Future[bytes] = self.loop.create_future()
         self.certainly_unsent = False
-        """The request was lost, and its caller could tell: there was no connection for it."""
+        """Whether the request was lost in a way that the caller can detect, as a failure to
+        connect.
+        """
         self._server: SimTransport | None = None
 
     def send(self) -> None:
@@ -495,7 +508,7 @@ class _Call:
             return
         server = self.caller.resolver.reach(self.to)
         if server is None:
-            # The peer's machine says that nobody listens; that news may be lost as well.
+            # The peer's machine refuses the connection, and that packet can be lost too.
             back = network.link(self.to, self.caller.address)
             delay += back.delay()
             if not back.loses():
@@ -508,7 +521,9 @@ class _Call:
         self.loop.call_later(delay, self._arrive, context=server.context)
 
     def _retransmit(self) -> None:
-        """Send a stalled request after TCP's backoff, unless the sender has died meanwhile."""
+        """Send a stalled request after TCP's backoff, unless the sender has died in the
+        meantime.
+        """
         if self.caller.alive:
             link = self.caller.network.link(self.caller.address, self.to)
             self.loop.call_later(link.rng.uniform(0, RETRANSMIT_SECONDS_MAX), self.send)
@@ -519,7 +534,7 @@ class _Call:
             self._server.asked(self)
 
     def respond(self, outcome: bytes | RpcError) -> None:
-        """Carry the answer back."""
+        """Send the response back to the caller."""
         assert self._server is not None
         self._server.settle(self)
         link = self.caller.network.link(self.to, self.caller.address)
@@ -532,7 +547,7 @@ class _Call:
             self.loop.call_later(delay, self._deliver, outcome, context=self.caller.context)
 
     def broken(self) -> None:
-        """The server is gone: its machine resets the connection, if that can still be heard."""
+        """Send a connection reset from the machine of a server that has died. It may be lost."""
         assert self._server is not None
         self._server.settle(self)
         back = self.caller.network.link(self.to, self.caller.address)
@@ -546,7 +561,7 @@ class _Call:
             self.answer.set_exception(error)
 
     def expire(self, timeout: float) -> None:
-        """The caller waits no longer."""
+        """Fail the call because it has timed out."""
         if self.certainly_unsent:
             self.fail(Unreachable(f"could not connect to {self.to} within {timeout} s"))
         else:
@@ -560,26 +575,26 @@ class _Call:
 
 
 class SimChannel:
-    """One way to one peer; satisfies `labrpc.transport.Channel`."""
+    """A one-way channel to one peer. It implements `labrpc.transport.Channel`."""
 
     def __init__(self, source: SimTransport, to: Address) -> None:
         self._source, self._to = source, to
         self._loop = asyncio.get_running_loop()
         self._link = source.network.link(source.address, to)
         self._queued_bytes = 0
-        self._free_at = 0.0  # when the wire has taken what is queued
+        self._free_at = 0.0  # when the queued frames will have been transmitted
         self._last_arrival = 0.0
-        self._refuses_until = 0.0  # nobody listened there: the next attempt to dial
-        self._life = 0  # counts the connections, so that frames of a broken one are known
+        self._refuses_until = 0.0  # the time of the next connection attempt
+        self._life = 0  # connection counter, which identifies frames of a broken connection
         self._waiting: list[asyncio.Future[None]] = []
 
     @property
     def queued_bytes(self) -> int:
-        """Bytes accepted and not yet on the wire."""
+        """The number of bytes accepted but not yet transmitted."""
         return self._queued_bytes
 
     def send(self, frame: bytes) -> bool:
-        """Queue a frame; False if it was dropped."""
+        """Queue a frame. Return False if it was dropped."""
         now = self._loop.time()
         source, faults = self._source, self._link.faults
         size, queued = len(frame), self._queued_bytes
@@ -599,7 +614,7 @@ class SimChannel:
         self._free_at = (free_at if free_at > now else now) + seconds
         target = source.resolver.reach(self._to)
         if not queued and seconds < AT_ONCE_SECONDS_MAX:
-            # Nothing is before it: no timer for the common case. (Nobody waits for room, either.)
+            # In the common case the queue is empty and has no waiters, so no timer is needed.
             self._depart(frame, target, self._free_at)
         else:
             self._queued_bytes += size
@@ -607,7 +622,7 @@ class SimChannel:
         return True
 
     async def drained(self) -> None:
-        """Return once `queued_bytes` is below half of its bound, or the connection is lost."""
+        """Wait until `queued_bytes` is below half of its limit, or the connection is lost."""
         while self._source.alive and self._queued_bytes * 2 >= CHANNEL_QUEUED_BYTES_MAX:
             future: asyncio.Future[None] = self._loop.create_future()
             self._waiting.append(future)
@@ -615,16 +630,16 @@ class SimChannel:
 
     @property
     def last_arrival(self) -> float:
-        """When the last frame that is on the wire arrives, in loop seconds."""
+        """The event loop time at which the last frame in flight arrives."""
         return self._last_arrival
 
     def reset(self) -> None:
-        """Lose the connection, and drop frames until it has been dialled again."""
+        """Break the connection, and drop frames until it has been reestablished."""
         self._refuses_until = self._loop.time() + REDIAL_SECONDS
         self.disconnected()
 
     def disconnected(self) -> None:
-        """The connection broke: what was queued is lost, and who waits is woken."""
+        """Discard the queue and wake its waiters, because the connection broke."""
         self._life += 1
         self._queued_bytes = 0
         self._free_at = 0.0
@@ -647,7 +662,7 @@ class SimChannel:
                 future.set_result(None)
 
     def _depart(self, frame: bytes, target: SimTransport | None, departs: float) -> None:
-        """Put a frame on the wire to the process that lived at its target when it was sent."""
+        """Transmit a frame to the process that was running at its address when it was sent."""
         link = self._link
         arrives = departs + link.delay()
         network = self._source.network
@@ -667,7 +682,7 @@ class SimChannel:
         self._loop.call_at(arrives, self._arrive, frame, target, context=context)
 
     def _spoil(self, frame: bytes, target: SimTransport | None, arrives: float) -> None:
-        """Truncate, damage, hold up or duplicate a frame, as the link's faults have it."""
+        """Truncate, corrupt, delay or duplicate a frame according to the link's faults."""
         link = self._link
         faults, rng = link.faults, link.rng
         if faults.truncation > 0 and rng.random() < faults.truncation:
@@ -676,7 +691,7 @@ class SimChannel:
             frame = _corrupted(frame, rng)
         context = None if target is None else target.context
         if faults.reordering > 0 and rng.random() < faults.reordering:
-            # This one is held up, and those behind it do not wait.
+            # Delay this frame without delaying those behind it.
             held_up = arrives + rng.uniform(0, faults.reordering_seconds_max)
             self._loop.call_at(held_up, self._arrive, frame, target, context=context)
         else:
@@ -691,14 +706,14 @@ class SimChannel:
             if (handler := target.frame_handler) is not None:
                 handler(frame)
             return
-        # Nobody, or another than the frame was sent to: the connection is reset.
+        # The process that the frame was sent to is gone, so the connection is reset.
         self._source.network.counts.lost += 1
         if self._source.network.process(self._to) is None:
             self._loop.call_soon(self.reset, context=self._source.context)
 
 
 def _corrupted(frame: bytes, rng: Random) -> bytes:
-    """The frame with one bit flipped, or with a few bytes of it replaced by others."""
+    """Return the frame with one bit flipped or a few bytes replaced."""
     damaged = bytearray(frame)
     if not damaged:
         return frame

@@ -1,17 +1,17 @@
-"""The rows of a simulated map in memory: in key order, shared with snapshots, readable or not."""
+"""The in-memory sorted rows of a simulated map, with copy-on-write snapshots and read faults."""
 
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NoReturn
 
 Write = tuple[bytes, bytes | None]
-"""A row to put, or (with None) a key to delete."""
+"""A key and the value to put, or None to delete the key."""
 
 
 class SortedRows:
-    """Rows in key order. Shared with snapshots, and copied when written while shared."""
+    """Rows in key order, which are shared with snapshots and copied on write."""
 
-    _drawers: dict[bytes, list[int]] | None = None  # see `weigh`; None: nobody asked
+    _drawers: dict[bytes, list[int]] | None = None  # see `weigh`; None until it is called
     _drawer_bytes = 0
 
     def __init__(self, rows: dict[bytes, bytes]) -> None:
@@ -19,7 +19,7 @@ class SortedRows:
         self._keys = sorted(rows)
         self._shared = False
         self.size = sum(map(len, rows)) + sum(map(len, rows.values()))
-        """Bytes of all keys and rows."""
+        """The total size of all keys and values."""
 
     def get(self, key: bytes) -> bytes | None:
         return self._rows.get(key)
@@ -27,7 +27,7 @@ class SortedRows:
     def range(
         self, lo: bytes, hi: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Rows with `lo <= key < hi` as they stand now, whatever is written while iterating."""
+        """Return the current rows with `lo <= key < hi`. Later writes do not affect the result."""
         keys = self._keys[bisect_left(self._keys, lo) : bisect_left(self._keys, hi)]
         if reverse:
             keys.reverse()
@@ -35,11 +35,11 @@ class SortedRows:
         return iter([(key, rows[key]) for key in keys])
 
     def weigh(self, prefix_bytes: int) -> Mapping[bytes, Sequence[int]]:
-        """By what keys begin with, so many bytes of it (a shorter key is its own beginning): how
-        many rows begin so, and their bytes, keys and all.
+        """Return the row count and total size for each key prefix of length `prefix_bytes`.
 
-        Reads no row. The first call counts; from then on each write keeps the count, so that
-        whoever looks often pays for what has changed and not for what is there.
+        A shorter key is its own prefix, and sizes include the keys. This does not count as reading
+        a row. The first call scans all rows. After that, each write updates the totals, so frequent
+        calls cost time proportional to the changes instead of the data.
         """
         if self._drawers is None or self._drawer_bytes != prefix_bytes:
             self._drawers, self._drawer_bytes = {}, prefix_bytes
@@ -48,7 +48,7 @@ class SortedRows:
         return self._drawers
 
     def _weighs(self, key: bytes, rows: int, size: int) -> None:
-        """So many rows and bytes more are below what this key begins with."""
+        """Add `rows` and `size` to the totals for this key's prefix."""
         drawers, prefix = self._drawers, key[: self._drawer_bytes]
         assert drawers is not None
         drawer = drawers.get(prefix)
@@ -61,7 +61,7 @@ class SortedRows:
                 del drawers[prefix]
 
     def all(self) -> Sequence[tuple[bytes, bytes]]:
-        """Every row as it stands now, in no order."""
+        """Return all current rows in no particular order."""
         return list(self._rows.items())
 
     def put(self, batch: Sequence[Write]) -> None:
@@ -91,7 +91,7 @@ class SortedRows:
         self.size = size
 
     def share(self) -> "SortedRows":
-        """A view that later writes leave alone; O(1) until the next write."""
+        """Return a snapshot that later writes do not affect. It costs O(1) until the next write."""
         view = object.__new__(SortedRows)
         view._rows, view._keys, view.size = self._rows, self._keys, self.size
         view._shared = self._shared = True
@@ -99,7 +99,7 @@ class SortedRows:
 
 
 class UnreadableRows(SortedRows):
-    """Rows some of which (`None`: all) cannot be read: the reader's node ends."""
+    """Rows that stop the node when one in `spoilt` is read, or any row if `spoilt` is None."""
 
     def __init__(
         self, rows: SortedRows, spoilt: dict[bytes, None] | None, fail: Callable[[bytes], NoReturn]

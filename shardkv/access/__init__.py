@@ -1,6 +1,6 @@
-"""Who may do what: the table of users, the secrets that they show, and what their rights cover.
+"""Authentication and authorization: users, credentials and permissions.
 
-`table.py` has the users as the controller keeps them, and `tokens.py` what proves that somebody is
-one. `permissions.py` judges keys. All of it is pure: chance is handed in, and nothing here speaks
-to anybody.
+`table.py` defines the user table that the controller stores, `tokens.py` the credentials, and
+`permissions.py` the permission checks on keys. This package performs no I/O, and its callers supply
+any randomness.
 """

@@ -1,22 +1,27 @@
-"""Which rights an operation of our own protocol needs (pure).
+"""The permissions that each operation of the native protocol requires.
 
-Each key of an operation is judged, whichever part names it, by nothing but the operation and the
-user's prefixes. So a refusal tells nothing of what is stored. A check needs the right to read.
+Every key in an operation is authorized, wherever in the operation it appears, using only the
+operation and the user's prefixes. A denial therefore reveals nothing about the stored data. A
+transaction's check requires read permission.
 
-**Pieces of files** (`shardkv/protocol/files.py`) lie under no user's prefix. Whoever knows a file's
-id has read its head, or is writing it: ids are 128 random bits. So these are allowed by the id:
+**File chunks and records** (`shardkv/protocol/files.py`) are not under any user's prefix. A file ID
+is 128 random bits, so a client that knows one has read the file's head or is writing the file.
+Knowing the ID therefore allows these operations:
 
-=========  ========================  ==============================================================
-a chunk    who may read the file     reads it
-           who may read some keys    checks its version, renews it
-           who may write some keys   puts it where none is, with a ttl; lets it stay
-a record   who may read some keys    checks its version
-           who may write the file    puts it, at a version that is named
-=========  ========================  ==============================================================
+========  ===================  ===================================================================
+Key       Required permission  Allowed operations
+========  ===================  ===================================================================
+a chunk   read the file        read it
+          read any prefix      check its version; renew its TTL
+          write any prefix     create it with a TTL if it does not exist; remove its TTL
+a record  read any prefix      check its version
+          write the file       put it, conditional on a version
+========  ===================  ===================================================================
 
-None of these changes a chunk, or brings its end nearer. A record tells the cleaner which chunks to
-end, so one that is there may be replaced only by who may write the file that *it* names. That, and
-which file a chunk is of, needs a look at a row: `shardkv/server/authorization.py` does the rest.
+None of these operations modifies a chunk or makes it expire sooner. A record tells the garbage
+collector which chunks to expire, so an existing record may be replaced only by a user who may write
+the file that *it* names. That check, and finding the file that a chunk belongs to, require reading
+a row, so `shardkv/server/authorization.py` performs them.
 """
 
 from collections.abc import Sequence
@@ -49,7 +54,7 @@ from shardkv.protocol.kv import Get, Operation, Proposal
 
 
 def authorize_operation(reach: KeyPermissions, operation: Operation) -> None:
-    """Raise NotAllowed if a user lacks a right to one of its keys."""
+    """Raise `NotAllowed` if the user lacks permission for one of the operation's keys."""
     if isinstance(operation, Proposal):
         _expect_command(reach, operation.command)
     elif isinstance(operation, Get):
@@ -59,20 +64,20 @@ def authorize_operation(reach: KeyPermissions, operation: Operation) -> None:
 
 
 def authorize_read(reach: KeyPermissions, key: bytes) -> None:
-    """Raise NotAllowed if a user may not read a key, as far as can be said without a record."""
+    """Raise `NotAllowed` if the user may not read a key. Chunks still need their record checked."""
     if not (reach.reads and is_chunk_key(key)):
         require_permission(reach, READ, key)
 
 
 def replaced_record(command: Asked) -> Mutation | None:
-    """The command, if it puts a record where one is to be already."""
+    """Return the command if it overwrites an existing file record, and otherwise None."""
     if isinstance(command, Mutation) and command.if_version and is_record_key(command.key):
         return command
     return None
 
 
 def may_write_file(reach: KeyPermissions, record: bytes) -> bool:
-    """Whether a value is the record of a file that the user may write."""
+    """Return whether a value is the record of a file that the user may write."""
     try:
         return reach.may_write(decode_record(record).key)
     except FileDamaged:
@@ -100,10 +105,10 @@ def _expect_command(reach: KeyPermissions, command: Asked) -> None:
                 if not (keeps and is_chunk_key(key)):
                     require_permission(reach, WRITE, key)
         case OpenSession() | OpenSessionFor() | Finish() | Settle() | Forget():
-            pass  # no keys, but sessions: see `shardkv/server/authorization.py`
+            pass  # these have no keys; `shardkv/server/authorization.py` checks their sessions
         case _:
             assert_never(command)
-    if not reach.reads:  # who has no key puts nothing into a log
+    if not reach.reads:  # a user without any key permission must not append to a log
         raise denial_message(reach.name, "read or write any key")
 
 

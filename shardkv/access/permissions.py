@@ -1,17 +1,17 @@
-"""Which keys somebody may read and write (pure, and on the way of each operation).
+"""Prefix-based key permissions. This module is on the hot path and performs no I/O.
 
-A right covers the keys that begin with its prefix. Some keys are kept for another name, and are
-judged as that name:
+A permission covers the keys that start with its prefix. Some keys are stored on behalf of another
+name, such as a lock or a list, and are authorized as that name:
 
 ===========================  ======================================================================
-key                          covered by a prefix of
+Key                          Covered by a prefix of
 ===========================  ======================================================================
-`{web/7}name`                itself, or `web/7name`: the key without its braces
-`{web/jobs}/lock/...`        itself, or `web/jobs`. The same for `/list/` and `/copy/`. So `web/`
-                             does not cover what is kept for the lock, the list or the key `web`
-`{{web/7}queue}/list/...`    the same, or `{web/7}queue`: the name of a list may have a tag itself
-`00 ff pub{web/news}...`     `web/news`: it is a message in this channel of the Redis gateway
-`HIDDEN...`                  nothing but the right to all keys: it is a piece of somebody's file
+`{web/7}name`                the key itself, or `web/7name`, which is the key without its braces
+`{web/jobs}/lock/...`        the key itself, or `web/jobs`; likewise for `/list/` and `/copy/`.
+                             So `web/` does not cover the lock, list or siblings named `web`
+`{{web/7}queue}/list/...`    the same, or `{web/7}queue`, since a list name may have a hash tag
+`00 ff pub{web/news}...`     `web/news`, the Redis gateway channel that this message belongs to
+`HIDDEN...`                  only the permission for all keys, since it is part of a file
 ===========================  ======================================================================
 """
 
@@ -23,26 +23,26 @@ from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.hinted_handoff import sibling_prefix
 
 ALL: Final = b""
-"""The prefix of every key."""
+"""The prefix that matches every key."""
 CHANNELS: Final = b"\0\xffpub{"
-"""What stands before the channel in the key of a message."""
+"""The prefix that precedes the channel name in the key of a pub/sub message."""
 _APART: Final = (HIDDEN, CHANNELS)
 _LIST: Final = b"/list/"
 _KEPT_FOR: Final = (b"/lock/", _LIST, b"/copy/")
-"""What follows the tag in keys that are kept for the name in it."""
+"""The suffixes that follow the hash tag in keys stored on behalf of the name in that tag."""
 _TAGS_MAX: Final = 2
-"""What is kept for the key `{a}` lies at `{{a}}`."""
+"""Maximum nesting of hash tags. Data stored on behalf of the key `{a}` is under `{{a}}`."""
 _BRACE: Final = re.compile(rb"[{}]")
 _STAMP_DIGITS: Final = b"0123456789abcdef"
-"""What follows the channel in the key of a message."""
+"""The digits of the stamp that follows the channel name in the key of a message."""
 
 
 class KeyPermissions(NamedTuple):
-    """Prefixes of the keys that a user may touch."""
+    """The key prefixes that a user may read and write."""
 
     name: str
     reads: tuple[bytes, ...]
-    """Those of `writes`, too: versions and conditions tell of a key anyway."""
+    """The readable prefixes. They include `writes`, since versions and conditions reveal a key."""
     writes: tuple[bytes, ...]
 
     def may_read(self, key: bytes) -> bool:
@@ -52,19 +52,21 @@ class KeyPermissions(NamedTuple):
         return _covers(self.writes, key, whole=True)
 
     def may_list(self, prefix: bytes) -> bool:
-        """Whether all keys with this prefix may be read. Nothing is filtered out of a list: it is
-        given as a whole, or refused."""
+        """Return whether all keys with this prefix may be read.
+
+        Lists are never filtered: they are either allowed or denied as a whole.
+        """
         if _may_become(prefix, _APART):
             return ALL in self.reads
         return _covers(self.reads, prefix, whole=False) or _begins_channels(self.reads, prefix)
 
     def may_keep(self, key: bytes) -> bool:
-        """Whether a key may be written, and its copies: a kept write may become one."""
+        """Return whether a key and its siblings may be written, as a hinted write requires."""
         return self.may_write(key) and self.may_write(sibling_prefix(key) or key)
 
 
 class RequiredPermission(NamedTuple):
-    """A right to a key, or to a prefix."""
+    """A type of permission on a key or prefix, with the verb that describes it in errors."""
 
     may: Callable[[KeyPermissions, bytes], bool]
     what: str
@@ -77,7 +79,7 @@ LIST: Final = RequiredPermission(KeyPermissions.may_list, "list keys with prefix
 
 
 def unrestricted_prefixes(prefixes: tuple[bytes, ...]) -> tuple[bytes, ...]:
-    """Those that cover every key which begins with them: for most keys one look is enough."""
+    """Return the prefixes that cover every key starting with them, for a fast-path check."""
     return tuple(
         prefix
         for prefix in prefixes
@@ -86,8 +88,10 @@ def unrestricted_prefixes(prefixes: tuple[bytes, ...]) -> tuple[bytes, ...]:
 
 
 def _covers(prefixes: tuple[bytes, ...], key: bytes, *, whole: bool) -> bool:
-    """Args:
-    whole: Else it is the beginning of keys, and all of them are meant.
+    """Return whether `prefixes` cover a key.
+
+    Args:
+        whole: If false, `key` is a prefix, and all keys that start with it must be covered.
     """
     if key.startswith(HIDDEN):
         return ALL in prefixes
@@ -104,14 +108,16 @@ def _covers(prefixes: tuple[bytes, ...], key: bytes, *, whole: bool) -> bool:
 def _channel_and_stamp(key: bytes) -> bytes:
     return key[len(CHANNELS) :].removeprefix(
         b"\0"
-    )  # as `shardkv/redis/data/pubsub_messages.py` has it
+    )  # the format of `shardkv/redis/data/pubsub_messages.py`
 
 
 def _begins_channels(prefixes: tuple[bytes, ...], key: bytes) -> bool:
-    """Whether this is the beginning of the messages of covered channels, such as `{t1}:`. What
-    follows its last brace is no stamp, so no message of the channel `{t1` begins so.
+    """Return whether `key` is a prefix of the messages of covered channels, such as `{t1}:`.
 
-    It gives no right to write: subscribers of `{t1` would hear that."""
+    The text after its last brace is not a stamp, so no message of the channel `{t1` has this
+    prefix. This does not grant write permission, because subscribers of `{t1` would receive such a
+    write.
+    """
     if not key.startswith(CHANNELS):
         return False
     text = _channel_and_stamp(key)
@@ -120,8 +126,10 @@ def _begins_channels(prefixes: tuple[bytes, ...], key: bytes) -> bool:
 
 
 def _list_of(key: bytes) -> bytes | None:
-    """The name in `{name}/list/...`, where it may have pairs of braces. What follows `/list/` does
-    not matter, so all keys that begin with this one have the same."""
+    """Return the list name in `{name}/list/...`, which may contain balanced braces.
+
+    The text after `/list/` is ignored, so all keys that start with `key` have the same name.
+    """
     if not key.startswith(b"{"):
         return None
     depth = 0
@@ -133,11 +141,11 @@ def _list_of(key: bytes) -> bytes | None:
 
 
 def _covers_name(prefixes: tuple[bytes, ...], key: bytes, *, whole: bool) -> bool:
-    """As it is, or without the braces at its beginning."""
+    """Return whether `prefixes` cover a name, with or without its leading hash tag's braces."""
     for _ in range(_TAGS_MAX):
         if key.startswith(prefixes):
             return True
-        # A tag that has no end yet keeps its brace: keys below it may have no tag at all.
+        # An unclosed tag keeps its brace, because keys with this prefix may have no tag at all.
         tag, end, rest = key[1:].partition(b"}")
         if not end or not key.startswith(b"{"):
             return False
@@ -147,5 +155,5 @@ def _covers_name(prefixes: tuple[bytes, ...], key: bytes, *, whole: bool) -> boo
 
 
 def _may_become(beginning: bytes, others: tuple[bytes, ...]) -> bool:
-    """Whether some keys with this beginning have one of the others, and some do not."""
+    """Return whether some, but not all, keys with this prefix start with one of `others`."""
     return any(other != beginning and other.startswith(beginning) for other in others)

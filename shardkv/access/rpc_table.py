@@ -1,4 +1,4 @@
-"""The table of internal RPCs: who may call each one, and how a node treats it.
+"""The table of internal RPCs: the permission that each requires, and how a node treats it.
 
 To add an RPC, define its name and messages in `shardkv/protocol/` and add a row here. An RPC
 without a row is restricted to operators.
@@ -52,13 +52,19 @@ class Rpc(NamedTuple):
     startup: Startup
     nodes_only: bool = False
     """Whether a port that checks certificates also requires the certificate of a node.
-    `shardkv/node/auth/peer_admission.py` enforces this, and checks `ctrl.change` per command."""
+
+    `shardkv/node/auth/peer_admission.py` enforces this, and checks `ctrl.change` per command.
+    """
     audited: bool = False
-    """Whether the audit log records the call. Set it if the call changes the cluster or exports
-    all of its data."""
+    """Whether the audit log records the call.
+
+    Set this if the call changes the cluster or exports all of its data.
+    """
     request: type[tuple[Any, ...]] | None = None
-    """The request class of an audited RPC, whose fields the audit log shows. `ctrl.change` has none
-    because it uses the controller's encoding."""
+    """The request class of an audited RPC, whose fields the audit log shows.
+
+    `ctrl.change` has none because it uses the controller's encoding.
+    """
 
 
 RPCS: Final[Mapping[str, Rpc]] = {
@@ -100,7 +106,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     data_directories.HOMES: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
     alarms.TROUBLES: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
     locks.LOCKS: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
-    # Membership and healing
+    # Membership and self-healing
     admin.CREATE_GROUP: Rpc(
         AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.CreateGroup
     ),

@@ -1,7 +1,7 @@
-"""What each call needs, whichever door it comes by, and how it is refused (pure).
+"""Access rules and denial errors that all endpoints share.
 
-Each door has a table of its calls, with a rule for each. What has no rule is refused: a call that
-somebody adds is closed until somebody has thought about it.
+Each endpoint has a table that assigns a rule to each of its calls. Access is denied by default: a
+new call is restricted to operators until it is given a rule.
 """
 
 from enum import Enum
@@ -14,11 +14,11 @@ from shardkv.errors import NotAllowed, NotLoggedIn, ShardKVError, Unavailable, W
 from shardkv.util.text import shown
 
 KEY_CHARACTERS_MAX: Final = 64
-"""Of a key that a refusal shows."""
+"""Maximum number of key characters shown in a permission error."""
 
 
 class AccessRule(Enum):
-    """What somebody needs for a call."""
+    """The authorization that a call requires."""
 
     OPEN = "no authentication"
     USER = "an authenticated user, with any or no permissions"
@@ -27,14 +27,14 @@ class AccessRule(Enum):
 
 
 def check(rule: AccessRule | None, user: User) -> None:
-    """Refuse somebody who lacks what a call needs, as far as that can be said without its keys.
+    """Check that a user meets a call's access rule. Permissions on keys are checked separately.
 
     Args:
-        rule: None: nobody has said what the call needs.
+        rule: The call's rule, or None if it has not been assigned one.
 
     Raises:
-        NotLoggedIn: whoever shows nothing may not do this.
-        NotAllowed: this user may not.
+        NotLoggedIn: The call is not allowed without authentication.
+        NotAllowed: The user lacks the required permission.
     """
     if user.operates or rule is AccessRule.OPEN:
         return
@@ -47,7 +47,7 @@ def check(rule: AccessRule | None, user: User) -> None:
 
 
 def is_allowed(rule: AccessRule | None, user: User) -> bool:
-    """Whether `check` lets somebody pass."""
+    """Return whether the user passes `check`."""
     try:
         check(rule, user)
     except NotAllowed:
@@ -56,17 +56,17 @@ def is_allowed(rule: AccessRule | None, user: User) -> bool:
 
 
 def require_permission(reach: KeyPermissions, need: RequiredPermission, key: bytes) -> None:
-    """Raise NotAllowed if a user lacks a right to a key, or to a prefix."""
+    """Raise `NotAllowed` if the user lacks a permission on a key or prefix."""
     if not need.may(reach, key):
         raise denial_message(reach.name, need.what, key)
 
 
 def denial_message(user: str, what: str, key: bytes | None = None) -> NotAllowed:
-    """Why a user may not do something. It tells nothing that the request does not.
+    """Return the error for a denied action. It reveals nothing that is not in the request.
 
     Args:
-        what: What he or she may not do, such as "write".
-        key: To what.
+        what: The denied action, such as "write".
+        key: The key that the action was attempted on.
     """
     if user == ANYBODY:
         return NotLoggedIn()
@@ -81,11 +81,11 @@ _DENIED: Final = "PERMISSION_DENIED"
 
 
 def to_rpc_refusal(error: ShardKVError, version: int) -> Refused:
-    """How our own protocol refuses a whole call, or a partner.
+    """Convert an error to the native protocol's rejection of a whole call or connection.
 
     Args:
-        version: Of the protocol that the partner speaks. Clients of version 1 take UNAUTHENTICATED
-            for a call that may have been carried out.
+        version: The peer's protocol version. Version 1 clients interpret UNAUTHENTICATED as a call
+            that may have been executed.
     """
     if isinstance(error, Unavailable):
         return Refused("UNAVAILABLE", str(error))
@@ -95,13 +95,13 @@ def to_rpc_refusal(error: ShardKVError, version: int) -> Refused:
 
 
 def parse_denial(why: str) -> NotAllowed:
-    """What a refusal was made of whose text alone has come."""
+    """Reconstruct the error from the text of a denial."""
     known = (error for error in (NotLoggedIn(), WrongLogin()) if str(error) == why)
     return next(known, NotAllowed(why))
 
 
 def from_rpc_refusal(said: Refused) -> NotAllowed | None:
-    """What `refused` was made of; None: it was refused for another reason."""
+    """Reconstruct the error from an RPC rejection, or return None if it is not an access denial."""
     if said.code == _DENIED:
         return NotAllowed(said.message)
     if said.code != _ASKED_WHO:

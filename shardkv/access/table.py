@@ -1,11 +1,11 @@
-"""The table of users: one value, which the controller keeps and replaces as a whole (pure).
+"""The user table, which the controller stores and replaces as a single value.
 
     [1, salt, [[name, flags, [read prefix, ...], [write prefix, ...], [certificate name, ...],
                 [[kind, SHA-256], ...]], ...]]
 
-`anybody` comes first: the user of whoever shows nothing. There is no switch beside it. A cluster is
-open while `anybody` may operate, as in a cluster that was never told otherwise (`OPEN`), and it is
-protected by taking that away.
+The first user is `anybody`, which represents unauthenticated clients. There is no separate switch
+for authentication. It is off while `anybody` has the operate permission, which is the default
+(`OPEN`), and is turned on by revoking that permission.
 """
 
 from collections.abc import Iterable, Sequence
@@ -25,7 +25,7 @@ from shardkv.protocol.fields import array, each, name, raw, whole
 
 ANYBODY: Final = "anybody"
 TABLE_BYTES_MAX: Final = ACCESS_BYTES_MAX
-"""About 1,000 users: it travels in one command."""
+"""Maximum size of the encoded table, about 1,000 users. It must fit in one command."""
 USERS_MAX: Final = 4096
 PREFIXES_MAX: Final = 16
 PREFIX_BYTES_MAX: Final = 256
@@ -36,30 +36,33 @@ _OPERATES: Final = 1
 
 
 class SecretKind(IntEnum):
-    """The numbers are stored."""
+    """The kind of a stored secret. The numeric values are stored on disk."""
 
     TOKEN = 1
     PASSWORD = 2
 
 
 class StoredSecret(NamedTuple):
-    """What proves that somebody is a user; only its digest is kept."""
+    """A user's token or password, of which only the digest is stored."""
 
     kind: SecretKind
     digest: bytes
 
 
 class User(NamedTuple):
-    """Somebody, and what he or she may do. Who may write a key may read it."""
+    """A user with permissions and credentials. Write permission implies read permission."""
 
     name: str
     operates: bool = False
-    """May do everything. Who can take a backup or add a replica has the data anyway."""
+    """Whether the user has every permission.
+
+    A user who can take a backup or add a replica has access to all data anyway.
+    """
     reads: tuple[bytes, ...] = ()
-    """Prefixes; one that is empty covers every key."""
+    """The readable key prefixes. An empty prefix covers every key."""
     writes: tuple[bytes, ...] = ()
     certificates: tuple[str, ...] = ()
-    """Names in certificates whose holder is this user, letter for letter."""
+    """The certificate names that authenticate as this user. They must match exactly."""
     secrets: tuple[StoredSecret, ...] = ()
 
     @property
@@ -68,7 +71,7 @@ class User(NamedTuple):
 
     @property
     def reach(self) -> KeyPermissions:
-        """The keys that the user may read and write."""
+        """The user's effective permissions on keys."""
         return _reach(self.name, self.reads, (ALL,) if self.operates else self.writes)
 
 
@@ -78,10 +81,10 @@ def _reach(name: str, reads: tuple[bytes, ...], writes: tuple[bytes, ...]) -> Ke
 
 
 class UserTable(NamedTuple):
-    """All users, `anybody` first."""
+    """All users, with `anybody` first."""
 
     salt: bytes
-    """For passwords. Drawn when the first table is made, and kept from then on."""
+    """The password salt. It is generated with the first table and never changes."""
     users: tuple[User, ...]
 
     @property
@@ -92,7 +95,7 @@ class UserTable(NamedTuple):
         return next((user for user in self.users if user.name == name), None)
 
     def with_user(self, new: User) -> "UserTable":
-        """The same, with this user instead of the one of that name, or added."""
+        """Return a copy in which `new` is added or replaces the user of the same name."""
         if self.user(new.name) is None:
             return self._replace(users=(*self.users, new))
         users = (new if user.name == new.name else user for user in self.users)
@@ -103,55 +106,52 @@ class UserTable(NamedTuple):
 
 
 OPEN: Final = UserTable(b"", (User(ANYBODY, operates=True),))
-"""What holds in a cluster that has no table."""
+"""The table in effect while a cluster has none stored: authentication is off."""
 
 
 class UserIndex:
-    """A table that is asked who somebody is, many times a second."""
+    """A user table that is indexed for fast authentication."""
 
     def __init__(self, version: int, table: UserTable) -> None:
         self.version = version
-        """0: there is no table yet."""
+        """The version of the table, or 0 if there is none yet."""
         self.table = table
         self._by_name = {user.name: user for user in table.users}
         self._by_certificate = {name: user for user in table.users for name in user.certificates}
 
     @property
     def is_open(self) -> bool:
-        """Whether everybody may do everything."""
+        """Whether unauthenticated clients have every permission."""
         return self.table.anybody.operates
 
     @property
     def is_protected(self) -> bool:
-        """Whether who shows nothing may do nothing."""
+        """Whether unauthenticated clients have no permissions."""
         return self.table.anybody[1:] == User("")[1:]
 
     def called(self, name: str) -> User | None:
         return self._by_name.get(name)
 
     def shown(self, credential: Credential) -> User | None:
-        """Who shows this; None: nobody has this name and secret."""
+        """Return the user that a credential authenticates, or None if it is invalid."""
         user = self._by_name.get(credential.name)
-        # An unknown name takes as long as a wrong secret: neither tells which names there are.
+        # An unknown name takes as long as a wrong secret, so timing does not reveal user names.
         kept = user.secrets if user is not None and user.secrets else _NO_SECRETS
         same = [tokens.digest_matches(secret.digest, credential.secret) for secret in kept]
         return user if any(same) else None
 
     def named(self, certificate: Iterable[str]) -> User | None:
-        """Whose certificate has these names; None: no user's."""
+        """Return the user that has one of these certificate names, or None."""
         found = (self._by_certificate.get(name) for name in certificate)
         return next((user for user in found if user is not None), None)
 
 
 _NO_SECRETS: Final = (StoredSecret(SecretKind.TOKEN, bytes(SECRET_BYTES)),)
-"""No secret is known that has this digest."""
+"""A dummy digest that no known secret matches."""
 
 
 def check_table(table: UserTable) -> None:
-    """Refuse a table that contradicts itself, or that would lock its operators out.
-
-    Raises: InvalidArgument.
-    """
+    """Raise `InvalidArgument` if a table is inconsistent or would lock out all operators."""
     names = [user.name for user in table.users]
     if not names or names[0] != ANYBODY or len(set(names)) != len(names):
         raise InvalidArgument(f"user names must be unique, and {ANYBODY} must be first")
@@ -168,7 +168,7 @@ def check_table(table: UserTable) -> None:
 
 
 def encode_table(table: UserTable) -> bytes:
-    """Raises InvalidArgument: there are too many users."""
+    """Encode a table. Raise `InvalidArgument` if it exceeds the size limit."""
     users = [
         [
             user.name,
@@ -189,11 +189,11 @@ def encode_table(table: UserTable) -> bytes:
 
 
 def decode_table(data: bytes) -> UserTable:
-    """Read a table, and check it.
+    """Decode and validate a table.
 
     Raises:
-        BadCommand: it is of a newer version, or damaged.
-        InvalidArgument: it is not one that may hold.
+        BadCommand: The data is corrupt or has a newer format.
+        InvalidArgument: The table fails `check_table`.
     """
     if len(data) > TABLE_BYTES_MAX:
         raise BadCommand(f"the user table is too large: {len(data)} bytes")

@@ -1,10 +1,11 @@
-"""What users show to say who they are (pure).
+"""Credentials: tokens, passwords and node secrets.
 
-A *token* is `skv1.NAME.` and 32 random bytes in base64url. A *password* is a way to compute such 32
-bytes, and whoever has the password computes them. So a login costs a node one SHA-256, whatever it
-costs the client, and a flood of logins harms nobody.
+A *token* is `skv1.NAME.` followed by 32 random bytes in base64url. With a *password*, the client
+derives such 32 bytes itself. A login therefore costs a node only one SHA-256, however expensive it
+is for the client, and a flood of logins does no harm.
 
-Servers keep the SHA-256 of the 32 bytes. It opens nothing: what is shown is hashed once more.
+Servers store the SHA-256 of the 32 bytes. That digest cannot be used to log in, because the server
+hashes whatever a client presents.
 """
 
 import base64
@@ -29,16 +30,16 @@ _NAME: Final = re.compile(rf"[a-z0-9_-]{{1,{NAME_CHARACTERS_MAX}}}")
 _SECRET_MARK_BYTES: Final = 8
 _MARK: Final = "skv1"
 _SCRYPT: Final = {"n": 2**14, "r": 8, "p": 5}
-"""One of the settings that OWASP recommends: 16 MiB, and a fifth of a second."""
+"""One of the scrypt settings that OWASP recommends. It takes 16 MiB and about 0.2 s."""
 
 
 TOKEN_SCHEME: Final = b"t"
 NODE_SCHEME: Final = b"n"
-"""What a credential begins with in the hello of our own protocol (`wire.proto`)."""
+"""The prefixes of a credential in the native protocol's handshake (`wire.proto`)."""
 
 
 class Credential(NamedTuple):
-    """Somebody's name, and the secret that proves it. Nothing that prints it shows the secret."""
+    """A user name and its secret. The string representation never includes the secret."""
 
     name: str
     secret: bytes
@@ -48,22 +49,25 @@ class Credential(NamedTuple):
 
     @property
     def token(self) -> str:
-        """As a text that fits into a header, a file or a variable."""
+        """The credential as a token, suitable for a header, a file or an environment variable."""
         encoded = base64.urlsafe_b64encode(self.secret).rstrip(b"=").decode()
         return f"{_MARK}.{self.name}.{encoded}"
 
     @property
     def shown(self) -> bytes:
-        """As the hello of our own protocol has it."""
+        """The credential as it is sent in the native protocol's handshake."""
         return TOKEN_SCHEME + self.token.encode()
 
 
 NOBODY: Final = Credential("anybody", bytes(SECRET_BYTES))
-"""Shown by who acts for strangers, and must not lend them the rights of its certificate."""
+"""The credential that a proxy presents on behalf of unauthenticated clients.
+
+It keeps them from inheriting the permissions of the proxy's certificate.
+"""
 
 
 def check_name(name: str) -> str:
-    """`name` if a user may have it. Raises InvalidArgument."""
+    """Return `name` if it is a valid user name, and otherwise raise `InvalidArgument`."""
     if _NAME.fullmatch(name) is None:
         raise InvalidArgument(
             f"a user name must be 1 to {NAME_CHARACTERS_MAX} characters from a-z, 0-9, _ and "
@@ -73,7 +77,7 @@ def check_name(name: str) -> str:
 
 
 def read_token(text: str) -> Credential | None:
-    """What a token says; None: it is none. (No error, since an error might be logged with it.)"""
+    """Parse a token. Return None if it is invalid, since an exception might leak it to a log."""
     mark, _, rest = text.lstrip(BOM).strip().partition(".")
     name, _, encoded = rest.partition(".")
     if mark != _MARK or _NAME.fullmatch(name) is None:
@@ -86,7 +90,7 @@ def read_token(text: str) -> Credential | None:
 
 
 def explain_invalid_token(text: str) -> str:
-    """Explain why `read_token` refuses a text, without quoting it."""
+    """Explain why `read_token` rejects a text, without quoting it."""
     text = text.lstrip(BOM).strip()
     if text.startswith(f"{_MARK}."):
         return "the token is truncated, or contains or is followed by other characters"
@@ -108,7 +112,7 @@ def plain_node_secret(secret: bytes) -> bytes:
 def node_secret_spellings(secret: bytes) -> tuple[bytes, ...]:
     """Return the forms that a node secret takes when its file is saved in different ways.
 
-    A node proves itself with the bytes of its own file, because that is all that a 0.3.0 node with
+    A node authenticates with the bytes of its own file, because that is all that a 0.3.0 node with
     the same file accepts. The receiver accepts every form, so the files may differ in encoding.
     Each form contains the whole secret, so none is easier to guess.
     """
@@ -127,20 +131,20 @@ def node_secret_spellings(secret: bytes) -> tuple[bytes, ...]:
 
 
 def node_proof(secret: bytes, cluster: bytes, sender: str, target: str) -> bytes:
-    """What proves in a hello that its sender has the secret that the nodes of a cluster share.
+    """Return the HMAC that proves in a handshake that the sender has the cluster's node secret.
 
-    It is good for the address that is dialled alone, and does not tell the secret.
+    It is valid only for the dialed address, and does not reveal the secret.
     """
     said = b"\0".join((b"shardkv node", cluster, sender.encode(), target.encode()))
     return NODE_SCHEME + hmac.digest(secret, said, "sha256")
 
 
 def derive_credential(name: str, password: str, salt: bytes) -> Credential:
-    """The credential that a password stands for. Takes a fifth of a second of processor time.
+    """Derive the credential for a password. This takes about 0.2 s of CPU time.
 
     Args:
-        salt: The cluster's. It is no secret, and keeps one table of passwords from serving against
-            all clusters.
+        salt: The cluster's salt. It is not secret, but it prevents one precomputed password table
+            from working against all clusters.
     """
     typed = unicodedata.normalize("NFC", password).encode()
     secret = hashlib.scrypt(typed, salt=salt + name.encode(), dklen=SECRET_BYTES, **_SCRYPT)
@@ -150,15 +154,15 @@ def derive_credential(name: str, password: str, salt: bytes) -> Credential:
 def password_spellings(password: str) -> tuple[str, ...]:
     """Return the passwords to try, in order, for a text that may have been read from a file.
 
-    No stored password ends with a line break. One that 0.3.0 took from a file with a BOM begins
-    with that BOM, so a text that has one is tried both without and with it.
+    No stored password ends with a line break. A password that 0.3.0 read from a file with a BOM
+    starts with that BOM, so a text that has one is tried both without and with it.
     """
     line = password.rstrip("\r\n")
     return tuple(dict.fromkeys((line.lstrip(BOM), line)))
 
 
 def check_password(password: str) -> str:
-    """`password` if it is long enough to be one. Raises InvalidArgument, without the text."""
+    """Return `password` if its length is valid, or raise `InvalidArgument` without quoting it."""
     length = len(unicodedata.normalize("NFC", password))
     if not PASSWORD_CHARACTERS_MIN <= length <= PASSWORD_CHARACTERS_MAX:
         raise InvalidArgument(
@@ -169,17 +173,20 @@ def check_password(password: str) -> str:
 
 
 def digest_of(secret: bytes) -> bytes:
-    """What servers keep of a secret."""
+    """Return the digest that servers store for a secret."""
     return hashlib.sha256(secret).digest()
 
 
 def digest_matches(digest: bytes, secret: bytes) -> bool:
-    """Whether `digest` was made of this secret, in a time that tells nothing."""
+    """Return whether `digest` matches a secret, using a constant-time comparison."""
     return hmac.compare_digest(digest, digest_of(secret))
 
 
 def secret_fingerprint(secret: bytes) -> bytes:
-    """What tells whether two nodes have the same secret, and nothing else; empty: there is none."""
+    """Return a fingerprint for comparing node secrets without revealing them.
+
+    The result is empty if there is no secret.
+    """
     if not secret:
         return b""
     return hashlib.sha256(plain_node_secret(secret)).digest()[:_SECRET_MARK_BYTES]

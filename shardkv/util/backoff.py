@@ -1,7 +1,7 @@
-"""How long to wait before asking again, and how often something may be done at most.
+"""Exponential backoff for retries, and rate limiting for shard transfers.
 
-Pauses are drawn at random up to a bound that doubles (full jitter), so that clients do not come
-back together. Source: "Exponential Backoff And Jitter", AWS Architecture Blog, 2015.
+Each delay is random, up to a limit that doubles with every retry (full jitter), so that clients do
+not retry in lockstep. Source: "Exponential Backoff And Jitter", AWS Architecture Blog, 2015.
 """
 
 import asyncio
@@ -13,13 +13,16 @@ from shardkv.limits import COPY_BYTES_PER_SECOND
 
 FIRST_SECONDS: Final = 0.02
 MOST_SECONDS: Final = 0.25
-"""A group elects a leader within about a second. A client that waits much longer between two tries
-would add to every outage, and a few tries a second cost next to nothing."""
+"""The maximum backoff.
+
+A group elects a leader within about 1 second. A much longer backoff would extend every outage,
+while a few retries per second cost almost nothing.
+"""
 _DOUBLINGS_MAX: Final = 16
 
 
 class Backoff:
-    """Pauses drawn from [0, bound]; the bound doubles with each one, from 20 ms up to 250 ms."""
+    """Exponential backoff with full jitter, whose limit doubles from 20 ms up to 250 ms."""
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
@@ -29,22 +32,22 @@ class Backoff:
         self._failures = 0
 
     def next(self) -> float:
-        """The next pause, in seconds."""
+        """Return the next delay in seconds."""
         bound = min(MOST_SECONDS, FIRST_SECONDS * 2 ** min(self._failures, _DOUBLINGS_MAX))
         self._failures += 1
         return self._rng.uniform(0, bound)
 
 
 class RateLimit:
-    """Bytes a second, for all copies that arrive at one node."""
+    """A byte rate limit that all incoming shard transfers on one node share."""
 
     def __init__(self, bytes_per_second: float = COPY_BYTES_PER_SECOND) -> None:
         self._rate = bytes_per_second
-        self.taken = 0  # bytes, since the start
-        self._free_at = 0.0  # loop seconds at which what was taken so far is paid for
+        self.taken = 0  # total bytes charged
+        self._free_at = 0.0  # the loop time at which the bytes charged so far are paid off
 
     def charge(self, size: int) -> float:
-        """Book `size` bytes that came; returns how long to wait for one's turn, in seconds."""
+        """Charge `size` received bytes, and return how many seconds the caller must wait."""
         self.taken += size
         now = asyncio.get_running_loop().time()
         wait = self._free_at - now
@@ -52,35 +55,38 @@ class RateLimit:
         return max(wait, 0.0)
 
     async def take(self, size: int) -> None:
-        """Wait for one's turn to have received `size` bytes."""
+        """Charge `size` received bytes, and wait as long as the rate limit requires."""
         if wait := self.charge(size):
             await asyncio.sleep(wait)
 
 
 BUSY_OPERATIONS: Final = 20.0
-"""Operations of clients a second from which on a node's copies keep all their pauses."""
+"""The rate of client operations per second at which transfers are fully throttled."""
 LOOK_SECONDS: Final = 0.25
-"""Over how long clients' operations are counted, at least."""
+"""The minimum interval over which client operations are counted."""
 CALM_SECONDS: Final = 0.02
-"""What a chunk takes, from its proposal to its commit, on nodes that have time for it."""
+"""The time from proposal to commit of a chunk on lightly loaded nodes."""
 REST_SECONDS_MAX: Final = 0.5
 GIVEN_SHARE: Final = 0.2
-"""Of a busy node's time, for reading what other groups copy from it."""
+"""The share of a busy node's time that it may spend reading chunks for outgoing transfers."""
 IDLE_BATCH_CHUNKS: Final = 4
-"""Chunks that an idle node proposes together, so that they share a log entry and its fsyncs."""
+"""Number of chunks that an idle node proposes together, to share a log entry and its fsyncs."""
 SLOW_CHUNK_SECONDS: Final = 0.05
-"""Chunks that take longer than this each to commit are proposed one at a time. On a slow link or
-disk, a whole batch could delay heartbeats for as long as an election timeout."""
+"""The commit time per chunk above which chunks are proposed one at a time.
+
+On a slow link or disk, a whole batch could delay heartbeats for as long as an election timeout.
+"""
 
 
 class TransferThrottle(RateLimit):
-    """How the copies that come to one node, or are read there, share its time with its clients.
+    """The throttle that divides a node's time between shard transfers and client traffic.
 
-    Where no client asks for anything a copy is as quick as the machine. Each side looks after its
-    own clients, so neither has to know how busy the other one is.
+    It applies to both incoming and outgoing transfers. Without client traffic, a transfer runs as
+    fast as the machine allows. The source and the destination each protect their own clients, so
+    neither needs to know the other's load.
 
     Args:
-        answered: How many operations of clients the node has answered since its start.
+        answered: Returns the number of client operations that the node has served since it started.
         followed: Returns a number that changes whenever the node applies an entry as a follower.
             Such entries reveal clients of other nodes that depend on this node's log.
     """
@@ -93,23 +99,23 @@ class TransferThrottle(RateLimit):
         self._is_following = False
         self._commits_quickly = False
         self._looked_at = float("-inf")
-        self._then = 0  # operations
+        self._then = 0  # the operation count at the last sample
         self._busy = 0.0
-        self._read_until = 0.0  # loop seconds at which what was read here is paid for
+        self._read_until = 0.0  # the loop time at which the reads so far are paid off
 
     @property
     def busy(self) -> float:
-        """How much the node's clients need it, from 0 to 1."""
+        """The client load on this node, from 0 (idle) to 1."""
         self._sample()
         return self._busy
 
     @property
     def batch_chunks(self) -> int:
-        """How many chunks a copy may propose together.
+        """The number of chunks that a transfer may propose together.
 
-        All groups of a node share one log, so a client's write would wait for the whole batch.
-        Batches are therefore used only while the node sees no other traffic, and while its
-        chunks commit quickly.
+        All groups on a node share one WAL, so a client's write would wait for the whole batch.
+        Batches are therefore used only while the node sees no other traffic, and while its chunks
+        commit quickly.
         """
         self._sample()
         is_idle = not (self._busy or self._is_following)
@@ -124,25 +130,27 @@ class TransferThrottle(RateLimit):
         seconds = now - self._looked_at
         if seconds >= LOOK_SECONDS:
             answered = self._answered()
-            # Clients that came a minute ago must not count as sixty times fewer.
+            # Cap the interval at 1 s, so that a long gap between samples does not dilute the load.
             self._busy = min(1.0, (answered - self._then) / min(seconds, 1.0) / BUSY_OPERATIONS)
             self._looked_at, self._then = now, answered
             followed = self._followed()
             self._is_following, self._followed_then = followed != self._followed_then, followed
 
     def rest(self, took: float) -> float:
-        """How long a copy rests after a chunk of rows whose commit took so long.
+        """Return how long a transfer pauses after a chunk of rows took `took` seconds to commit.
 
-        With clients at work, as long as the commit took where the disks are calm, and a growing
-        multiple where they are not.
+        Under client load, the pause is about the commit time if the disks are fast, and a growing
+        multiple of it if they are slow.
         """
         return self.busy * min(took * (1 + took / CALM_SECONDS), REST_SECONDS_MAX)
 
     def pay(self, spent: float) -> float:
-        """How long the answer waits after `spent` seconds in which a chunk was read and the node
-        did nothing else."""
+        """Return how long to delay a pull response after reading its chunk blocked the node.
+
+        `spent` is the duration of the read in seconds.
+        """
         now = asyncio.get_running_loop().time()
         until = max(self._read_until, now) + self.busy * spent / GIVEN_SHARE
-        # No debt is left for times in which no client asks for anything.
+        # Cap the debt, so that it does not carry over into periods without client load.
         self._read_until = min(until, now + REST_SECONDS_MAX)
         return self._read_until - now

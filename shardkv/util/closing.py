@@ -1,4 +1,4 @@
-"""What has begun to close is closed to its end, even if nobody waits for it any more."""
+"""Run cleanup to completion even if the caller is canceled."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -6,8 +6,7 @@ from typing import Any
 
 
 async def run_shielded(work: Coroutine[Any, Any, None]) -> None:
-    """Do all of the work, even if cancelled meanwhile; then raise
-    CancelledError when it is done."""
+    """Run `work` to completion, deferring any `CancelledError` until it has finished."""
     task = asyncio.get_running_loop().create_task(work)
     cancelled: asyncio.CancelledError | None = None
     while not task.done():

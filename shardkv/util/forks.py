@@ -1,4 +1,4 @@
-"""Notes that this process was forked, for stores that its parent opened."""
+"""Fork detection, so that a child process does not use a store that its parent opened."""
 
 import os
 from typing import Final
@@ -11,8 +11,10 @@ _forks = 0
 
 
 def count() -> int:
-    """How many forks led to this process, as far as they came after this module was imported. A
-    store that was opened at another count is one of a parent's."""
+    """Return the number of forks that led to this process since this module was imported.
+
+    A store that was opened at a different count belongs to an ancestor process.
+    """
     return _forks
 
 

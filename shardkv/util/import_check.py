@@ -1,11 +1,11 @@
-"""What keeps our packages from being imported is named.
+"""Clear errors for two common causes of import failures.
 
-The packages `raft`, `labrpc` and `shardctrler` are installed beside `shardkv`. Python looks in the
-directory of the program first. So a file `raft.py` there, as course work has it, is found in the
-place of ours, and what follows would be an error about something else.
+The packages `raft`, `labrpc` and `shardctrler` are installed next to `shardkv`. Python searches the
+script's directory first, so a `raft.py` there, which is common in coursework, shadows the package
+and would cause a misleading error later.
 
-The distribution `shardkv-client` has a part of the modules. Who imports another one is told where
-that is.
+The `shardkv-client` distribution contains only some of the modules. Importing one of the others
+raises an error that explains how to install it.
 """
 
 import sys
@@ -15,16 +15,16 @@ from typing import Final, NoReturn
 
 PACKAGES: Final = ("raft", "labrpc", "shardctrler")
 SERVER: Final = "node"
-"""A package of `shardkv` that the client's distribution lacks."""
+"""A subpackage of `shardkv` that the client distribution does not include."""
 
 
 def check_packages_not_shadowed(packages: tuple[str, ...] = PACKAGES) -> None:
-    """Raises ImportError, with the file that hides one, and what to do."""
+    """Raise `ImportError`, with the offending file and a remedy, if a package is shadowed."""
     here = Path(__file__).resolve().parents[2]
     for name in packages:
         try:
             spec = find_spec(name)
-        except ValueError:  # a module that was made by hand, without a spec
+        except ValueError:  # a manually created module without a spec
             continue
         if spec is None or not (here / name).is_dir():
             continue
@@ -58,6 +58,6 @@ def _refuse(name: str) -> NoReturn:
 
 
 def install_missing_server_hint() -> None:
-    """Where only the client is installed, have errors say so."""
+    """If only the client is installed, make import errors for server modules say so."""
     if not (Path(__file__).parents[1] / SERVER).is_dir():
         sys.meta_path.append(MissingServerFinder())

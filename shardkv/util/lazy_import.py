@@ -1,7 +1,7 @@
 """Import a module on first use, safely in a process that has threads and forks.
 
 Python's per-module locks make concurrent imports safe. A fork during an import is not safe: the
-child inherits a half-initialised module and its lock, but not the thread that would release it. A
+child inherits a half-initialized module and its lock, but not the thread that would release it. A
 fork therefore waits until no other thread is inside `fork_safe`.
 """
 
@@ -19,12 +19,15 @@ from types import ModuleType
 from typing import Final
 
 FORK_WAIT_SECONDS_MAX: Final = 10.0
-"""Bounds the wait, because the other thread may need a module that the forking thread is itself
-importing."""
+"""Maximum time that a fork waits.
+
+The limit is needed because the other thread may be waiting for a module that the forking thread is
+importing.
+"""
 _POLL_SECONDS: Final = 0.002
 
 _gate: Final = RLock()
-"""Held across a fork, so that no import starts meanwhile. gevent does not replace this class."""
+"""The lock held across a fork, so that no import starts. gevent does not replace this class."""
 _importing: Final[list[int]] = []  # One thread ID for each `fork_safe` block in progress.
 
 

@@ -1,10 +1,11 @@
-"""Writes to a path that a user has named, as `cp`, `curl -o` and `>` do.
+"""Write to a user-specified output path, as `cp`, `curl -o` and `>` do.
 
-- A plain file is replaced whole or not at all. It keeps its mode, its owner and its other names.
-- Links are followed.
-- What is no plain file, such as a device, a terminal or a named pipe, is written to and stays.
-- `-` is standard output. `/dev/stdout` and `/dev/fd/3` are what is open there, and go on from where
-  that stands.
+- A regular file is replaced completely or not at all. It keeps its mode, its owner and its hard
+  links.
+- Symbolic links are followed.
+- A special file, such as a device, a terminal or a named pipe, is written to and not replaced.
+- `-` is standard output. `/dev/stdout` and `/dev/fd/3` refer to the open descriptor, and writing
+  continues at its current offset.
 """
 
 import errno
@@ -29,34 +30,36 @@ from shardkv.util import portable
 
 STANDARD_OUTPUT: Final = "-"
 PARTIAL: Final = ".partial-"
-"""How the name of a file begins that is not whole yet."""
+"""The name prefix of a temporary file that is still being written."""
 LINKS_MAX: Final = 40
 LOOK_SECONDS: Final = 0.1
-"""Who waits for a reader looks so often whether it was given up."""
+"""How often a writer that is waiting for a reader checks whether it was discarded."""
 GATHERED_BYTES: Final = 64 * KIB
 _OPEN_FILES: Final = re.compile(r"/proc/([0-9]+)(/task/[0-9]+)?/fd|/dev/fd")
-"""The directories whose links are open files of a process. Where such a link leads is no path.
-On macOS and the BSDs, `/dev/fd` is a real directory that lists this process's open files."""
+"""The directories that list a process's open descriptors. Their links are not real paths.
+
+On macOS and the BSDs, `/dev/fd` is a real directory that lists this process's open files.
+"""
 
 
 class Output(ABC):
-    """Something that is being written: `with writing(path) as out: out.write(data)`.
+    """An output that is being written: `with writing(path) as out: out.write(data)`.
 
-    Its calls may wait for a disk or a reader. Whoever makes them in a thread can end that by
-    `discard`.
+    Its methods may block on a disk or a reader. If they run in another thread, `discard` interrupts
+    the wait.
     """
 
     @abstractmethod
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Add to the end."""
+        """Append data."""
 
     @abstractmethod
     def finish(self) -> None:
-        """Let it be seen: it is whole."""
+        """Complete the output and make it visible."""
 
     @abstractmethod
     def discard(self) -> None:
-        """Give it up, if it is not finished. A plain file is then as it was."""
+        """Abort the output unless it is finished. A regular file is left unchanged."""
 
     def __enter__(self) -> Self:
         return self
@@ -75,10 +78,11 @@ class Output(ABC):
 
 
 def writing(path: str | os.PathLike[str]) -> Output:
-    """Begin to write to a path.
+    """Open a path for writing.
 
     Raises:
-        OSError: It cannot be written: it is a directory, say, or somebody else's.
+        OSError: The path cannot be written, for example because it is a directory or belongs to
+            another user.
     """
     if (number := open_file(path)) is not None:
         return _Stream(os.dup(number))
@@ -89,7 +93,7 @@ def writing(path: str | os.PathLike[str]) -> Output:
 
 
 def open_file(path: str | os.PathLike[str]) -> int | None:
-    """Which open file of this process a path stands for, as 1 is by `-` and `/dev/stdout`."""
+    """Return the descriptor that a path refers to, such as 1 for `-` and `/dev/stdout`, or None."""
     if path == STANDARD_OUTPUT:
         return 1
     place = _followed(Path(path))
@@ -99,7 +103,7 @@ def open_file(path: str | os.PathLike[str]) -> int | None:
 
 
 def is_stream(path: str | os.PathLike[str]) -> bool:
-    """Whether it is no file or directory of that name: `-`, an open file, a pipe or a device."""
+    """Return whether a path is `-`, an open descriptor, a pipe or a device."""
     place = Path(path)
     if path != STANDARD_OUTPUT and place.is_dir():
         return False
@@ -107,7 +111,7 @@ def is_stream(path: str | os.PathLike[str]) -> bool:
 
 
 def _followed(path: Path) -> Path:
-    """Where links lead, up to an open file of a process."""
+    """Resolve symbolic links, stopping at a link to a process's open descriptor."""
     for _ in range(LINKS_MAX):
         path = path.parent.resolve() / path.name
         if _OPEN_FILES.fullmatch(str(path.parent)) or not path.is_symlink():
@@ -117,21 +121,21 @@ def _followed(path: Path) -> Path:
 
 
 def _is_plain(place: Path) -> bool:
-    """Whether it is a file that can be replaced, or becomes one."""
+    """Return whether a path is a regular file that can be replaced, or does not exist yet."""
     if _OPEN_FILES.fullmatch(str(place.parent)):
-        return False  # whoever has it open would not see another file of that name
+        return False  # the process that has it open would not see a replacement
     return place.is_file() or not place.exists()
 
 
 class _Stream(Output):
-    """Something that stays what it is, or that is open already."""
+    """Output to a special file or an open descriptor, which is written in place."""
 
     def __init__(self, place: Path | int) -> None:
         self._place = place
         self._handle = -1
         self._piece_bytes = 0
         self._gathered = bytearray()
-        self._lock = threading.Lock()  # held while the handle is used, and while it is closed
+        self._lock = threading.Lock()  # held while the descriptor is being used or closed
         self._given_up = False
         if isinstance(place, Path) and place.is_dir():
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(place))
@@ -142,7 +146,7 @@ class _Stream(Output):
             self._hand_on()
 
     def finish(self) -> None:
-        self._hand_on()  # even of nothing: a reader waits for the end
+        self._hand_on()  # even with no data, because a reader is waiting for EOF
 
     def _hand_on(self) -> None:
         gathered, self._gathered = self._gathered, bytearray()
@@ -173,7 +177,7 @@ class _Stream(Output):
         with self._lock:
             self._handle = handle
         plain = stat.S_ISREG(os.fstat(handle).st_mode)
-        # A pipe that can be written to has room for so much. More might wait for its reader.
+        # A writable pipe has space for PIPE_BUF bytes. A larger write could block.
         self._piece_bytes = GATHERED_BYTES if plain else select.PIPE_BUF
         return handle
 
@@ -184,7 +188,7 @@ class _Stream(Output):
                 connected.connect(str(place))
                 return connected.detach()
         flags = os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
-        if stat.S_ISREG(kind):  # another process has it open, and goes on writing to it
+        if stat.S_ISREG(kind):  # another process has it open and keeps writing to it
             flags |= os.O_APPEND
         while True:
             try:
@@ -192,7 +196,7 @@ class _Stream(Output):
             except OSError as error:
                 if error.errno != errno.ENXIO or not stat.S_ISFIFO(kind):
                     raise
-            self._expect_wanted()  # nobody reads the pipe yet
+            self._expect_wanted()  # the pipe has no reader yet
             time.sleep(LOOK_SECONDS)
 
     def _expect_wanted(self) -> None:
@@ -201,10 +205,11 @@ class _Stream(Output):
 
 
 class _Replacement(Output):
-    """A plain file, or one that is not there yet. It is written beside its place, and renamed.
+    """Output to a regular or new file, through a temporary file that is renamed into place.
 
-    A new file cannot take the place of one that has other names or another owner, or whose disk or
-    directory forbids it. That one is written over at the end, once there is room for all.
+    A rename is not possible if the old file has hard links or an owner that cannot be preserved, or
+    if its file system or directory forbids it. Such a file is overwritten at the end instead, after
+    enough space has been allocated.
     """
 
     def __init__(self, place: Path) -> None:
@@ -212,7 +217,7 @@ class _Replacement(Output):
         self._old: os.stat_result | None = None
         with suppress(FileNotFoundError):
             self._old = place.stat()
-            if not os.access(place, os.W_OK):  # though this user may write to its directory
+            if not os.access(place, os.W_OK):  # even if the directory would allow a rename
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(place))
         self._aside: Path | None = place.with_name(PARTIAL + secrets.token_hex(6))
         try:
@@ -225,7 +230,7 @@ class _Replacement(Output):
         self._renames = self._old is None or self._is_alike(self._old)
 
     def _is_alike(self, old: os.stat_result) -> bool:
-        """Make the new file like the old one; returns whether it can take its place."""
+        """Copy the old file's metadata to the new one, and return whether it can replace it."""
         if self._aside is None:
             return False
         try:
@@ -242,7 +247,7 @@ class _Replacement(Output):
 
     def finish(self) -> None:
         self._file.flush()
-        if self._old is not None:  # or a power cut might leave neither the old nor the new one
+        if self._old is not None:  # otherwise a power failure could lose both the old and new data
             os.fsync(self._file.fileno())
         if self._aside is not None and self._renames:
             try:
@@ -270,7 +275,7 @@ class _Replacement(Output):
             out.truncate()
 
     def discard(self) -> None:
-        with suppress(OSError):  # the disk is full, which was said already
+        with suppress(OSError):  # the disk is full, which was already reported
             self._file.close()
         if self._aside is not None:
-            self._aside.unlink(missing_ok=True)  # a thread that was given up may have renamed it
+            self._aside.unlink(missing_ok=True)  # an abandoned thread may have renamed it

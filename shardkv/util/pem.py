@@ -1,11 +1,11 @@
-"""PEM texts: found in whatever people store and paste, and never shown.
+"""Lenient PEM parsing, and redaction of keys, certificates and tokens in messages.
 
-A certificate or a key comes as the path of a file or as the text itself, since CI systems keep
-secrets as texts. What surrounds the blocks is dropped, and each block is written anew. So it does
-not matter if line ends are those of Windows, or became `\\n` or blanks in a variable.
+A certificate or key can be given as a file path or as the PEM text itself, because CI systems store
+secrets as text. Text around the blocks is dropped, and each block is reformatted. Windows line
+endings therefore do no harm, and neither do line breaks that became `\\n` or spaces in a variable.
 
-A message that quoted such a text would give a private key away, to whoever reads the log. So what
-might be one is not shown at all.
+A message that quoted such a text would leak a private key to anyone who reads the log, so anything
+that could be one is redacted.
 """
 
 import re
@@ -29,14 +29,14 @@ _TO_HIDE: Final = re.compile(
     re.DOTALL,
 )
 _BARE: Final = re.compile(r"[A-Za-z0-9+/=]{100,}", re.ASCII)
-"""What a key looks like whose first and last line were cut off, or that was encoded once more."""
+"""Matches a key whose BEGIN and END lines were removed, or that was base64-encoded again."""
 _TOKEN: Final = re.compile(r"(skv1\.[a-z0-9_-]+\.)[A-Za-z0-9_-]{8,}")
-"""A user's token (`access/tokens.py`), also if a message has cut it short."""
+"""Matches a user's token (`access/tokens.py`), even if a message has truncated it."""
 
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Pem:
-    """A text that was given in the place of a path. It shows itself to nobody."""
+    """PEM text that was given instead of a path. Its string representation is redacted."""
 
     text: str
 
@@ -49,12 +49,12 @@ Source: TypeAlias = str | bytes | PathLike[str] | Pem
 
 
 def is_text(value: str) -> bool:
-    """Whether a value is a text and not the path of a file."""
+    """Return whether a value is inline text instead of a file path."""
     return "\n" in value or "\r" in value or "-----BEGIN" in value or bool(_BARE.fullmatch(value))
 
 
 def text_of(source: Source) -> str | None:
-    """The text, if it was given itself; None: the source is a path."""
+    """Return the text of an inline source, or None if the source is a path."""
     if isinstance(source, Pem):
         return source.text
     if isinstance(source, bytes):
@@ -65,7 +65,7 @@ def text_of(source: Source) -> str | None:
 
 
 def source_of(text: str, path_of: Callable[[str], Path | None]) -> Path | Pem | None:
-    """A setting's value: a path, as `path_of` reads it, or the text itself. Raises ValueError."""
+    """Parse a setting as a path, using `path_of`, or as PEM text. Raise `ValueError` if invalid."""
     if not is_text(text):
         return path_of(text)
     if not blocks(text):
@@ -92,16 +92,16 @@ def redact_secrets(message: str) -> str:
 
 
 def blocks(text: str) -> list[tuple[str, str]]:
-    """The blocks of a text: what each is called, and itself, written as PEM should be."""
+    """Return the label and the normalized PEM text of each block in a text."""
     if "\n" not in text:
         text = text.replace("\\r", "").replace("\\n", "\n")
     return [_block(label, body) for label, body in _BLOCK.findall(text)]
 
 
 def _block(label: str, body: str) -> tuple[str, str]:
-    if "ENCRYPTED" in body:  # as keys with a passphrase were marked long ago
+    if "ENCRYPTED" in body:  # the legacy header of a key that has a passphrase
         label = ENCRYPTED
-    # Pasting can add invisible characters. Other foreign ones must fail as bad base64 in OpenSSL.
+    # Pasting can add invisible characters. Other invalid ones must fail as bad base64 in OpenSSL.
     visible = "".join(filter(str.isprintable, body)).replace(" ", "")
     data = visible.encode("ascii", "replace").decode()
     lines = [data[at : at + LINE_CHARACTERS] for at in range(0, len(data), LINE_CHARACTERS)]

@@ -74,7 +74,7 @@ def allocate(descriptor: int, size: int) -> None:
 
 def wait_writable(descriptor: int, seconds: float) -> bool:
     """Wait at most `seconds` for a descriptor to accept data; return whether it does."""
-    if hasattr(select, "poll"):  # eventlet removes it; `select` only takes low descriptors
+    if hasattr(select, "poll"):  # eventlet removes it; `select` only accepts low descriptors
         poll = select.poll()
         poll.register(descriptor, select.POLLOUT)
         return bool(poll.poll(seconds * 1000))
@@ -90,7 +90,7 @@ def yield_cpu() -> None:
 
 
 def process_descriptor(pid: int) -> int | None:
-    """Return a descriptor that becomes readable when a process ends, or None if unsupported.
+    """Return a descriptor that becomes readable when a process exits, or None if unsupported.
 
     Raises:
         ProcessLookupError: The process does not exist.

@@ -1,4 +1,4 @@
-"""Calls that are alike and wait at the same time: one is made, and all get its answer."""
+"""Request coalescing (singleflight): concurrent identical calls share one execution."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
@@ -9,17 +9,21 @@ V = TypeVar("V")
 
 
 class SingleFlight(Generic[K, V]):
-    """Only for calls whose answer is right for whoever makes the same call before it comes."""
+    """A group of in-flight calls, deduplicated by key.
+
+    Use it only if a call's result is also valid for callers that join while the call is in flight.
+    """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._others: dict[K, list[asyncio.Future[tuple[V] | None]]] = {}
-        """Of each call that is under way: who waits for it, beside the one who makes it."""
+        """The additional callers that are waiting for each in-flight call."""
 
     async def call(self, key: K, make: Callable[[], Awaitable[V]]) -> V:
-        """The answer of a call that is alike, or what `make` returns or raises.
+        """Return the result of the in-flight call for `key`, or call `make` if there is none.
 
-        Whoever makes the call does it in its own task. If that is cancelled the next one makes it.
+        Exceptions are shared like results. The first caller runs `make` in its own task. If that
+        task is canceled, the next waiting caller takes over.
         """
         while (others := self._others.get(key)) is not None:
             answered: asyncio.Future[tuple[V] | None] = self._loop.create_future()
@@ -38,7 +42,7 @@ class SingleFlight(Generic[K, V]):
             del self._others[key]
             for other in others:
                 if other.done():
-                    continue  # it was cancelled
+                    continue  # that caller was canceled
                 if isinstance(told, Exception):
                     other.set_exception(told)
                 else:

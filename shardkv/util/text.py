@@ -1,4 +1,4 @@
-"""How bytes of users are shown: one line, escaped, and cut; and names in sentences."""
+"""Text formatting for messages: escaping and truncating user data, and naming things."""
 
 import re
 from collections.abc import Sequence
@@ -17,11 +17,11 @@ _ESCAPE: Final = re.compile(
 
 
 def shown(value: str | bytes, characters_max: int = SHOWN_CHARACTERS_MAX) -> str:
-    """`value` on one line, at most `characters_max` characters of it and then `...`.
+    """Return `value` escaped on one line, truncated with `...` after `characters_max` characters.
 
-    Text stays readable; what a terminal or a log reader could take for a command (control and
-    format characters, such as escapes and right-to-left overrides) and what is no UTF-8 becomes
-    `\\n`, `\\x1b` or `\\u202e`.
+    Printable text is unchanged. Invalid UTF-8, and control and format characters that a terminal or
+    log viewer could interpret (such as ESC and right-to-left overrides), become escapes like `\\n`,
+    `\\x1b` or `\\u202e`.
     """
     head = value[: characters_max + 1]
     if isinstance(head, bytes):
@@ -32,28 +32,30 @@ def shown(value: str | bytes, characters_max: int = SHOWN_CHARACTERS_MAX) -> str
 
 
 def one_line(text: str, characters_max: int) -> str:
-    """A text of our own on one line. What came from users is escaped in it already, and is
-    not escaped twice. Of a key or certificate in it nothing is shown."""
+    """Return one of the program's own messages on one line, with secrets redacted.
+
+    User data in the message is already escaped, and is not escaped twice.
+    """
     text = redact_secrets(text)
     cut = "..." if len(text) > characters_max else ""
     return "".join(c if c == "\\" else _character(c) for c in text[:characters_max]) + cut
 
 
 def quoted(value: str | bytes) -> str:
-    """`shown`, within quotes."""
+    """Return `shown(value)` in quotes."""
     return f"'{shown(value)}'"
 
 
 def named(names: Sequence[str], one: str, many: str) -> str:
-    """The names with the verb that goes with so many: `n1 does not answer`, `n1, n2 do not`."""
+    """Join names and add the singular or plural verb: `n1 is down`, `n1, n2 are down`."""
     return f"{', '.join(names)} {one if len(names) == 1 else many}"
 
 
 def unescaped(text: str) -> bytes:
-    """The bytes that `shown` shows as `text`, if it cuts nothing.
+    """Return the bytes that `shown` renders as `text`, assuming that it was not truncated.
 
     Raises:
-        ValueError: a backslash begins none of the escapes that `shown` writes.
+        ValueError: A backslash does not start one of the escapes that `shown` produces.
     """
 
     def meant(escape: re.Match[str]) -> str:
@@ -65,7 +67,8 @@ def unescaped(text: str) -> bytes:
                 "contains an invalid escape sequence; write a literal backslash as \\\\"
             )
         code = int(word[2:], 16)
-        is_byte = word[1] == "x" and code >= 0x80  # below that it is a character, too
+        # below 0x80, the byte and the character are the same
+        is_byte = word[1] == "x" and code >= 0x80
         return chr(code + 0xDC00 if is_byte else code)
 
     try:
@@ -75,11 +78,13 @@ def unescaped(text: str) -> bytes:
 
 
 def escaped(character: str) -> str:
-    """A character in ASCII: `\\n`, `\\x1b`, `\\u202e`; a byte that is no UTF-8 as `\\xff`."""
+    """Return a character's ASCII escape: `\\n`, `\\x1b`, `\\u202e`, or `\\xff` for invalid
+    UTF-8.
+    """
     if character in _ESCAPES:
         return _ESCAPES[character]
     code = ord(character)
-    if 0xDC80 <= code <= 0xDCFF:  # a byte that is no UTF-8 (PEP 383)
+    if 0xDC80 <= code <= 0xDCFF:  # a byte that is not valid UTF-8 (PEP 383)
         return f"\\x{code - 0xDC00:02x}"
     if code < 0x80:
         return f"\\x{code:02x}"
@@ -93,6 +98,6 @@ def _character(character: str) -> str:
 
 
 def name_of(gid: int) -> str:
-    """A group as people call it."""
+    """Return the display name of a group."""
     # Wire format: `shardkv explain` selects the lines of a health report that start with this name.
     return "the controller's group" if gid == CONTROLLER else f"group {gid}"

@@ -1,7 +1,7 @@
 """Decode text files as editors and shells save them: UTF-8, UTF-16 or UTF-32, with or without BOM.
 
 Notepad can write a byte order mark (BOM), and `>` in Windows PowerShell writes UTF-16. Legacy
-encodings such as Latin-1 cannot be told apart, so they are refused instead of guessed.
+encodings such as Latin-1 cannot be distinguished, so they are rejected instead of guessed.
 """
 
 from typing import Final
@@ -45,10 +45,10 @@ def encoding_of(data: bytes) -> str:
 
 
 def decode(data: bytes) -> str:
-    """Return the text of a file without its BOM. Line endings stay as they are.
+    """Return the text of a file without its BOM. Line endings are preserved.
 
     Raises:
-        BadEncoding: The file is in another encoding, or damaged.
+        BadEncoding: The file is in another encoding, or is corrupt.
     """
     encoding = encoding_of(data)
     try:
